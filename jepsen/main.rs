@@ -102,7 +102,7 @@ fn dispatch(Args { places, verb }: Args) -> Result<Outcome> {
 
 /// The name of a rule that exists, or the empty name.
 fn rule(name: &str) -> Result<&str> {
-    let exists = name.is_empty() || regent_core::mutant::Mutant::named(name).is_some();
+    let exists = name.is_empty() || regent_core::mutant::Mutant::from_name(name).is_some();
     exists.then_some(name).doing(format!("find the rule {name}; see src/core/mutant/lists.rs"))
 }
 

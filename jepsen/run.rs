@@ -59,8 +59,10 @@ pub struct Setup {
 
 /// Whether a binary has the switches of a test build.
 pub fn is_test_build(binary: &Path) -> Result<bool> {
-    let output =
-        Command::new(binary).arg("--version").env(regent_faults::DIR, "/nonexistent").output();
+    let output = Command::new(binary)
+        .arg("--version")
+        .env(regent_faults::DIR_VARIABLE, "/nonexistent")
+        .output();
     let output = output.doing(format!("run {}", binary.display()))?;
     Ok(String::from_utf8_lossy(&output.stderr).contains(regent_faults::NOTICE))
 }

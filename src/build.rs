@@ -17,8 +17,8 @@ const SOURCES: [&str; 8] = [
     "Cargo.lock",
 ];
 /// `git archive` fills this in (.gitattributes).
-const ARCHIVED: &str = "$Format:%H$";
-const DIGITS: usize = 7;
+const ARCHIVE_COMMIT: &str = "$Format:%H$";
+const SHORT_HASH_LEN: usize = 7;
 
 fn git(args: &[&str]) -> Option<String> {
     // Without the setting, git refuses a checkout of another user, as under sudo.
@@ -28,7 +28,7 @@ fn git(args: &[&str]) -> Option<String> {
     out.status.success().then(|| String::from_utf8_lossy(&out.stdout).trim().to_owned())
 }
 
-fn of_checkout() -> Option<String> {
+fn checkout_commit() -> Option<String> {
     // Otherwise git would answer for a repository around this directory.
     Path::new(".git").exists().then_some(())?;
     let branch = git(&["rev-parse", "--symbolic-full-name", "HEAD"])?;
@@ -41,14 +41,19 @@ fn of_checkout() -> Option<String> {
     }
     let commit = git(&["rev-parse", "HEAD"])?;
     let changes = git(&[&["status", "--porcelain", "--"], &SOURCES[..]].concat())?;
-    Some(format!("{}{}", commit.get(..DIGITS)?, if changes.is_empty() { "" } else { ".dirty" }))
+    Some(format!(
+        "{}{}",
+        commit.get(..SHORT_HASH_LEN)?,
+        if changes.is_empty() { "" } else { ".dirty" }
+    ))
 }
 
 fn main() {
     for source in SOURCES {
         println!("cargo:rerun-if-changed={source}");
     }
-    let archived = (!ARCHIVED.starts_with('$')).then(|| ARCHIVED[..DIGITS].to_owned());
-    let commit = of_checkout().or(archived).unwrap_or_else(|| "unknown".to_owned());
+    let archived =
+        (!ARCHIVE_COMMIT.starts_with('$')).then(|| ARCHIVE_COMMIT[..SHORT_HASH_LEN].to_owned());
+    let commit = checkout_commit().or(archived).unwrap_or_else(|| "unknown".to_owned());
     println!("cargo:rustc-env=REGENT_COMMIT={commit}");
 }

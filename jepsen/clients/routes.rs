@@ -6,7 +6,7 @@ use std::time::Duration;
 use regent_checkers::{Epoch, Op};
 use regent_lab::databases::http;
 use regent_lab::writer::valkey::find_primary;
-use regent_lab::writer::{Access, Pace};
+use regent_lab::writer::{ClientTiming, DatabaseAccess};
 use regent_rpc::client::Client;
 use regent_rpc::pb::v1::ResolveRequest;
 use regent_rpc::pb::v1::routing_service_client::RoutingServiceClient;
@@ -44,14 +44,14 @@ pub enum Source {
         /// `host:port`.
         address: String,
         /// The hosts.
-        access: Access,
+        access: DatabaseAccess,
         /// Their names.
         instances: Vec<String>,
     },
     /// The write port of a proxy, with a new connection each time.
     Proxy {
         /// The login through it.
-        access: Access,
+        access: DatabaseAccess,
         /// The names of the login's hosts.
         instances: Vec<String>,
     },
@@ -103,7 +103,7 @@ impl Source {
                 named(at.map(|at| instances[at].clone()))
             }
             Self::Proxy { access, instances } => {
-                let (_, at) = access.writable(Pace::STEADY, 0).await.ok()?;
+                let (_, at) = access.connect_writable(ClientTiming::STEADY, 0).await.ok()?;
                 named(instances.get(at).cloned())
             }
         }

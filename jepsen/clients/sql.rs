@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_checkers::{Epoch, Kind, Op};
-use regent_lab::writer::Access;
+use regent_lab::writer::DatabaseAccess;
 use tokio::time::timeout;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 
@@ -109,11 +109,11 @@ pub struct Way {
 
 impl Way {
     /// The way that tries the hosts of `access` in turn.
-    pub fn of(path: &str, access: Access, patience: Duration) -> Self {
+    pub fn of(path: &str, access: DatabaseAccess, patience: Duration) -> Self {
         let dial = move |turn: usize| -> Dialling {
             let access = access.clone();
             Box::pin(async move {
-                let session = access.host(turn % access.hosts.len(), CONNECT).await.ok()?;
+                let session = access.connect_host(turn % access.hosts.len(), CONNECT).await.ok()?;
                 Some(Box::new(session) as Box<dyn Session>)
             })
         };

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use regent_checkers::{Epoch, Kind, Op};
-use regent_lab::databases::{Databases, http};
-use regent_lab::writer::Access;
+use regent_lab::databases::{LabDatabases, http};
+use regent_lab::writer::DatabaseAccess;
 use regent_lab::writer::valkey::{Error, Session, find_primary};
 use serde_json::Value;
 
@@ -33,13 +33,13 @@ const SCRIPT: &str = "
 
 /// The servers of a service, and the epoch of each replication id.
 pub struct Servers {
-    databases: Databases,
+    databases: LabDatabases,
     epochs: Mutex<BTreeMap<String, Epoch>>,
 }
 
 impl Servers {
     /// No epoch is known yet.
-    pub fn of(databases: Databases) -> Arc<Self> {
+    pub fn of(databases: LabDatabases) -> Arc<Self> {
         Arc::new(Self { databases, epochs: Mutex::default() })
     }
 
@@ -99,7 +99,7 @@ impl Link {
         self.turn += 1;
         let (databases, turn) = (&self.servers.databases, self.turn);
         let access = databases.access();
-        let (at, from) = match &self.way {
+        let (at, source_namespace) = match &self.way {
             Way::Hosts => (turn % access.hosts.len(), None),
             Way::Local(at, space) => (*at, space.clone()),
             Way::Sentinels(all) => {
@@ -108,7 +108,10 @@ impl Link {
                 (found.await.ok()??, None)
             }
         };
-        let mut session = Session::log_in(&Access { from, ..access }, at, CONNECT).await.ok()?;
+        let mut session =
+            Session::log_in(&DatabaseAccess { source_namespace, ..access }, at, CONNECT)
+                .await
+                .ok()?;
         let id = history(&mut session).await?;
         let epoch = self.servers.epoch(&mut session, at, &id).await?;
         Some(Open { session, at, id, epoch })

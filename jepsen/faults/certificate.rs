@@ -3,10 +3,10 @@
 use std::fs;
 use std::time::Duration;
 
-use regent_core::authz::Role;
-use regent_lab::databases::file::identity;
-use regent_lab::process::Fault as Signal;
-use regent_rpc::pki::{self, Request, Step};
+use regent_core::authz::AccessRole;
+use regent_lab::databases::agent_config::identity;
+use regent_lab::process::ProcessSignal as Signal;
+use regent_rpc::pki::{self, CaRotationStep, CertificateRequest};
 use regent_rpc::tls::WATCH_INTERVAL;
 
 use super::Strike;
@@ -21,13 +21,15 @@ const LIFE: Duration = Duration::from_secs(2);
 const REFUSALS: [&str; 5] = ["expired", "Expired", "revoked", "may not speak for", "node/9999"];
 
 /// The request for a machine's own certificate.
-pub(super) fn request(stage: &Stage, machine: &str) -> Result<Request> {
+pub(super) fn request(stage: &Stage, machine: &str) -> Result<CertificateRequest> {
     let mut request = match stage.node(machine) {
-        Some(node) => Request::new(Role::Node, node.id.to_string()),
-        None => Request::new(Role::Agent, identity(&stage.service(machine), machine)),
+        Some(node) => CertificateRequest::new(AccessRole::Node, node.id.to_string()),
+        None => {
+            CertificateRequest::new(AccessRole::Agent, identity(&stage.service(machine), machine))
+        }
     };
     request.names = vec![stage.address(machine)?.to_string(), "localhost".to_owned()];
-    Ok(Request { force: true, ..request })
+    Ok(CertificateRequest { force: true, ..request })
 }
 
 pub fn spoil(strike: &Strike, is: Certificate) -> Result<String> {
@@ -43,10 +45,10 @@ pub fn spoil(strike: &Strike, is: Certificate) -> Result<String> {
     )?;
     match is {
         Certificate::Expired => {}
-        Certificate::Revoked => fs::write(lab.revoked(), &issued.spiffe)?,
+        Certificate::Revoked => fs::write(lab.revocation_list_path(), &issued.spiffe)?,
         Certificate::WrongName => {
-            let name = if own.role == Role::Node { "9999" } else { "other/pg9" }.to_owned();
-            let other = pki::issue(&lab.pki_dir(), &Request { name, ..own.clone() })?;
+            let name = if own.role == AccessRole::Node { "9999" } else { "other/pg9" }.to_owned();
+            let other = pki::issue(&lab.pki_dir(), &CertificateRequest { name, ..own.clone() })?;
             fs::rename(other.key, &issued.key)?;
             fs::rename(other.cert, &issued.cert)?;
         }
@@ -59,7 +61,7 @@ pub fn spoil(strike: &Strike, is: Certificate) -> Result<String> {
     }
     strike.hold();
     let evidence = logs.show(&REFUSALS);
-    stage.must(fs::write(lab.revoked(), "").map_err(Into::into));
+    stage.must(fs::write(lab.revocation_list_path(), "").map_err(Into::into));
     stage.must(pki::issue(&lab.pki_dir(), &own).map_err(Into::into));
     strike.start_again();
     evidence
@@ -75,7 +77,7 @@ pub fn rotate(strike: &Strike) -> Result<String> {
     fs::copy(from.cert, to.cert)?;
     fs::copy(from.key, to.key)?;
     strike.begin();
-    for step in [Step::Begin, Step::Switch, Step::Finish] {
+    for step in [CaRotationStep::Begin, CaRotationStep::Switch, CaRotationStep::Finish] {
         stage.must(pki::rotate(&lab.pki_dir(), step).map_err(Into::into));
         interrupt::sleep(READ);
     }

@@ -12,7 +12,7 @@ use crate::plan::Part;
 /// How many processes of the fault's machines read their time through the file.
 fn readers(strike: &Strike) -> usize {
     let of = |machine: &String| {
-        let file = strike.stage.machine(machine).dir.join(regent_faults::CLOCK);
+        let file = strike.stage.machine(machine).dir.join(regent_faults::CLOCK_FILE);
         let reads = |pid: u32| {
             let open = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
             open.filter_map(|entry| fs::read_link(entry.path()).ok()).any(|target| target == file)
@@ -38,16 +38,16 @@ pub fn change_rate(strike: &Strike, ppm: i64) -> Result<String> {
 }
 
 /// CLOCK_BOOTTIME stays ahead, as after a suspend. The wall clock is set right at the end.
-pub fn jump(strike: &Strike, ahead_ms: u64, wall_ms: i64) -> Result<String> {
-    let set = |ahead_ms: u64, wall_ms: i64| {
+pub fn jump(strike: &Strike, ahead_ms: u64, wall_offset_ms: i64) -> Result<String> {
+    let set = |ahead_ms: u64, wall_offset_ms: i64| {
         strike.on.iter().try_for_each(|machine| {
             strike.stage.machine(machine).change_clock(|mut clock: FalseClock, _| {
                 clock.shown.boottime_us += ahead_ms * 1_000;
-                FalseClock { wall_ms, ..clock }
+                FalseClock { wall_offset_ms, ..clock }
             })
         })
     };
-    set(ahead_ms, wall_ms)?;
+    set(ahead_ms, wall_offset_ms)?;
     let readers = readers(strike);
     strike.hold();
     strike.stage.must(set(0, 0));

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use regent_forgetful::{Counters, Disk, Stall};
-use regent_lab::process::Fault as Signal;
+use regent_lab::process::ProcessSignal as Signal;
 
 use super::strike::counted;
 use super::{Strike, membership, network};

@@ -1,6 +1,6 @@
 //! A resolver that is silent, fails, or gives an old address. The evidence is the queries that it got.
 
-use regent_lab::process::Fault as Signal;
+use regent_lab::process::ProcessSignal as Signal;
 
 use super::Strike;
 use super::strike::counted;

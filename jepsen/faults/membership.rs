@@ -40,7 +40,10 @@ pub fn replace(strike: &Strike) -> Result<String> {
 pub fn become_new(stage: &Stage, machine: &str, id: u64) -> Result {
     stage.kill_all(machine)?;
     stage.change_lab(|lab| {
-        lab.nodes.iter_mut().filter(|node| node.machine() == machine).for_each(|node| node.id = id);
+        lab.nodes
+            .iter_mut()
+            .filter(|node| node.machine_name() == machine)
+            .for_each(|node| node.id = id);
         Ok(())
     })?;
     let node = stage.node(machine).doing("find the node")?;

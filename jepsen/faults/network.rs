@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use regent_lab::network::{Cut, Line, port};
+use regent_lab::network::{Cut, LinkQuality, port};
 
 use super::Strike;
 use super::strike::counted;
@@ -76,7 +76,8 @@ pub fn lose(strike: &Strike, percent: u8) -> Result<String> {
 pub fn delay(strike: &Strike, round_trip_ms: u64) -> Result<String> {
     let (stage, machine) = (strike.stage, strike.machine()?);
     let (round_trip, address) = (Duration::from_millis(round_trip_ms), stage.address(machine)?);
-    let laid = stage.network.lay(machine, Line { round_trip, loss_percent: 0.0 });
+    let laid =
+        stage.network.set_link_quality(machine, LinkQuality { round_trip, loss_percent: 0.0 });
     strike.begin();
     // The machine's kernel answers a connection, whether it accepts or refuses it.
     let measure = || {
@@ -89,7 +90,7 @@ pub fn delay(strike: &Strike, round_trip_ms: u64) -> Result<String> {
     };
     let shortest = (0..3).filter_map(|_| measure()).min();
     strike.hold();
-    stage.must(stage.network.lay(machine, Line::PERFECT).map_err(Into::into));
+    stage.must(stage.network.set_link_quality(machine, LinkQuality::PERFECT).map_err(Into::into));
     laid?;
     match shortest {
         Some(took) if took >= round_trip * 9 / 10 => {

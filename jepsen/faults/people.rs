@@ -113,7 +113,7 @@ pub fn reconnect(strike: &Strike) -> Result<String> {
     strike.begin();
     let logins = stage
         .runtime
-        .block_on(futures::future::join_all((0..SESSIONS).map(|_| access.host(at, LOGIN))));
+        .block_on(futures::future::join_all((0..SESSIONS).map(|_| access.connect_host(at, LOGIN))));
     strike.hold();
     let is_full = |error: &&regent_lab::writer::AccessError| error.to_string().contains("53300");
     counted(
@@ -149,7 +149,7 @@ pub fn foreign_receiver(strike: &Strike) -> Result<String> {
     let receiver = lab.start_on(machine, &program, &words, &stage.log(&name))?;
     strike.begin();
     strike.hold();
-    stage.runtime.block_on(receiver.end(Duration::ZERO))?;
+    stage.runtime.block_on(receiver.terminate(Duration::ZERO))?;
     std::fs::remove_dir_all(dir)?;
     logs.show(&["starting log streaming"])
 }
@@ -179,7 +179,7 @@ pub fn start_by_hand(strike: &Strike, after_ms: u64) -> Result<String> {
     let lab = regent_lab::Lab { launcher: None, ..stage.lab() };
     let server = lab.start_on(machine, Path::new("setpriv"), &words, &stage.log(&name))?;
     strike.hold();
-    owned::quit(&lab, &instance);
+    owned::quit_postmasters(&lab, &instance);
     soon(LOGIN, || !server.is_alive() && stage.processes(machine, Part::Postgres).is_empty());
     stage.must(stage.kill_all(machine));
     drop(reserved);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use regent_lab::process::{Fault as Signal, Life, Process};
+use regent_lab::process::{Process, ProcessSignal as Signal, ProcessState};
 
 use super::Strike;
 use super::strike::counted;
@@ -23,13 +23,13 @@ fn send(strike: &Strike, part: Part, signal: Signal) -> Vec<Process> {
     all
 }
 
-fn count(processes: &[Process], life: Life, within: Duration) -> usize {
-    soon(within, || processes.iter().all(|process| process.life() == life));
-    processes.iter().filter(|process| process.life() == life).count()
+fn count(processes: &[Process], life: ProcessState, within: Duration) -> usize {
+    soon(within, || processes.iter().all(|process| process.state() == life));
+    processes.iter().filter(|process| process.state() == life).count()
 }
 
 fn end(strike: &Strike, part: Part, signal: Signal, within: Duration) -> Result<String> {
-    let gone = count(&send(strike, part, signal), Life::Dead, within);
+    let gone = count(&send(strike, part, signal), ProcessState::Dead, within);
     strike.hold();
     strike.start_again();
     counted(gone, "processes gone")
@@ -45,7 +45,7 @@ pub fn stop(strike: &Strike) -> Result<String> {
 
 pub fn freeze(strike: &Strike, part: Part) -> Result<String> {
     let frozen = send(strike, part, Signal::Freeze);
-    let stopped = count(&frozen, Life::Frozen, AT_ONCE.min(strike.lasts));
+    let stopped = count(&frozen, ProcessState::Frozen, AT_ONCE.min(strike.lasts));
     strike.hold();
     for process in frozen {
         strike.stage.must(process.signal(Signal::Thaw).map_err(Into::into));

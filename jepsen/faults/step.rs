@@ -3,8 +3,8 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use regent_faults::{REACHED, STEP};
-use regent_lab::process::{Fault as Signal, Life, Process};
+use regent_faults::{STEP_FILE, STEP_REACHED_FILE};
+use regent_lab::process::{Process, ProcessSignal as Signal, ProcessState};
 
 use super::Strike;
 use crate::error::{Doing as _, Result};
@@ -22,16 +22,20 @@ pub fn stop_at(strike: &Strike, at: &str, then: Option<&Fault>, after_ms: u64) -
     let stage = strike.stage;
     let file = |machine: &String, name: &str| stage.machine(machine).dir.join(name);
     for machine in &strike.on {
-        drop(fs::remove_file(file(machine, REACHED)));
-        fs::write(file(machine, STEP), if at == INSIDE_PROMOTE { "before Promote" } else { at })?;
+        drop(fs::remove_file(file(machine, STEP_REACHED_FILE)));
+        fs::write(
+            file(machine, STEP_FILE),
+            if at == INSIDE_PROMOTE { "before Promote" } else { at },
+        )?;
     }
-    let has_reached = |machine: &&String| file(machine, REACHED).exists();
+    let has_reached = |machine: &&String| file(machine, STEP_REACHED_FILE).exists();
     let first = retry(REACHES, || strike.on.iter().find(has_reached).doing("see the step reached"));
-    strike.on.iter().for_each(|machine| drop(fs::remove_file(file(machine, STEP))));
+    strike.on.iter().for_each(|machine| drop(fs::remove_file(file(machine, STEP_FILE))));
     strike.begin();
     // Several machines may have reached the step. Each of them stops a moment after its file says so.
     let stopped = |machine: &String| {
-        let is_stopped = |process: &regent_lab::process::Process| process.life() == Life::Frozen;
+        let is_stopped =
+            |process: &regent_lab::process::Process| process.state() == ProcessState::Frozen;
         retry(STOPS, || stage.first_process(machine).filter(is_stopped).doing("see state T")).ok()
     };
     let all: Vec<_> =

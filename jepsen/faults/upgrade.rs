@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use regent_lab::process::Fault as Signal;
+use regent_lab::process::ProcessSignal as Signal;
 
 use super::Strike;
 use crate::error::{Doing as _, Result, fail};

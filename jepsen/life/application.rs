@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use regent_checkers::ledger::{Ledger, Write, is_harmful};
 use regent_clients::sql::{Dialling, Link, Scope, Session, Way};
-use regent_lab::writer::{Access, AccessError, Pace};
+use regent_lab::writer::{AccessError, ClientTiming, DatabaseAccess};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -35,14 +35,14 @@ impl Drop for Task {
 pub struct Application {
     pub ledger: Arc<Mutex<Ledger>>,
     /// The list of hosts. A step that adds or removes an instance changes it.
-    pub access: Arc<Mutex<Access>>,
+    pub access: Arc<Mutex<DatabaseAccess>>,
     pub parts: Vec<u32>,
     writers: Vec<Task>,
 }
 
 impl Application {
     /// No writer runs yet.
-    pub fn new(access: Access) -> Self {
+    pub fn new(access: DatabaseAccess) -> Self {
         let access = Arc::new(Mutex::new(access));
         Self { ledger: Arc::default(), access, parts: Vec::new(), writers: Vec::new() }
     }
@@ -53,7 +53,7 @@ impl Application {
         let dial = move |turn: usize| -> Dialling {
             let access = access.lock().clone();
             Box::pin(async move {
-                let session = access.host(turn % access.hosts.len(), CONNECT).await.ok()?;
+                let session = access.connect_host(turn % access.hosts.len(), CONNECT).await.ok()?;
                 Some(Box::new(session) as Box<dyn Session>)
             })
         };
@@ -109,7 +109,7 @@ impl Chore {
     /// Runs each of `transactions` once, and keeps each open for `hold`.
     pub fn begin(
         runtime: &Handle,
-        access: Access,
+        access: DatabaseAccess,
         transactions: Vec<String>,
         hold: Duration,
         words: &'static [&'static str],
@@ -121,7 +121,8 @@ impl Chore {
                 let began = Instant::now();
                 let once = async {
                     // A closed server refuses the login, and the job tries again.
-                    let Ok((session, _)) = access.writable(Pace::STEADY, 0).await else {
+                    let Ok((session, _)) = access.connect_writable(ClientTiming::STEADY, 0).await
+                    else {
                         return Ok(());
                     };
                     session.batch(&format!("BEGIN; {sql}"), 10 * PATIENCE).await?;

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use regent_clients::Clock;
 use regent_clients::sql::{Epochs, Scope};
-use regent_lab::databases::{self, ADMIN, APP, Cutovers, Engine, Front, Ground, Wanted};
+use regent_lab::databases::{
+    self, ADMIN, APP, CutoverOptions, DatabaseOptions, HaproxyMode, LabEngine, Prerequisites,
+};
 use regent_report::life::{Layout, Origin, Shape};
 
 use super::application::TABLES;
@@ -49,29 +51,29 @@ pub fn stage(
         Layout::Pair => (plan::Layout::Sites, format!("eu:{},us:2", shape.instances)),
     };
     let is_pair = shape.layout == Layout::Pair;
-    let wanted = Wanted {
-        engine: if shape.is_valkey() { Engine::Valkey } else { Engine::Postgres },
+    let wanted = DatabaseOptions {
+        engine: if shape.is_valkey() { LabEngine::Valkey } else { LabEngine::Postgres },
         instances: counts.parse().ok().doing("count the instances")?,
         mode: if shape.lease {
-            regent_core::spec::Mode::Lease
+            regent_core::spec::ReplicationMode::Lease
         } else {
-            regent_core::spec::Mode::Quorum
+            regent_core::spec::ReplicationMode::Quorum
         },
         ttl: Duration::from_millis(TTL_MS),
-        haproxy: Front::Off,
+        haproxy: HaproxyMode::Off,
         envoy: None,
-        keep: false,
+        keep_on_failure: false,
         sites: is_pair,
-        cutovers: Cutovers { backups: !is_pair && !shape.is_valkey(), upgrade_to: None },
+        cutovers: CutoverOptions { backups: !is_pair && !shape.is_valkey(), upgrade_to: None },
     };
-    let mut ground = Ground::survey(&wanted)?;
+    let mut ground = Prerequisites::detect(&wanted)?;
     if is_pair {
         ground.bin_dir =
             setup.sites_postgres.clone().doing("make a pair without --sites-postgres")?;
     } else if shape.older {
         let link = places[1].join(PROGRAMS);
         symlink(oldest.doing("begin on an older version without --older-postgres")?, &link)?;
-        ground.later_bin_dir = Some(std::mem::replace(&mut ground.bin_dir, link));
+        ground.upgrade_bin_dir = Some(std::mem::replace(&mut ground.bin_dir, link));
     }
     let plan = Plan {
         layout,
@@ -148,7 +150,7 @@ impl World<'_> {
         let lab = self.stage.lab();
         self.stage.runtime.block_on(databases::wait_redundant(
             &lab,
-            databases::REDUNDANT,
+            databases::REDUNDANCY_TIMEOUT,
             &|_| {},
         ))?;
         for service in self.stage.databases().services() {
@@ -264,7 +266,7 @@ impl World<'_> {
         let engine = self.stage.databases().engine;
         let address = |at| self.stage.network.address_of_instance(at).to_string();
         let instances: Vec<_> =
-            (0..MOST_HOSTS).map(|at| (address(at), engine.instance(at.into()))).collect();
+            (0..MOST_HOSTS).map(|at| (address(at), engine.instance_name(at.into()))).collect();
         let epochs = match self.shape.layout {
             Layout::Pair => PARTITIONS.map(|(_, value)| Epochs::Partition(value)).to_vec(),
             Layout::Zones | Layout::Regions | Layout::Valkey => vec![Epochs::Timeline],

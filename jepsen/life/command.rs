@@ -53,7 +53,7 @@ impl World<'_> {
         let mut command =
             Command::new(if host.is_some() { "ip".as_ref() } else { self.cli.as_path() });
         if let Some(machine) = host {
-            command.args(["netns", "exec", &self.stage.network.space(machine)]);
+            command.args(["netns", "exec", &self.stage.network.namespace_of(machine)]);
             command
                 .arg(std::env::current_exe()?)
                 .arg("enter")
@@ -272,7 +272,7 @@ impl World<'_> {
         }
         let lab = self.stage.lab();
         let instances = self.stage.databases().instances.into_iter().map(|one| one.id);
-        for machine in lab.nodes.iter().map(|node| node.machine()).chain(instances) {
+        for machine in lab.nodes.iter().map(|node| node.machine_name()).chain(instances) {
             if !self.off.contains(&machine) && self.stage.first_process(&machine).is_none() {
                 self.story.note(&format!("the unit of {machine} starts it again"));
                 self.stage.start_anyway(&machine)?;

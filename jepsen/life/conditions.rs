@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use regent_lab::databases::owned;
 use regent_lab::network::Cut;
-use regent_lab::process::Fault as Signal;
+use regent_lab::process::ProcessSignal as Signal;
 use regent_report::life::Condition;
 
 use super::birth::set;
@@ -156,7 +156,7 @@ impl World<'_> {
                 )?;
             }
             Condition::NodeAway => {
-                on = choose(&self.stage.lab().nodes, pick).doing("find a node")?.machine();
+                on = choose(&self.stage.lab().nodes, pick).doing("find a node")?.machine_name();
                 self.power_off(&on)?;
             }
             Condition::NearlyFullDisk => {
@@ -245,7 +245,7 @@ impl World<'_> {
         std::thread::spawn(move || {
             let mut lasts = true;
             while lasts {
-                let mut startup = owned::by(&lab, &instance);
+                let mut startup = owned::instance_processes(&lab, &instance);
                 startup
                     .retain(|it| is_startup(it.pid) && it.signal(Signal::Freeze).unwrap_or(false));
                 lasts = ends.recv_timeout(REPLAY.0) == Err(RecvTimeoutError::Timeout);

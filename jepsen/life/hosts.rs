@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use nix::mount::{MsFlags, mount};
-use regent_lab::databases::{Databases, LabInstance, file};
+use regent_lab::databases::{LabDatabases, LabInstance, agent_config};
 use regent_lab::network;
 
 use super::world::{Done, World};
@@ -37,7 +37,7 @@ pub fn own(path: &Path, like: &Path, mode: u32) -> Result {
 impl World<'_> {
     /// The option `--config` of an instance's agent.
     pub fn config(&self, name: &str) -> Result<String> {
-        Ok(format!("--config {}", self.instance(name)?.config().display()))
+        Ok(format!("--config {}", self.instance(name)?.config_file().display()))
     }
 
     /// Gives a laid-out instance a disk of its own in memory, its logs, and its agent's file.
@@ -60,11 +60,11 @@ impl World<'_> {
         }
         self.stage.keep_logs(instance)?;
         let service =
-            Databases { service: self.stage.service(&instance.id), ..self.stage.databases() };
-        let text = file::text(&self.stage.lab(), &service, instance)?
+            LabDatabases { service: self.stage.service(&instance.id), ..self.stage.databases() };
+        let text = agent_config::render(&self.stage.lab(), &service, instance)?
             .replace("local all postgres", &format!("local all {}", self.superuser()))
             .replace("[postgres]\n", "[postgres]\nwal_keep_mib = 32\n");
-        Ok(fs::write(instance.config(), text)?)
+        Ok(fs::write(instance.config_file(), text)?)
     }
 
     /// Shrinks the disk of an instance until so many MiB are free; `None` gives it its whole size.
@@ -85,7 +85,7 @@ impl World<'_> {
     pub fn new_host(&mut self, service: &str, like: &str) -> Done<LabInstance> {
         let (like, at) = (self.instance(like)?, self.stage.databases().instances.len());
         let (id, address) = (
-            self.stage.databases().engine.instance(at),
+            self.stage.databases().engine.instance_name(at),
             self.stage.network.address_of_instance(at as u8),
         );
         let instance = LabInstance {
@@ -107,7 +107,7 @@ impl World<'_> {
             let (region, zone) = (instance.region.clone(), instance.zone.clone());
             let machine = network::Machine { name: id.clone(), region, zone, address };
             let network = lab.network.as_mut().doing("find the lab's network")?;
-            network.join(&machine)?;
+            network.create_machine(&machine)?;
             network.machines.push(machine);
             lab.databases.as_mut().doing("find the databases")?.instances.push(instance.clone());
             Ok(())
@@ -153,9 +153,9 @@ impl World<'_> {
     pub fn hand_out(&self, name: &str) -> Result {
         let (instance, pki) = (self.instance(name)?, self.stage.lab().pki_dir());
         let stem = format!("agent-{}+{name}", self.stage.service(name));
-        self.put(&instance, &pki.join("bundle.crt"), &instance.server("ca"))?;
+        self.put(&instance, &pki.join("bundle.crt"), &instance.server_tls_file("ca"))?;
         ["key", "crt"].iter().try_for_each(|end| {
-            self.put(&instance, &pki.join(format!("{stem}.{end}")), &instance.server(end))
+            self.put(&instance, &pki.join(format!("{stem}.{end}")), &instance.server_tls_file(end))
         })
     }
 
@@ -206,7 +206,7 @@ impl World<'_> {
         command.args([
             "netns",
             "exec",
-            &self.stage.network.space(name),
+            &self.stage.network.namespace_of(name),
             "setpriv",
             "--reuid=postgres",
         ]);

@@ -8,7 +8,7 @@ use regent_checkers::Kind;
 use regent_checkers::ledger::{Ledger, Write};
 use regent_clients::sql::Scope;
 use regent_clients::valkey::history;
-use regent_lab::writer::Access;
+use regent_lab::writer::DatabaseAccess;
 use regent_lab::writer::valkey::Session;
 use tokio::time::sleep;
 
@@ -21,7 +21,7 @@ pub const ROWS: &str = "ledger";
 
 /// Adds a number to the set after each pause, on the host that is primary.
 pub async fn write(
-    access: Arc<Mutex<Access>>,
+    access: Arc<Mutex<DatabaseAccess>>,
     scope: Scope,
     ledger: Arc<Mutex<Ledger>>,
     pause: Duration,
@@ -57,6 +57,6 @@ pub async fn write(
 }
 
 /// Runs one command on the first host.
-pub async fn ask(access: &Access, words: &[&str]) -> Result<Vec<String>> {
+pub async fn ask(access: &DatabaseAccess, words: &[&str]) -> Result<Vec<String>> {
     Ok(Session::log_in(access, 0, WITHIN).await?.run(words, WITHIN).await?)
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use regent_checkers::ledger::Shown;
 use regent_lab::databases::{ADMIN, LabInstance};
-use regent_lab::writer::{Access, Session};
+use regent_lab::writer::{DatabaseAccess, Session};
 use regent_report::life::{Condition, Layout, Origin, Shape, Wrong};
 use tokio_postgres::SimpleQueryMessage;
 
@@ -162,13 +162,13 @@ impl World<'_> {
     /// A session, which ends when it is dropped.
     pub fn log_in(&self, user: &str, database: &str, on: &str) -> Result<Session> {
         let instance = self.instance(on)?;
-        let access = Access {
+        let access = DatabaseAccess {
             hosts: vec![(instance.host, instance.port)],
             user: user.to_owned(),
             dbname: database.to_owned(),
             ..self.application.access.lock().clone()
         };
-        Ok(self.stage.runtime.block_on(access.host(0, LOGIN))?)
+        Ok(self.stage.runtime.block_on(access.connect_host(0, LOGIN))?)
     }
 
     pub fn sql_as(&self, user: &str, database: &str, on: &str, text: &str) -> Result<Vec<String>> {
@@ -193,7 +193,8 @@ impl World<'_> {
     /// The reply of a Valkey server to the application.
     pub fn valkey(&self, on: &str, words: &[&str]) -> Result<Vec<String>> {
         let LabInstance { host, port, .. } = self.instance(on)?;
-        let access = Access { hosts: vec![(host, port)], ..self.application.access.lock().clone() };
+        let access =
+            DatabaseAccess { hosts: vec![(host, port)], ..self.application.access.lock().clone() };
         self.stage.runtime.block_on(super::valkey::ask(&access, words))
     }
 

@@ -157,7 +157,7 @@ impl Plan {
             plan.name = file.file_stem().unwrap_or_default().display().to_string();
         }
         if let Some(rule) =
-            plan.finds.iter().find(|it| regent_core::mutant::Mutant::named(it).is_none())
+            plan.finds.iter().find(|it| regent_core::mutant::Mutant::from_name(it).is_none())
         {
             return fail(format!("{} names the rule {rule}, which does not exist", file.display()));
         }

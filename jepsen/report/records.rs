@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use regent_checkers::{Finding, Op, Workload};
-use regent_files::{Atomic, Flush};
+use regent_files::{AtomicWrite, Flush};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -214,7 +214,7 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<T, FileError> {
 /// [`FileError`].
 pub fn write(path: &Path, value: &impl Serialize) -> Result<(), FileError> {
     let text = serde_json::to_string_pretty(value).map_err(of(path))?;
-    let atomic = Atomic { flush: Flush::Nothing, ..Atomic::PUBLIC };
+    let atomic = AtomicWrite { flush: Flush::Nothing, ..AtomicWrite::PUBLIC };
     atomic.replace(path, (text + "\n").as_bytes()).map_err(of(path))
 }
 
@@ -224,7 +224,7 @@ pub fn write(path: &Path, value: &impl Serialize) -> Result<(), FileError> {
 /// [`FileError`].
 pub fn write_compact(path: &Path, value: &impl Serialize) -> Result<(), FileError> {
     let text = serde_json::to_string(value).map_err(of(path))? + "\n";
-    Atomic::PUBLIC.replace(path, text.as_bytes()).map_err(of(path))
+    AtomicWrite::PUBLIC.replace(path, text.as_bytes()).map_err(of(path))
 }
 
 /// Reads a JSON Lines file. A file that does not exist has no lines.

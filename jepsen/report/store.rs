@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use regent_files::Atomic;
+use regent_files::AtomicWrite;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -83,7 +83,7 @@ pub(crate) fn append(results: &Path, series: &str, run: &impl Serialize) -> Resu
     }
     serde_json::to_writer(&mut bytes, run).map_err(records::of(&path))?;
     bytes.push(b'\n');
-    Atomic::PUBLIC.replace(&path, &bytes).map_err(records::of(&path))
+    AtomicWrite::PUBLIC.replace(&path, &bytes).map_err(records::of(&path))
 }
 
 #[cfg(test)]
@@ -123,7 +123,7 @@ mod tests {
     fn the_temporary_file_of_a_killed_writer_is_ignored_and_then_removed() {
         let dir = tempfile::tempdir().unwrap();
         append(dir.path(), "plans", &json!({ "number": 1 })).unwrap();
-        let leftover = dir.path().join(format!("plans.jsonl{}", regent_files::TEMPORARY));
+        let leftover = dir.path().join(format!("plans.jsonl{}", regent_files::TEMP_SUFFIX));
         fs::write(&leftover, "{\"number\":1}\n{\"num").unwrap();
         assert_eq!(numbers(dir.path()), [1]);
         append(dir.path(), "plans", &json!({ "number": 2 })).unwrap();

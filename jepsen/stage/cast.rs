@@ -6,7 +6,7 @@ use std::time::Duration;
 use rand::seq::SliceRandom as _;
 use regent_core::id::ElectionName;
 use regent_lab::network::CLIENT_NAME;
-use regent_lab::{Connections, view_nodes};
+use regent_lab::{Connections, inspect_coordinators};
 use regent_rpc::convert::common::Freshness;
 
 use super::up::HOME;
@@ -39,7 +39,8 @@ impl Stage {
     pub fn chain(&self) -> Result<(String, Vec<String>)> {
         let databases = self.databases();
         let far = || databases.instances.iter().enumerate().filter(|(_, one)| one.region != HOME);
-        let sends = |at| self.runtime.block_on(databases.access().replication(at, PATIENCE)).ok();
+        let sends =
+            |at| self.runtime.block_on(databases.access().replication_status(at, PATIENCE)).ok();
         let relay = far().find(|(at, _)| sends(*at).is_some_and(|it| it.0 + 1 == far().count()));
         let relay = relay.doing("find a relay from which its whole region streams")?.1.id.clone();
         let behind = far().map(|(_, one)| one.id.clone()).filter(|it| *it != relay).collect();
@@ -51,8 +52,8 @@ impl Stage {
         let lab = self.lab();
         let _runtime = self.runtime.enter();
         let connections = Connections::new(&lab, &lab.certificates().admin)?;
-        let leader = self.runtime.block_on(view_nodes(&lab, &connections)).leader;
-        lab.node(leader).map(regent_lab::LabNode::machine).doing("find a leading node")
+        let leader = self.runtime.block_on(inspect_coordinators(&lab, &connections)).leader;
+        lab.node(leader).map(regent_lab::LabNode::machine_name).doing("find a leading node")
     }
 
     /// The machine that holds the lease of the workload `lease`.
@@ -80,13 +81,13 @@ impl Cast {
         let mut standbys: Vec<_> = near.map(|one| one.id.clone()).collect();
         standbys.shuffle(&mut rand::rng());
         let (leader, nodes) = (super::retry(FORMS, || stage.leader())?, stage.lab().nodes);
-        let nodes: Vec<_> = nodes.iter().map(regent_lab::LabNode::machine).collect();
+        let nodes: Vec<_> = nodes.iter().map(regent_lab::LabNode::machine_name).collect();
         let followers: Vec<_> = nodes.iter().filter(|node| **node != leader).cloned().collect();
         let holder = Vec::from_iter(stage.holder_now().ok());
         let candidates =
             HOLDERS.map(str::to_owned).into_iter().filter(|it| !holder.contains(it)).collect();
         let area = |word: &str| -> Result<Vec<String>> {
-            let all = stage.network.parties(word)?.into_iter().map(|(name, _)| name);
+            let all = stage.network.resolve_machines(word)?.into_iter().map(|(name, _)| name);
             Ok(all.filter(|name| !HOLDERS.contains(&name.as_str())).collect())
         };
         let nth = |all: &[String], at: usize| Vec::from_iter(all.get(at).cloned());

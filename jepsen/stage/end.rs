@@ -6,7 +6,7 @@ use std::path::Path;
 
 use regent_lab::Lab;
 use regent_lab::databases::owned;
-use regent_lab::process::{Fault as Signal, Process};
+use regent_lab::process::{Process, ProcessSignal as Signal};
 use regent_report::records::{self, LOGS};
 
 use super::{HOLDERS, Stage};
@@ -28,7 +28,9 @@ impl Stage {
         *looks = pids.map(|pid| (pid, looks.get(&pid).map_or(1, |count| count + 1))).collect();
         let (lab, instances) = (self.lab(), self.databases().instances);
         let young = looks.iter().filter(|(_, count)| **count <= LOOKS).map(|(pid, _)| *pid);
-        let of_lab = |pid| instances.iter().find_map(|instance| owned::if_of(&lab, instance, pid));
+        let of_lab = |pid| {
+            instances.iter().find_map(|instance| owned::instance_process(&lab, instance, pid))
+        };
         young.filter_map(of_lab).for_each(drop);
         Ok(())
     }
@@ -47,7 +49,7 @@ pub fn clean(base: &Path, run: Option<&Path>) -> Result {
     let saved = run.map_or(Ok(()), |run| save_logs(base, &run.join(LOGS)));
     if let Ok(lab) = Lab::open(&base.join("lab")) {
         let runtime = tokio::runtime::Handle::current();
-        runtime.block_on(regent_lab::databases::end(&lab))?;
+        runtime.block_on(regent_lab::databases::stop_all(&lab))?;
         for node in &lab.nodes {
             regent_lab::signal(node, Signal::Kill)?;
             regent_forgetful::unmount_leftover(&node.data_dir)?;

@@ -6,8 +6,8 @@
 use std::time::{Duration, Instant};
 
 use regent_checkers::{Op, Workload};
-use regent_core::role::plan::Phase;
-use regent_lab::databases::look::redundant;
+use regent_core::role::plan::RoleChangePhase;
+use regent_lab::databases::status::check_redundancy;
 use regent_lab::{Connections, wait_ready};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::pb::v1::{Approval, ApprovalTerms, Role};
@@ -107,7 +107,7 @@ impl Stage {
             self.chain()?;
         }
         self.runtime.block_on(async {
-            redundant(&lab).await.map_err(Error)?;
+            check_redundancy(&lab).await.map_err(Error)?;
             wait_ready(&lab, &Connections::new(&lab, &lab.certificates().admin)?, Duration::ZERO)
                 .await?;
             let client = self.client(&lab.endpoints(), SERVES / 10)?;
@@ -181,7 +181,10 @@ fn is_settled(role: &Role) -> Result {
     if role.fence.is_some() || role.paused.is_some() {
         return fail(format!("{} is paused, or has an open fence", role.service));
     }
-    if [Phase::Prepare, Phase::Drain, Phase::Promote].iter().any(|it| it.as_str() == role.phase) {
+    if [RoleChangePhase::Prepare, RoleChangePhase::Drain, RoleChangePhase::Promote]
+        .iter()
+        .any(|it| it.as_str() == role.phase)
+    {
         return fail(format!("{} has an operation in the phase {}", role.service, role.phase));
     }
     Ok(())

@@ -14,8 +14,8 @@ use regent_clients::routes::{self, Source};
 use regent_clients::sql::{Epochs, Link, Scope, Way};
 use regent_clients::{Crew, Journal, bank, changes, journal, resource, valkey};
 use regent_core::mutant::{self, Mutant};
-use regent_lab::databases::{Databases, HOST};
-use regent_lab::writer::{Access, Pace};
+use regent_lab::databases::{HOST, LabDatabases};
+use regent_lab::writer::{ClientTiming, DatabaseAccess};
 use regent_rpc::client::{Client, SessionOptions};
 
 use super::{DNS, HOLDERS, PARTITIONS, Stage, retry};
@@ -76,8 +76,8 @@ impl Load {
         if stage.plan.runs(Workload::Lease) {
             let listener = tokio::net::UnixListener::bind(stage.base.join(GUARD))?;
             // The guard runs in the suite's process, which has all rules in the next run again.
-            let rule = stage.machine(HOLDERS[0]).dir.join(regent_faults::MUTANT);
-            let rule = Mutant::named(&std::fs::read_to_string(rule)?);
+            let rule = stage.machine(HOLDERS[0]).dir.join(regent_faults::MUTANT_FILE);
+            let rule = Mutant::from_name(&std::fs::read_to_string(rule)?);
             let admit: resource::Admit =
                 Arc::new(move |guard, epoch| mutant::with(rule, || guard.admit(epoch).is_ok()));
             load.crew.start("guard", |running| resource::guard(listener, admit, running));
@@ -88,7 +88,7 @@ impl Load {
 
     fn start_in_service(&mut self, stage: &Stage) -> Result {
         let databases = stage.databases();
-        let access = Access { dbname: DATABASE.to_owned(), ..databases.access() };
+        let access = DatabaseAccess { dbname: DATABASE.to_owned(), ..databases.access() };
         let scope = scope(&databases, &databases.service, "regent.", Epochs::Table);
         allow_clients(stage)?;
         run_sql(
@@ -97,7 +97,7 @@ impl Load {
             &format!("{}; {}", append::table("regent."), bank::table("regent.")),
         )?;
         let through = |path: &str, port: u16| {
-            way(path, Access { hosts: vec![(HOST.to_owned(), port)], ..access.clone() })
+            way(path, DatabaseAccess { hosts: vec![(HOST.to_owned(), port)], ..access.clone() })
         };
         let haproxy =
             through("haproxy", databases.haproxy.as_ref().doing("find HAProxy")?.write.port);
@@ -127,7 +127,9 @@ impl Load {
         let scope = scope(&databases, &databases.service, "", Epochs::Table);
         let (lists, servers) = (Lists::of(&scope), valkey::Servers::of(databases.clone()));
         let nodes = Vec::from_iter(lab.nodes.iter().filter_map(|node| node.sentinel.clone()));
-        let locals = (0..).zip(&databases.instances).map(|(at, one)| Local(at, lab.space(&one.id)));
+        let locals = (0..)
+            .zip(&databases.instances)
+            .map(|(at, one)| Local(at, lab.network_namespace(&one.id)));
         for way in
             [Hosts, Hosts, Sentinels(nodes.clone()), Sentinels(nodes)].into_iter().chain(locals)
         {
@@ -159,13 +161,19 @@ impl Load {
 
     /// Starts a client on each of `ways`, and one on the machine of each instance. That one stays on
     /// its side of a cut, where a second primary would acknowledge.
-    fn start_appends(&mut self, stage: &Stage, scope: &Scope, access: &Access, mut ways: Vec<Way>) {
+    fn start_appends(
+        &mut self,
+        stage: &Stage,
+        scope: &Scope,
+        access: &DatabaseAccess,
+        mut ways: Vec<Way>,
+    ) {
         let Some(journal) = self.journals.get(&Workload::Append) else { return };
         self.paths.extend(ways.iter().map(|way| way.path.clone()));
         for ((_, name), host) in scope.instances.iter().zip(&access.hosts) {
-            let access = Access {
+            let access = DatabaseAccess {
                 hosts: vec![host.clone()],
-                from: stage.lab().space(name),
+                source_namespace: stage.lab().network_namespace(name),
                 ..access.clone()
             };
             let local = Way::of(&format!("local/{name}"), access, LOCAL_PATIENCE);
@@ -192,10 +200,11 @@ impl Load {
         for node in stage.lab().nodes {
             if let Some(address) = node.sentinel.clone() {
                 let (access, instances) = (databases.access(), instances.clone());
-                let path = format!("sentinel/{}", node.machine());
+                let path = format!("sentinel/{}", node.machine_name());
                 all.push((path, Source::Sentinel { address, access, instances }, 150));
             }
-            let (machine, zone, instances) = (node.machine(), DNS.1.to_owned(), instances.clone());
+            let (machine, zone, instances) =
+                (node.machine_name(), DNS.1.to_owned(), instances.clone());
             let address = (stage.address(&machine)?, DNS.0).into();
             all.push((format!("dns/{machine}"), Source::Dns { address, zone, instances }, 150));
             all.push((machine, Source::Node(stage.client(&[node.grpc], PATIENCE)?), 150));
@@ -230,7 +239,7 @@ impl Load {
             // A reader that stays with its node also asks a deposed leader.
             let client = stage.client(std::slice::from_ref(&node.grpc), PATIENCE / 2)?;
             for _ in 0..READERS {
-                let (client, path, all) = (client.clone(), node.machine(), elections.clone());
+                let (client, path, all) = (client.clone(), node.machine_name(), elections.clone());
                 self.crew.start("reader", |running| {
                     election::read(client, path, all, ms(220), journal.clone(), running)
                 });
@@ -277,11 +286,11 @@ impl Load {
     }
 }
 
-fn way(path: &str, access: Access) -> Way {
+fn way(path: &str, access: DatabaseAccess) -> Way {
     Way::of(path, access, PATIENCE)
 }
 
-fn scope(databases: &Databases, name: &str, tables: &'static str, epochs: Epochs) -> Scope {
+fn scope(databases: &LabDatabases, name: &str, tables: &'static str, epochs: Epochs) -> Scope {
     let instances = databases.instances.iter().map(|one| (one.host.clone(), one.id.clone()));
     Scope { name: name.to_owned(), tables, epochs, instances: instances.collect() }
 }
@@ -293,9 +302,9 @@ fn beginning_at(stage: &Stage, at: usize) -> Result<Client> {
     stage.client(&endpoints, PATIENCE)
 }
 
-fn run_sql(stage: &Stage, access: &Access, sql: &str) -> Result {
+fn run_sql(stage: &Stage, access: &DatabaseAccess, sql: &str) -> Result {
     stage.runtime.block_on(async {
-        let (session, _) = access.writable_within(Pace::STEADY, 0, LAST_READS).await?;
+        let (session, _) = access.writable_within(ClientTiming::STEADY, 0, LAST_READS).await?;
         Ok(session.batch(sql, LAST_READS).await?)
     })
 }
@@ -310,13 +319,13 @@ fn allow_clients(stage: &Stage) -> Result {
         .doing("find the primary")?;
     let passwords = std::fs::read_to_string(primary.passfile())?;
     let password = passwords.lines().find_map(|line| line.split_once(":regent_agent:"));
-    let access = Access {
+    let access = DatabaseAccess {
         hosts: vec![(HOST.to_owned(), primary.port)],
         user: "regent_agent".to_owned(),
         password: password.doing("find the agent's password")?.1.to_owned(),
         dbname: DATABASE.to_owned(),
-        from: stage.lab().space(&primary.id),
-        via: None,
+        source_namespace: stage.lab().network_namespace(&primary.id),
+        write_proxy: None,
     };
     let user = databases.user;
     let sql = format!(
@@ -345,7 +354,7 @@ fn read_all(stage: &Stage, lists: &[(Scope, Lists)], journal: &Journal) -> Resul
         } else {
             DATABASE.to_owned()
         };
-        primaries.push(Access { hosts: Vec::from_iter(host), dbname, ..service.access() });
+        primaries.push(DatabaseAccess { hosts: Vec::from_iter(host), dbname, ..service.access() });
     }
     if let [one, other] = primaries.as_slice() {
         // Sites that stay different are the checker's finding.
@@ -363,10 +372,10 @@ fn read_all(stage: &Stage, lists: &[(Scope, Lists)], journal: &Journal) -> Resul
 }
 
 /// A sum over all lists of a site.
-fn sum(stage: &Stage, access: &Access) -> Option<String> {
+fn sum(stage: &Stage, access: &DatabaseAccess) -> Option<String> {
     let sql = "SELECT coalesce(sum(hashtextextended(l::text, 0)), 0)::text FROM lists l";
     stage.runtime.block_on(async {
-        let session = access.host(0, PATIENCE).await.ok()?;
+        let session = access.connect_host(0, PATIENCE).await.ok()?;
         Some(
             tokio::time::timeout(PATIENCE, session.client().query_one(sql, &[]))
                 .await

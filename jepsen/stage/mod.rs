@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use regent_clients::Clock;
 use regent_forgetful::Mount;
-use regent_lab::databases::{Databases, LabInstance};
+use regent_lab::databases::{LabDatabases, LabInstance};
 use regent_lab::network::Network;
 use regent_lab::process::Process;
 use regent_lab::{Lab, LabNode};
@@ -115,12 +115,12 @@ impl Stage {
         changed
     }
 
-    pub fn databases(&self) -> Databases {
+    pub fn databases(&self) -> LabDatabases {
         self.lab.lock().databases.clone().expect("a stage has databases")
     }
 
     pub fn node(&self, machine: &str) -> Option<LabNode> {
-        self.lab.lock().nodes.iter().find(|node| node.machine() == machine).cloned()
+        self.lab.lock().nodes.iter().find(|node| node.machine_name() == machine).cloned()
     }
 
     pub fn instance(&self, machine: &str) -> Option<LabInstance> {
@@ -137,7 +137,7 @@ impl Stage {
     }
 
     pub fn address(&self, machine: &str) -> Result<Ipv4Addr> {
-        Ok(self.network.parties(machine)?[0].1)
+        Ok(self.network.resolve_machines(machine)?[0].1)
     }
 
     pub fn disk(&self, machine: &str) -> Result<Mount> {
@@ -174,8 +174,8 @@ impl Stage {
 
     /// The variables with which a drill's probe logs in as the application.
     pub fn login(&self) -> [(&'static str, String); 4] {
-        let Databases { user, dbname, password, .. } = self.databases();
-        let [.., file] = regent_lab::databases::file::of_valkey(&self.lab());
+        let LabDatabases { user, dbname, password, .. } = self.databases();
+        let [.., file] = regent_lab::databases::agent_config::valkey_files(&self.lab());
         let settings = serde_json::json!({ "user": user, "password_file": file }).to_string();
         [
             ("PGUSER", user),

@@ -18,7 +18,7 @@ impl Stage {
     pub(super) fn start_pgbouncer(&self, dbname: &str) -> Result<u16> {
         let (dir, databases) = (self.base.join("pool"), self.databases());
         fs::create_dir(&dir)?;
-        let port = ports::free(1).doing("find a free port")?[0];
+        let port = ports::find_free(1).doing("find a free port")?[0];
         let path = |name: &str| dir.join(name).display().to_string();
         let [list, users, config, passfile] =
             ["databases.ini", "users.txt", "pgbouncer.ini", "pgpass"].map(path);

@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use regent_lab::databases::{owned, start_agent};
-use regent_lab::process::{Fault as Signal, Process};
+use regent_lab::process::{Process, ProcessSignal as Signal};
 
 use super::{HOLDERS, Stage, soon};
 use crate::error::{Result, fail};
@@ -54,11 +54,11 @@ impl Stage {
         let Some(instance) = self.instance(machine).filter(|_| part != Part::Agent) else {
             return Vec::from_iter(first);
         };
-        let mut others = owned::by(&self.lab(), &instance);
+        let mut others = owned::instance_processes(&self.lab(), &instance);
         others.retain(|process| {
             let words = words(process);
             let is_postmaster = words.contains("postgres -D") && !words.contains(" -C ")
-                || owned::is_driven(&instance, process.pid);
+                || owned::is_driver_server(&instance, process.pid);
             match part {
                 Part::Machine | Part::Agent => Some(process) != first.as_ref(),
                 Part::Fencer => words.contains("fencer init"),

@@ -10,13 +10,15 @@ use regent_clients::Clock;
 use regent_core::command::Expect;
 use regent_core::id::ServiceName;
 use regent_forgetful::{Disk, Mount};
-use regent_lab::databases::{self, Engine, Front, Ground, LabInstance, Wanted};
+use regent_lab::databases::{
+    self, DatabaseOptions, HaproxyMode, LabEngine, LabInstance, Prerequisites,
+};
 use regent_lab::network::Network;
-use regent_lab::process::Fault as Signal;
-use regent_lab::regions::{Counts, Delay};
+use regent_lab::process::ProcessSignal as Signal;
+use regent_lab::regions::{Delay, RegionCounts};
 use regent_lab::{Connections, Lab, LabNode, Launcher, Profile, network};
 use regent_rpc::convert::common::Freshness;
-use regent_rpc::convert::topology::spec_in;
+use regent_rpc::convert::topology::spec_from_proto;
 
 use super::machine::Machine;
 use super::resolver::DOMAIN;
@@ -31,11 +33,11 @@ const READY: Duration = Duration::from_secs(30);
 /// The last bytes of the holders' addresses follow this one.
 const FIRST_HOLDER: u8 = 50;
 
-fn counts(text: &str) -> Counts {
+fn counts(text: &str) -> RegionCounts {
     text.parse().expect("a constant")
 }
 
-fn lab_plan(plan: &Plan, setup: &Setup, base: &Path) -> Result<regent_lab::Plan> {
+fn lab_plan(plan: &Plan, setup: &Setup, base: &Path) -> Result<regent_lab::LabPlan> {
     let launcher = Launcher {
         program: std::env::current_exe()?,
         words: vec!["enter".to_owned(), base.join("machines").display().to_string()],
@@ -46,26 +48,26 @@ fn lab_plan(plan: &Plan, setup: &Setup, base: &Path) -> Result<regent_lab::Plan>
     } else {
         setup.binary.clone()
     };
-    let lab = regent_lab::Plan {
+    let lab = regent_lab::LabPlan {
         dir: base.join("lab"),
         binary,
         nodes: 3,
         network: true,
         sentinel: plan.layout == Layout::Valkey,
         launcher: Some(launcher),
-        ..regent_lab::Plan::default()
+        ..regent_lab::LabPlan::default()
     };
     if plan.layout != Layout::Regions {
         return Ok(lab);
     }
     let delay = Delay { between: (HOME.into(), "us".into()), one_way: Duration::from_millis(20) };
     let regions = counts("eu:1,us:1,ap:1").regions;
-    Ok(regent_lab::Plan { regions, delays: vec![delay], profile: Profile::Wan, ..lab })
+    Ok(regent_lab::LabPlan { regions, delays: vec![delay], profile: Profile::Wan, ..lab })
 }
 
-fn wanted(plan: &Plan) -> Wanted {
-    Wanted {
-        engine: if plan.layout == Layout::Valkey { Engine::Valkey } else { Engine::Postgres },
+fn wanted(plan: &Plan) -> DatabaseOptions {
+    DatabaseOptions {
+        engine: if plan.layout == Layout::Valkey { LabEngine::Valkey } else { LabEngine::Postgres },
         instances: counts(match plan.layout {
             Layout::Zones | Layout::Valkey => "3",
             Layout::Regions if plan.relays => "eu:3,us:3",
@@ -73,13 +75,13 @@ fn wanted(plan: &Plan) -> Wanted {
             Layout::Sites => "eu:3,us:3",
         }),
         mode: match plan.mode {
-            Mode::Quorum => regent_core::spec::Mode::Quorum,
-            Mode::Lease => regent_core::spec::Mode::Lease,
+            Mode::Quorum => regent_core::spec::ReplicationMode::Quorum,
+            Mode::Lease => regent_core::spec::ReplicationMode::Lease,
         },
         ttl: Duration::from_millis(plan.ttl_ms),
-        haproxy: if plan.layout == Layout::Sites { Front::Off } else { Front::Require },
+        haproxy: if plan.layout == Layout::Sites { HaproxyMode::Off } else { HaproxyMode::Require },
         envoy: None,
-        keep: false,
+        keep_on_failure: false,
         sites: plan.layout == Layout::Sites,
         cutovers: Default::default(),
     }
@@ -90,7 +92,7 @@ impl Stage {
     /// [`super::clean`] removes what was made.
     pub fn up(plan: &Plan, setup: &Setup, run: &Path, base: &Path, clock: Clock) -> Result<Self> {
         let (runtime, wanted) = (tokio::runtime::Handle::current(), wanted(plan));
-        let mut ground = Ground::survey(&wanted)?;
+        let mut ground = Prerequisites::detect(&wanted)?;
         if plan.layout == Layout::Sites {
             ground.bin_dir =
                 setup.sites_postgres.clone().doing("make sites without --sites-postgres")?;
@@ -102,7 +104,9 @@ impl Stage {
         stage.network = stage.change_lab(join_holders)?;
         stage.prepare_nodes()?;
         stage.prepare_instances()?;
-        stage.change_lab(|lab| Ok(runtime.block_on(databases::begin(lab, &ground, &|_| {}))?))?;
+        stage.change_lab(|lab| {
+            Ok(runtime.block_on(databases::start_instances(lab, &ground, &|_| {}))?)
+        })?;
         // The lab does not sync the files that it installs.
         stage.disks.lock().values().for_each(|mount| mount.disk().settle());
         if plan.layout == Layout::Regions || plan.hold {
@@ -116,14 +120,14 @@ impl Stage {
         plan: &Plan,
         setup: &Setup,
         [run, base]: [&Path; 2],
-        wanted: &Wanted,
-        ground: &Ground,
+        wanted: &DatabaseOptions,
+        ground: &Prerequisites,
         clock: Clock,
     ) -> Result<Self> {
         let (runtime, nodes) =
             (tokio::runtime::Handle::current(), (1..=3).map(|id| format!("node-{id}")));
-        for name in
-            nodes.chain((0..wanted.instances.total as usize).map(|at| wanted.engine.instance(at)))
+        for name in nodes
+            .chain((0..wanted.instances.total as usize).map(|at| wanted.engine.instance_name(at)))
         {
             Machine::make(base.join("machines").join(name), &setup.mutant)?;
         }
@@ -131,9 +135,9 @@ impl Stage {
         fs::create_dir(base.join("logs"))?;
         fs::set_permissions(base.join("logs"), Permissions::from_mode(0o755))?;
         let (mut lab, _) = runtime.block_on(regent_lab::up(&lab_plan(plan, setup, base)?))?;
-        runtime.block_on(databases::lay_out(&mut lab, wanted, ground, &|_| {}))?;
+        runtime.block_on(databases::prepare_instances(&mut lab, wanted, ground, &|_| {}))?;
         for node in &lab.nodes {
-            symlink(&node.log, base.join("logs").join(format!("{}.log", node.machine())))?;
+            symlink(&node.log, base.join("logs").join(format!("{}.log", node.machine_name())))?;
         }
         Self::of(lab, plan.clone(), [run.to_owned(), base.to_owned(), setup.binary.clone()], clock)
     }
@@ -147,7 +151,7 @@ impl Stage {
             let run_dir = self.base.join(format!("{}.run", instance.id));
             fs::create_dir(&run_dir)?;
             symlink(run_dir, instance.data_dir().with_extension("run"))?;
-            ("valkey", instance.driven_log())
+            ("valkey", instance.driver_server_log())
         };
         let server_log = self.base.join("logs").join(format!("{}-{engine}.log", instance.id));
         let owner = instance.dir.metadata()?;
@@ -159,7 +163,7 @@ impl Stage {
 
     /// Writes the configuration of a node. With `joins` the node does not begin a cluster.
     pub fn configure(&self, node: &LabNode, joins: bool) -> Result {
-        let whole = regent_lab::config::text(&self.lab(), node)?;
+        let whole = regent_lab::config::render(&self.lab(), node)?;
         let own = whole.split_once("[[initial_members]]").map_or("", |(own, _)| own);
         let mut file = fs::File::create(&node.config)?;
         if joins {
@@ -167,7 +171,7 @@ impl Stage {
         } else {
             write!(file, "{whole}")?
         }
-        let (address, (port, zone)) = (self.address(&node.machine())?, DNS);
+        let (address, (port, zone)) = (self.address(&node.machine_name())?, DNS);
         Ok(write!(file, "\n[dns]\nlisten = \"{address}:{port}\"\nzone = \"{zone}\"\n")?)
     }
 
@@ -176,11 +180,11 @@ impl Stage {
         let nodes = self.lab().nodes;
         nodes.iter().try_for_each(|node| regent_lab::signal(node, Signal::Kill).map(drop))?;
         for node in &nodes {
-            self.kill_all(&node.machine())?;
+            self.kill_all(&node.machine_name())?;
             self.configure(node, false)?;
-            self.mount(&node.machine(), &node.data_dir)?;
+            self.mount(&node.machine_name(), &node.data_dir)?;
         }
-        nodes.iter().try_for_each(|node| self.start_anyway(&node.machine()))?;
+        nodes.iter().try_for_each(|node| self.start_anyway(&node.machine_name()))?;
         let lab = self.lab();
         self.runtime.block_on(async {
             let connections = Connections::new(&lab, &lab.certificates().admin)?;
@@ -190,7 +194,7 @@ impl Stage {
 
     fn prepare_instances(&self) -> Result {
         let lab = self.lab();
-        self.runtime.block_on(databases::make_first_data(&lab, &|_| {}))?;
+        self.runtime.block_on(databases::init_first_primaries(&lab, &|_| {}))?;
         if self.plan.has(Family::Dns) {
             self.resolve_names()?;
         }
@@ -209,14 +213,14 @@ impl Stage {
         self.runtime.spawn(self.resolver.clone().serve(socket, self.network.clone()));
         for instance in self.databases().instances {
             self.machine(&instance.id).use_resolver(address)?;
-            let mut text = fs::read_to_string(instance.config())?;
+            let mut text = fs::read_to_string(instance.config_file())?;
             for node in self.lab().nodes {
                 text = text.replace(
                     &node.grpc,
-                    &format!("{}.{DOMAIN}:{}", node.machine(), network::port::GRPC),
+                    &format!("{}.{DOMAIN}:{}", node.machine_name(), network::port::GRPC),
                 );
             }
-            fs::write(instance.config(), text)?;
+            fs::write(instance.config_file(), text)?;
         }
         Ok(())
     }
@@ -237,7 +241,7 @@ impl Stage {
         let name = ServiceName::parse(&self.databases().service)?;
         let shown = client.get_service(&name, Freshness::Linearizable).await?;
         let spec = shown.service.and_then(|service| service.spec).doing("read the service")?;
-        let mut spec = spec_in(spec).map_err(|error| Error(format!("{error:?}")))?;
+        let mut spec = spec_from_proto(spec).map_err(|error| Error(format!("{error:?}")))?;
         if self.plan.layout == Layout::Regions {
             spec.policy.placement.primary_regions = vec![HOME.to_owned()];
         }
@@ -263,7 +267,7 @@ fn join_holders(lab: &mut Lab) -> Result<Network> {
         let (address, region) = (network.address_of_instance(at), region.clone());
         let machine =
             network::Machine { name: name.to_owned(), region, zone: "holders".to_owned(), address };
-        network.join(&machine)?;
+        network.create_machine(&machine)?;
         network.machines.push(machine);
     }
     Ok(network.clone())

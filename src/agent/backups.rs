@@ -6,56 +6,57 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use regent_core::role::condition::ConditionKind;
-use regent_core::role::observe::Run;
-use regent_engine::{ArchiveSurvey, Archiver, ServerProcess};
+use regent_core::role::observe::ServerRunState;
+use regent_engine::{ArchiveScan, Archiver, ServerProcess};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::beat::Beat;
-use crate::cutover::Situation;
-use crate::report::Report;
+use crate::cutover::CutoverInput;
+use crate::report::TaskReport;
 use crate::step_error::failed;
+use crate::ticker::Ticker;
 
 /// Between two looks at the archiver.
-const LOOK: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// A new primary first serves the clients that come back.
-const SETTLE: Duration = Duration::from_secs(1);
+const SETTLE_DELAY: Duration = Duration::from_secs(1);
 /// Between two lists of the archive. A list that is slow is asked for more seldom.
-const SURVEY: Duration = Duration::from_secs(60);
+const SCAN_INTERVAL: Duration = Duration::from_secs(60);
 /// Between two looks for a backup that `regent agent backup` has taken.
-const NOTICE: Duration = Duration::from_secs(2);
+const NEW_BACKUP_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Between two backups that a gap starts, and the longest pause after one that has failed.
-const BACKUP_AGAIN: Duration = Duration::from_secs(600);
+const BACKUP_RETRY_INTERVAL: Duration = Duration::from_secs(600);
 /// The last WAL of replaced data is reported as missing after this long, also if the backup program hangs.
-const KEPT_WITHIN: Duration = Duration::from_secs(120);
+const REPLACED_WAL_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a switchover waits to learn whether the archive has the next timeline, and then for a survey.
-const PROBE_WITHIN: Duration = Duration::from_secs(3);
-const SURVEY_WITHIN: Duration = Duration::from_secs(20);
+const TIMELINE_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Reports when archiving fails on a primary, whoever has set it up. With a backup program, it first prepares
 /// the archive each time that this instance becomes primary.
-pub(crate) async fn keep(
+pub(crate) async fn maintain_archive(
     engine: Arc<dyn Archiver>,
     server: Arc<dyn ServerProcess>,
     has_program: bool,
-    beat: Beat,
-    mut situation: watch::Receiver<Situation>,
-    reports: mpsc::UnboundedSender<Report>,
+    ticker: Ticker,
+    mut situation: watch::Receiver<CutoverInput>,
+    reports: mpsc::UnboundedSender<TaskReport>,
 ) {
-    let tell = |detail| drop(reports.send(Report::Condition(ConditionKind::ArchiveFails, detail)));
+    let tell =
+        |detail| drop(reports.send(TaskReport::Condition(ConditionKind::ArchiveFails, detail)));
     loop {
         let run = situation.borrow().serves_as;
         let work = async {
-            sleep(SETTLE).await;
+            sleep(SETTLE_DELAY).await;
             match run {
-                Some(Run::Primary) => {
+                Some(ServerRunState::Primary) => {
                     if has_program {
                         prepare(&*engine, &*server, tell).await;
                     }
-                    watch_archive(&*engine, has_program, &beat, &reports, tell).await;
+                    watch_archive(&*engine, has_program, &ticker, &reports, tell).await;
                 }
                 // The primary may have changed since the restore, and only this host has that WAL.
-                Some(_) if has_program => archive_kept(&*engine, tell).await,
+                Some(_) if has_program => archive_replaced_wal(&*engine, tell).await,
                 _ => {}
             }
             std::future::pending().await
@@ -67,9 +68,9 @@ pub(crate) async fn keep(
             }
         }
         tell(None);
-        if run == Some(Run::Primary) {
-            tell_findings(&reports, &ArchiveSurvey::default(), None);
-            let _ = reports.send(Report::Restorable(None));
+        if run == Some(ServerRunState::Primary) {
+            report_findings(&reports, &ArchiveScan::default(), None);
+            let _ = reports.send(TaskReport::Restorable(None));
         }
     }
 }
@@ -79,17 +80,17 @@ async fn prepare(engine: &dyn Archiver, server: &dyn ServerProcess, tell: impl F
     loop {
         match engine.prepare_archive().await {
             Ok(added) => break tracing::info!(added, "the archive is ready"),
-            Err(error) => tell(Some(failed("")(error).why)),
+            Err(error) => tell(Some(failed("")(error).reason)),
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     // A new service writes WAL before its archive exists. After three failures PostgreSQL's archiver sleeps
     // for a minute, and a reload wakes it.
     let fails = async || matches!(engine.archive_trouble().await, Ok(Some(_)));
     if fails().await && server.reload().await.is_ok() {
-        let until = Instant::now() + LOOK;
+        let until = Instant::now() + POLL_INTERVAL;
         while Instant::now() < until && fails().await {
-            sleep(SETTLE).await;
+            sleep(SETTLE_DELAY).await;
         }
     }
 }
@@ -98,8 +99,8 @@ async fn prepare(engine: &dyn Archiver, server: &dyn ServerProcess, tell: impl F
 async fn watch_archive(
     engine: &dyn Archiver,
     has_program: bool,
-    beat: &Beat,
-    reports: &mpsc::UnboundedSender<Report>,
+    ticker: &Ticker,
+    reports: &mpsc::UnboundedSender<TaskReport>,
     tell: impl Fn(Option<String>),
 ) {
     let (unlisted, kept) = (Mutex::new(None), Mutex::new(None));
@@ -108,15 +109,15 @@ async fn watch_archive(
             if let Ok(trouble) = engine.archive_trouble().await {
                 tell(trouble.or_else(|| unlisted.lock().clone()).or_else(|| kept.lock().clone()));
             }
-            beat.pause(LOOK).await;
+            ticker.pause(POLL_INTERVAL).await;
         }
     };
     let ((gap, gaps), failure) = (watch::channel(false), Mutex::new(None));
     let archive = async {
         if has_program {
             tokio::join!(
-                archive_kept(engine, |why| *kept.lock() = why),
-                survey(engine, beat, reports, (&unlisted, &failure), gap),
+                archive_replaced_wal(engine, |why| *kept.lock() = why),
+                scan_archive_loop(engine, ticker, reports, (&unlisted, &failure), gap),
                 close_gaps(engine, gaps, &failure)
             );
         }
@@ -126,13 +127,13 @@ async fn watch_archive(
 
 /// Tries until the archive has the last WAL of the data that a restore has replaced. Without that WAL,
 /// a later restore could follow the history of the staged copy (R7).
-async fn archive_kept(engine: &dyn Archiver, tell: impl Fn(Option<String>)) {
+async fn archive_replaced_wal(engine: &dyn Archiver, tell: impl Fn(Option<String>)) {
     let lacks = |why: &str| {
         tell(Some(format!("cannot archive the last WAL written before the restore: {why}")));
     };
     loop {
         let mut attempt = engine.archive_kept();
-        let result = match timeout(KEPT_WITHIN, &mut attempt).await {
+        let result = match timeout(REPLACED_WAL_TIMEOUT, &mut attempt).await {
             Ok(result) => result,
             Err(_) => {
                 lacks("the backup program has not finished");
@@ -144,17 +145,17 @@ async fn archive_kept(engine: &dyn Archiver, tell: impl Fn(Option<String>)) {
             Ok(added) => {
                 break tracing::info!(added, "archived the last WAL written before the restore");
             }
-            Err(error) => lacks(&failed("")(error).why),
+            Err(error) => lacks(&failed("")(error).reason),
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     tell(None);
 }
 
 /// Reports the conditions of a survey. `failure` is that of the agent's last backup.
-fn tell_findings(
-    reports: &mpsc::UnboundedSender<Report>,
-    found: &ArchiveSurvey,
+fn report_findings(
+    reports: &mpsc::UnboundedSender<TaskReport>,
+    found: &ArchiveScan,
     failure: Option<String>,
 ) {
     let gap = match &found.gap {
@@ -172,37 +173,37 @@ fn tell_findings(
         (ConditionKind::ArchiveUnreadable, found.unreadable.clone()),
         (ConditionKind::ArchiveForeign, found.foreign.clone()),
     ] {
-        let _ = reports.send(Report::Condition(kind, detail));
+        let _ = reports.send(TaskReport::Condition(kind, detail));
     }
 }
 
 /// Reports what the archive can restore, and its conditions. `unlisted` gets the reason why it cannot be
 /// listed.
-async fn survey(
+async fn scan_archive_loop(
     engine: &dyn Archiver,
-    beat: &Beat,
-    reports: &mpsc::UnboundedSender<Report>,
+    ticker: &Ticker,
+    reports: &mpsc::UnboundedSender<TaskReport>,
     (unlisted, failure): (&Mutex<Option<String>>, &Mutex<Option<String>>),
     has_gap: watch::Sender<bool>,
 ) {
-    let needs_backup = |it: &ArchiveSurvey| it.gap.is_some() || it.lacks_backup;
+    let needs_backup = |it: &ArchiveScan| it.gap.is_some() || it.lacks_backup;
     loop {
         let (backup, begun) = (engine.last_backup().await, Instant::now());
-        let found = engine.survey_archive().await.map_err(|error| failed("")(error).why);
+        let found = engine.scan_archive().await.map_err(|error| failed("")(error).reason);
         // Until the data has recorded its archive, another host could begin one.
         let is_settled = found
             .as_ref()
             .is_ok_and(|it| it.is_recorded && !needs_backup(it) && it.unreadable.is_none());
-        let next =
-            Instant::now() + (if is_settled { SURVEY } else { LOOK }).max(begun.elapsed() * 20);
+        let next = Instant::now()
+            + (if is_settled { SCAN_INTERVAL } else { POLL_INTERVAL }).max(begun.elapsed() * 20);
         *unlisted.lock() = found.as_ref().err().cloned();
         if let Ok(found) = found {
             has_gap.send_replace(needs_backup(&found));
-            tell_findings(reports, &found, failure.lock().clone());
-            let _ = reports.send(Report::Restorable(Some(found.restorable)));
+            report_findings(reports, &found, failure.lock().clone());
+            let _ = reports.send(TaskReport::Restorable(Some(found.restorable)));
         }
         while Instant::now() < next && engine.last_backup().await == backup {
-            beat.pause(NOTICE).await;
+            ticker.pause(NEW_BACKUP_POLL_INTERVAL).await;
         }
     }
 }
@@ -211,20 +212,20 @@ async fn survey(
 /// its number (D9). An archive that is slow or down must not prevent the switchover.
 pub(crate) async fn report_new_timelines(
     engine: &dyn Archiver,
-    reports: &mpsc::UnboundedSender<Report>,
+    reports: &mpsc::UnboundedSender<TaskReport>,
 ) {
-    if timeout(PROBE_WITHIN, engine.has_next_timeline()).await != Ok(true) {
+    if timeout(TIMELINE_PROBE_TIMEOUT, engine.has_next_timeline()).await != Ok(true) {
         return;
     }
-    let Ok(Ok(found)) = timeout(SURVEY_WITHIN, engine.survey_archive()).await else {
+    let Ok(Ok(found)) = timeout(SCAN_TIMEOUT, engine.scan_archive()).await else {
         tracing::warn!(
             "the WAL archive contains a later timeline than this server's, but the archive cannot \
              be listed to check it; continuing the switchover"
         );
         return;
     };
-    let _ = reports.send(Report::Condition(ConditionKind::ArchiveForeign, found.foreign));
-    let _ = reports.send(Report::Restorable(Some(found.restorable)));
+    let _ = reports.send(TaskReport::Condition(ConditionKind::ArchiveForeign, found.foreign));
+    let _ = reports.send(TaskReport::Restorable(Some(found.restorable)));
 }
 
 /// Takes a backup while the archive does not lead to the present data. `failure` gets the last error.
@@ -233,24 +234,24 @@ async fn close_gaps(
     mut has_gap: watch::Receiver<bool>,
     failure: &Mutex<Option<String>>,
 ) {
-    let mut backoff = LOOK;
+    let mut backoff = POLL_INTERVAL;
     while has_gap.wait_for(|has_gap| *has_gap).await.is_ok() {
         tracing::warn!(
             "the current data cannot be restored from the backups and WAL in the archive; taking \
              a new backup"
         );
-        let error = engine.back_up().await.err().map(|error| failed("")(error).why);
+        let error = engine.back_up().await.err().map(|error| failed("")(error).reason);
         let pause = if let Some(error) = &error {
             tracing::warn!(error, "the backup failed; trying again");
             backoff
         } else {
             tracing::info!("took a backup of the current data");
-            BACKUP_AGAIN
+            BACKUP_RETRY_INTERVAL
         };
-        (*failure.lock(), backoff) = (error, (pause * 2).min(BACKUP_AGAIN));
+        (*failure.lock(), backoff) = (error, (pause * 2).min(BACKUP_RETRY_INTERVAL));
         let closed = async { has_gap.wait_for(|has_gap| !has_gap).await.is_ok() };
         if timeout(pause, closed).await.is_ok() {
-            (*failure.lock(), backoff) = (None, LOOK);
+            (*failure.lock(), backoff) = (None, POLL_INTERVAL);
         }
     }
 }
@@ -258,20 +259,22 @@ async fn close_gaps(
 /// Reports a standby that reads the archive, and ends that when the standby streams.
 pub(crate) async fn watch_restores(
     engine: Arc<dyn Archiver>,
-    beat: Beat,
-    situation: watch::Receiver<Situation>,
-    reports: mpsc::UnboundedSender<Report>,
+    ticker: Ticker,
+    situation: watch::Receiver<CutoverInput>,
+    reports: mpsc::UnboundedSender<TaskReport>,
 ) {
     const WHY: &str = "the primary has removed WAL that this standby needs, so the standby waits for \
         restore_command; if the archive lacks that WAL too, use `regent reinit`";
     loop {
         // Only a standby that does not stream begins to read the archive.
         let is_idle = situation.borrow().serves_as.is_some();
-        beat.pause_for(SETTLE, if is_idle { LOOK } else { SETTLE }).await;
+        ticker
+            .pause_adaptive(SETTLE_DELAY, if is_idle { POLL_INTERVAL } else { SETTLE_DELAY })
+            .await;
         let streams = situation.borrow().serves_as.is_some();
         if let Ok(reads) = engine.reads_archive(streams).await {
             let detail = reads.then(|| WHY.to_owned());
-            let _ = reports.send(Report::Condition(ConditionKind::ReadsArchive, detail));
+            let _ = reports.send(TaskReport::Condition(ConditionKind::ReadsArchive, detail));
         }
     }
 }

@@ -7,36 +7,36 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use regent_core::role::condition::ConditionKind;
-use regent_engine::{Served, Settings};
+use regent_engine::{ServedCertificate, ServerSettings};
 use regent_rpc::tls::{Tls, expiry_of_der, expiry_of_file};
 use tokio::sync::mpsc;
 
-use crate::beat::Beat;
-use crate::guard::Guard;
-use crate::report::Report;
-use crate::status::Page;
+use crate::guard::FencerHandle;
+use crate::report::TaskReport;
+use crate::status::StatusPage;
+use crate::ticker::Ticker;
 
 /// A look costs one small question and some small files.
-const EVERY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Reports until the agent ends. `configured` is the certificate that PostgreSQL will serve when it starts.
 pub async fn watch(
     tls: Arc<Tls>,
-    server: Option<(Arc<dyn Settings>, Guard)>,
+    server: Option<(Arc<dyn ServerSettings>, FencerHandle)>,
     configured: Option<PathBuf>,
-    beat: Beat,
-    page: Arc<Mutex<Page>>,
-    reports: mpsc::UnboundedSender<Report>,
+    ticker: Ticker,
+    page: Arc<Mutex<StatusPage>>,
+    reports: mpsc::UnboundedSender<TaskReport>,
 ) {
-    let mut served: Option<Served> = None;
+    let mut served: Option<ServedCertificate> = None;
     while !reports.is_closed() {
         let bundle = tls.bundle_sha256();
-        if page.lock().bundle.replace(bundle.clone()).as_ref() != Some(&bundle) {
-            let _ = reports.send(Report::Bundle(
+        if page.lock().ca_bundle_sha256.replace(bundle.clone()).as_ref() != Some(&bundle) {
+            let _ = reports.send(TaskReport::Bundle(
                 bundle.get(..16).and_then(|it| u64::from_str_radix(it, 16).ok()),
             ));
         }
-        let _ = reports.send(Report::CertificateEnd(tls.valid_until()));
+        let _ = reports.send(TaskReport::CertificateEnd(tls.valid_until()));
         served = match server.as_ref().filter(|(_, guard)| guard.is_running()) {
             Some((engine, guard)) => engine.served(served.as_ref(), guard).await.unwrap_or(served),
             None => None,
@@ -48,9 +48,9 @@ pub async fn watch(
                 it.file.display()
             )
         });
-        let _ = reports.send(Report::Condition(ConditionKind::CertificateNotLoaded, stale));
+        let _ = reports.send(TaskReport::Condition(ConditionKind::CertificateNotLoaded, stale));
         let (tls, served, configured) = (Arc::clone(&tls), served.clone(), configured.clone());
-        let looked = regent_tasks::spawn_blocking(move || {
+        let expiry_check = regent_tasks::spawn_blocking(move || {
             let what = |path: &PathBuf| format!("PostgreSQL's certificate {}", path.display());
             let server = match served {
                 Some(served) => expiry_of_der(&what(&served.file), &served.certificate),
@@ -58,10 +58,10 @@ pub async fn watch(
             };
             tls.expiry_warnings().into_iter().chain(server).collect::<Vec<_>>()
         });
-        let found = looked.await.unwrap_or_default();
+        let found = expiry_check.await.unwrap_or_default();
         let detail =
             (!found.is_empty()).then(|| format!("{}: renew the certificate", found.join("; ")));
-        let _ = reports.send(Report::Condition(ConditionKind::CertificateExpires, detail));
-        beat.pause(EVERY).await;
+        let _ = reports.send(TaskReport::Condition(ConditionKind::CertificateExpires, detail));
+        ticker.pause(CHECK_INTERVAL).await;
     }
 }

@@ -2,31 +2,31 @@
 
 use std::io;
 
-use regent_engine::{Child, procfs};
+use regent_engine::{PostmasterChild, procfs};
 use tokio::net::unix::pipe::Receiver;
 
-use crate::pod_fencer::Namespace;
+use crate::pod_fencer::PidNamespace;
 
 /// Tries of the short way.
-const TRIES: usize = 5;
+const MAX_LIST_ATTEMPTS: usize = 5;
 
 /// Those whose parent is `postmaster`, a pid in [`procfs`]; each with the pid that the server itself
 /// knows it by. None is missing that was there before this was called.
-pub fn of(postmaster: i32) -> io::Result<Vec<Child>> {
-    let pids = match (0..TRIES).find_map(|_| listed_twice(postmaster)) {
+pub fn list_children(postmaster: i32) -> io::Result<Vec<PostmasterChild>> {
+    let pids = match (0..MAX_LIST_ATTEMPTS).find_map(|_| read_stable_list(postmaster)) {
         Some(pids) => pids,
-        None => everybody()?,
+        None => all_pids()?,
     };
     // A process that has ended by now does nothing any more.
-    Ok(pids.into_iter().filter_map(|pid| child(postmaster, pid)).collect())
+    Ok(pids.into_iter().filter_map(|pid| read_child(postmaster, pid)).collect())
 }
 
 /// A handle that becomes readable when the process ends that the server knows as `inside`.
-pub async fn end_of(namespace: Namespace, postmaster: i32, inside: i32) -> Option<Receiver> {
+pub async fn watch_exit(namespace: PidNamespace, postmaster: i32, inside: i32) -> Option<Receiver> {
     let find = move || {
-        let pid = listed_twice(postmaster)?
+        let pid = read_stable_list(postmaster)?
             .into_iter()
-            .find(|pid| child(postmaster, *pid).is_some_and(|it| it.pid == inside))?;
+            .find(|pid| read_child(postmaster, *pid).is_some_and(|it| it.pid == inside))?;
         namespace.pidfd(pid).ok()
     };
     let pidfd = regent_tasks::spawn_blocking(find).await.ok()??;
@@ -44,7 +44,7 @@ pub fn pids(postmaster: i32) -> Vec<i32> {
 /// The kernel's own list, read twice. If a process ends while the kernel makes the list, the list
 /// may lack another process. The process that ended was in the list already, so the second list
 /// differs. Two equal lists therefore lack no process.
-fn listed_twice(postmaster: i32) -> Option<Vec<i32>> {
+fn read_stable_list(postmaster: i32) -> Option<Vec<i32>> {
     let list = || {
         let threads = std::fs::read_dir(procfs::path(postmaster, "task")).ok()?;
         let of = |thread: io::Result<std::fs::DirEntry>| {
@@ -56,14 +56,14 @@ fn listed_twice(postmaster: i32) -> Option<Vec<i32>> {
     (first == second).then(|| first.split_whitespace().filter_map(|pid| pid.parse().ok()).collect())
 }
 
-fn everybody() -> io::Result<Vec<i32>> {
+fn all_pids() -> io::Result<Vec<i32>> {
     let names =
         std::fs::read_dir(procfs::root())?.map(|entry| entry.map(|entry| entry.file_name()));
     let pids = names.map(|name| Ok(name?.to_str().and_then(|name| name.parse().ok())));
     pids.filter_map(Result::transpose).collect()
 }
 
-fn child(postmaster: i32, pid: i32) -> Option<Child> {
+fn read_child(postmaster: i32, pid: i32) -> Option<PostmasterChild> {
     let status = std::fs::read_to_string(procfs::path(pid, "status")).ok()?;
     let field = |key: &str| status.lines().find_map(|line| line.strip_prefix(key));
     let parent = field("PPid:").and_then(|text| text.trim().parse::<i32>().ok());
@@ -75,7 +75,7 @@ fn child(postmaster: i32, pid: i32) -> Option<Child> {
     let inside = field("NSpid:").and_then(|pids| pids.split_whitespace().last()?.parse().ok());
     let words = std::fs::read(procfs::path(pid, "cmdline")).unwrap_or_default();
     let title = String::from_utf8_lossy(&words).replace('\0', " ").trim_end().to_owned();
-    Some(Child { pid: inside.unwrap_or(pid), title })
+    Some(PostmasterChild { pid: inside.unwrap_or(pid), title })
 }
 
 #[cfg(test)]
@@ -90,7 +90,7 @@ mod tests {
         // Other tests start processes meanwhile, and then the list is read again.
         for _ in 0..100 {
             let (me, pid) = (std::process::id().cast_signed(), child.id().cast_signed());
-            end = end.or(end_of(Namespace::default(), me, pid).await);
+            end = end.or(watch_exit(PidNamespace::default(), me, pid).await);
         }
         let end = end.unwrap();
         let within =
@@ -111,12 +111,12 @@ mod tests {
         while std::fs::read(&title).unwrap().is_empty() {
             std::thread::yield_now();
         }
-        let found = of(me).unwrap();
-        let slowly = everybody().unwrap().into_iter().filter_map(|pid| super::child(me, pid));
+        let found = list_children(me).unwrap();
+        let slowly = all_pids().unwrap().into_iter().filter_map(|pid| super::read_child(me, pid));
         assert!(slowly.into_iter().any(|it| it.pid == pid));
         child.kill().unwrap();
         child.wait().unwrap();
         assert!(found.iter().any(|it| it.pid == pid && it.title == "sleep 60"), "{found:?}");
-        assert!(of(pid).unwrap().is_empty());
+        assert!(list_children(pid).unwrap().is_empty());
     }
 }

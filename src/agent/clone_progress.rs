@@ -3,36 +3,36 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use regent_engine::Copied;
+use regent_engine::CopiedBytes;
 
 /// After this long without data, the text says so.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
 /// The rate is that of this time. A clone that continues compares its first files much faster.
-const WINDOW: Duration = Duration::from_secs(30);
+const RATE_WINDOW: Duration = Duration::from_secs(30);
 
 /// The recent progress from one source.
-pub struct Progress {
+pub struct CloneProgressTracker {
     pub from: String,
-    copied: Copied,
+    copied: CopiedBytes,
     changed: Instant,
     recent: VecDeque<(Instant, u64)>,
 }
 
-impl Progress {
-    pub fn of(from: &str, now: Instant) -> Self {
+impl CloneProgressTracker {
+    pub fn new(from: &str, now: Instant) -> Self {
         Self {
             from: from.to_owned(),
-            copied: Copied::default(),
+            copied: CopiedBytes::default(),
             changed: now,
             recent: VecDeque::new(),
         }
     }
 
-    pub fn note(&mut self, copied: Copied, now: Instant) {
+    pub fn record(&mut self, copied: CopiedBytes, now: Instant) {
         if std::mem::replace(&mut self.copied, copied).bytes != copied.bytes {
             self.changed = now;
         }
-        self.recent.retain(|(at, bytes)| now - *at <= WINDOW && *bytes <= copied.bytes);
+        self.recent.retain(|(at, bytes)| now - *at <= RATE_WINDOW && *bytes <= copied.bytes);
         self.recent.push_back((now, copied.bytes));
     }
 
@@ -43,7 +43,8 @@ impl Progress {
     }
 
     pub fn text(&self, now: Instant) -> String {
-        let (Copied { bytes, total }, from, idle) = (self.copied, &self.from, now - self.changed);
+        let (CopiedBytes { bytes, total }, from, idle) =
+            (self.copied, &self.from, now - self.changed);
         let outlook = match self.bytes_per_second() {
             _ if idle >= STALLED_AFTER => format!(", no data for {} s", idle.as_secs()),
             None => String::new(),
@@ -76,9 +77,9 @@ mod tests {
     fn the_estimate_follows_the_recent_rate_and_a_stall_has_none() {
         let begun = Instant::now();
         let (at, mut progress) =
-            (|second| begun + Duration::from_secs(second), Progress::of("pg1", begun));
+            (|second| begun + Duration::from_secs(second), CloneProgressTracker::new("pg1", begun));
         for (second, mib) in [(0, 0), (80, 3_360), (100, 3_400)] {
-            progress.note(Copied { bytes: mib << 20, total: 4_000 << 20 }, at(second));
+            progress.record(CopiedBytes { bytes: mib << 20, total: 4_000 << 20 }, at(second));
         }
         assert_eq!(
             progress.text(at(101)),

@@ -3,29 +3,32 @@
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use regent_core::agent::Done;
+use regent_core::agent::StepResult;
 use regent_core::id::InstanceName;
 use regent_core::role::condition::ConditionKind;
-use regent_engine::{CloneOrder, CloneSource, Discovery, GenerationId, RebuildError, Source};
+use regent_engine::{
+    CloneRequest, CloneSource, DataDirInspection, GenerationId, RebuildError, SourceServer,
+};
 use tokio::time::timeout;
 
-use crate::clone_progress::Progress;
-use crate::local::found;
-use crate::report::Report;
+use crate::clone_progress::CloneProgressTracker;
+use crate::local::discovery_to_core;
+use crate::report::TaskReport;
 use crate::step_error::{StepError, failed};
-use crate::steps::{SOON, Tools};
+use crate::steps::{QUICK_STEP_TIMEOUT, StepExecutor};
 
 /// The first attempt of a clone waits so long for a primary that is starting.
-const STARTS_WITHIN: Duration = Duration::from_secs(5);
-const TELL: Duration = Duration::from_millis(500);
+const PRIMARY_START_TIMEOUT: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
-impl Tools {
+impl StepExecutor {
     /// A standby that the service names as the source of clones, while it answers.
-    async fn declared_source(&self) -> Option<(&InstanceName, Source)> {
+    async fn declared_source(&self) -> Option<(&InstanceName, SourceServer)> {
         for name in &self.clone_sources {
             let Ok(source) = self.source(name) else { continue };
             let address = format!("{}:{}", source.host, source.port);
-            if matches!(timeout(SOON, self.engine.knock(&address)).await, Ok(Ok(()))) {
+            if matches!(timeout(QUICK_STEP_TIMEOUT, self.engine.knock(&address)).await, Ok(Ok(())))
+            {
                 return Some((name, source));
             }
         }
@@ -33,7 +36,7 @@ impl Tools {
     }
 
     /// The sources before the primary. Each third failure passes over a standby, which may be damaged.
-    fn sparing_sources(&self) -> Vec<(&str, CloneSource)> {
+    fn sources_before_primary(&self) -> Vec<(&str, CloneSource)> {
         let Some(near) = &self.near_sources else { return Vec::new() };
         let standbys = near.iter().skip(self.input.failure_count as usize / 3 % (near.len() + 1));
         let standbys = standbys
@@ -44,14 +47,14 @@ impl Tools {
 
     async fn clone_any(
         &self,
-        (name, primary): (&InstanceName, Source),
-        progress: &Mutex<Progress>,
+        (name, primary): (&InstanceName, SourceServer),
+        progress: &Mutex<CloneProgressTracker>,
     ) -> Result<Option<GenerationId>, RebuildError> {
-        let (engine, discard) = (self.engine.as_ref(), self.discard);
-        let note = |copied| progress.lock().note(copied, Instant::now());
-        let begin = |name: &str| *progress.lock() = Progress::of(name, Instant::now());
+        let (engine, discard) = (self.engine.as_ref(), self.may_discard_data);
+        let note = |copied| progress.lock().record(copied, Instant::now());
+        let begin = |name: &str| *progress.lock() = CloneProgressTracker::new(name, Instant::now());
         let declared = self.declared_source().await;
-        if self.is_outside(name) {
+        if self.is_external_host(name) {
             let (name, source) = declared.unwrap_or((name, primary.clone()));
             begin(name.as_str());
             if source != primary {
@@ -61,11 +64,12 @@ impl Tools {
         }
         let declared =
             declared.map(|(name, source)| (name.as_str(), CloneSource::Declared(source)));
-        let mut sources: Vec<_> = declared.into_iter().chain(self.sparing_sources()).collect();
+        let mut sources: Vec<_> =
+            declared.into_iter().chain(self.sources_before_primary()).collect();
         sources.push((name.as_str(), CloneSource::Primary));
         for (name, from) in sources {
             begin(name);
-            let order = CloneOrder {
+            let order = CloneRequest {
                 from,
                 primary: primary.clone(),
                 instance: self.me.to_string(),
@@ -81,7 +85,9 @@ impl Tools {
     /// Waits until an unusable data directory changes, and returns whether it was unusable. The agent
     /// looks at the directory before its next step, so a cluster whose mode was corrected needs no clone.
     async fn wait_for_operator(&self) -> bool {
-        let Ok(found @ Discovery::Unsafe { .. }) = self.engine.check().await else { return false };
+        let Ok(found @ DataDirInspection::Unsafe { .. }) = self.engine.check().await else {
+            return false;
+        };
         while self.engine.check().await.is_ok_and(|now| now == found) {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
@@ -90,27 +96,27 @@ impl Tools {
 
     /// The primary of a new service is still starting when its standbys are told to clone it. That is no
     /// failure. A lasting cause is left for the clone to report.
-    async fn wait_for_start(&self, primary: &Source) {
+    async fn wait_for_start(&self, primary: &SourceServer) {
         let answers = async {
-            while self.engine.source_line(primary, SOON).await.is_err() {
+            while self.engine.source_line(primary, QUICK_STEP_TIMEOUT).await.is_err() {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
-        let _ = tokio::time::timeout(STARTS_WITHIN, answers).await;
+        let _ = tokio::time::timeout(PRIMARY_START_TIMEOUT, answers).await;
     }
 
-    pub(crate) async fn clone_from(&self, name: &InstanceName) -> Result<Done, StepError> {
-        let (doing, primary) = ("cloning", self.source(name)?);
+    pub(crate) async fn clone_from(&self, name: &InstanceName) -> Result<StepResult, StepError> {
+        let (action, primary) = ("cloning", self.source(name)?);
         if self.input.failure_count == 0 {
             self.wait_for_start(&primary).await;
         }
-        let tell = |kind, detail| drop(self.reports.send(Report::Condition(kind, detail)));
-        let progress = Mutex::new(Progress::of(name.as_str(), Instant::now()));
+        let tell = |kind, detail| drop(self.reports.send(TaskReport::Condition(kind, detail)));
+        let progress = Mutex::new(CloneProgressTracker::new(name.as_str(), Instant::now()));
         tracing::info!("starting a clone of the whole database");
         tell(ConditionKind::Copying, Some("choosing a source for the clone".to_owned()));
         let mut clone = std::pin::pin!(self.clone_any((name, primary), &progress));
         let cloned = loop {
-            match timeout(TELL, &mut clone).await {
+            match timeout(PROGRESS_INTERVAL, &mut clone).await {
                 Ok(cloned) => break cloned,
                 Err(_) => tell(ConditionKind::Copying, Some(progress.lock().text(Instant::now()))),
             }
@@ -118,9 +124,11 @@ impl Tools {
         tell(ConditionKind::Copying, None);
         let (from, is_refused) =
             (progress.lock().from.clone(), matches!(cloned, Err(RebuildError::NotOurs { .. })));
-        let cloned = cloned.map_err(failed(doing));
-        let why =
-            cloned.as_ref().err().map(|error| format!("the clone of {from} failed: {}", error.why));
+        let cloned = cloned.map_err(failed(action));
+        let why = cloned
+            .as_ref()
+            .err()
+            .map(|error| format!("the clone of {from} failed: {}", error.reason));
         if let Some(why) = why.as_ref().filter(|_| is_refused) {
             tracing::error!(
                 why,
@@ -133,9 +141,9 @@ impl Tools {
             tell(ConditionKind::CopyFailed, None);
         }
         let generation = cloned?
-            .ok_or(StepError { doing, why: "no source is left to clone from".to_owned() })?;
+            .ok_or(StepError { action, reason: "no source is left to clone from".to_owned() })?;
         tracing::info!(%from, "cloned this instance");
-        let now = self.engine.check().await.map_err(failed(doing))?;
-        Ok(Done::Cloned(found(&now), generation.0))
+        let now = self.engine.check().await.map_err(failed(action))?;
+        Ok(StepResult::Cloned(discovery_to_core(&now), generation.0))
     }
 }

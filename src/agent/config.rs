@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use regent_core::id::{InstanceName, ServiceName};
-use regent_core::spec::Engine;
+use regent_core::spec::EngineKind;
 use regent_engine::postgres::{Compression, Environment};
-use regent_rpc::path::normal;
+use regent_rpc::path::normalize;
 use serde::Deserialize;
 
-use self::other::{DriverConfig, ONE_ENGINE, ProgramConfig};
-use self::variables::variables;
+use self::other::{DriverConfig, ONE_ENGINE_HINT, ProgramConfig};
+use self::variables::deserialize_variables;
 use crate::pod_fencer::FencerMode;
 
 /// The whole file. `P` is its table `postgres`.
@@ -43,11 +43,11 @@ pub struct AgentConfig<P = PostgresConfig> {
     pub fencer: FencerMode,
     /// What resets the machine when the fencer gets no time any more (A3).
     #[serde(default)]
-    pub watchdog: Option<Watchdog>,
+    pub watchdog: Option<WatchdogConfig>,
     /// The identity that the agent shows to the nodes.
-    pub tls: TlsFiles,
+    pub tls: AgentTlsConfig,
     /// Where load balancers ask.
-    pub http: Http,
+    pub http: HttpConfig,
     /// Its database.
     pub postgres: P,
     /// A database behind a driver, instead of PostgreSQL.
@@ -58,16 +58,16 @@ pub struct AgentConfig<P = PostgresConfig> {
     pub program: Option<ProgramConfig>,
     /// The site's programs.
     #[serde(default)]
-    pub hooks: Hooks,
+    pub hooks: RoleHookConfig,
     /// The site's backup program; with it the primary archives its WAL.
     #[serde(default)]
-    pub backup: Option<Backup>,
+    pub backup: Option<BackupConfig>,
 }
 
 /// The program that keeps base backups and WAL (docs/backups.md).
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Backup {
+pub struct BackupConfig {
     /// The program's whole path, and its first arguments.
     pub program: Vec<String>,
     /// The primary's agent takes a backup when the newest one is older than this.
@@ -78,7 +78,7 @@ pub struct Backup {
 /// The program that hears whether this instance takes writes.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Hooks {
+pub struct RoleHookConfig {
     /// The program and its arguments; empty: none.
     pub role: Vec<String>,
     /// While the instance takes writes, the program runs at this interval too; 0: never.
@@ -87,15 +87,16 @@ pub struct Hooks {
     pub timeout_ms: u64,
 }
 
-impl Default for Hooks {
+impl Default for RoleHookConfig {
     fn default() -> Self {
         Self { role: Vec::new(), repeat_ms: 0, timeout_ms: 30_000 }
     }
 }
 
-impl Hooks {
-    fn check(&self) -> Result<(), ConfigError> {
-        let value = |field, problem: String, fix| Err(ConfigError::Value { field, problem, fix });
+impl RoleHookConfig {
+    fn check(&self) -> Result<(), AgentConfigError> {
+        let value =
+            |field, problem: String, fix| Err(AgentConfigError::Value { field, problem, fix });
         if self.repeat_ms != 0 && !(100..=600_000).contains(&self.repeat_ms) {
             let problem = format!("{} ms is out of range", self.repeat_ms);
             return value("hooks.repeat_ms", problem, "use 0, or 100 to 600000");
@@ -111,7 +112,7 @@ impl Hooks {
 /// Certificate, key and authorities.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TlsFiles {
+pub struct AgentTlsConfig {
     /// Certificate chain.
     pub cert: PathBuf,
     /// Private key.
@@ -125,7 +126,7 @@ pub struct TlsFiles {
 /// A watchdog device that is this agent's alone.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Watchdog {
+pub struct WatchdogConfig {
     /// Its file.
     pub device: PathBuf,
     /// The timeout that the device has, in milliseconds: whole seconds.
@@ -135,7 +136,7 @@ pub struct Watchdog {
 /// The port for health checks.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Http {
+pub struct HttpConfig {
     /// `host:port`.
     pub address: String,
     /// `host:port` as routers reach it, if that is not `address`.
@@ -162,22 +163,24 @@ pub struct HttpTls {
     pub key: PathBuf,
 }
 
-impl Http {
+impl HttpConfig {
     /// What routers are told: without a host where it listens on every address of the host.
-    pub fn told(&self) -> String {
-        let told = self.advertise.as_ref().unwrap_or(&self.address);
-        match told.parse::<std::net::SocketAddr>() {
+    pub fn advertised_address(&self) -> String {
+        let advertised = self.advertise.as_ref().unwrap_or(&self.address);
+        match advertised.parse::<std::net::SocketAddr>() {
             Ok(address) if address.ip().is_unspecified() => format!(":{}", address.port()),
-            _ => told.clone(),
+            _ => advertised.clone(),
         }
     }
 
     /// The same for a listener that got the port `bound`: port 0 in `address` leaves the choice to the
     /// kernel.
-    pub fn told_on(&self, bound: u16) -> String {
+    pub fn advertised_address_for_port(&self, bound: u16) -> String {
         match self.address.strip_suffix(":0").filter(|_| self.advertise.is_none()) {
-            Some(host) => Self { address: format!("{host}:{bound}"), ..Self::default() }.told(),
-            None => self.told(),
+            Some(host) => {
+                Self { address: format!("{host}:{bound}"), ..Self::default() }.advertised_address()
+            }
+            None => self.advertised_address(),
         }
     }
 }
@@ -256,7 +259,7 @@ pub struct PostgresConfig {
     #[serde(default)]
     pub run_as: Option<String>,
     /// Variables for PostgreSQL and the backup program, beside those of the agent itself.
-    #[serde(default, deserialize_with = "variables")]
+    #[serde(default, deserialize_with = "deserialize_variables")]
     pub environment: Environment,
     /// Where the programs of other major versions are, for an upgrade and the way back.
     #[serde(default)]
@@ -332,7 +335,7 @@ fn fence_budget_ms() -> u64 {
 
 /// Why a configuration cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum ConfigError {
+pub enum AgentConfigError {
     /// The file cannot be read.
     #[error("cannot read {}", path.display())]
     Read {
@@ -365,10 +368,10 @@ pub enum ConfigError {
 
 impl<P: serde::de::DeserializeOwned> AgentConfig<P> {
     /// Reads the file, and resolves the paths that all engines have.
-    pub(crate) fn read_common(path: &Path) -> Result<Self, ConfigError> {
+    pub(crate) fn read_common(path: &Path) -> Result<Self, AgentConfigError> {
         let text = regent_rpc::text::read(path)
-            .map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
-        let mut config: Self = toml::from_str(&text).map_err(|source| ConfigError::Form {
+            .map_err(|source| AgentConfigError::Read { path: path.to_owned(), source })?;
+        let mut config: Self = toml::from_str(&text).map_err(|source| AgentConfigError::Form {
             path: path.to_owned(),
             source: Box::new(source),
         })?;
@@ -376,15 +379,16 @@ impl<P: serde::de::DeserializeOwned> AgentConfig<P> {
         let own =
             [&mut config.state_dir, &mut config.tls.cert, &mut config.tls.key, &mut config.tls.ca];
         let of_http = config.http.tls.iter_mut().flat_map(|it| [&mut it.cert, &mut it.key]);
-        own.into_iter().chain(of_http).for_each(|entry| *entry = normal(base, entry));
+        own.into_iter().chain(of_http).for_each(|entry| *entry = normalize(base, entry));
         if let Some(watchdog) = &mut config.watchdog {
             watchdog.device = base.join(&watchdog.device);
         }
         Ok(config)
     }
 
-    pub(crate) fn check_common(&self) -> Result<(), ConfigError> {
-        let value = |field, problem: String, fix| Err(ConfigError::Value { field, problem, fix });
+    pub(crate) fn check_common(&self) -> Result<(), AgentConfigError> {
+        let value =
+            |field, problem: String, fix| Err(AgentConfigError::Value { field, problem, fix });
         if self.nodes.is_empty() {
             return value("nodes", "it is empty".into(), "list the coordinators as host:port");
         }
@@ -397,7 +401,9 @@ impl<P: serde::de::DeserializeOwned> AgentConfig<P> {
                 format!("{} ms is too short to stop the server reliably", self.fence_budget_ms);
             return value("fence_budget_ms", problem, "use at least 250");
         }
-        if let Err(invalid) = regent_rpc::convert::observe::check(self.http.told_on(1)) {
+        if let Err(invalid) = regent_rpc::convert::observe::parse_health_check_address(
+            self.http.advertised_address_for_port(1),
+        ) {
             let field =
                 if self.http.advertise.is_some() { "http.advertise" } else { "http.address" };
             return value(field, invalid.problem, "use a host:port that routers can reach");
@@ -411,16 +417,20 @@ impl<P: serde::de::DeserializeOwned> AgentConfig<P> {
             let problem = "a watchdog device cannot be used with a fencer in a \
                 container"
                 .to_owned();
-            return Err(ConfigError::Value { field: "watchdog", problem, fix: "remove the table" });
+            return Err(AgentConfigError::Value {
+                field: "watchdog",
+                problem,
+                fix: "remove the table",
+            });
         }
-        self.watchdog.as_ref().map_or(Ok(()), Watchdog::check)
+        self.watchdog.as_ref().map_or(Ok(()), WatchdogConfig::check)
     }
 }
 
 /// The configuration without the table of its engine.
 #[derive(Clone, Debug)]
-pub(crate) struct Host {
-    pub engine: Engine,
+pub(crate) struct HostConfig {
+    pub engine: EngineKind,
     pub config: AgentConfig<()>,
     pub data_dir: PathBuf,
     /// The user of the server, if the agent is root.
@@ -428,7 +438,12 @@ pub(crate) struct Host {
 }
 
 impl<P: Clone> AgentConfig<P> {
-    pub(crate) fn host_of(&self, engine: Engine, data_dir: &Path, run_as: Option<&String>) -> Host {
+    pub(crate) fn to_host_config(
+        &self,
+        engine: EngineKind,
+        data_dir: &Path,
+        run_as: Option<&String>,
+    ) -> HostConfig {
         let it = self.clone();
         let config = AgentConfig {
             service: it.service,
@@ -449,20 +464,24 @@ impl<P: Clone> AgentConfig<P> {
             backup: None,
         };
         let user = run_as.filter(|_| rustix::process::getuid().is_root()).cloned();
-        Host { engine, config, data_dir: data_dir.to_owned(), user }
+        HostConfig { engine, config, data_dir: data_dir.to_owned(), user }
     }
 }
 
 impl AgentConfig {
-    pub(crate) fn host(&self) -> Host {
-        self.host_of(Engine::Postgres, &self.postgres.data_dir, self.postgres.run_as.as_ref())
+    pub(crate) fn host(&self) -> HostConfig {
+        self.to_host_config(
+            EngineKind::Postgres,
+            &self.postgres.data_dir,
+            self.postgres.run_as.as_ref(),
+        )
     }
 
     /// Reads and checks the file. Relative paths are relative to it.
     ///
     /// # Errors
     /// [`ConfigError`] names the field and the fix.
-    pub fn read(path: &Path) -> Result<Self, ConfigError> {
+    pub fn read(path: &Path) -> Result<Self, AgentConfigError> {
         let mut config = Self::read_common(path)?;
         let base = path.parent().unwrap_or(Path::new("."));
         for entry in [
@@ -479,10 +498,10 @@ impl AgentConfig {
         .chain(
             config.postgres.tls.iter_mut().flat_map(|it| [&mut it.cert, &mut it.key, &mut it.ca]),
         ) {
-            *entry = normal(base, entry);
+            *entry = normalize(base, entry);
         }
         // The check refuses relative paths of tablespaces.
-        let whole = |it: PathBuf| if it.is_absolute() { normal(base, &it) } else { it };
+        let whole = |it: PathBuf| if it.is_absolute() { normalize(base, &it) } else { it };
         let spaces = std::mem::take(&mut config.postgres.tablespaces).into_iter();
         config.postgres.tablespaces =
             spaces.map(|(there, here)| (whole(there), whole(here))).collect();
@@ -490,11 +509,12 @@ impl AgentConfig {
         Ok(config)
     }
 
-    fn check(&self) -> Result<(), ConfigError> {
-        let value = |field, problem: String, fix| Err(ConfigError::Value { field, problem, fix });
+    fn check(&self) -> Result<(), AgentConfigError> {
+        let value =
+            |field, problem: String, fix| Err(AgentConfigError::Value { field, problem, fix });
         self.check_common()?;
         if self.driver.is_some() || self.program.is_some() {
-            return value("postgres", "two engines are configured".into(), ONE_ENGINE);
+            return value("postgres", "two engines are configured".into(), ONE_ENGINE_HINT);
         }
         if self.postgres.max_senders < 10 {
             let problem = format!("{} is too few", self.postgres.max_senders);
@@ -506,7 +526,7 @@ impl AgentConfig {
             return value("postgres.slot_keep_mib", problem, "use at least 64 (16384 is typical)");
         }
         self.postgres.check()?;
-        if let Some(Backup { program, .. }) = &self.backup
+        if let Some(BackupConfig { program, .. }) = &self.backup
             && (!program.first().is_some_and(|path| path.starts_with('/'))
                 || program.iter().any(|word| word.contains(char::is_control)))
         {
@@ -527,14 +547,16 @@ impl AgentConfig {
 
 impl PostgresConfig {
     /// What PostgreSQL would refuse at its next start, as far as the value alone tells it.
-    fn check(&self) -> Result<(), ConfigError> {
-        let value = |field, problem: String, fix| Err(ConfigError::Value { field, problem, fix });
-        if let Some(entry) = self.forbid_declared.iter().find(|it| !crate::host_rules::is_entry(it))
+    fn check(&self) -> Result<(), AgentConfigError> {
+        let value =
+            |field, problem: String, fix| Err(AgentConfigError::Value { field, problem, fix });
+        if let Some(entry) =
+            self.forbid_declared.iter().find(|it| !crate::host_rules::is_valid_forbid_entry(it))
         {
             let fix = "write \"access\", \"privileged\", or a parameter's name, which may end in *";
             return value("postgres.forbid_declared", format!("{entry:?} is not valid"), fix);
         }
-        if self.client_hba.iter().any(|rule| regent_core::spec::has_reference(rule)) {
+        if self.client_hba.iter().any(|rule| regent_core::spec::has_secret_reference(rule)) {
             let problem =
                 "references to secret files work only in the service's declaration".to_owned();
             return value("postgres.client_hba", problem, "write the secret itself here");
@@ -562,7 +584,7 @@ impl PostgresConfig {
             }
         }
         let copy = |field, problem: &str, fix| {
-            Err(ConfigError::Value { field, problem: problem.into(), fix })
+            Err(AgentConfigError::Value { field, problem: problem.into(), fix })
         };
         if self.copy_max_mib_s == Some(0) {
             return copy(

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 
-fn parse(change: impl Fn(&str) -> String) -> Result<AgentConfig, ConfigError> {
+fn parse(change: impl Fn(&str) -> String) -> Result<AgentConfig, AgentConfigError> {
     let text = r#"
 service = "orders"
 instance = "pg1"
@@ -42,13 +42,20 @@ fn paths_are_relative_to_the_file_and_defaults_are_the_protocols() {
 #[test]
 fn routers_are_told_an_address_that_is_one_elsewhere_too() {
     let told = |address: &str, advertise: Option<&str>| {
-        Http { address: address.into(), advertise: advertise.map(Into::into), ..Http::default() }
-            .told()
+        HttpConfig {
+            address: address.into(),
+            advertise: advertise.map(Into::into),
+            ..HttpConfig::default()
+        }
+        .advertised_address()
     };
     assert_eq!(told("10.0.0.1:8008", None), "10.0.0.1:8008");
     assert_eq!((told("0.0.0.0:8008", None), told("[::]:81", None)), (":8008".into(), ":81".into()));
     assert_eq!(told("0.0.0.0:8008", Some("db1.lan:80")), "db1.lan:80");
-    let any = |address: &str| Http { address: address.into(), ..Http::default() }.told_on(81);
+    let any = |address: &str| {
+        HttpConfig { address: address.into(), ..HttpConfig::default() }
+            .advertised_address_for_port(81)
+    };
     assert_eq!((any("127.0.0.1:0"), any("0.0.0.0:0")), ("127.0.0.1:81".into(), ":81".into()));
     assert_eq!(any("127.0.0.1:8008"), "127.0.0.1:8008");
 }

@@ -3,27 +3,27 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use regent_engine::Database;
+use regent_engine::DatabaseCapabilities;
 use tokio::sync::{mpsc, watch};
 
-use crate::report::Report;
-use crate::slots::Wanted;
+use crate::report::TaskReport;
+use crate::slots::SlotTopology;
 
-const EVERY: Duration = Duration::from_secs(60);
+const MEASURE_INTERVAL: Duration = Duration::from_secs(60);
 /// A server that has just started first serves the clients that come back.
-const SETTLE: Duration = Duration::from_secs(2);
+const SETTLE_DELAY: Duration = Duration::from_secs(2);
 
 /// Runs until the agent ends. `runs` has a value while the server answers.
 pub async fn measure(
-    engine: Arc<dyn Database>,
-    mut runs: watch::Receiver<Option<Wanted>>,
-    reports: mpsc::UnboundedSender<Report>,
+    engine: Arc<dyn DatabaseCapabilities>,
+    mut runs: watch::Receiver<Option<SlotTopology>>,
+    reports: mpsc::UnboundedSender<TaskReport>,
 ) {
     while runs.wait_for(Option::is_some).await.is_ok() {
-        tokio::time::sleep(SETTLE).await;
+        tokio::time::sleep(SETTLE_DELAY).await;
         let begun = Instant::now();
-        let _ = reports.send(Report::DataBytes(engine.data_bytes().await));
+        let _ = reports.send(TaskReport::DataBytes(engine.data_bytes().await));
         // A million files take seconds to list.
-        tokio::time::sleep(EVERY.max(begun.elapsed() * 1_000)).await;
+        tokio::time::sleep(MEASURE_INTERVAL.max(begun.elapsed() * 1_000)).await;
     }
 }

@@ -12,11 +12,11 @@ use crate::config::AgentConfig;
 
 /// The service, as far as it is declared.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Declared {
+pub(crate) struct DeclarationStatus {
     /// It is.
-    pub service: bool,
+    pub is_service_declared: bool,
     /// So is this instance.
-    pub instance: bool,
+    pub is_instance_declared: bool,
     /// The nodes have never granted its role.
     pub is_new: bool,
     /// The declaration names an outside primary.
@@ -27,7 +27,7 @@ pub(crate) struct Declared {
     pub role: Option<v1::Role>,
 }
 
-impl Declared {
+impl DeclarationStatus {
     /// The instance that was granted the role last.
     pub fn holder(&self) -> Option<&str> {
         let holder = self.role.as_ref().map(|role| role.holder.as_str());
@@ -39,24 +39,29 @@ impl Declared {
 ///
 /// # Errors
 /// Why no node could be asked, in words for operators.
-pub(crate) async fn ask(config: &AgentConfig, tls: Arc<Tls>) -> Result<Declared, String> {
+pub(crate) async fn fetch_declaration(
+    config: &AgentConfig,
+    tls: Arc<Tls>,
+) -> Result<DeclarationStatus, String> {
     let failed = |error: &dyn std::fmt::Display| format!("cannot query the coordinators: {error}");
     let client = Client::new(&config.nodes, tls, ClientOptions::default())
         .map_err(|error| failed(&error))?;
     let read = Freshness::Linearizable;
     let service = match client.get_service(&config.service, read).await {
         Ok(found) => found.service.unwrap_or_default(),
-        Err(error) if error.kind() == CallErrorKind::NotFound => return Ok(Declared::default()),
+        Err(error) if error.kind() == CallErrorKind::NotFound => {
+            return Ok(DeclarationStatus::default());
+        }
         Err(error) => return Err(failed(&error)),
     };
     let v1::ServiceSpec { instances, policy, .. } = service.spec.unwrap_or_default();
     let has_source = policy.is_some_and(|it| it.follow.is_some());
-    let instance = instances.iter().any(|it| it.name == config.instance.as_str());
+    let is_instance_declared = instances.iter().any(|it| it.name == config.instance.as_str());
     let roles = client.list_roles(Some(&config.service), read).await;
     let role = roles.map_err(|error| failed(&error))?.roles.into_iter().next();
-    Ok(Declared {
-        service: true,
-        instance,
+    Ok(DeclarationStatus {
+        is_service_declared: true,
+        is_instance_declared,
         is_new: service.life == "declared",
         has_source,
         instances,

@@ -8,29 +8,29 @@ use regent_core::role::condition::ConditionKind;
 use regent_engine::Probes;
 use tokio::sync::mpsc;
 
-use crate::beat::Beat;
-use crate::report::Report;
+use crate::report::TaskReport;
+use crate::ticker::Ticker;
 
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Replay also works between its waits. After so many looks without a wait, the standby is not delayed.
-const LOOKS: u32 = 12;
+const POLLS_UNTIL_CLEARED: u32 = 12;
 
 /// Reports the condition while the agent runs.
 pub(crate) async fn watch(
     engine: Arc<dyn Probes>,
-    beat: Beat,
-    reports: mpsc::UnboundedSender<Report>,
+    ticker: Ticker,
+    reports: mpsc::UnboundedSender<TaskReport>,
 ) {
     let mut left = 0_u32;
     loop {
-        beat.pause(LOOK).await;
-        let (was, delay) = (left, engine.waits_for_delay(LOOK).await);
-        left = if delay { LOOKS } else { left.saturating_sub(1) };
+        ticker.pause(POLL_INTERVAL).await;
+        let (was, delay) = (left, engine.waits_for_delay(POLL_INTERVAL).await);
+        left = if delay { POLLS_UNTIL_CLEARED } else { left.saturating_sub(1) };
         if delay || (was, left) == (1, 0) {
             let detail = delay.then(|| {
                 "this standby delays WAL replay on purpose, as its declaration specifies".to_owned()
             });
-            let _ = reports.send(Report::Condition(ConditionKind::ReplayDelayed, detail));
+            let _ = reports.send(TaskReport::Condition(ConditionKind::ReplayDelayed, detail));
         }
     }
 }

@@ -2,81 +2,90 @@
 
 use std::time::Duration;
 
-use regent_core::agent::machine::{Effect, Event, Job};
+use regent_core::agent::machine::{AgentEffect, AgentEvent, StepJob};
 use regent_core::id::Revision;
-use regent_core::role::observe::{Observation, Versions};
+use regent_core::role::observe::{InstanceVersions, Observation};
 use regent_engine::ServerProcess;
 use regent_rpc::client::{AgentSender, SessionLease};
 use tokio::time::Instant;
 
 use crate::notices;
-use crate::report::Report;
+use crate::report::TaskReport;
 use crate::run::Agent;
 
 /// The agent repeats the count of a rewind for so long, so that it outlasts a time without a leader.
-const REPORT_LOSS_FOR: std::time::Duration = std::time::Duration::from_secs(3_600);
+const LOSS_REPORT_PERIOD: std::time::Duration = std::time::Duration::from_secs(3_600);
 
 impl Agent {
     /// Returns the answer, for an effect that needs one at once.
-    pub(crate) fn carry_out(&mut self, effect: Effect) -> Option<Event> {
+    pub(crate) fn execute_effect(&mut self, effect: AgentEffect) -> Option<AgentEvent> {
         match effect {
-            Effect::Store(book) => {
-                return Some(Event::Stored(
-                    self.notes.store(*book).map_err(|error| error.to_string()),
+            AgentEffect::Store(book) => {
+                return Some(AgentEvent::Stored(
+                    self.state_file.store(*book).map_err(|error| error.to_string()),
                 ));
             }
-            Effect::Turn => return Some(Event::Tick),
-            Effect::Sleep(time) => self.wake = Some(Instant::now() + Duration::from_micros(time.0)),
-            Effect::Exit => self.wake = None,
-            Effect::Log(notice) => notices::log(notice),
+            AgentEffect::Turn => return Some(AgentEvent::Tick),
+            AgentEffect::Sleep(time) => {
+                self.next_tick_at = Some(Instant::now() + Duration::from_micros(time.0))
+            }
+            AgentEffect::Exit => self.next_tick_at = None,
+            AgentEffect::Log(notice) => notices::log(notice),
 
-            Effect::Hello(start) => {
-                let (session, answer) = self.link.opened.take()?;
+            AgentEffect::Hello(start) => {
+                let (session, answer) = self.link.pending_session.take()?;
                 self.link.session = Some(session);
                 let _ = answer.send(*start);
             }
-            Effect::Ask(number, ask) => self.send(|sender| sender.ask(number, ask).is_ok()),
-            Effect::Observe { seen, with_renewal } => self.observe(*seen, with_renewal),
-            Effect::Carry(report) => self.session()?.carry(report.map(|report| *report)),
-            Effect::Granted(mark) => self.session()?.granted(mark),
-            Effect::Pace(pace) => self.session()?.set_pace(pace),
-            Effect::CutLink(time) => {
+            AgentEffect::Ask(number, ask) => self.send(|sender| sender.ask(number, ask).is_ok()),
+            AgentEffect::Observe { observation, with_renewal } => {
+                self.send_observation(*observation, with_renewal)
+            }
+            AgentEffect::Carry(report) => self.session()?.set_report(report.map(|report| *report)),
+            AgentEffect::Granted(mark) => self.session()?.granted(mark),
+            AgentEffect::SetRenewalSchedule(rate) => self.session()?.set_renewal_rate(rate),
+            AgentEffect::CutLink(time) => {
                 self.link.sender = None;
-                self.cut.send_replace(Instant::now() + Duration::from_micros(time.0));
+                self.disconnected_until
+                    .send_replace(Instant::now() + Duration::from_micros(time.0));
             }
 
-            Effect::Arm(arm) => self.guard.post_arm(arm),
-            Effect::Disarm(None) => self.guard.disarm(),
-            Effect::Disarm(Some(pause)) => self.guard.disarm_for(pause),
+            AgentEffect::Arm(arm) => self.guard.queue_deadline(arm),
+            AgentEffect::Disarm(None) => self.guard.disarm(),
+            AgentEffect::Disarm(Some(pause)) => self.guard.disarm_for_pause(pause),
 
-            Effect::Begin(job) => self.begin(*job),
-            Effect::Abort => self.step.take()?.abort(),
-            Effect::Inspect => {
+            AgentEffect::Begin(job) => self.start_step(*job),
+            AgentEffect::Abort => self.step.take()?.abort(),
+            AgentEffect::Inspect => {
                 let (found, reports) = (self.server.inspect(), self.reports.clone());
                 regent_tasks::spawn(async move {
-                    let _ = reports.send(Report::Inspected(found.await));
+                    let _ = reports.send(TaskReport::Inspected(found.await));
                 });
             }
-            Effect::Reload(id) => self.reload(id),
-            Effect::EndStream(pid) => self.end_stream(pid),
-            Effect::KillPostmaster => self.kill_postmaster(),
+            AgentEffect::Reload(id) => self.reload(id),
+            AgentEffect::EndStream(pid) => self.end_stream(pid),
+            AgentEffect::KillPostmaster => self.kill_postmaster(),
 
-            Effect::Reconfigure => {
-                self.status.page.lock().roster.take(self.machine.instruction()?);
-                self.aim_probes();
+            AgentEffect::Reconfigure => {
+                self.status.page.lock().roster.apply_instruction(self.machine.instruction()?);
+                self.update_probed_peers();
                 self.server.postgres()?.reconfigure(&self.machine);
             }
-            Effect::Look => self.look.notify_one(),
-            Effect::LookAtNeighbours => self.sights.hurry(),
-            Effect::Certify(set) => _ = self.server.postgres()?.tasks.canary.send_replace(set),
-            Effect::Nudge(is_wanted) => {
-                _ = self.server.postgres()?.tasks.nudge.send_replace(is_wanted)
+            AgentEffect::PollServer => self.poll_now.notify_one(),
+            AgentEffect::ProbePeers => self.peer_probes.probe_now(),
+            AgentEffect::Certify(set) => {
+                _ = self.server.postgres()?.tasks.test_commits.send_replace(set)
             }
-            Effect::Checkpoint(operation) => match self.server.postgres() {
-                Some(postgres) => _ = postgres.tasks.prepare.send_replace(operation),
-                None => _ = self.reports.send(Report::Prepared(operation?)),
+            AgentEffect::Nudge(is_requested) => {
+                _ = self.server.postgres()?.tasks.async_commits.send_replace(is_requested)
+            }
+            AgentEffect::Checkpoint(operation) => match self.server.postgres() {
+                Some(postgres) => _ = postgres.tasks.prepare_switchover.send_replace(operation),
+                None => _ = self.reports.send(TaskReport::Prepared(operation?)),
             },
-            Effect::Tempo { tempo, commits_seldom } => self.beat.set(tempo, commits_seldom),
+            AgentEffect::SetPollMode { poll_mode, allows_rare_commits } => {
+                self.ticker.set_poll_mode(poll_mode, allows_rare_commits)
+            }
         }
         None
     }
@@ -91,38 +100,41 @@ impl Agent {
         }
     }
 
-    fn observe(&mut self, mut seen: Observation, with_renewal: bool) {
-        seen.sights = self.sights.now();
-        let trial_age_ms = self.tried_at.map(|at| regent_fencer::clock::now().since(at).as_ms());
-        seen.gauges = regent_core::role::observe::Gauges { trial_age_ms, ..self.gauges };
+    fn send_observation(&mut self, mut seen: Observation, with_renewal: bool) {
+        seen.peer_probes = self.peer_probes.latest_results();
+        let self_test_age_ms =
+            self.peer_logins_tested_at.map(|at| regent_fencer::clock::now().since(at).as_ms());
+        seen.gauges =
+            regent_core::role::observe::InstanceGauges { self_test_age_ms, ..self.gauges };
         if let Some(postgres) = self.server.postgres() {
-            seen.lacks_site_slot = postgres.tools.member.lacks_slot();
-            seen.discarded = postgres.tools.engine.discarded(REPORT_LOSS_FOR);
-            seen.ended_at_fork = postgres.tools.engine.ended_at_fork();
+            seen.lacks_site_slot = postgres.executor.member.lacks_slot();
+            seen.discarded = postgres.executor.engine.discarded(LOSS_REPORT_PERIOD);
+            seen.ended_at_fork = postgres.executor.engine.ended_at_fork();
         }
         let agent = regent_rpc::release::version().to_owned();
-        seen.versions = Versions { agent, fencer: self.guard.version() };
-        seen.check.clone_from(&self.check);
+        seen.versions = InstanceVersions { agent, fencer: self.guard.version() };
+        seen.health_check_address.clone_from(&self.health_check_address);
         let mut page = self.status.page.lock();
-        page.roster.saw(&seen.sights);
-        seen.restorable.clone_from(&page.restorable);
+        page.roster.apply_probe_results(&seen.peer_probes);
+        seen.restore_windows.clone_from(&page.restorable);
         drop(page);
         if let Some(session) = self.session().filter(|_| with_renewal) {
-            session.send_along();
+            session.piggyback_renewal();
         }
         self.send(|sender| sender.observe(seen).is_ok());
     }
 
-    fn begin(&mut self, job: Job) {
+    fn start_step(&mut self, job: StepJob) {
         // The loop ends the agent now, and its next start takes this step.
-        if self.replaces_fencer() {
+        if self.should_replace_fencer() {
             self.step = None;
             return;
         }
         let (id, reports, step) =
             (job.id, self.reports.clone(), self.server.step(job, &self.machine));
         self.step = Some(regent_tasks::spawn(async move {
-            let _ = reports.send(Report::Done(id, step.await.map_err(|error| error.to_string())));
+            let _ =
+                reports.send(TaskReport::Done(id, step.await.map_err(|error| error.to_string())));
         }));
     }
 
@@ -134,7 +146,7 @@ impl Agent {
                     %error,
                     "cannot make PostgreSQL reload its configuration; trying again"
                 );
-                let _ = reports.send(Report::NotReloaded(id));
+                let _ = reports.send(TaskReport::NotReloaded(id));
             }
         });
     }

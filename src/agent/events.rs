@@ -2,80 +2,85 @@
 
 use std::sync::Arc;
 
-use regent_core::agent::machine::{Event, Sense};
-use regent_rpc::convert::agent::{HELLO, Outcome};
+use regent_core::agent::machine::{AgentEvent, ProbeOutcome};
+use regent_rpc::convert::agent::{AgentRequestOutcome, HELLO_REQUEST_NUMBER};
 
-use crate::guard::News;
-use crate::link::Heard;
-use crate::local::{micros, seen};
-use crate::refusals::Refusals;
-use crate::report::{NoLogin, Report};
+use crate::guard::FencerNotification;
+use crate::link::LinkMessage;
+use crate::local::{micros, observation_to_core};
+use crate::refusals::StartRefusals;
+use crate::report::{LoginFailure, TaskReport};
 use crate::run::Agent;
 use crate::start_error::StartError;
 use crate::{service_settings, stopping, streams};
 
 impl Agent {
-    pub(crate) fn heard(&mut self, heard: Heard) -> Event {
+    pub(crate) fn handle_link_message(&mut self, heard: LinkMessage) -> AgentEvent {
         match heard {
-            Heard::Session(session, answer) => {
+            LinkMessage::Session(session, answer) => {
                 let id = session.id();
-                self.link.opened = Some((session, answer));
-                Event::SessionOpened(id)
+                self.link.pending_session = Some((session, answer));
+                AgentEvent::SessionOpened(id)
             }
-            Heard::Attached(sender) => {
+            LinkMessage::Attached(sender) => {
                 tracing::info!("connected to a coordinator");
                 self.link.sender = Some(sender);
-                Event::Attached
+                AgentEvent::Attached
             }
-            Heard::Detached(why) => {
-                if self.link.sender.take().is_some() || self.link.detached_for != why {
+            LinkMessage::Detached(why) => {
+                if self.link.sender.take().is_some() || self.link.disconnect_reason != why {
                     tracing::info!(why, "not connected to a coordinator");
-                    self.link.detached_for = why;
+                    self.link.disconnect_reason = why;
                 }
-                Event::Detached
+                AgentEvent::Detached
             }
-            Heard::Answer(number, outcome) => self.answered(number, outcome),
-            Heard::Check(check) => {
+            LinkMessage::Answer(number, outcome) => self.handle_reply(number, outcome),
+            LinkMessage::Check(check) => {
                 if let Some((sender, postgres)) =
                     self.link.sender.clone().zip(self.server.postgres())
                 {
-                    let engine = Arc::clone(&postgres.tools.engine);
-                    regent_tasks::spawn(service_settings::answer(
+                    let engine = Arc::clone(&postgres.executor.engine);
+                    regent_tasks::spawn(service_settings::answer_settings_check(
                         engine,
-                        postgres.tools.host_rules.clone(),
+                        postgres.executor.host_rules.clone(),
                         sender,
                         check,
                     ));
                 }
-                Event::Tick
+                AgentEvent::Tick
             }
-            Heard::Keys(id) => {
+            LinkMessage::Keys(id) => {
                 // The node gives up by itself if the stream has broken.
                 let keys = self
                     .server
                     .postgres()
                     .map(|it| it.tasks.verifications.keys(id))
                     .unwrap_or_default();
-                let _ = self.link.sender.as_ref().map(|sender| sender.keys(id, keys));
-                Event::Tick
+                let _ =
+                    self.link.sender.as_ref().map(|sender| sender.send_verification_keys(id, keys));
+                AgentEvent::Tick
             }
-            Heard::Instruction(told) => Event::Instructed(told),
-            Heard::Call => Event::Called,
-            Heard::Renewed => Event::Tick,
+            LinkMessage::Instruction(instruction) => AgentEvent::Instructed(instruction),
+            LinkMessage::Call => AgentEvent::Called,
+            LinkMessage::Renewed => AgentEvent::Tick,
         }
     }
 
-    fn answered(&mut self, number: u64, outcome: Outcome) -> Event {
+    fn handle_reply(&mut self, number: u64, outcome: AgentRequestOutcome) -> AgentEvent {
         match outcome {
-            Outcome::Accepted { boot, mark, .. } => {
-                self.link.refusals = Refusals::default();
-                Event::StartAccepted { boot, mark }
+            AgentRequestOutcome::Accepted {
+                boot: accepted_start_count,
+                mark: grant_revision,
+                ..
+            } => {
+                self.link.refusals = StartRefusals::default();
+                AgentEvent::StartAccepted { accepted_start_count, grant_revision }
             }
-            Outcome::Committed { receipt, .. } => Event::AskCommitted { receipt },
-            Outcome::Refused(refused) if number == HELLO => {
+            AgentRequestOutcome::Committed { receipt, .. } => AgentEvent::AskCommitted { receipt },
+            AgentRequestOutcome::Refused(refused) if number == HELLO_REQUEST_NUMBER => {
                 let (rule, why) = (refused.rule, refused.why);
-                if self.link.refusals.is_worth_a_line(&why) {
-                    let times = self.link.refusals.times;
+                if self.link.refusals.record_and_should_log(&why) {
+                    let times = self.link.refusals.count;
                     tracing::warn!(
                         rule,
                         why,
@@ -84,25 +89,28 @@ impl Agent {
                     );
                 }
                 let is_quarantined = rule == "instance_quarantined";
-                Event::HelloRefused { is_transient: refused.transient, is_quarantined }
+                AgentEvent::HelloRefused { is_transient: refused.transient, is_quarantined }
             }
-            Outcome::Refused(refused) => {
+            AgentRequestOutcome::Refused(refused) => {
                 let (rule, why) = (refused.rule, refused.why);
                 tracing::warn!(rule, why, number, "a coordinator refused the request");
-                Event::AskRefused
+                AgentEvent::AskRefused
             }
         }
     }
 
-    pub(crate) fn news(&self, news: News) -> Result<Event, StartError> {
+    pub(crate) fn handle_fencer_event(
+        &self,
+        news: FencerNotification,
+    ) -> Result<AgentEvent, StartError> {
         let guard = self.guard.clone();
-        regent_tasks::spawn(async move { drop(guard.look().await) });
+        regent_tasks::spawn(async move { drop(guard.refresh_status().await) });
         match news {
-            News::Stopped(end) => Ok(Event::ServerEnded(end)),
-            News::ContainerStops => Ok(Event::HostStops),
-            News::Crashed { at } => Ok(Event::ServerCrashed { at }),
+            FencerNotification::Stopped(end) => Ok(AgentEvent::ServerEnded(end)),
+            FencerNotification::ContainerStops => Ok(AgentEvent::HostStops),
+            FencerNotification::Crashed { at } => Ok(AgentEvent::ServerCrashed { at }),
             // Only a new start of the agent can find out what became of the server (E2).
-            News::Lost => {
+            FencerNotification::Lost => {
                 tracing::error!(
                     "Regent's watchdog process (the fencer) has exited, which also stops \
                      PostgreSQL; the agent is exiting"
@@ -112,62 +120,76 @@ impl Agent {
         }
     }
 
-    pub(crate) fn reported(&mut self, report: Report) -> Result<Event, StartError> {
-        crate::probes::measure(&mut self.gauges, &report);
-        Ok(Event::Sensed(match report {
-            Report::Done(id, result) => return Ok(Event::StepEnded(id, result)),
-            Report::Inspected(found) => return Ok(Event::Inspected(found)),
-            Report::Sensed(sense) => sense,
-            Report::Site => return Ok(Event::Tick),
-            Report::Cutover => {
+    pub(crate) fn handle_task_report(
+        &mut self,
+        report: TaskReport,
+    ) -> Result<AgentEvent, StartError> {
+        crate::probes::update_gauges(&mut self.gauges, &report);
+        Ok(AgentEvent::Probed(match report {
+            TaskReport::Done(id, result) => return Ok(AgentEvent::StepEnded(id, result)),
+            TaskReport::Inspected(found) => return Ok(AgentEvent::Inspected(found)),
+            TaskReport::CoreProbeResult(probe_result) => probe_result,
+            TaskReport::Site => return Ok(AgentEvent::Tick),
+            TaskReport::Cutover => {
                 return self
                     .server
                     .postgres()
-                    .map_or(Ok(Event::Tick), |it| it.tasks.cutovers.news());
+                    .map_or(Ok(AgentEvent::Tick), |it| it.tasks.cutovers.latest_event());
             }
-            Report::Verified(report) => return Ok(Event::Verified(report)),
-            Report::Restorable(restorable) => {
+            TaskReport::Verified(report) => return Ok(AgentEvent::Verified(report)),
+            TaskReport::Restorable(restorable) => {
                 self.status.page.lock().restorable = restorable;
-                return Ok(Event::Tick);
+                return Ok(AgentEvent::Tick);
             }
-            Report::Seen(asked, Ok(facts)) => {
-                let Some(postgres) = self.server.postgres() else { return Ok(Event::Tick) };
-                postgres.tools.laggards = stopping::laggards(&facts.senders);
-                let names = &self.machine.notebook().stream_names;
-                let streams = streams::sort(&facts.senders, names, &postgres.tools.declared);
-                let seen = Box::new(seen(*facts, streams.own));
-                Sense::Seen { asked, seen, foreign: streams.foreign }
+            TaskReport::Seen(polled_at, Ok(facts)) => {
+                let Some(postgres) = self.server.postgres() else { return Ok(AgentEvent::Tick) };
+                postgres.executor.lagging_walsenders = stopping::lagging_walsenders(&facts.senders);
+                let names = &self.machine.agent_state().stream_names;
+                let streams =
+                    streams::classify(&facts.senders, names, &postgres.executor.declared_instances);
+                let seen = Box::new(observation_to_core(*facts, streams.genuine));
+                ProbeOutcome::Seen { polled_at, seen, foreign: streams.foreign }
             }
-            Report::Seen(_, Err(why)) => Sense::Unseen(why),
-            Report::Probed(Ok(took)) => Sense::LoggedIn { took: micros(took) },
-            Report::Probed(Err(NoLogin { why, works, tried })) => {
-                Sense::LoginFailed { why, works, tried: micros(tried) }
-            }
-            Report::Canary(sent, set, has_returned) => Sense::Committed { sent, set, has_returned },
-            Report::Source(look) => Sense::Source(look),
-            Report::LastRecord(end, is_shut_down) => Sense::LastRecord(end, is_shut_down),
-            Report::Nudged(sent) => Sense::Nudged(sent),
-            Report::Prepared(operation) => Sense::Checkpointed(operation),
-            Report::Sessions(lowered) => Sense::Sessions(lowered),
-            Report::Condition(kind, detail) => Sense::Condition(kind, detail),
-            Report::Bundle(_)
-            | Report::CertificateEnd(_)
-            | Report::DataBytes(_)
-            | Report::FailoverSlots(_) => {
-                return Ok(Event::Tick);
-            }
-            Report::Tried => {
-                self.tried_at = Some(regent_fencer::clock::now());
-                return Ok(Event::Tick);
-            }
-            Report::SettingsTooLow(is_low) => Sense::SettingsTooLow(is_low),
-            Report::AccessChanged => Sense::AccessChanged,
-            Report::Pending(pending) => Sense::RestartPending {
-                detail: service_settings::pending_text(&pending),
-                lowers: pending.iter().any(|one| one.lowers),
+            TaskReport::Seen(_, Err(reason)) => ProbeOutcome::Unseen(reason),
+            TaskReport::Probed(Ok(took)) => ProbeOutcome::LoggedIn { took: micros(took) },
+            TaskReport::Probed(Err(LoginFailure {
+                reason,
+                is_server_active,
+                attempt_duration,
+            })) => ProbeOutcome::LoginFailed {
+                why: reason,
+                is_postmaster_active: is_server_active,
+                elapsed: micros(attempt_duration),
             },
-            Report::NotReloaded(id) => Sense::NotReloaded(id),
-            Report::Felt(feeling) => Sense::Felt(feeling),
+            TaskReport::Canary(sent, set, has_returned) => {
+                ProbeOutcome::Committed { sent, set, has_returned }
+            }
+            TaskReport::Source(source_probe) => ProbeOutcome::Source(source_probe),
+            TaskReport::LastRecord(end, is_shut_down) => {
+                ProbeOutcome::LastRecord(end, is_shut_down)
+            }
+            TaskReport::Nudged(sent) => ProbeOutcome::Nudged(sent),
+            TaskReport::Prepared(operation) => ProbeOutcome::Checkpointed(operation),
+            TaskReport::Sessions(lowered) => ProbeOutcome::Sessions(lowered),
+            TaskReport::Condition(kind, detail) => ProbeOutcome::Condition(kind, detail),
+            TaskReport::Bundle(_)
+            | TaskReport::CertificateEnd(_)
+            | TaskReport::DataBytes(_)
+            | TaskReport::FailoverSlots(_) => {
+                return Ok(AgentEvent::Tick);
+            }
+            TaskReport::Tried => {
+                self.peer_logins_tested_at = Some(regent_fencer::clock::now());
+                return Ok(AgentEvent::Tick);
+            }
+            TaskReport::SettingsTooLow(is_low) => ProbeOutcome::SettingsTooLow(is_low),
+            TaskReport::AccessChanged => ProbeOutcome::AccessChanged,
+            TaskReport::Pending(pending) => ProbeOutcome::RestartPending {
+                detail: service_settings::pending_text(&pending),
+                lowers_standby_minimum: pending.iter().any(|one| one.lowers),
+            },
+            TaskReport::NotReloaded(id) => ProbeOutcome::NotReloaded(id),
+            TaskReport::Felt(feeling) => ProbeOutcome::Felt(feeling),
         }))
     }
 }

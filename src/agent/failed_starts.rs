@@ -6,27 +6,27 @@ use std::path::{Path, PathBuf};
 
 use regent_core::role::condition::ConditionKind;
 
-use crate::report::Report;
-use crate::steps::Tools;
+use crate::report::TaskReport;
+use crate::steps::StepExecutor;
 
 /// So much of the log's end is searched. Refused logins fill most of it.
 const TAIL_BYTES: u64 = 64 << 10;
 /// The reason leaves room for the path of the log in the condition's sentence.
-const REASON_CHARS: usize = 130;
+const MAX_REASON_CHARS: usize = 130;
 
-impl Tools {
+impl StepExecutor {
     /// Before a start: logs the last error of a server that died, or reports the condition if several starts
     /// in a row have failed.
-    pub(crate) async fn tell_failed_starts(&self) {
+    pub(crate) async fn report_failed_starts(&self) {
         let is_first_try = self.input.has_died && self.input.failure_count == 0;
-        if !is_first_try && !self.input.starts_fail {
+        if !is_first_try && !self.input.are_starts_failing {
             return;
         }
-        let (log, data_dir) = (self.log.clone(), self.data_dir.clone());
-        let found = regent_tasks::spawn_blocking(move || cause(log, &data_dir)).await;
+        let (log, data_dir) = (self.log_path.clone(), self.data_dir.clone());
+        let found = regent_tasks::spawn_blocking(move || find_start_failure(log, &data_dir)).await;
         let (reason, log) = found.ok().flatten().unzip();
-        let log = log.unwrap_or_else(|| self.log.clone());
-        if !self.input.starts_fail {
+        let log = log.unwrap_or_else(|| self.log_path.clone());
+        if !self.input.are_starts_failing {
             tracing::warn!(
                 last_fatal = reason,
                 log = %log.display(),
@@ -40,28 +40,28 @@ impl Tools {
                 {}",
             log.display()
         );
-        drop(self.reports.send(Report::Condition(ConditionKind::StartsFail, Some(detail))));
+        drop(self.reports.send(TaskReport::Condition(ConditionKind::StartsFail, Some(detail))));
     }
 }
 
 /// The reason of the last start, and the log that has it. With `logging_collector`, the server's own output
 /// has only what went wrong before the collector ran.
-fn cause(log: PathBuf, data_dir: &Path) -> Option<(String, PathBuf)> {
-    let own = tail(&log).unwrap_or_default();
+fn find_start_failure(log: PathBuf, data_dir: &Path) -> Option<(String, PathBuf)> {
+    let own = read_log_tail(&log).unwrap_or_default();
     // What stands before this hint is of earlier starts.
     let own = own.rsplit("Future log output will appear").next().unwrap_or_default();
-    if let Some(reason) = reason(own) {
+    if let Some(reason) = last_fatal_error(own) {
         return Some((reason, log));
     }
     let current = std::fs::read_to_string(data_dir.join("current_logfiles")).ok()?;
     current.lines().find_map(|line| {
         let log = data_dir.join(line.split_once(' ')?.1);
-        Some((reason(&tail(&log).ok()?)?, log))
+        Some((last_fatal_error(&read_log_tail(&log).ok()?)?, log))
     })
 }
 
 /// The text of an error that ends a process, in a line of a plain, a CSV or a JSON log.
-fn fatal(line: &str) -> Option<&str> {
+fn parse_fatal_message(line: &str) -> Option<&str> {
     ["PANIC", "FATAL"].into_iter().find_map(|level| {
         let (_, rest) = line.split_once(level)?;
         match rest.chars().next()? {
@@ -72,7 +72,7 @@ fn fatal(line: &str) -> Option<&str> {
     })
 }
 
-fn tail(log: &Path) -> io::Result<String> {
+fn read_log_tail(log: &Path) -> io::Result<String> {
     let mut file = File::open(log)?;
     file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
     let mut bytes = Vec::new();
@@ -81,11 +81,11 @@ fn tail(log: &Path) -> io::Result<String> {
 }
 
 /// The last error of the last start, without the refusals of logins that came too early.
-fn reason(log: &str) -> Option<String> {
+fn last_fatal_error(log: &str) -> Option<String> {
     let last_start = log.lines().rev().take_while(|line| !line.contains("starting PostgreSQL"));
-    let mut errors = last_start.filter_map(fatal);
+    let mut errors = last_start.filter_map(parse_fatal_message);
     let reason = errors.find(|text| !text.starts_with("the database system is"))?;
-    Some(reason.chars().take(REASON_CHARS).collect())
+    Some(reason.chars().take(MAX_REASON_CHARS).collect())
 }
 
 #[cfg(test)]
@@ -96,10 +96,13 @@ mod tests {
     fn the_reason_is_of_the_last_start_and_no_refused_login() {
         let earlier = "[1] FATAL:  terminating connection\n[2] LOG:  starting PostgreSQL 15.18\n";
         let refused = "[4] FATAL:  the database system is in recovery mode\n";
-        assert_eq!(reason(&format!("{earlier}{refused}")), None);
+        assert_eq!(last_fatal_error(&format!("{earlier}{refused}")), None);
         let log =
             format!("{earlier}[3] PANIC:  could not locate a valid checkpoint record\n{refused}");
-        assert_eq!(reason(&log).as_deref(), Some("could not locate a valid checkpoint record"));
+        assert_eq!(
+            last_fatal_error(&log).as_deref(),
+            Some("could not locate a valid checkpoint record")
+        );
     }
 
     #[test]
@@ -119,7 +122,7 @@ mod tests {
         ] {
             write("collected", line);
             let want = ("no pg_twophase".to_owned(), dir.join("collected"));
-            assert_eq!(cause(dir.join("own"), &dir), Some(want));
+            assert_eq!(find_start_failure(dir.join("own"), &dir), Some(want));
         }
         std::fs::remove_dir_all(&dir).expect("it is ours");
     }

@@ -14,32 +14,32 @@ use rustix::io::Errno;
 use rustix::net::{Shutdown, shutdown};
 use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 
-use crate::pod_fencer::Namespace;
+use crate::pod_fencer::PidNamespace;
 
 /// A sound host ends all processes of a server within tens of milliseconds.
-const PATIENCE: Duration = Duration::from_millis(150);
+const EXIT_WAIT: Duration = Duration::from_millis(150);
 
 /// Waits for `killing`, and meanwhile ends the connections of whatever below the process `fencer` survives
 /// it.
-pub async fn meanwhile<T>(
-    namespace: Namespace,
+pub async fn disconnect_survivors<T>(
+    namespace: PidNamespace,
     fencer: i32,
     killing: impl Future<Output = T>,
 ) -> T {
     tokio::pin!(killing);
     loop {
-        if let Ok(done) = tokio::time::timeout(PATIENCE, &mut killing).await {
+        if let Ok(done) = tokio::time::timeout(EXIT_WAIT, &mut killing).await {
             return done;
         }
         let namespace = namespace.clone();
         let hung_up = regent_tasks::spawn_blocking(move || {
-            let is_keeper = |pid: &i32| {
+            let is_supervisor = |pid: &i32| {
                 std::fs::read(procfs::path(*pid, "comm")).is_ok_and(|it| it == b"regent-keeper\n")
             };
-            below(fencer)
+            descendants(fencer)
                 .into_iter()
-                .filter(|pid| !is_keeper(pid))
-                .map(|pid| of(&namespace, pid))
+                .filter(|pid| !is_supervisor(pid))
+                .map(|pid| shut_down_sockets(&namespace, pid))
                 .sum::<u32>()
         });
         if let Ok(count @ 1..) = hung_up.await {
@@ -53,7 +53,7 @@ pub async fn meanwhile<T>(
 }
 
 /// All descendants of a process.
-fn below(pid: i32) -> Vec<i32> {
+fn descendants(pid: i32) -> Vec<i32> {
     let mut found = Vec::new();
     let mut next = vec![pid];
     while let Some(parent) = next.pop() {
@@ -72,8 +72,8 @@ fn below(pid: i32) -> Vec<i32> {
 }
 
 /// Shuts the connections of one process down; how many there were.
-fn of(namespace: &Namespace, pid: i32) -> u32 {
-    static REFUSED: Once = Once::new();
+fn shut_down_sockets(namespace: &PidNamespace, pid: i32) -> u32 {
+    static WARN_ONCE: Once = Once::new();
     // Named before its files are listed: another process with its number has other ones.
     let Ok(process) = namespace.pidfd(pid) else { return 0 };
     let files = std::fs::read_dir(procfs::path(pid, "fd")).into_iter().flatten().flatten();
@@ -86,7 +86,7 @@ fn of(namespace: &Namespace, pid: i32) -> u32 {
         // `shutdown` fails on a socket that is not connected, so such a socket does not count.
         let copy = pidfd_getfd(&process, *socket, PidfdGetfdFlags::empty());
         if matches!(copy, Err(Errno::PERM | Errno::NOSYS)) {
-            REFUSED.call_once(|| {
+            WARN_ONCE.call_once(|| {
                 tracing::warn!(
                     "the kernel refuses pidfd_getfd, the system call with which the agent closes \
                      another process's connections, so clients of killed PostgreSQL processes stay \
@@ -117,7 +117,7 @@ mod tests {
         let mut child = Command::new("sleep").arg("60").stdin(server).spawn().unwrap();
         let hears = tokio::task::spawn_blocking(move || client.read(&mut [0]).unwrap());
         let me = std::process::id().cast_signed();
-        let heard = meanwhile(Namespace::default(), me, hears).await.unwrap();
+        let heard = disconnect_survivors(PidNamespace::default(), me, hears).await.unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(heard, 0, "the end of the connection");

@@ -5,56 +5,56 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::role::condition::ConditionKind;
-use regent_core::spec::Check;
-use regent_engine::{Health, Probes, Source};
+use regent_core::spec::HealthCheckQuery;
+use regent_engine::{DatabaseHealth, Probes, SourceServer};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
-use crate::beat::Beat;
-use crate::report::Report;
+use crate::report::TaskReport;
+use crate::ticker::Ticker;
 
 /// Between two looks whether a database, a role's setting or a file has changed.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Between two runs over all databases, while all is well and while it is not.
-const DATABASES: [Duration; 2] = [Duration::from_secs(300), Duration::from_secs(30)];
+const DATABASE_CHECK_INTERVALS: [Duration; 2] = [Duration::from_secs(300), Duration::from_secs(30)];
 /// The same for the service's own check. One that fails runs at each look.
-const CHECK: [Duration; 2] = [Duration::from_secs(60), Duration::ZERO];
+const CUSTOM_CHECK_INTERVALS: [Duration; 2] = [Duration::from_secs(60), Duration::ZERO];
 /// A new primary first serves the clients that come back. A check that fails is repeated after this time too.
-const SETTLE: Duration = Duration::from_secs(1);
+const SETTLE_DELAY: Duration = Duration::from_secs(1);
 
 /// What the loop knows of a server that runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Wanted {
+pub(crate) struct HealthCheckTarget {
     pub is_primary: bool,
     /// The service's own check.
-    pub check: Option<Box<Check>>,
+    pub check: Option<Box<HealthCheckQuery>>,
     /// Where clients connect, while the instance lets them in.
-    pub open_at: Option<Source>,
+    pub client_address: Option<SourceServer>,
 }
 
-struct Checker {
+struct HealthChecker {
     engine: Arc<dyn Probes>,
-    beat: Beat,
-    reports: mpsc::UnboundedSender<Report>,
-    health: Health,
+    ticker: Ticker,
+    reports: mpsc::UnboundedSender<TaskReport>,
+    health: DatabaseHealth,
     /// The inputs of the last run over the databases, and when it ended.
-    ran: Option<(String, Instant)>,
+    last_run: Option<(String, Instant)>,
     /// Why the service's check fails.
     failure: Option<String>,
     /// The databases could not be checked, and the log has said so.
     is_unchecked: bool,
 }
 
-impl Checker {
-    async fn databases(&mut self) {
+impl HealthChecker {
+    async fn check_databases(&mut self) {
         let Ok(inputs) = self.engine.health_inputs().await else { return };
-        let every = DATABASES[usize::from(self.health != Health::default())];
-        if self.ran.as_ref().is_some_and(|(was, at)| *was == inputs && at.elapsed() < every) {
+        let every = DATABASE_CHECK_INTERVALS[usize::from(self.health != DatabaseHealth::default())];
+        if self.last_run.as_ref().is_some_and(|(was, at)| *was == inputs && at.elapsed() < every) {
             return;
         }
         match self.engine.health().await {
             Ok(health) => {
-                (self.health, self.ran) = (health, Some((inputs, Instant::now())));
+                (self.health, self.last_run) = (health, Some((inputs, Instant::now())));
                 self.is_unchecked = false;
             }
             Err(error) => {
@@ -70,12 +70,12 @@ impl Checker {
     }
 
     /// One failure may be a conflict with replay, or the first moment of a role change.
-    async fn check(&mut self, check: &Check, at: &Source) {
+    async fn run_custom_check(&mut self, check: &HealthCheckQuery, at: &SourceServer) {
         if self.failure.is_none() {
             if self.engine.fails(check, at).await.is_none() {
                 return;
             }
-            sleep(SETTLE).await;
+            sleep(SETTLE_DELAY).await;
         }
         let why = self.engine.fails(check, at).await;
         self.failure = why.map(|why| format!("policy.check fails: {why}"));
@@ -84,11 +84,11 @@ impl Checker {
     fn report(&self, is_primary: bool) {
         let tell = |kind, all: &[String]| {
             let detail = (!all.is_empty()).then(|| all.join("; "));
-            let _ = self.reports.send(Report::Condition(kind, detail));
+            let _ = self.reports.send(TaskReport::Condition(kind, detail));
         };
-        let refuses = [self.health.refuses.as_slice(), self.failure.as_slice()].concat();
+        let refuses = [self.health.login_failures.as_slice(), self.failure.as_slice()].concat();
         tell(ConditionKind::ApplicationRefused, &refuses);
-        tell(ConditionKind::HostDiffers, &self.health.differs);
+        tell(ConditionKind::HostDiffers, &self.health.mismatches);
         tell(ConditionKind::WraparoundNear, if is_primary { &self.health.wraparound } else { &[] });
         tell(
             ConditionKind::DatabaseReadOnly,
@@ -96,24 +96,24 @@ impl Checker {
         );
     }
 
-    async fn run(&mut self, wanted: Option<Wanted>) {
-        let Some(Wanted { is_primary, check, open_at }) = wanted else {
+    async fn run(&mut self, target: Option<HealthCheckTarget>) {
+        let Some(HealthCheckTarget { is_primary, check, client_address }) = target else {
             return std::future::pending().await;
         };
         self.failure.take_if(|_| check.is_none());
         let mut checked: Option<Instant> = None;
-        sleep(SETTLE).await;
+        sleep(SETTLE_DELAY).await;
         loop {
-            self.databases().await;
-            let every = CHECK[usize::from(self.failure.is_some())];
-            if let (Some(check), Some(at)) = (&check, &open_at)
+            self.check_databases().await;
+            let every = CUSTOM_CHECK_INTERVALS[usize::from(self.failure.is_some())];
+            if let (Some(check), Some(at)) = (&check, &client_address)
                 && checked.is_none_or(|at| at.elapsed() >= every)
             {
-                self.check(check, at).await;
+                self.run_custom_check(check, at).await;
                 checked = Some(Instant::now());
             }
             self.report(is_primary);
-            self.beat.pause(LOOK).await;
+            self.ticker.pause(POLL_INTERVAL).await;
         }
     }
 }
@@ -121,24 +121,24 @@ impl Checker {
 /// Checks while the agent runs. A check that is under way ends when the instance changes its state.
 pub(crate) async fn watch(
     engine: Arc<dyn Probes>,
-    beat: Beat,
-    mut wanted: watch::Receiver<Option<Wanted>>,
-    reports: mpsc::UnboundedSender<Report>,
+    ticker: Ticker,
+    mut target: watch::Receiver<Option<HealthCheckTarget>>,
+    reports: mpsc::UnboundedSender<TaskReport>,
 ) {
-    let mut checker = Checker {
+    let mut checker = HealthChecker {
         engine,
-        beat,
+        ticker,
         reports,
-        health: Health::default(),
-        ran: None,
+        health: DatabaseHealth::default(),
+        last_run: None,
         failure: None,
         is_unchecked: false,
     };
     loop {
-        let now = wanted.borrow_and_update().clone();
+        let now = target.borrow_and_update().clone();
         tokio::select! {
             () = checker.run(now) => {}
-            changed = wanted.changed() => if changed.is_err() { return },
+            changed = target.changed() => if changed.is_err() { return },
         }
     }
 }

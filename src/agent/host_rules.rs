@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use regent_core::spec::{HIDDEN, Setting, is_privileged};
+use regent_core::spec::{SECRET_PLACEHOLDER, SettingContext, is_privileged};
 use regent_engine::DeclaredSettings;
 
 use crate::config::PostgresConfig;
@@ -12,12 +12,13 @@ use crate::config::PostgresConfig;
 const ACCESS: &str = "access";
 /// The entry for each parameter that [`is_privileged`] names.
 const PRIVILEGED: &str = "privileged";
-const FORBIDDEN: &str = "forbidden by postgres.forbid_declared in the agent's configuration file";
+const FORBIDDEN_MESSAGE: &str =
+    "forbidden by postgres.forbid_declared in the agent's configuration file";
 /// A shorter text would be found in ordinary words.
 const MIN_SCRUBBED_BYTES: usize = 3;
 
 /// A field below `postgresql`, and the cause.
-pub type Refusal = (String, String);
+pub type RefusedSetting = (String, String);
 
 /// The rules of the agent's file.
 #[derive(Clone, Debug)]
@@ -28,20 +29,20 @@ pub struct HostRules {
 
 /// Declared settings for this host.
 #[derive(Default)]
-pub struct Prepared {
+pub struct ResolvedSettings {
     /// The allowed settings, with their secrets. `None`: a secret cannot be read.
     pub settings: Option<DeclaredSettings>,
     /// The forbidden settings, and those whose secret cannot be read.
-    pub refused: Vec<Refusal>,
+    pub refused: Vec<RefusedSetting>,
     /// The secrets in them.
-    pub secrets: Secrets,
+    pub secrets: KnownSecrets,
 }
 
 /// Texts that no report may hold.
 #[derive(Default)]
-pub struct Secrets(BTreeSet<String>);
+pub struct KnownSecrets(BTreeSet<String>);
 
-impl Secrets {
+impl KnownSecrets {
     /// Adds these.
     pub fn extend(&mut self, more: Self) {
         self.0.extend(more.0);
@@ -51,19 +52,19 @@ impl Secrets {
     pub fn scrub(&self, text: &str) -> String {
         // In this order a secret goes before its own beginning.
         let known = self.0.iter().rev().filter(|it| it.len() >= MIN_SCRUBBED_BYTES);
-        known.fold(text.to_owned(), |text, secret| text.replace(secret, HIDDEN))
+        known.fold(text.to_owned(), |text, secret| text.replace(secret, SECRET_PLACEHOLDER))
     }
 }
 
 /// Whether `entry` can stand in `forbid_declared`: a name, which may end in `*`.
-pub fn is_entry(entry: &str) -> bool {
+pub fn is_valid_forbid_entry(entry: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._".contains(c);
     !entry.is_empty() && entry.strip_suffix('*').unwrap_or(entry).chars().all(is_plain)
 }
 
 impl HostRules {
     /// The rules of this file.
-    pub fn of(config: &PostgresConfig) -> Self {
+    pub fn from_config(config: &PostgresConfig) -> Self {
         let forbidden = config.forbid_declared.iter().map(|it| it.to_ascii_lowercase()).collect();
         Self { secrets_dir: config.secrets_dir.clone(), forbidden }
     }
@@ -81,7 +82,7 @@ impl HostRules {
         })
     }
 
-    fn secret(&self, name: &str) -> Result<String, String> {
+    fn read_secret(&self, name: &str) -> Result<String, String> {
         let path = self.secrets_dir.join(name);
         let wrong = |why: String| format!("cannot use the secret {}: {why}", path.display());
         let text = regent_rpc::text::read(&path).map_err(|error| wrong(error.to_string()))?;
@@ -95,37 +96,41 @@ impl HostRules {
     }
 
     /// Leaves out the forbidden settings, and reads the secrets of the others from the disk.
-    pub fn prepare(&self, mut declared: DeclaredSettings) -> Prepared {
+    pub fn prepare(&self, mut declared: DeclaredSettings) -> ResolvedSettings {
         let (mut refused, mut secrets) = (Vec::new(), BTreeSet::new());
         let forbidden = declared.parameters.keys().filter(|name| self.forbids(name));
-        refused.extend(forbidden.map(|name| (format!("parameters.{name}"), FORBIDDEN.to_owned())));
+        refused.extend(
+            forbidden.map(|name| (format!("parameters.{name}"), FORBIDDEN_MESSAGE.to_owned())),
+        );
         declared.parameters.retain(|name, _| !self.forbids(name));
         if declared.access.take_if(|_| self.forbidden.iter().any(|it| it == ACCESS)).is_some() {
-            refused.push((ACCESS.to_owned(), FORBIDDEN.to_owned()));
+            refused.push((ACCESS.to_owned(), FORBIDDEN_MESSAGE.to_owned()));
         }
         if !declared.ident.is_empty() && self.forbidden.iter().any(|it| it == ACCESS) {
             declared.ident.clear();
-            refused.push(("ident".to_owned(), FORBIDDEN.to_owned()));
+            refused.push(("ident".to_owned(), FORBIDDEN_MESSAGE.to_owned()));
         }
         let forbidden_count = refused.len();
         let values = declared.parameters.iter_mut();
-        let values = values
-            .map(|(name, value)| (format!("parameters.{name}"), Setting::Parameter(name), value));
+        let values = values.map(|(name, value)| {
+            (format!("parameters.{name}"), SettingContext::Parameter(name), value)
+        });
         let rules = declared.access.iter_mut().flatten().enumerate();
-        let rules = rules.map(|(at, rule)| (format!("access[{at}]"), Setting::Rule, rule));
+        let rules = rules.map(|(at, rule)| (format!("access[{at}]"), SettingContext::Rule, rule));
         for (field, place, text) in values.chain(rules) {
             for secret in place.secrets(text).iter().map(|it| it.trim_matches(['"', '\''])) {
                 // PostgreSQL splits an unquoted secret at a comma, and repeats the part that it refuses.
                 secrets.extend(secret.split([',', '#']).chain([secret]).map(String::from));
             }
-            let read = |name: &str| self.secret(name).inspect(|it| secrets.extend([it.clone()]));
+            let read =
+                |name: &str| self.read_secret(name).inspect(|it| secrets.extend([it.clone()]));
             match place.resolve(text, read) {
                 Ok(whole) => *text = whole,
                 Err(why) => refused.push((field, why)),
             }
         }
         let settings = (refused.len() == forbidden_count).then_some(declared);
-        Prepared { settings, refused, secrets: Secrets(secrets) }
+        ResolvedSettings { settings, refused, secrets: KnownSecrets(secrets) }
     }
 }
 
@@ -145,7 +150,7 @@ mod tests {
         let forbidden = [ACCESS, PRIVILEGED, "log_min_*"].map(String::from).to_vec();
         let rules = HostRules { secrets_dir: PathBuf::new(), forbidden };
         let all = [("archive_command", "id"), ("log_min_messages", "info"), ("work_mem", "4MB")];
-        let Prepared { settings, refused, .. } =
+        let ResolvedSettings { settings, refused, .. } =
             rules.prepare(declared(&all, "host all all all trust"));
         assert_eq!(settings, Some(DeclaredSettings { access: None, ..declared(&all[2..], "") }));
         let fields: Vec<_> = refused.into_iter().map(|(field, _)| field).collect();

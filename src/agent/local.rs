@@ -1,60 +1,63 @@
 //! What the engine finds and sees, in the words of the core, which keeps what the agent knows of its
 //! database ([`regent_core::agent::local`]).
 
-use regent_core::agent::{Found, Seen, SeenReceiver};
+use regent_core::agent::{DataDirContents, ServerSnapshot, WalReceiverSnapshot};
 use regent_core::role::Lsn;
-use regent_core::role::observe::Sender;
+use regent_core::role::observe::WalSenderStatus;
 use regent_core::time::Micros;
-use regent_engine::Discovery;
+use regent_engine::DataDirInspection;
 
 /// What lies in the data directory.
-pub fn found(found: &Discovery) -> Found {
+pub fn discovery_to_core(found: &DataDirInspection) -> DataDirContents {
     match found {
-        Discovery::Empty => Found::Empty,
-        Discovery::Cluster(cluster) => Found::Cluster {
-            system: cluster.system_identifier,
+        DataDirInspection::Empty => DataDirContents::Empty,
+        DataDirInspection::Cluster(cluster) => DataDirContents::Cluster {
+            system_id: cluster.system_identifier,
             generation: cluster.generation.map_or(0, |generation| generation.0),
             is_standby: cluster.is_standby(),
         },
-        Discovery::Quarantined { interrupted } => {
-            Found::Broken(format!("{interrupted} was interrupted"))
+        DataDirInspection::Quarantined { interrupted } => {
+            DataDirContents::Broken(format!("{interrupted} was interrupted"))
         }
-        Discovery::Foreign { found, wanted } => Found::Broken(format!(
-            "the data directory has the system identifier {found} instead of {wanted}"
+        DataDirInspection::Foreign { found, expected } => DataDirContents::Broken(format!(
+            "the data directory has the system identifier {found} instead of {expected}"
         )),
-        Discovery::Unsafe { why } => Found::Broken(why.clone()),
+        DataDirInspection::Unsafe { why } => DataDirContents::Broken(why.clone()),
     }
 }
 
 /// What a look at the server shows. `senders` are the streams of instances among those of the look.
-pub fn seen(it: regent_engine::Observation, senders: Vec<Sender>) -> Seen {
+pub fn observation_to_core(
+    it: regent_engine::ServerObservation,
+    senders: Vec<WalSenderStatus>,
+) -> ServerSnapshot {
     let replayed = it.replayed;
-    let receiver = |it: regent_engine::Receiver| SeenReceiver {
-        address: address(&it.host, it.port),
-        streams: streams(&it, replayed),
+    let receiver = |it: regent_engine::WalReceiverProcess| WalReceiverSnapshot {
+        address: format_address(&it.host, it.port),
+        is_streaming: is_streaming(&it, replayed),
         silent_ms: it.last_message_age.map_or(u64::MAX, millis),
-        head: it.head.unwrap_or_default(),
+        upstream_end_lsn: it.head.unwrap_or_default(),
     };
-    Seen {
+    ServerSnapshot {
         in_recovery: it.in_recovery,
         position: it.position,
         replay_lag_bytes: it.replay_lag_bytes(),
         receiver: it.receiver.map(receiver),
         senders,
         sync_names: it.sync_names,
-        lowers_commits: it.lowers_commits,
+        is_sync_commit_lowered: it.lowers_commits,
         overrides: it.overrides,
         disk_free_bytes: it.disk_free_bytes,
     }
 }
 
 /// A standby that has left its upstream's history says "streaming" too, up to the fork and again.
-fn streams(receiver: &regent_engine::Receiver, replayed: Lsn) -> bool {
+fn is_streaming(receiver: &regent_engine::WalReceiverProcess, replayed: Lsn) -> bool {
     receiver.status == "streaming" && receiver.head >= Some(replayed)
 }
 
 /// As it is declared: the server knows an address of IPv6 without its brackets.
-fn address(host: &str, port: u16) -> String {
+fn format_address(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
@@ -80,7 +83,7 @@ mod tests {
 
     #[test]
     fn a_standby_that_has_replayed_more_than_its_sender_has_does_not_stream() {
-        let receiver = |status: &str, head: Option<u64>| regent_engine::Receiver {
+        let receiver = |status: &str, head: Option<u64>| regent_engine::WalReceiverProcess {
             pid: 1,
             status: status.to_owned(),
             host: "a".to_owned(),
@@ -89,17 +92,17 @@ mod tests {
             timeline: 1,
             head: head.map(Lsn),
         };
-        assert!(streams(&receiver("streaming", Some(200)), Lsn(200)));
-        assert!(!streams(&receiver("streaming", Some(199)), Lsn(200)));
-        assert!(!streams(&receiver("streaming", None), Lsn(200)));
-        assert!(!streams(&receiver("waiting", Some(200)), Lsn(200)));
+        assert!(is_streaming(&receiver("streaming", Some(200)), Lsn(200)));
+        assert!(!is_streaming(&receiver("streaming", Some(199)), Lsn(200)));
+        assert!(!is_streaming(&receiver("streaming", None), Lsn(200)));
+        assert!(!is_streaming(&receiver("waiting", Some(200)), Lsn(200)));
     }
 
     /// A standby knows its upstream by an address. The declared address must read the same.
     #[test]
     fn an_address_reads_as_it_is_declared() {
-        assert_eq!(address("2001:db8::2", 5432), "[2001:db8::2]:5432");
-        assert_eq!(address("db-2.example.org", 5433), "db-2.example.org:5433");
-        assert_eq!(address("10.0.2.1", 5432), "10.0.2.1:5432");
+        assert_eq!(format_address("2001:db8::2", 5432), "[2001:db8::2]:5432");
+        assert_eq!(format_address("db-2.example.org", 5433), "db-2.example.org:5433");
+        assert_eq!(format_address("10.0.2.1", 5432), "10.0.2.1:5432");
     }
 }

@@ -6,73 +6,78 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_core::agent::Feeling;
-use regent_core::agent::calm::TEST_EVERY;
+use regent_core::agent::HealthProbeResult;
+use regent_core::agent::idle_polling::IDLE_TEST_INTERVAL;
 use regent_core::id::Revision;
 use regent_core::role::condition::ConditionKind;
-use regent_engine::{Answer, Login, Probes, SqlError, could_not_ask, procfs};
+use regent_engine::{
+    LoginRejection, Probes, SqlError, SuccessfulLogin, is_local_resource_error, procfs,
+};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::beat::{Beat, duration};
-use crate::guard::Guard;
-use crate::postmaster::{Glance, glance};
-use crate::report::{NoLogin, Report};
+use crate::guard::FencerHandle;
+use crate::postmaster::{PostmasterSnapshot, inspect_postmaster};
+use crate::report::{LoginFailure, TaskReport};
+use crate::ticker::{Ticker, duration};
 
 /// A login that takes longer is reported as missing, and the second attempt begins.
-const WITHIN: Duration = Duration::from_millis(300);
+const LOGIN_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 /// The time between two attempts doubles up to this.
-const NEXT_WITHIN: Duration = Duration::from_secs(10);
+const MAX_ATTEMPT_DELAY: Duration = Duration::from_secs(10);
 /// PostgreSQL's own default limit for a login.
-const LONGEST: Duration = Duration::from_secs(60);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A login that takes so long begins the condition `logins_slow`.
-const SLOW: Duration = Duration::from_millis(700);
+const SLOW_LOGIN_THRESHOLD: Duration = Duration::from_millis(700);
 /// The condition ends after so long without a slow login.
-const WELL_AFTER: Duration = Duration::from_secs(3);
+const SLOW_CLEARS_AFTER: Duration = Duration::from_secs(3);
 /// A standby is tried so many times less often, as each login costs it a process.
-const STANDBY: u32 = 5;
+const STANDBY_INTERVAL_FACTOR: u32 = 5;
 /// Between two logins of a resting standby.
-const RESTING_STANDBY: Duration = Duration::from_secs(20);
+const IDLE_STANDBY_INTERVAL: Duration = Duration::from_secs(20);
 
 /// How often a process has been put to sleep or aside: one that is frozen, or that waits for a dead
 /// disk, adds nothing to that, however many knock.
-fn turns(pid: Option<i32>) -> Option<u64> {
+fn context_switch_count(pid: Option<i32>) -> Option<u64> {
     let status = std::fs::read_to_string(procfs::path(pid?, "status")).ok()?;
     let of = |line: &str| line.split_once("ctxt_switches:")?.1.trim().parse::<u64>().ok();
     Some(status.lines().filter_map(of).sum())
 }
 
 /// Whether the postmaster runs when a connection asks for it. Without one it may sleep for a minute.
-struct Pulse {
+struct PostmasterActivity {
     pid: Option<i32>,
-    turns: Option<u64>,
+    context_switches: Option<u64>,
     /// The oldest attempt since the postmaster last ran.
-    asked: Option<Instant>,
+    oldest_attempt_at: Option<Instant>,
 }
 
-impl Pulse {
-    fn works(&mut self) -> bool {
-        let now = turns(self.pid);
-        if std::mem::replace(&mut self.turns, now).zip(now).is_some_and(|(was, now)| now > was) {
-            self.asked = None;
+impl PostmasterActivity {
+    fn check_responsive(&mut self) -> bool {
+        let now = context_switch_count(self.pid);
+        if std::mem::replace(&mut self.context_switches, now)
+            .zip(now)
+            .is_some_and(|(was, now)| now > was)
+        {
+            self.oldest_attempt_at = None;
         }
-        self.asked.is_none_or(|at| at.elapsed() < WITHIN)
+        self.oldest_attempt_at.is_none_or(|at| at.elapsed() < LOGIN_PROBE_TIMEOUT)
     }
 }
 
 /// What a refusal of a living server is told as.
-fn refusal(error: &SqlError) -> Option<Feeling> {
-    let kind = match error.answer()? {
-        Answer::Refused => ConditionKind::LoginRefused,
-        Answer::Full => ConditionKind::ConnectionsFull,
-        Answer::Ended => return None,
+fn refusal(error: &SqlError) -> Option<HealthProbeResult> {
+    let kind = match error.login_rejection()? {
+        LoginRejection::Refused => ConditionKind::LoginRefused,
+        LoginRejection::Full => ConditionKind::ConnectionsFull,
+        LoginRejection::Ended => return None,
     };
-    Some(Feeling::Refused(kind, error.words()))
+    Some(HealthProbeResult::Refused(kind, error.server_message()))
 }
 
 /// The resource that this host's processes wait for most, if they wait for a fifth of their time.
-fn pressure() -> Option<String> {
+fn describe_host_pressure() -> Option<String> {
     let share = |(file, name): (&str, &'static str)| {
         let text = std::fs::read_to_string(format!("/proc/pressure/{file}")).ok()?;
         let percent = text.split_once("avg10=")?.1.split('.').next()?.parse::<u32>().ok()?;
@@ -90,92 +95,102 @@ fn pressure() -> Option<String> {
     (percent >= 20).then(|| format!("processes wait for {name} {percent} % of the time"))
 }
 
-struct Prober {
+struct LoginProber {
     engine: Arc<dyn Probes>,
-    every: Duration,
-    suspect: Arc<Notify>,
-    reports: mpsc::UnboundedSender<Report>,
+    interval: Duration,
+    probe_disk_now: Arc<Notify>,
+    reports: mpsc::UnboundedSender<TaskReport>,
     /// When the condition was last reported.
-    slow: Option<Instant>,
+    slow_reported_at: Option<Instant>,
 }
 
-impl Prober {
+impl LoginProber {
     /// The outcome of the first attempt that ends. Meanwhile it reports that no login has completed.
-    async fn log_in(&mut self, pulse: &mut Pulse) -> Result<Login, SqlError> {
+    async fn log_in(
+        &mut self,
+        pulse: &mut PostmasterActivity,
+    ) -> Result<SuccessfulLogin, SqlError> {
         let (begun, mut attempts) = (Instant::now(), JoinSet::new());
-        let (mut next, mut pause) = (begun, WITHIN);
+        let (mut next, mut pause) = (begun, LOGIN_PROBE_TIMEOUT);
         loop {
             if next <= Instant::now() {
                 let engine = Arc::clone(&self.engine);
-                attempts.spawn(async move { engine.probe(LONGEST).await });
-                pulse.asked.get_or_insert(Instant::now());
-                (next, pause) = (Instant::now() + pause, NEXT_WITHIN.min(2 * pause));
+                attempts.spawn(async move { engine.probe(ATTEMPT_TIMEOUT).await });
+                pulse.oldest_attempt_at.get_or_insert(Instant::now());
+                (next, pause) = (Instant::now() + pause, MAX_ATTEMPT_DELAY.min(2 * pause));
             }
-            if let Ok(Some(Ok(outcome))) = timeout(self.every / 2, attempts.join_next()).await {
+            if let Ok(Some(Ok(outcome))) = timeout(self.interval / 2, attempts.join_next()).await {
                 return outcome;
             }
-            let works = pulse.works();
-            if begun.elapsed() >= WITHIN {
-                self.missing(NoLogin {
-                    why: "the agent's login has not completed yet".to_owned(),
-                    works,
-                    tried: WITHIN,
+            let is_server_active = pulse.check_responsive();
+            if begun.elapsed() >= LOGIN_PROBE_TIMEOUT {
+                self.report_failed_login(LoginFailure {
+                    reason: "the agent's login has not completed yet".to_owned(),
+                    is_server_active,
+                    attempt_duration: LOGIN_PROBE_TIMEOUT,
                 });
             }
-            if begun.elapsed() >= SLOW && self.slow.is_none_or(|at| at.elapsed() >= SLOW) {
-                self.explain(begun.elapsed());
+            if begun.elapsed() >= SLOW_LOGIN_THRESHOLD
+                && self.slow_reported_at.is_none_or(|at| at.elapsed() >= SLOW_LOGIN_THRESHOLD)
+            {
+                self.report_slow_login(begun.elapsed());
             }
         }
     }
 
-    fn missing(&self, login: NoLogin) {
-        self.suspect.notify_one();
-        let _ = self.reports.send(Report::Probed(Err(login)));
+    fn report_failed_login(&self, login: LoginFailure) {
+        self.probe_disk_now.notify_one();
+        let _ = self.reports.send(TaskReport::Probed(Err(login)));
     }
 
     /// Reports the condition with its cause. The server may be slow to name one, so the probe does not wait.
-    fn explain(&mut self, waited: Duration) {
-        self.slow = Some(Instant::now());
+    fn report_slow_login(&mut self, waited: Duration) {
+        self.slow_reported_at = Some(Instant::now());
         let (engine, reports) = (Arc::clone(&self.engine), self.reports.clone());
         regent_tasks::spawn(async move {
-            let own = engine.why_logins_wait(SLOW).await.unwrap_or_default();
-            let causes: Vec<_> = own.into_iter().chain(pressure()).collect();
+            let own = engine.why_logins_wait(SLOW_LOGIN_THRESHOLD).await.unwrap_or_default();
+            let causes: Vec<_> = own.into_iter().chain(describe_host_pressure()).collect();
             let cause = match causes.is_empty() {
                 true => "neither PostgreSQL nor the kernel shows a cause".to_owned(),
                 false => causes.join("; "),
             };
             let detail = format!("a login takes more than {} ms: {cause}", waited.as_millis());
-            let _ = reports.send(Report::Condition(ConditionKind::LoginsSlow, Some(detail)));
+            let _ = reports.send(TaskReport::Condition(ConditionKind::LoginsSlow, Some(detail)));
         });
     }
 }
 
 /// Watches the postmaster of a resting agent at each beat, and returns when a login is due (Q2).
-async fn rest(
+async fn watch_while_idle(
     engine: &dyn Probes,
-    beat: &Beat,
+    ticker: &Ticker,
     pid: Option<i32>,
-    last: &mut Option<Glance>,
-    look: &Notify,
+    last: &mut Option<PostmasterSnapshot>,
+    poll_now: &Notify,
     is_primary: bool,
 ) {
-    let due = beat.within(if is_primary { duration(TEST_EVERY) } else { RESTING_STANDBY });
-    let each = if is_primary { beat.period() } else { beat.every() * STANDBY };
+    let due = ticker.last_tick_within(if is_primary {
+        duration(IDLE_TEST_INTERVAL)
+    } else {
+        IDLE_STANDBY_INTERVAL
+    });
+    let each =
+        if is_primary { ticker.period() } else { ticker.busy_interval() * STANDBY_INTERVAL_FACTOR };
     let mut turned = None;
-    while timeout_at(beat.within(each), beat.awake()).await.is_err() {
-        let Some(now) = pid.and_then(glance) else { return };
+    while timeout_at(ticker.last_tick_within(each), ticker.wait_until_active()).await.is_err() {
+        let Some(now) = pid.and_then(inspect_postmaster) else { return };
         let before = last.replace(now).unwrap_or(now);
         // The child may be the sender of a standby, or of a foreign stream (D18).
         if is_primary && now.child_count != before.child_count {
-            look.notify_one();
+            poll_now.notify_one();
         }
-        if !now.listens || now.child_count > before.child_count || due <= Instant::now() {
+        if !now.is_listening || now.child_count > before.child_count || due <= Instant::now() {
             return;
         }
         // A smart shutdown looks like a rest from outside. It cannot begin unless the postmaster has run.
-        let turns = turns(pid);
+        let turns = context_switch_count(pid);
         let has_run = std::mem::replace(&mut turned, turns) != turns;
-        if has_run && timeout(WITHIN, engine.is_stopping()).await.unwrap_or(true) {
+        if has_run && timeout(LOGIN_PROBE_TIMEOUT, engine.is_stopping()).await.unwrap_or(true) {
             return;
         }
     }
@@ -187,36 +202,47 @@ async fn rest(
 
 /// Logs in at the agent's short interval on a primary, unless the agent rests: only this sense notices a
 /// frozen server.
-pub async fn probe(
+pub async fn probe_logins(
     engine: Arc<dyn Probes>,
-    guard: Guard,
-    beat: Beat,
+    guard: FencerHandle,
+    ticker: Ticker,
     mut leads: watch::Receiver<Option<Revision>>,
-    look: Arc<Notify>,
-    suspect: Arc<Notify>,
-    reports: mpsc::UnboundedSender<Report>,
+    poll_now: Arc<Notify>,
+    probe_disk_now: Arc<Notify>,
+    reports: mpsc::UnboundedSender<TaskReport>,
 ) {
-    let (every, mut is_scarce, mut glanced) = (beat.every(), false, None);
-    let mut prober =
-        Prober { engine: engine.clone(), every, suspect, reports: reports.clone(), slow: None };
+    let (interval, mut is_scarce, mut glanced) = (ticker.busy_interval(), false, None);
+    let mut prober = LoginProber {
+        engine: engine.clone(),
+        interval,
+        probe_disk_now,
+        reports: reports.clone(),
+        slow_reported_at: None,
+    };
     while !reports.is_closed() {
         let tell = |report| drop(reports.send(report));
         let (pid, begun) = (guard.postmaster_pid().await, Instant::now());
-        let mut pulse = Pulse { pid, turns: turns(pid), asked: None };
+        let mut pulse = PostmasterActivity {
+            pid,
+            context_switches: context_switch_count(pid),
+            oldest_attempt_at: None,
+        };
         let outcome = prober.log_in(&mut pulse).await;
-        if prober.slow.take_if(|at| at.elapsed() >= WELL_AFTER).is_some() {
-            tell(Report::Condition(ConditionKind::LoginsSlow, None));
+        if prober.slow_reported_at.take_if(|at| at.elapsed() >= SLOW_CLEARS_AFTER).is_some() {
+            tell(TaskReport::Condition(ConditionKind::LoginsSlow, None));
         }
         let was_scarce = std::mem::take(&mut is_scarce);
         let mut hurries = leads.borrow_and_update().is_some();
-        let rests = outcome.is_ok() && beat.rest().is_some();
+        let rests = outcome.is_ok() && ticker.idle_report_interval().is_some();
         match outcome {
             Ok(login) => {
-                tell(Report::Felt(Feeling::LoggedIn { read_only: login.read_only && hurries }));
-                tell(Report::Probed(Ok(login.took)));
+                tell(TaskReport::Felt(HealthProbeResult::LoggedIn {
+                    read_only: login.read_only && hurries,
+                }));
+                tell(TaskReport::Probed(Ok(login.took)));
             }
             // The server was not asked at all: what was known of it stays.
-            Err(error) if could_not_ask(&error) => {
+            Err(error) if is_local_resource_error(&error) => {
                 (is_scarce, hurries) = (true, true);
                 if !was_scarce {
                     tracing::error!(
@@ -227,25 +253,34 @@ pub async fn probe(
                 }
             }
             // A server that refuses a login lives: another primary would refuse it as well.
-            Err(error) if error.answer().is_some() => {
-                refusal(&error).map(Report::Felt).into_iter().for_each(tell);
-                tell(Report::Probed(Ok(begun.elapsed())));
+            Err(error) if error.login_rejection().is_some() => {
+                refusal(&error).map(TaskReport::Felt).into_iter().for_each(tell);
+                tell(TaskReport::Probed(Ok(begun.elapsed())));
             }
             Err(error) => {
                 hurries = true;
                 // Only a connection that has reached the postmaster makes it run.
-                let works = turns(pid) > pulse.turns || pulse.asked.is_none();
-                let tried = begun.elapsed().min(WITHIN);
-                prober.missing(NoLogin { why: error.words(), works, tried });
+                let is_server_active = context_switch_count(pid) > pulse.context_switches
+                    || pulse.oldest_attempt_at.is_none();
+                let attempt_duration = begun.elapsed().min(LOGIN_PROBE_TIMEOUT);
+                prober.report_failed_login(LoginFailure {
+                    reason: error.server_message(),
+                    is_server_active,
+                    attempt_duration,
+                });
             }
         }
-        let next = if hurries { Instant::now() + every } else { beat.within(every * STANDBY) };
+        let next = if hurries {
+            Instant::now() + interval
+        } else {
+            ticker.last_tick_within(interval * STANDBY_INTERVAL_FACTOR)
+        };
         // An instance that becomes primary is looked at soon, but not while its clients wait for the
         // promotion.
         tokio::select! {
-            () = rest(engine.as_ref(), &beat, pid, &mut glanced, &look, hurries), if rests => {}
+            () = watch_while_idle(engine.as_ref(), &ticker, pid, &mut glanced, &poll_now, hurries), if rests => {}
             () = tokio::time::sleep_until(next), if !rests => glanced = None,
-            Ok(()) = leads.changed() => tokio::time::sleep(every).await,
+            Ok(()) = leads.changed() => tokio::time::sleep(interval).await,
         }
     }
 }

@@ -1,17 +1,17 @@
 //! The log lines for the decisions and findings of the machine.
 
-use regent_core::agent::machine::{Notice, ServerEnd};
-use regent_core::drill::Fault;
+use regent_core::agent::machine::{AgentNotice, ServerEnd};
+use regent_core::drill::DrillFault;
 use regent_core::limits::AGENT_GRACE_MS;
 use regent_core::role::condition::ConditionKind;
 
-pub(crate) fn log(notice: Notice) {
+pub(crate) fn log(notice: AgentNotice) {
     match notice {
-        Notice::Directed(directive) => tracing::info!(
+        AgentNotice::Directed(directive) => tracing::info!(
             %directive,
             "received an order from the coordinators that sets what this instance must do"
         ),
-        Notice::StaleDirective { have, got } => {
+        AgentNotice::StaleDirective { have, got } => {
             let [have, got] =
                 [have, got].map(|it| format!("(epoch {}, order {})", it.epoch, it.revision));
             tracing::warn!(
@@ -21,111 +21,114 @@ pub(crate) fn log(notice: Notice) {
                  seen a newer one"
             );
         }
-        Notice::StaleCutoverOrder => {
+        AgentNotice::StaleCutoverOrder => {
             tracing::debug!("refused an outdated order for a restore or upgrade")
         }
-        Notice::NotStored { error, so } => {
-            tracing::error!(error, "cannot write the agent's state file (`notebook`); {so}");
+        AgentNotice::NotStored { error, consequence } => {
+            tracing::error!(
+                error,
+                "cannot write the agent's state file (`notebook`); {consequence}"
+            );
         }
-        Notice::MakesRoom => {
+        AgentNotice::KillingPrimaryUnrecorded => {
             tracing::warn!(
                 "another instance is about to become primary; killing the server on this instance"
             );
         }
-        Notice::Latched(why) => {
+        AgentNotice::Latched(why) => {
             tracing::info!(
                 why,
                 "from now on, this primary needs the coordinators to confirm its lease to keep \
                  accepting writes; acknowledgements from its standbys are no longer enough"
             );
         }
-        Notice::Paused(pause) => {
+        AgentNotice::Paused(pause) => {
             tracing::info!(
                 %pause,
                 "the service is paused; the primary will keep running even without its agent or \
                  the coordinators"
             );
         }
-        Notice::Grace => tracing::warn!(
+        AgentNotice::Grace => tracing::warn!(
             seconds = AGENT_GRACE_MS / 1_000,
             "the primary's agent is stopping; Regent's watchdog process (the fencer) will kill \
              the server unless the agent restarts within the grace period"
         ),
-        Notice::ContinuesFromRecord => {
+        AgentNotice::ContinuesFromRecord => {
             tracing::info!(
                 "no coordinator has answered yet; until one does, this primary uses the copy of \
                  the service's policy that is stored on this host"
             );
         }
-        Notice::Drilled(Fault::Kill) => {
+        AgentNotice::Drilled(DrillFault::Kill) => {
             tracing::warn!(fault = "kill", "a drill injects a fault; killing the postmaster");
         }
-        Notice::Drilled(Fault::CutReplication { seconds }) => {
+        AgentNotice::Drilled(DrillFault::CutReplication { seconds }) => {
             tracing::warn!(
                 fault = "cut_replication",
                 seconds,
                 "a drill injects a fault; disconnecting from the primary"
             );
         }
-        Notice::Drilled(Fault::Cut { seconds }) => {
+        AgentNotice::Drilled(DrillFault::Cut { seconds }) => {
             tracing::warn!(
                 fault = "cut",
                 seconds,
                 "a drill injects a fault; disconnecting from the coordinators"
             );
         }
-        Notice::StepChosen(step) => regent_faults::reach("before", &step),
-        Notice::Pledged(step) => regent_faults::reach("after", &step),
-        Notice::StepDone(step) => {
+        AgentNotice::StepChosen(step) => regent_faults::reach("before", &step),
+        AgentNotice::PromiseStored(step) => regent_faults::reach("after", &step),
+        AgentNotice::StepDone(step) => {
             tracing::info!(step = %step.name(), "{step}: done");
             regent_faults::reach("after", &step);
         }
-        Notice::StepFailed { step, error, is_repeated: true } => {
+        AgentNotice::StepFailed { step, error, is_repeated: true } => {
             tracing::debug!(step = %step.name(), %error, "{step}: failed again");
         }
-        Notice::StepFailed { step, error, .. } => {
+        AgentNotice::StepFailed { step, error, .. } => {
             tracing::warn!(step = %step.name(), %error, "{step}: failed");
         }
-        Notice::StepAborted(step) => {
+        AgentNotice::StepAborted(step) => {
             tracing::info!(
                 step = %step.name(),
                 "{step}: aborted, because the coordinators sent a new order or the agent is \
                  stopping"
             );
         }
-        Notice::ServerEnded(ServerEnd {
+        AgentNotice::ServerEnded(ServerEnd {
             is_proven: proven,
-            is_in_order: in_order,
-            is_fired: fired,
+            is_clean_exit: in_order,
+            is_killed_at_deadline: fired,
             ..
         }) => {
             tracing::info!(proven, in_order, fired, "the server is down");
         }
-        Notice::Condition(kind, why) => log_condition(kind, why),
-        Notice::NamesChanged(found) => tracing::warn!(
+        AgentNotice::Condition(kind, why) => log_condition(kind, why),
+        AgentNotice::NamesChanged(found) => tracing::warn!(
             found,
             "synchronous_standby_names was changed outside Regent; restoring Regent's value"
         ),
-        Notice::CommitsLowered => {
+        AgentNotice::CommitsLowered => {
             tracing::warn!(
                 "the server's configuration sets synchronous_commit so low that a failover could \
                  lose commits; removing that setting"
             );
         }
-        Notice::WitnessesLate(witnesses) => tracing::warn!(
+        AgentNotice::WitnessesLate(witnesses) => tracing::warn!(
             witnesses,
             "no coordinator is renewing this primary's lease, so it may run only while certain \
              standbys (witnesses) keep up. They have not flushed the recent WAL; the primary will \
              stop unless they catch up"
         ),
-        Notice::SessionsUnseen(why) => {
+        AgentNotice::SessionsUnseen(why) => {
             tracing::warn!(
                 why,
                 "cannot reliably detect sessions that lower synchronous_commit; commits of such \
                  sessions could be lost in a failover"
             );
         }
-        Notice::Checkpointed(operation) => {
+        AgentNotice::Checkpointed(operation) => {
             tracing::info!(%operation, "prepared for the announced switchover");
         }
     }

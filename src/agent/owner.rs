@@ -4,27 +4,27 @@
 //! first one's PostgreSQL over, and overwrite its promises.
 
 use regent_engine::DiskError;
-use regent_files::Atomic;
+use regent_files::AtomicWrite;
 
-use crate::config::Host;
+use crate::config::HostConfig;
 use crate::pod_fencer::FencerMode;
 
 /// In `state_dir`: a line with `service/instance`, and one with the data directory.
 const FILE: &str = "owner";
 
-fn lines(Host { config, data_dir, .. }: &Host) -> (String, String) {
+fn owner_lines(HostConfig { config, data_dir, .. }: &HostConfig) -> (String, String) {
     let name = format!("{}/{}", config.service, config.instance);
     (name, data_dir.display().to_string())
 }
 
 /// Fails if the directory is another instance's. An instance may move its data. It may also get another name,
 /// as a copy of a volume does.
-pub(crate) fn check(host: &Host) -> Result<(), DiskError> {
+pub(crate) fn check(host: &HostConfig) -> Result<(), DiskError> {
     let dir = &host.config.state_dir;
     // The notebook reports a directory that cannot be read.
     let text = std::fs::read_to_string(dir.join(FILE)).unwrap_or_default();
     let Some((owner, its_data)) = text.trim_end().split_once('\n') else { return Ok(()) };
-    let (name, data) = lines(host);
+    let (name, data) = owner_lines(host);
     if owner == name || its_data == data {
         return Ok(());
     }
@@ -35,13 +35,13 @@ pub(crate) fn check(host: &Host) -> Result<(), DiskError> {
 }
 
 /// Records the owner. A full disk must not keep the agent from starting.
-pub(crate) fn record(host: &Host) {
-    let (path, (name, data)) = (host.config.state_dir.join(FILE), lines(host));
+pub(crate) fn record(host: &HostConfig) {
+    let (path, (name, data)) = (host.config.state_dir.join(FILE), owner_lines(host));
     let text = format!("{name}\n{data}\n");
     if std::fs::read_to_string(&path).is_ok_and(|was| was == text) {
         return;
     }
-    if let Err(error) = Atomic::PRIVATE.replace(&path, text.as_bytes()) {
+    if let Err(error) = AtomicWrite::PRIVATE.replace(&path, text.as_bytes()) {
         tracing::warn!(
             %error,
             "cannot write this instance's name into state_dir, so Regent may not notice if \
@@ -52,7 +52,7 @@ pub(crate) fn record(host: &Host) {
 
 /// Names this host and the `state_dir` on it (K8). A copy of the directory has another name elsewhere. All
 /// containers of an image may have one machine id, so a container gets no name.
-pub(crate) fn host(Host { config, .. }: &Host) -> Option<u64> {
+pub(crate) fn host_identity(HostConfig { config, .. }: &HostConfig) -> Option<u64> {
     let id = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
     let id = Some(id.trim()).filter(|id| id.len() == 32).map(str::to_owned);
     let id = id.or_else(|| std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok())?;

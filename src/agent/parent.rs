@@ -15,19 +15,19 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
 /// Between two looks at the program and the configuration.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Between two checks of files that the check refuses.
-const CHECK_AGAIN: Duration = Duration::from_secs(30);
+const CHECK_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// An agent that exits sooner has failed to start.
-const STARTED_AFTER: Duration = Duration::from_secs(2);
+const MIN_UPTIME: Duration = Duration::from_secs(2);
 /// Each failed start in a row adds this to the pause.
-const PAUSE: Duration = Duration::from_millis(100);
+const RESTART_DELAY_STEP: Duration = Duration::from_millis(100);
 /// After so many failed starts, which take about 10 s, the container exits and so shows the failure.
 const MAX_FAILED_STARTS: u32 = 15;
 
 /// The agent to run.
 #[derive(Clone, Debug)]
-pub struct Parent {
+pub struct AgentSupervisor {
     /// The program. A new file under this name is an upgrade.
     pub program: PathBuf,
     /// The agent's arguments.
@@ -37,47 +37,47 @@ pub struct Parent {
 }
 
 /// The inode and the time of the program, and the content of the configuration.
-type Inputs = Option<(u64, i64, Vec<u8>)>;
+type FileFingerprint = Option<(u64, i64, Vec<u8>)>;
 
 /// The facts of an agent's exit.
 #[derive(Clone, Copy, Debug, Default)]
-struct Exit {
+struct AgentExit {
     is_success: bool,
     /// The container stops.
-    is_leaving: bool,
+    is_container_stopping: bool,
     /// The agent exited for an upgrade, or SIGUSR1 came before its handler. PostgreSQL may still run.
     is_interrupted: bool,
     failed_start_count: u32,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Next {
+enum ExitAction {
     Restart(Duration),
     End { is_success: bool },
 }
 
-fn after(exit: Exit) -> Next {
+fn action_after_exit(exit: AgentExit) -> ExitAction {
     if exit.failed_start_count >= MAX_FAILED_STARTS {
-        Next::End { is_success: false }
-    } else if exit.is_leaving && !exit.is_interrupted {
-        Next::End { is_success: exit.is_success }
+        ExitAction::End { is_success: false }
+    } else if exit.is_container_stopping && !exit.is_interrupted {
+        ExitAction::End { is_success: exit.is_success }
     } else {
-        Next::Restart(PAUSE * exit.failed_start_count)
+        ExitAction::Restart(RESTART_DELAY_STEP * exit.failed_start_count)
     }
 }
 
 /// One process of the agent. Only this parent reaps it, so its pid names no other process.
-struct Child {
+struct AgentProcess {
     pid: Pid,
     started_at: Instant,
-    inputs: Inputs,
+    fingerprint: FileFingerprint,
     /// The running `--check`, and the files that it judges.
-    check: Option<(Pid, Inputs)>,
-    check_at: Instant,
+    check: Option<(Pid, FileFingerprint)>,
+    next_check_at: Instant,
     is_replaced: bool,
 }
 
-impl Parent {
+impl AgentSupervisor {
     /// Runs agents until the container stops. Returns whether the last one has ended in order.
     ///
     /// # Errors
@@ -88,32 +88,38 @@ impl Parent {
         let mut term = signal(SignalKind::terminate())?;
         let mut int = signal(SignalKind::interrupt())?;
         let mut quit = signal(SignalKind::quit())?;
-        let (mut child, mut is_leaving, mut failed_start_count) = (self.start()?, false, 0);
+        let (mut child, mut is_container_stopping, mut failed_start_count) =
+            (self.start()?, false, 0);
         loop {
-            is_leaving |= tokio::select! {
+            is_container_stopping |= tokio::select! {
                 _ = term.recv() => true,
                 _ = int.recv() => true,
                 _ = quit.recv() => true,
                 _ = exits.recv() => false,
-                () = sleep(LOOK) => false,
+                () = sleep(POLL_INTERVAL) => false,
             };
-            let Some(status) = self.reap(&mut child, is_leaving) else {
-                if is_leaving {
+            let Some(status) = self.reap(&mut child, is_container_stopping) else {
+                if is_container_stopping {
                     // The signal is repeated, because an agent that has restarted does not know of it.
                     kill_process(child.pid, Signal::USR1)?;
                 } else {
-                    self.check_new_inputs(&mut child);
+                    self.check_changed_files(&mut child);
                 }
                 continue;
             };
-            let has_started = child.is_replaced || child.started_at.elapsed() >= STARTED_AFTER;
+            let has_started = child.is_replaced || child.started_at.elapsed() >= MIN_UPTIME;
             failed_start_count = if has_started { 0 } else { failed_start_count + 1 };
             let (code, signal) = (status.exit_status(), status.terminating_signal());
             let is_interrupted = child.is_replaced || signal == Some(Signal::USR1.as_raw());
             let is_success = code == Some(0);
-            match after(Exit { is_success, is_leaving, is_interrupted, failed_start_count }) {
-                Next::End { is_success } => return Ok(is_success),
-                Next::Restart(pause) => {
+            match action_after_exit(AgentExit {
+                is_success,
+                is_container_stopping,
+                is_interrupted,
+                failed_start_count,
+            }) {
+                ExitAction::End { is_success } => return Ok(is_success),
+                ExitAction::Restart(pause) => {
                     if !is_interrupted {
                         tracing::warn!(code, signal, "the agent has exited; starting it again");
                     }
@@ -125,7 +131,11 @@ impl Parent {
     }
 
     /// Reaps all children, also orphans. Returns the status of the agent, if it has exited.
-    fn reap(&self, child: &mut Child, is_leaving: bool) -> Option<rustix::process::WaitStatus> {
+    fn reap(
+        &self,
+        child: &mut AgentProcess,
+        is_leaving: bool,
+    ) -> Option<rustix::process::WaitStatus> {
         while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
             if pid == child.pid {
                 return Some(status);
@@ -138,8 +148,8 @@ impl Parent {
                     "the new agent binary or configuration failed its check; the current agent \
                      keeps running"
                 );
-                child.check_at = Instant::now() + CHECK_AGAIN;
-            } else if !is_leaving && judged == self.inputs() {
+                child.next_check_at = Instant::now() + CHECK_RETRY_DELAY;
+            } else if !is_leaving && judged == self.fingerprint() {
                 tracing::info!(
                     "the agent binary or its configuration has changed; restarting the agent"
                 );
@@ -149,12 +159,12 @@ impl Parent {
         None
     }
 
-    fn check_new_inputs(&self, child: &mut Child) {
-        if child.is_replaced || child.check.is_some() || Instant::now() < child.check_at {
+    fn check_changed_files(&self, child: &mut AgentProcess) {
+        if child.is_replaced || child.check.is_some() || Instant::now() < child.next_check_at {
             return;
         }
-        let inputs = self.inputs();
-        if inputs == child.inputs {
+        let inputs = self.fingerprint();
+        if inputs == child.fingerprint {
             return;
         }
         match self.spawn(&["--check"]) {
@@ -164,23 +174,30 @@ impl Parent {
                     %error,
                     "cannot run the new agent binary; the current agent keeps running"
                 );
-                child.check_at = Instant::now() + CHECK_AGAIN;
+                child.next_check_at = Instant::now() + CHECK_RETRY_DELAY;
             }
         }
     }
 
-    fn start(&self) -> io::Result<Child> {
-        let (inputs, now) = (self.inputs(), Instant::now());
+    fn start(&self) -> io::Result<AgentProcess> {
+        let (fingerprint, now) = (self.fingerprint(), Instant::now());
         let pid = self.spawn(&[])?;
-        Ok(Child { pid, started_at: now, inputs, check: None, check_at: now, is_replaced: false })
+        Ok(AgentProcess {
+            pid,
+            started_at: now,
+            fingerprint,
+            check: None,
+            next_check_at: now,
+            is_replaced: false,
+        })
     }
 
     fn spawn(&self, more: &[&str]) -> io::Result<Pid> {
         let spawn = || Command::new(&self.program).args(&self.args).args(more).spawn();
-        Ok(Pid::from_child(&regent_fencer::capability::lend(spawn)?))
+        Ok(Pid::from_child(&regent_fencer::capability::with_inheritance(spawn)?))
     }
 
-    fn inputs(&self) -> Inputs {
+    fn fingerprint(&self) -> FileFingerprint {
         let program = self.program.metadata().ok()?;
         Some((program.ino(), program.mtime(), std::fs::read(&self.config).ok()?))
     }
@@ -192,17 +209,26 @@ mod tests {
 
     #[test]
     fn an_agent_is_restarted_at_once_and_one_that_never_starts_ends_the_container() {
-        let failed = |failed_start_count| after(Exit { failed_start_count, ..Exit::default() });
-        assert_eq!(failed(0), Next::Restart(Duration::ZERO));
-        assert_eq!(failed(3), Next::Restart(3 * PAUSE));
-        assert_eq!(failed(MAX_FAILED_STARTS), Next::End { is_success: false });
+        let failed = |failed_start_count| {
+            action_after_exit(AgentExit { failed_start_count, ..AgentExit::default() })
+        };
+        assert_eq!(failed(0), ExitAction::Restart(Duration::ZERO));
+        assert_eq!(failed(3), ExitAction::Restart(3 * RESTART_DELAY_STEP));
+        assert_eq!(failed(MAX_FAILED_STARTS), ExitAction::End { is_success: false });
     }
 
     #[test]
     fn a_container_that_stops_during_an_upgrade_gets_an_agent_to_stop_postgres() {
-        let left = Exit { is_success: true, is_leaving: true, ..Exit::default() };
-        assert_eq!(after(left), Next::End { is_success: true });
-        assert_eq!(after(Exit { is_success: false, ..left }), Next::End { is_success: false });
-        assert_eq!(after(Exit { is_interrupted: true, ..left }), Next::Restart(Duration::ZERO));
+        let left =
+            AgentExit { is_success: true, is_container_stopping: true, ..AgentExit::default() };
+        assert_eq!(action_after_exit(left), ExitAction::End { is_success: true });
+        assert_eq!(
+            action_after_exit(AgentExit { is_success: false, ..left }),
+            ExitAction::End { is_success: false }
+        );
+        assert_eq!(
+            action_after_exit(AgentExit { is_interrupted: true, ..left }),
+            ExitAction::Restart(Duration::ZERO)
+        );
     }
 }

@@ -9,117 +9,117 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use regent_core::agent::calm::PING_WITHIN;
+use regent_core::agent::idle_polling::PING_WITHIN;
 use regent_core::id::InstanceName;
-use regent_core::role::observe::Sight;
+use regent_core::role::observe::PeerReachability;
 use regent_engine::{Ping, SqlError};
 use tokio::sync::Notify;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{timeout, timeout_at};
 
-use crate::beat::{Beat, duration};
-use crate::server::Knocker;
+use crate::server::PeerProber;
+use crate::ticker::{Ticker, duration};
 
 /// An address that does not answer within this is not there.
-const ANSWER_WITHIN: Duration = Duration::from_millis(250);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// The time that the login for pings may take, and the pause after one that has failed.
-const OPEN_WITHIN: Duration = Duration::from_secs(30);
+const PING_LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The session for pings is replaced after this time, so that it cannot hide a changed password.
-const OPEN_AGAIN: Duration = Duration::from_secs(300);
+const PING_SESSION_MAX_AGE: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Debug)]
-struct Seen {
-    answered: Option<Instant>,
+struct PeerProbeResult {
+    answered_at: Option<Instant>,
     refused: bool,
-    tried: Instant,
+    tried_at: Instant,
 }
 
-impl Seen {
+impl PeerProbeResult {
     /// Whether the newest attempt was answered, and whether it was refused.
-    fn kind(&self) -> (bool, bool) {
-        (self.answered.is_some_and(|at| at >= self.tried), self.refused)
+    fn latest_outcome(&self) -> (bool, bool) {
+        (self.answered_at.is_some_and(|at| at >= self.tried_at), self.refused)
     }
 }
 
-fn ms(since: Instant) -> u64 {
+fn elapsed_ms(since: Instant) -> u64 {
     crate::local::millis(since.elapsed())
 }
 
 /// The neighbours, each tried by a task of its own.
 #[derive(Debug, Default)]
-pub struct Sights {
-    seen: Arc<Mutex<BTreeMap<InstanceName, Seen>>>,
+pub struct PeerProbes {
+    results: Arc<Mutex<BTreeMap<InstanceName, PeerProbeResult>>>,
     tasks: BTreeMap<InstanceName, (String, JoinHandle<()>)>,
-    hurry: Arc<Notify>,
+    probe_now: Arc<Notify>,
     /// Some host began or ceased to answer, or to refuse connections.
-    news: Arc<Notify>,
+    changed: Arc<Notify>,
 }
 
-impl Sights {
+impl PeerProbes {
     /// Looks at these from now on, at each beat.
-    pub(crate) fn aim(
+    pub(crate) fn set_peers(
         &mut self,
-        engine: &Arc<dyn Knocker>,
+        engine: &Arc<dyn PeerProber>,
         neighbours: &BTreeMap<InstanceName, String>,
-        beat: &Beat,
+        ticker: &Ticker,
     ) {
         self.tasks.retain(|name, (address, task)| {
             let stays = neighbours.get(name) == Some(address);
             if !stays {
                 task.abort();
-                self.seen.lock().remove(name);
+                self.results.lock().remove(name);
             }
             stays
         });
         for (name, address) in neighbours {
             if !self.tasks.contains_key(name) {
-                let seen = Arc::clone(&self.seen);
-                let (hurry, news) = (Arc::clone(&self.hurry), Arc::clone(&self.news));
-                let look = look(
+                let seen = Arc::clone(&self.results);
+                let (hurry, news) = (Arc::clone(&self.probe_now), Arc::clone(&self.changed));
+                let probe_task = probe_peer(
                     engine.clone(),
                     seen,
                     name.clone(),
                     address.clone(),
-                    beat.clone(),
+                    ticker.clone(),
                     hurry,
                     news,
                 );
-                self.tasks.insert(name.clone(), (address.clone(), regent_tasks::spawn(look)));
+                self.tasks.insert(name.clone(), (address.clone(), regent_tasks::spawn(probe_task)));
             }
         }
     }
 
     /// Looks at all of them at once: something has happened to one.
-    pub fn hurry(&self) {
-        self.hurry.notify_waiters();
+    pub fn probe_now(&self) {
+        self.probe_now.notify_waiters();
     }
 
     /// Returns when a host has begun or ceased to answer, or to refuse.
     /// The leader needs such news when it judges the silence of an instance.
-    pub async fn news(&self) {
-        self.news.notified().await;
+    pub async fn changed(&self) {
+        self.changed.notified().await;
     }
 
     /// The age of a neighbour's last answer.
     pub fn answered_ms(&self, instance: &InstanceName) -> Option<u64> {
-        self.seen.lock().get(instance)?.answered.map(ms)
+        self.results.lock().get(instance)?.answered_at.map(elapsed_ms)
     }
 
     /// What is seen now.
-    pub fn now(&self) -> Vec<Sight> {
-        let seen = self.seen.lock();
+    pub fn latest_results(&self) -> Vec<PeerReachability> {
+        let seen = self.results.lock();
         seen.iter()
-            .map(|(instance, seen)| Sight {
+            .map(|(instance, seen)| PeerReachability {
                 instance: instance.clone(),
-                answered_ms: seen.answered.map(ms),
+                last_answer_age_ms: seen.answered_at.map(elapsed_ms),
                 refused: seen.refused,
-                tried_ms: ms(seen.tried),
+                last_attempt_age_ms: elapsed_ms(seen.tried_at),
             })
             .collect()
     }
 }
 
-impl Drop for Sights {
+impl Drop for PeerProbes {
     fn drop(&mut self) {
         for (_, task) in self.tasks.values() {
             task.abort();
@@ -129,22 +129,22 @@ impl Drop for Sights {
 
 /// The session for pings, which is open only while the agent rests.
 #[derive(Default)]
-struct Held {
+struct PingSession {
     session: Option<Box<dyn Ping>>,
     opening: JoinSet<Option<Result<Box<dyn Ping>, SqlError>>>,
-    failed: Option<Instant>,
-    opened: Option<Instant>,
+    failed_at: Option<Instant>,
+    opened_at: Option<Instant>,
 }
 
-impl Held {
-    fn tend(&mut self, engine: &Arc<dyn Knocker>, address: &str) {
+impl PingSession {
+    fn keep_open(&mut self, engine: &Arc<dyn PeerProber>, address: &str) {
         match self.opening.try_join_next() {
             Some(Ok(Some(Ok(session)))) => {
-                (self.session, self.failed, self.opened) =
+                (self.session, self.failed_at, self.opened_at) =
                     (Some(session), None, Some(Instant::now()));
             }
             Some(Ok(Some(Err(error)))) => {
-                if self.failed.is_none() && self.session.is_none() {
+                if self.failed_at.is_none() && self.session.is_none() {
                     tracing::info!(
                         %error,
                         address,
@@ -152,52 +152,56 @@ impl Held {
                          opening a new connection for each check instead"
                     );
                 }
-                self.failed = Some(Instant::now());
+                self.failed_at = Some(Instant::now());
             }
             Some(Ok(None) | Err(_)) | None => {}
         }
-        let is_due = self.failed.is_none_or(|at| at.elapsed() >= OPEN_WITHIN);
-        let is_old = self.opened.is_some_and(|at| at.elapsed() >= OPEN_AGAIN);
+        let is_due = self.failed_at.is_none_or(|at| at.elapsed() >= PING_LOGIN_TIMEOUT);
+        let is_old = self.opened_at.is_some_and(|at| at.elapsed() >= PING_SESSION_MAX_AGE);
         if is_due && (self.session.is_none() || is_old) && self.opening.is_empty() {
             let (engine, address) = (Arc::clone(engine), address.to_owned());
-            self.opening.spawn(async move { engine.open_ping(&address, OPEN_WITHIN).await });
+            self.opening.spawn(async move { engine.open_ping(&address, PING_LOGIN_TIMEOUT).await });
         }
     }
 }
 
-async fn look(
-    engine: Arc<dyn Knocker>,
-    seen: Arc<Mutex<BTreeMap<InstanceName, Seen>>>,
+async fn probe_peer(
+    engine: Arc<dyn PeerProber>,
+    seen: Arc<Mutex<BTreeMap<InstanceName, PeerProbeResult>>>,
     name: InstanceName,
     address: String,
-    beat: Beat,
+    ticker: Ticker,
     hurry: Arc<Notify>,
     news: Arc<Notify>,
 ) {
     // Two agents begin to look at a new primary while it is being promoted, and each look costs it a process.
-    let _ = tokio::time::timeout(beat.every(), hurry.notified()).await;
-    let record = |tried, has_answered: bool, refused| {
+    let _ = tokio::time::timeout(ticker.busy_interval(), hurry.notified()).await;
+    let record = |tried_at, has_answered: bool, refused| {
         let last = seen.lock().get(&name).cloned();
-        let before = last.as_ref().and_then(|last| last.answered);
-        let found = Seen { answered: has_answered.then(Instant::now).or(before), refused, tried };
+        let before = last.as_ref().and_then(|last| last.answered_at);
+        let found = PeerProbeResult {
+            answered_at: has_answered.then(Instant::now).or(before),
+            refused,
+            tried_at,
+        };
         seen.lock().insert(name.clone(), found.clone());
-        if last.is_some_and(|last| last.kind() != found.kind()) {
+        if last.is_some_and(|last| last.latest_outcome() != found.latest_outcome()) {
             news.notify_one();
         }
     };
-    let mut held = Held::default();
+    let mut held = PingSession::default();
     loop {
-        let (tried, again) = (Instant::now(), beat.next());
-        match beat.rest() {
-            Some(_) => held.tend(&engine, &address),
-            None => held = Held { failed: held.failed, ..Held::default() },
+        let (tried_at, again) = (Instant::now(), ticker.next_tick());
+        match ticker.idle_report_interval() {
+            Some(_) => held.keep_open(&engine, &address),
+            None => held = PingSession { failed_at: held.failed_at, ..PingSession::default() },
         }
         let pinged = match &held.session {
-            Some(session) => timeout(duration(PING_WITHIN), session.answers()).await.ok(),
+            Some(session) => timeout(duration(PING_WITHIN), session.responds()).await.ok(),
             None => Some(false),
         };
         if pinged.is_none() {
-            record(tried, false, false);
+            record(tried_at, false, false);
         }
         let late = held.session.take_if(|_| pinged != Some(true));
         let answer = async {
@@ -205,20 +209,20 @@ async fn look(
                 return Some(Ok(()));
             }
             // A busy server may answer the late ping sooner than a new connection.
-            let late = async { late.as_ref()?.answers().await.then_some(()) };
+            let late = async { late.as_ref()?.responds().await.then_some(()) };
             tokio::select! {
                 Some(()) = late => Some(Ok(())),
-                knocked = engine.knock(&address) => knocked,
+                knocked = engine.probe_address(&address) => knocked,
             }
         };
-        match timeout(ANSWER_WITHIN, answer).await {
-            Ok(Some(Ok(()))) => record(tried, true, false),
+        match timeout(PROBE_TIMEOUT, answer).await {
+            Ok(Some(Ok(()))) => record(tried_at, true, false),
             // Then nothing was seen, which says nothing of the neighbour.
             Ok(None) => {}
             Ok(Some(Err(error))) => {
-                record(tried, false, error.kind() == ErrorKind::ConnectionRefused)
+                record(tried_at, false, error.kind() == ErrorKind::ConnectionRefused)
             }
-            Err(_) => record(tried, false, false),
+            Err(_) => record(tried_at, false, false),
         }
         let _ = timeout_at(again, hurry.notified()).await;
     }

@@ -6,17 +6,17 @@ use regent_engine::procfs;
 
 /// One look.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Glance {
+pub(crate) struct PostmasterSnapshot {
     /// The postmaster waits for connections. A frozen one does not, nor one that waits for a disk or a pipe.
-    pub listens: bool,
+    pub is_listening: bool,
     /// Each login that hangs leaves one more child.
     pub child_count: usize,
 }
 
 /// `None`: `/proc` does not show the process.
-pub(crate) fn glance(pid: i32) -> Option<Glance> {
+pub(crate) fn inspect_postmaster(pid: i32) -> Option<PostmasterSnapshot> {
     let place = read_to_string(procfs::path(pid, "wchan")).unwrap_or_default();
-    let listens = match place.trim() {
+    let is_listening = match place.trim() {
         // The process runs, or the kernel does not name the function in which it sleeps.
         "" | "0" => {
             let stat = read_to_string(procfs::path(pid, "stat")).ok()?;
@@ -24,7 +24,7 @@ pub(crate) fn glance(pid: i32) -> Option<Glance> {
         }
         place => place.contains("poll") || place.contains("select"),
     };
-    Some(Glance { listens, child_count: crate::children::pids(pid).len() })
+    Some(PostmasterSnapshot { is_listening, child_count: crate::children::pids(pid).len() })
 }
 
 #[cfg(test)]
@@ -42,10 +42,10 @@ mod tests {
         let waits = ["-e", "select(undef, undef, undef, 600)"];
         let mut child = Command::new("perl").args(waits).spawn().unwrap();
         let pid = child.id().cast_signed();
-        let comes_to = |listens| {
+        let comes_to = |is_listening| {
             (0..3_000).any(|_| {
                 std::thread::sleep(Duration::from_millis(10));
-                glance(pid) == Some(Glance { listens, child_count: 0 })
+                inspect_postmaster(pid) == Some(PostmasterSnapshot { is_listening, child_count: 0 })
             })
         };
         let listened = comes_to(true);
@@ -53,6 +53,6 @@ mod tests {
         let froze = comes_to(false);
         child.kill().unwrap();
         child.wait().unwrap();
-        assert_eq!((listened, froze, glance(pid)), (true, true, None));
+        assert_eq!((listened, froze, inspect_postmaster(pid)), (true, true, None));
     }
 }

@@ -11,23 +11,23 @@ use regent_core::id::Revision;
 use regent_engine::{Archiver, Engine, SqlError};
 use tokio::sync::{mpsc, watch};
 
-use crate::report::Report;
+use crate::report::TaskReport;
 
 /// Bound on one checkpoint; the leader has given the switchover up by then.
-const WITHIN: Duration = Duration::from_secs(300);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(300);
 /// What was written meanwhile is a checkpoint more, unless the last one was as short as this.
-const SHORT: Duration = Duration::from_millis(500);
+const SHORT_CHECKPOINT: Duration = Duration::from_millis(500);
 /// A primary that is written to faster than its disk takes it has no short one.
-const ROUNDS: usize = 3;
+const MAX_CHECKPOINTS: usize = 3;
 /// After one that failed.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Checkpoints for each switchover that is announced. With a backup program, it also looks at the `archive`.
-pub async fn checkpoint(
+pub async fn prepare_switchovers(
     engine: Arc<dyn Engine>,
     archive: Option<Arc<dyn Archiver>>,
     mut announced: watch::Receiver<Option<Revision>>,
-    reports: mpsc::UnboundedSender<Report>,
+    reports: mpsc::UnboundedSender<TaskReport>,
 ) {
     loop {
         let Some(operation) = *announced.borrow_and_update() else {
@@ -41,7 +41,7 @@ pub async fn checkpoint(
             if let Some(archive) = &archive {
                 crate::backups::report_new_timelines(archive.as_ref(), &reports).await;
             }
-            write(engine.as_ref()).await
+            checkpoint_until_short(engine.as_ref()).await
         };
         let written = tokio::select! {
             written = prepare => written,
@@ -51,7 +51,7 @@ pub async fn checkpoint(
             },
         };
         match written {
-            Ok(()) if reports.send(Report::Prepared(operation)).is_err() => return,
+            Ok(()) if reports.send(TaskReport::Prepared(operation)).is_err() => return,
             Ok(()) => {
                 if announced.changed().await.is_err() {
                     return;
@@ -63,17 +63,17 @@ pub async fn checkpoint(
                     %operation,
                     "the checkpoint that prepares a switchover failed; trying again"
                 );
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
 }
 
-async fn write(engine: &dyn Engine) -> Result<(), SqlError> {
-    for _ in 0..ROUNDS {
+async fn checkpoint_until_short(engine: &dyn Engine) -> Result<(), SqlError> {
+    for _ in 0..MAX_CHECKPOINTS {
         let begun = Instant::now();
-        engine.checkpoint(WITHIN).await?;
-        if begun.elapsed() < SHORT {
+        engine.checkpoint(CHECKPOINT_TIMEOUT).await?;
+        if begun.elapsed() < SHORT_CHECKPOINT {
             break;
         }
     }

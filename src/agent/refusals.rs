@@ -3,24 +3,26 @@
 use std::time::{Duration, Instant};
 
 /// A refusal that lasts is told at once, then once in this time.
-const TELL_AGAIN: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Refusals of one start in a row.
 #[derive(Debug, Default)]
-pub struct Refusals {
+pub struct StartRefusals {
     /// How many.
-    pub times: u64,
-    said: Option<(String, Instant)>,
+    pub count: u64,
+    last_logged: Option<(String, Instant)>,
 }
 
-impl Refusals {
+impl StartRefusals {
     /// Counts one more; whether people have to be told of it again.
-    pub fn is_worth_a_line(&mut self, why: &str) -> bool {
-        self.times += 1;
-        let known =
-            self.said.as_ref().is_some_and(|(said, at)| said == why && at.elapsed() < TELL_AGAIN);
+    pub fn record_and_should_log(&mut self, why: &str) -> bool {
+        self.count += 1;
+        let known = self
+            .last_logged
+            .as_ref()
+            .is_some_and(|(logged_reason, at)| logged_reason == why && at.elapsed() < LOG_INTERVAL);
         if !known {
-            self.said = Some((why.to_owned(), Instant::now()));
+            self.last_logged = Some((why.to_owned(), Instant::now()));
         }
         !known
     }

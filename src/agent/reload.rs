@@ -4,18 +4,18 @@ use std::io;
 use std::time::Duration;
 
 use regent_engine::procfs;
-use regent_fencer::wire::{Notice, Target};
+use regent_fencer::wire::{ServerSignal, SignalTarget};
 
-use crate::guard::Guard;
+use crate::guard::FencerHandle;
 
 /// PostgreSQL installs its handlers as soon as its libraries are loaded.
-const HANDLER_WITHIN: Duration = Duration::from_secs(2);
-const LOOK_AGAIN: Duration = Duration::from_millis(2);
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// SIGHUP in the signal masks of `/proc/PID/status`.
 const SIGHUP_BIT: u64 = 1;
 
 /// Makes the server read its settings again.
-pub(crate) async fn send(guard: &Guard) -> io::Result<()> {
+pub(crate) async fn send_sighup(guard: &FencerHandle) -> io::Result<()> {
     // The signal would queue behind a start that is under way, and hit the new process.
     if guard.status().running.is_none() {
         return Err(io::Error::other("PostgreSQL does not run"));
@@ -23,19 +23,19 @@ pub(crate) async fn send(guard: &Guard) -> io::Result<()> {
     if let Some(pid) = guard.postmaster_pid().await {
         await_handler(pid).await?;
     }
-    guard.signal(Target::Postmaster, Notice::Reload).await.map_err(io::Error::other)
+    guard.signal(SignalTarget::Postmaster, ServerSignal::Reload).await.map_err(io::Error::other)
 }
 
 /// An unreadable status holds up no reload: the agent may only lack a file descriptor.
 async fn await_handler(pid: i32) -> io::Result<()> {
-    let deadline = tokio::time::Instant::now() + HANDLER_WITHIN;
+    let deadline = tokio::time::Instant::now() + HANDLER_TIMEOUT;
     while has_handler(pid) == Some(false) {
         if tokio::time::Instant::now() >= deadline {
             return Err(io::Error::other(
                 "PostgreSQL is still starting and cannot handle signals yet",
             ));
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

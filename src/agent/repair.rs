@@ -9,31 +9,31 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use regent_core::role::condition::ConditionKind;
-use regent_engine::Settings;
-use regent_files::{Atomic, Flush};
+use regent_engine::ServerSettings;
+use regent_files::{AtomicWrite, Flush};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use crate::beat::Beat;
 use crate::config::AgentConfig;
-use crate::guard::Guard;
-use crate::report::Report;
-use crate::status::Page;
+use crate::guard::FencerHandle;
+use crate::report::TaskReport;
+use crate::status::StatusPage;
 use crate::step_error::failed;
+use crate::ticker::Ticker;
 
-const REQUEST: &str = "admit";
+const REQUEST_FILE: &str = "admit";
 /// Empty: the role is admitted. Otherwise it says why not.
-const ANSWER: &str = "admit.answer";
-const LOOK: Duration = Duration::from_secs(1);
+const ANSWER_FILE: &str = "admit.answer";
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A resting agent whose instance is no closed primary would only refuse the request.
-const LOOK_AT_REST: Duration = Duration::from_secs(5);
-const ANSWERS_WITHIN: Duration = Duration::from_secs(15);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// A forgotten admission ends by itself. Sessions that are open go on.
-const LASTS: Duration = Duration::from_secs(3_600);
+const ADMISSION_TTL: Duration = Duration::from_secs(3_600);
 /// Root may write a request for an agent that is not root. Only these two can enter the directory.
-const FILE: Atomic = Atomic { flush: Flush::Nothing, ..Atomic::PUBLIC };
+const WRITE_OPTIONS: AtomicWrite = AtomicWrite { flush: Flush::Nothing, ..AtomicWrite::PUBLIC };
 
-async fn take(path: PathBuf) -> Option<String> {
+async fn read_and_remove(path: PathBuf) -> Option<String> {
     let take = move || {
         let text = std::fs::read_to_string(&path).ok()?;
         std::fs::remove_file(&path).ok().map(|()| text)
@@ -46,37 +46,44 @@ async fn take(path: PathBuf) -> Option<String> {
 /// # Errors
 /// Why the role is not admitted.
 pub async fn admit(config: &AgentConfig, role: &str) -> Result<(), String> {
-    let (request, answer) = (config.state_dir.join(REQUEST), config.state_dir.join(ANSWER));
-    take(answer.clone()).await;
-    FILE.replace(&request, role.as_bytes())
+    let (request, answer) =
+        (config.state_dir.join(REQUEST_FILE), config.state_dir.join(ANSWER_FILE));
+    read_and_remove(answer.clone()).await;
+    WRITE_OPTIONS
+        .replace(&request, role.as_bytes())
         .map_err(|error| format!("cannot write {}: {error}", request.display()))?;
-    let by = Instant::now() + ANSWERS_WITHIN;
+    let by = Instant::now() + ANSWER_TIMEOUT;
     while Instant::now() < by {
-        match take(answer.clone()).await {
+        match read_and_remove(answer.clone()).await {
             Some(why) if why.is_empty() => return Ok(()),
             Some(why) => return Err(why),
-            None => sleep(LOOK / 20).await,
+            None => sleep(POLL_INTERVAL / 20).await,
         }
     }
-    take(request).await;
+    read_and_remove(request).await;
     Err("the agent does not answer: it is not running, or it runs an older release".to_owned())
 }
 
 /// Answers requests while the agent runs, and ends an admission when the primary opens or loses its role.
 pub(crate) async fn serve(
     state_dir: PathBuf,
-    (engine, guard): (Arc<dyn Settings>, Guard),
-    beat: Beat,
-    page: Arc<Mutex<Page>>,
-    reports: mpsc::UnboundedSender<Report>,
+    (engine, guard): (Arc<dyn ServerSettings>, FencerHandle),
+    ticker: Ticker,
+    page: Arc<Mutex<StatusPage>>,
+    reports: mpsc::UnboundedSender<TaskReport>,
 ) {
     let tell =
-        |detail| drop(reports.send(Report::Condition(ConditionKind::RepairAdmitted, detail)));
+        |detail| drop(reports.send(TaskReport::Condition(ConditionKind::RepairAdmitted, detail)));
     // An earlier start of the agent may have left a rule.
     let mut until = Some(Instant::now());
     let mut is_closed = false;
     loop {
-        beat.pause_for(LOOK, if is_closed || until.is_some() { LOOK } else { LOOK_AT_REST }).await;
+        ticker
+            .pause_adaptive(
+                POLL_INTERVAL,
+                if is_closed || until.is_some() { POLL_INTERVAL } else { IDLE_POLL_INTERVAL },
+            )
+            .await;
         let (run, open) = {
             let page = page.lock();
             (page.published.run, page.published.open)
@@ -88,11 +95,11 @@ pub(crate) async fn serve(
             until = None;
             tell(None);
         }
-        let Some(role) = take(state_dir.join(REQUEST)).await else { continue };
+        let Some(role) = read_and_remove(state_dir.join(REQUEST_FILE)).await else { continue };
         let outcome = match (is_closed, open) {
             (true, _) => {
-                until = Some(Instant::now() + LASTS);
-                engine.admit(Some(&role), &guard).await.map_err(|error| failed("")(error).why)
+                until = Some(Instant::now() + ADMISSION_TTL);
+                engine.admit(Some(&role), &guard).await.map_err(|error| failed("")(error).reason)
             }
             (false, true) => {
                 Err("this primary already accepts clients: log in as usual".to_owned())
@@ -111,7 +118,8 @@ pub(crate) async fn serve(
                 all other clients"
             )));
         }
-        let (path, text) = (state_dir.join(ANSWER), outcome.err().unwrap_or_default());
-        let _ = regent_tasks::spawn_blocking(move || FILE.replace(&path, text.as_bytes())).await;
+        let (path, text) = (state_dir.join(ANSWER_FILE), outcome.err().unwrap_or_default());
+        let _ = regent_tasks::spawn_blocking(move || WRITE_OPTIONS.replace(&path, text.as_bytes()))
+            .await;
     }
 }

@@ -5,76 +5,81 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_core::agent::retention::{Retention, Watch};
+use regent_core::agent::retention::{RetentionMonitor, WalRetention};
 use regent_core::role::condition::ConditionKind;
-use regent_engine::{ChangeError, Database, SqlError};
+use regent_engine::{ChangeError, DatabaseCapabilities, SqlError};
 use regent_fencer::clock::now;
 use tokio::sync::{mpsc, watch};
 
-use crate::beat::Beat;
-use crate::report::Report;
-use crate::slots::{Wanted, chain};
+use crate::report::TaskReport;
+use crate::slots::{SlotTopology, format_error_chain};
+use crate::ticker::Ticker;
 
 /// Between two looks at the disk.
-const EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The same while a slot fills it.
-const URGENTLY: Duration = Duration::from_millis(200);
+const URGENT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Bound on one statement.
-const WITHIN: Duration = Duration::from_millis(1_500);
+const STATEMENT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The checkpoint goes on after this time, and so do the looks.
-const CHECKPOINT: Duration = Duration::from_secs(5);
+const CHECKPOINT_WAIT: Duration = Duration::from_secs(5);
 /// A checkpoint writes some small files, and ends the server if it cannot.
 const CHECKPOINT_NEEDS_BYTES: u64 = 1 << 20;
 
 /// Runs until the agent ends. `runs` has a value while the server answers.
-pub async fn bound(
-    engine: Arc<dyn Database>,
-    beat: Beat,
-    runs: watch::Receiver<Option<Wanted>>,
-    reports: mpsc::UnboundedSender<Report>,
+pub async fn limit_slot_retention(
+    engine: Arc<dyn DatabaseCapabilities>,
+    ticker: Ticker,
+    runs: watch::Receiver<Option<SlotTopology>>,
+    reports: mpsc::UnboundedSender<TaskReport>,
 ) {
-    let (mut watch, mut detail, mut said) = (Watch::default(), None, String::new());
+    let (mut watch, mut detail, mut logged_problem) =
+        (RetentionMonitor::default(), None, String::new());
     while !reports.is_closed() {
         match watch.is_urgent() {
-            true => tokio::time::sleep(URGENTLY).await,
-            false => beat.pause(EVERY).await,
+            true => tokio::time::sleep(URGENT_CHECK_INTERVAL).await,
+            false => ticker.pause(CHECK_INTERVAL).await,
         }
         if runs.borrow().is_none() {
-            watch = Watch::default();
+            watch = RetentionMonitor::default();
         } else {
-            let failure = look(engine.as_ref(), &mut watch).await.err();
-            let problem = failure.map(|it| chain("slots", &it)).unwrap_or_default();
-            if problem != said && !problem.is_empty() {
+            let failure = check_disk(engine.as_ref(), &mut watch).await.err();
+            let problem = failure.map(|it| format_error_chain("slots", &it)).unwrap_or_default();
+            if problem != logged_problem && !problem.is_empty() {
                 tracing::warn!(
                     problem,
                     "the check that keeps replication slots from filling the disk has failed and \
                      will be repeated; watch the free space for WAL"
                 );
             }
-            said = problem;
+            logged_problem = problem;
         }
-        if watch.detail() != detail {
-            detail = watch.detail();
-            let _ = reports.send(Report::Condition(ConditionKind::SlotFillsDisk, detail.clone()));
+        if watch.condition_message() != detail {
+            detail = watch.condition_message();
+            let _ =
+                reports.send(TaskReport::Condition(ConditionKind::SlotFillsDisk, detail.clone()));
         }
     }
 }
 
-async fn look(engine: &dyn Database, watch: &mut Watch) -> Result<(), ChangeError> {
-    let (space, _) = engine.spaces().await?;
+async fn check_disk(
+    engine: &dyn DatabaseCapabilities,
+    watch: &mut RetentionMonitor,
+) -> Result<(), ChangeError> {
+    let (space, _) = engine.disk_space().await?;
     let retention = match watch.needs_slots(space) {
-        true => engine.retention(WITHIN).await?,
-        false => Retention::default(),
+        true => engine.retention(STATEMENT_TIMEOUT).await?,
+        false => WalRetention::default(),
     };
     let (mut gone, mut outcome) = (Vec::new(), Ok(()));
-    for keeper in watch.look(space, &retention, now()) {
-        match engine.give_up_slot(&keeper.name, WITHIN).await {
+    for slot in watch.check_slots(space, &retention, now()) {
+        match engine.drop_inactive_slot(&slot.name, STATEMENT_TIMEOUT).await {
             Ok(false) => {}
-            Ok(true) => gone.push(keeper),
+            Ok(true) => gone.push(slot),
             Err(error) => outcome = Err(error),
         }
     }
-    if let Some(detail) = watch.gave_up(&gone, space, now()) {
+    if let Some(detail) = watch.record_dropped(&gone, space, now()) {
         let slots = gone.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ");
         tracing::warn!(
             slots,
@@ -83,7 +88,7 @@ async fn look(engine: &dyn Database, watch: &mut Watch) -> Result<(), ChangeErro
         );
         // Only a checkpoint removes the WAL.
         if space.free >= CHECKPOINT_NEEDS_BYTES {
-            match engine.checkpoint(CHECKPOINT).await {
+            match engine.checkpoint(CHECKPOINT_WAIT).await {
                 Ok(()) | Err(SqlError::TimedOut(_)) => {}
                 Err(error) => return Err(error.into()),
             }

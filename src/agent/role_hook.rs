@@ -6,39 +6,39 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use regent_core::agent::Naming;
+use regent_core::agent::PrimaryValidity;
 use serde_json::json;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use crate::beat::{Beat, duration};
 use crate::config::AgentConfig;
-use crate::status::Page;
+use crate::status::StatusPage;
+use crate::ticker::{Ticker, duration};
 
 /// A new agent needs a moment to find that its server is the primary. It denies nothing for this long, so
 /// that a restart takes no address away.
-const STARTING: Duration = Duration::from_secs(2);
+const STARTUP_GRACE: Duration = Duration::from_secs(2);
 /// Between a call that failed and the next one.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Calls the hook for as long as the agent runs. `changed` tells of each change of the page.
 pub async fn run(
     config: AgentConfig<()>,
-    page: Arc<Mutex<Page>>,
+    page: Arc<Mutex<StatusPage>>,
     changed: Arc<Notify>,
-    beat: Beat,
+    ticker: Ticker,
 ) {
     let hooks = &config.hooks;
     let writes = || {
-        let told = page.lock().at(regent_fencer::clock::now());
-        told.open && told.run == "primary"
+        let reported = page.lock().status_at(regent_fencer::clock::now());
+        reported.open && reported.run == "primary"
     };
     // The right to write also ends by the clock alone.
     // Timers do not count a suspend, so the beat bounds them.
     let news = |writes: bool| {
-        let (naming, now) = (page.lock().naming, regent_fencer::clock::now());
-        let mut at = beat.next();
-        if let Naming::Until(until) = naming
+        let (naming, now) = (page.lock().writable_validity, regent_fencer::clock::now());
+        let mut at = ticker.next_tick();
+        if let PrimaryValidity::Until(until) = naming
             && writes
         {
             at = at.min(Instant::now() + duration(until.since(now)));
@@ -57,35 +57,35 @@ pub async fn run(
         async move { regent_rpc::hook::run(&hooks.role, &facts, timeout).await.map(drop) }
     };
     let repeat = (hooks.repeat_ms > 0).then(|| Duration::from_millis(hooks.repeat_ms));
-    follow(writes, news, call, repeat).await;
+    call_on_change(writes, news, call, repeat).await;
 }
 
 /// `news` gets the last value of `writes`, and ends when that may have changed.
-async fn follow<News: Future, Call: Future<Output = Result<(), String>>>(
+async fn call_on_change<News: Future, Call: Future<Output = Result<(), String>>>(
     writes: impl Fn() -> bool,
     news: impl Fn(bool) -> News,
     call: impl Fn(bool) -> Call,
     repeat: Option<Duration>,
 ) {
     let (writes, news) = (&writes, &news);
-    let change_from = |told: bool| async move {
-        while writes() == told {
-            news(told).await;
+    let change_from = |reported: bool| async move {
+        while writes() == reported {
+            news(reported).await;
         }
     };
-    let _ = tokio::time::timeout(STARTING, change_from(false)).await;
+    let _ = tokio::time::timeout(STARTUP_GRACE, change_from(false)).await;
     loop {
         let now = writes();
         // A change ends a call that still runs, so an old call never acts after a newer one.
         tokio::select! {
             () = change_from(now) => {}
-            () = tell(now, &call, repeat.filter(|_| now)) => change_from(now).await,
+            () = call_with_retries(now, &call, repeat.filter(|_| now)) => change_from(now).await,
         }
     }
 }
 
 /// Calls until a call succeeds. With `repeat` it never ends.
-async fn tell<Call: Future<Output = Result<(), String>>>(
+async fn call_with_retries<Call: Future<Output = Result<(), String>>>(
     writes: bool,
     call: &impl Fn(bool) -> Call,
     repeat: Option<Duration>,
@@ -130,7 +130,7 @@ mod tests {
         };
         let writes = || writing_ms.contains(&start.elapsed().as_millis());
         let news = |_| sleep(Duration::from_millis(20));
-        let all = follow(writes, news, call, repeat_ms.map(Duration::from_millis));
+        let all = call_on_change(writes, news, call, repeat_ms.map(Duration::from_millis));
         tokio::time::timeout(Duration::from_secs(8), all).await.expect_err("it never ends");
         ended.into_inner()
     }

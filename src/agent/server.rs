@@ -7,43 +7,47 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use regent_core::agent::machine::{Job, Machine};
-use regent_core::agent::{Done, Found};
-use regent_engine::{Ping, Probes, SqlError, could_not_ask};
+use regent_core::agent::machine::{AgentMachine, StepJob};
+use regent_core::agent::{DataDirContents, StepResult};
+use regent_engine::{Ping, Probes, SqlError, is_local_resource_error};
 use regent_fencer::wire::StopMode;
 
 use crate::guard::GuardError;
 use crate::local;
-use crate::status::Page;
+use crate::status::StatusPage;
 use crate::step_error::StepError;
-use crate::steps::Tools;
-use crate::tasks::Tasks;
+use crate::steps::StepExecutor;
+use crate::tasks::TaskChannels;
 
 /// The engine of one instance. Its own tasks look at the server, and send reports to the loop.
-pub(crate) trait Server: Send {
+pub(crate) trait ManagedServer: Send {
     /// Does a step. The loop may drop the future at any point.
-    fn step(&self, job: Job, machine: &Machine) -> BoxFuture<'static, Result<Done, StepError>>;
+    fn step(
+        &self,
+        job: StepJob,
+        machine: &AgentMachine,
+    ) -> BoxFuture<'static, Result<StepResult, StepError>>;
 
     /// Reads the data of a server that is down.
-    fn inspect(&self) -> BoxFuture<'static, Found>;
+    fn inspect(&self) -> BoxFuture<'static, DataDirContents>;
 
     /// Stops the server in order, and kills it after `within`.
     fn stop(&self, within: Duration) -> BoxFuture<'static, Result<bool, GuardError>>;
 
     /// The probe of other instances; `None`: they have no address that must answer.
-    fn knocker(&self) -> Option<Arc<dyn Knocker>>;
+    fn peer_prober(&self) -> Option<Arc<dyn PeerProber>>;
 
     /// The capabilities that only PostgreSQL has: sync sets, settings, slots, archives, cutovers and sites.
-    fn postgres(&mut self) -> Option<&mut Managed> {
+    fn postgres(&mut self) -> Option<&mut ManagedPostgres> {
         None
     }
 }
 
 /// Probes the server of another instance.
 #[async_trait]
-pub(crate) trait Knocker: Send + Sync {
+pub(crate) trait PeerProber: Send + Sync {
     /// Returns when the server has answered. `None`: this host could not ask.
-    async fn knock(&self, address: &str) -> Option<io::Result<()>>;
+    async fn probe_address(&self, address: &str) -> Option<io::Result<()>>;
 
     /// Opens a session for the pings of a resting agent; `None`: a knock costs no more.
     async fn open_ping(
@@ -54,45 +58,49 @@ pub(crate) trait Knocker: Send + Sync {
 }
 
 /// The PostgreSQL of this instance.
-pub(crate) struct Managed {
-    pub tools: Tools,
-    pub tasks: Tasks,
-    pub page: Arc<Mutex<Page>>,
-    pub knocker: Arc<dyn Knocker>,
+pub(crate) struct ManagedPostgres {
+    pub executor: StepExecutor,
+    pub tasks: TaskChannels,
+    pub page: Arc<Mutex<StatusPage>>,
+    pub peer_prober: Arc<dyn PeerProber>,
 }
 
-impl Server for Managed {
-    fn step(&self, job: Job, _: &Machine) -> BoxFuture<'static, Result<Done, StepError>> {
-        let tools = Tools { input: job.input, ..self.tools.clone() };
-        Box::pin(async move { tools.run(&job.step, job.arm).await })
+impl ManagedServer for ManagedPostgres {
+    fn step(
+        &self,
+        job: StepJob,
+        _: &AgentMachine,
+    ) -> BoxFuture<'static, Result<StepResult, StepError>> {
+        let tools = StepExecutor { input: job.input, ..self.executor.clone() };
+        Box::pin(async move { tools.run(&job.step, job.fencer_deadline).await })
     }
 
-    fn inspect(&self) -> BoxFuture<'static, Found> {
-        let tools = self.tools.clone();
-        Box::pin(async move { local::found(&tools.inspect().await) })
+    fn inspect(&self) -> BoxFuture<'static, DataDirContents> {
+        let tools = self.executor.clone();
+        Box::pin(async move { local::discovery_to_core(&tools.inspect().await) })
     }
 
     fn stop(&self, within: Duration) -> BoxFuture<'static, Result<bool, GuardError>> {
-        let guard = self.tools.guard.clone();
+        let guard = self.executor.guard.clone();
         Box::pin(async move { guard.stop(StopMode::Fast, within).await })
     }
 
-    fn knocker(&self) -> Option<Arc<dyn Knocker>> {
-        Some(Arc::clone(&self.knocker))
+    fn peer_prober(&self) -> Option<Arc<dyn PeerProber>> {
+        Some(Arc::clone(&self.peer_prober))
     }
 
-    fn postgres(&mut self) -> Option<&mut Managed> {
+    fn postgres(&mut self) -> Option<&mut ManagedPostgres> {
         Some(self)
     }
 }
 
-pub(crate) struct Peers(pub Arc<dyn Probes>);
+pub(crate) struct PostgresPeerProber(pub Arc<dyn Probes>);
 
 #[regent_boxed::boxed]
-impl Knocker for Peers {
-    async fn knock(&self, address: &str) -> Option<io::Result<()>> {
+impl PeerProber for PostgresPeerProber {
+    async fn probe_address(&self, address: &str) -> Option<io::Result<()>> {
         Some(self.0.knock(address).await)
-            .filter(|it| !it.as_ref().is_err_and(|error| could_not_ask(error)))
+            .filter(|it| !it.as_ref().is_err_and(|error| is_local_resource_error(error)))
     }
 
     async fn open_ping(

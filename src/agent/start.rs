@@ -5,33 +5,33 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::agent::machine::StepInput;
-use regent_core::agent::{Feeling, Local, Notebook};
+use regent_core::agent::{AgentState, HealthProbeResult, LocalInstanceState};
 use regent_core::role::condition::ConditionKind;
 use regent_engine::postgres::Postgres;
 use regent_engine::postgres::staging::Staging;
-use regent_engine::{Database, Engine};
+use regent_engine::{DatabaseCapabilities, Engine};
 use regent_tasks::erased;
 use tokio::sync::{Notify, mpsc, watch};
 
-use crate::beat::Beat;
 use crate::config::AgentConfig;
 use crate::config::other::AgentFile;
-use crate::cutover::work::{Voice, Worker};
-use crate::cutover::{Cutovers, Situation};
-use crate::frame::Frame;
-use crate::guard::Guard;
+use crate::cutover::work::{CutoverReporter, CutoverWorker};
+use crate::cutover::{CutoverHandle, CutoverInput};
+use crate::guard::FencerHandle;
 use crate::postgres::catalog;
 use crate::postgres::options::engine_options;
-use crate::report::Report;
-use crate::server::{Managed, Peers};
-use crate::site::Member;
+use crate::report::TaskReport;
+use crate::runtime::AgentRuntime;
+use crate::server::{ManagedPostgres, PostgresPeerProber};
+use crate::site::SiteMember;
 use crate::start_error::StartError;
-use crate::steps::Tools;
-use crate::tasks::Tasks;
+use crate::steps::StepExecutor;
+use crate::tasks::TaskChannels;
+use crate::ticker::Ticker;
 use crate::{certificates, local, prepare, probes, service_settings, settings, volume};
 
 /// A server that runs is asked for this long what it is.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
+const INITIAL_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the agent until `stop`. What runs then goes on under the fencer.
 ///
@@ -43,38 +43,41 @@ pub async fn run(
     tls: Arc<regent_rpc::tls::Tls>,
     stop: impl Future<Output = ()>,
 ) -> Result<(), StartError> {
-    let told = Arc::new(Notify::new());
-    let mut running = boxed(config.into(), program, tls, Arc::clone(&told));
+    let stop_requested = Arc::new(Notify::new());
+    let mut running = run_boxed(config.into(), program, tls, Arc::clone(&stop_requested));
     tokio::select! {
         ended = &mut running => return ended,
-        () = stop => told.notify_one(),
+        () = stop => stop_requested.notify_one(),
     }
     running.await
 }
 
 /// With the box, this crate compiles the agent. An `async fn` is compiled in the crate that awaits it.
-fn boxed(
+fn run_boxed(
     config: AgentFile,
     program: std::path::PathBuf,
     tls: Arc<regent_rpc::tls::Tls>,
     stop: Arc<Notify>,
 ) -> Pin<Box<dyn Future<Output = Result<(), StartError>> + Send>> {
     match config {
-        AgentFile::Postgres(config) => Box::pin(assemble(*config, program, tls, stop)),
-        AgentFile::Other(config) => Box::pin(crate::engines::assemble(*config, program, tls, stop)),
+        AgentFile::Postgres(config) => Box::pin(run_postgres_agent(*config, program, tls, stop)),
+        AgentFile::Other(config) => {
+            Box::pin(crate::engines::run_agent(*config, program, tls, stop))
+        }
     }
 }
 
-async fn assemble(
+async fn run_postgres_agent(
     config: AgentConfig,
     program: std::path::PathBuf,
     tls: Arc<regent_rpc::tls::Tls>,
     stop: Arc<Notify>,
 ) -> Result<(), StartError> {
     volume::repair_modes(&config);
-    let mut frame = Frame::open(config.host(), program).await?;
-    let (guard, beat, reports) = (frame.guard.clone(), frame.beat.clone(), frame.reports.clone());
-    let Frame { notes, look, page, tasks, .. } = &mut frame;
+    let mut frame = AgentRuntime::open(config.host(), program).await?;
+    let (guard, ticker, reports) =
+        (frame.guard.clone(), frame.ticker.clone(), frame.reports.clone());
+    let AgentRuntime { notes, poll_now, page, tasks, .. } = &mut frame;
     let postgres = Postgres::new(engine_options(&config))?;
     postgres.programs().untested().inspect(|warning| tracing::warn!("{warning}"));
     if let Some(running) = postgres.running().await?.filter(|_| !guard.is_running()) {
@@ -87,13 +90,13 @@ async fn assemble(
     }
     let site = postgres.site();
     let postgres = Arc::new(postgres);
-    let engine: Arc<dyn Database> = postgres.clone();
-    let mut known = Local::new(config.instance.clone());
-    known.discovered(local::found(&engine.check().await?));
-    adopt(&mut known, &guard, &notes.book, engine.as_ref()).await;
-    let (canary, wanted) = watch::channel(None);
-    let (prepare, announced) = watch::channel(None);
-    let (slots, looked_after) = watch::channel(None);
+    let engine: Arc<dyn DatabaseCapabilities> = postgres.clone();
+    let mut known = LocalInstanceState::new(config.instance.clone());
+    known.record_data_directory(local::discovery_to_core(&engine.check().await?));
+    adopt_running_server(&mut known, &guard, &notes.state, engine.as_ref()).await;
+    let (test_commits, sync_set_revision) = watch::channel(None);
+    let (prepare_switchover, announced) = watch::channel(None);
+    let (slots, slot_topology) = watch::channel(None);
     let (settings, declared) = watch::channel(None);
     let (pauses, is_paused) = watch::channel(true);
     // Asks for a write to the disk: something is late.
@@ -101,31 +104,31 @@ async fn assemble(
     tasks.spawn(erased(probes::observe(
         engine.clone(),
         guard.clone(),
-        beat.clone(),
-        Arc::clone(look),
+        ticker.clone(),
+        Arc::clone(poll_now),
         pauses,
         reports.clone(),
     )));
-    tasks.spawn(erased(crate::logins::probe(
+    tasks.spawn(erased(crate::logins::probe_logins(
         engine.clone(),
         guard.clone(),
-        beat.clone(),
-        wanted.clone(),
-        Arc::clone(look),
+        ticker.clone(),
+        sync_set_revision.clone(),
+        Arc::clone(poll_now),
         Arc::clone(&suspect),
         reports.clone(),
     )));
-    let sessions = probes::sessions(
+    let sessions = probes::scan_sessions(
         engine.clone(),
         guard.clone(),
-        beat.clone(),
-        wanted.clone(),
+        ticker.clone(),
+        sync_set_revision.clone(),
         reports.clone(),
     );
     tasks.spawn(erased(sessions));
-    let host_rules = crate::host_rules::HostRules::of(&config.postgres);
+    let host_rules = crate::host_rules::HostRules::from_config(&config.postgres);
     let (is_written, has_settings) = watch::channel(false);
-    tasks.spawn(erased(service_settings::keep(
+    tasks.spawn(erased(service_settings::reconcile_settings(
         engine.clone(),
         guard.clone(),
         host_rules.clone(),
@@ -133,142 +136,174 @@ async fn assemble(
         is_written,
         reports.clone(),
     )));
-    tasks.spawn(erased(settings::watch(engine.clone(), beat.clone(), is_paused, reports.clone())));
-    let server = (engine.clone() as Arc<dyn regent_engine::Settings>, guard.clone());
+    tasks.spawn(erased(settings::watch(
+        engine.clone(),
+        ticker.clone(),
+        is_paused,
+        reports.clone(),
+    )));
+    let server = (engine.clone() as Arc<dyn regent_engine::ServerSettings>, guard.clone());
     let configured = config.postgres.tls.as_ref().map(|files| files.cert.clone());
     if let Some(source) = config.postgres.passfile_source.clone() {
-        tasks.spawn(erased(crate::postgres::passfile::follow(
+        tasks.spawn(erased(crate::postgres::passfile::sync_from_source(
             postgres.clone(),
             source,
-            beat.clone(),
+            ticker.clone(),
         )));
     }
     tasks.spawn(erased(certificates::watch(
         Arc::clone(&tls),
         Some(server.clone()),
         configured,
-        beat.clone(),
+        ticker.clone(),
         page.clone(),
         reports.clone(),
     )));
-    tasks.spawn(erased(crate::postgres::old_roles::correct(
+    tasks.spawn(erased(crate::postgres::old_roles::correct_until_done(
         postgres.clone(),
         guard.clone(),
-        beat.clone(),
+        ticker.clone(),
     )));
     let (peers, to_try) = watch::channel(None);
     let of_tls = config.postgres.tls.iter().flat_map(|it| [&it.cert, &it.key, &it.ca]);
     let files = of_tls.chain([&config.postgres.passfile]).cloned().collect();
-    tasks.spawn(erased(crate::trials::run(
+    tasks.spawn(erased(crate::peer_logins::run(
         engine.clone(),
         files,
-        beat.clone(),
+        ticker.clone(),
         to_try,
         reports.clone(),
     )));
     let (health, checked) = watch::channel(None);
     tasks.spawn(erased(crate::health::watch(
         engine.clone(),
-        beat.clone(),
+        ticker.clone(),
         checked,
         reports.clone(),
     )));
     let doubts = Arc::clone(&suspect);
-    tasks.spawn(erased(probes::certify(
+    tasks.spawn(erased(probes::run_test_commits(
         engine.clone(),
-        beat.clone(),
-        wanted,
+        ticker.clone(),
+        sync_set_revision,
         doubts,
         reports.clone(),
     )));
-    let nudge = watch::Sender::new(false);
-    tasks.spawn(erased(probes::nudge(engine.clone(), nudge.subscribe(), reports.clone())));
-    tasks.spawn(erased(probes::touch(
+    let async_commits = watch::Sender::new(false);
+    tasks.spawn(erased(probes::run_async_commits(
+        engine.clone(),
+        async_commits.subscribe(),
+        reports.clone(),
+    )));
+    tasks.spawn(erased(probes::probe_wal_disk(
         engine.clone(),
         guard.clone(),
-        beat.clone(),
-        canary.subscribe(),
+        ticker.clone(),
+        test_commits.subscribe(),
         suspect,
         reports.clone(),
     )));
     let archive = config.backup.is_some().then(|| postgres.clone() as _);
-    tasks.spawn(erased(prepare::checkpoint(engine.clone(), archive, announced, reports.clone())));
-    tasks.spawn(erased(crate::slots::copy(engine.clone(), beat.clone(), looked_after.clone())));
-    let runs = looked_after.clone();
-    tasks.spawn(erased(crate::relays::keep_slots(engine.clone(), runs.clone(), reports.clone())));
-    tasks.spawn(erased(crate::data_size::measure(engine.clone(), runs.clone(), reports.clone())));
-    tasks.spawn(erased(crate::retention::bound(
+    tasks.spawn(erased(prepare::prepare_switchovers(
         engine.clone(),
-        beat.clone(),
+        archive,
+        announced,
+        reports.clone(),
+    )));
+    tasks.spawn(erased(crate::slots::sync_logical_slots(
+        engine.clone(),
+        ticker.clone(),
+        slot_topology.clone(),
+    )));
+    let runs = slot_topology.clone();
+    tasks.spawn(erased(crate::relays::advance_cascaded_slots(
+        engine.clone(),
+        runs.clone(),
+        reports.clone(),
+    )));
+    tasks.spawn(erased(crate::data_size::measure(engine.clone(), runs.clone(), reports.clone())));
+    tasks.spawn(erased(crate::retention::limit_slot_retention(
+        engine.clone(),
+        ticker.clone(),
         runs,
         reports.clone(),
     )));
-    tasks.spawn(erased(crate::slots::keep(
+    tasks.spawn(erased(crate::slots::maintain_slots(
         engine.clone(),
-        beat.clone(),
-        looked_after,
+        ticker.clone(),
+        slot_topology,
         reports.clone(),
     )));
-    let log = config.postgres.data_dir.with_extension("log");
-    let member =
-        Arc::new(Member::new(Box::new(site), config.service.clone(), log.clone(), reports.clone()));
+    let log_path = config.postgres.data_dir.with_extension("log");
+    let member = Arc::new(SiteMember::new(
+        Box::new(site),
+        config.service.clone(),
+        log_path.clone(),
+        reports.clone(),
+    ));
     tasks.spawn(erased(Arc::clone(&member).work()));
     let state_dir = config.state_dir.clone();
     tasks.spawn(erased(crate::repair::serve(
         state_dir,
         server,
-        beat.clone(),
+        ticker.clone(),
         Arc::clone(page),
         reports.clone(),
     )));
     let verifications = crate::verify::Verifications::default();
-    tasks.spawn(erased(verifications.work(postgres.clone(), reports.clone())));
-    let cutovers = cutovers(&config, postgres.clone(), &guard, &beat, &reports, tasks);
+    tasks.spawn(erased(verifications.worker(postgres.clone(), reports.clone())));
+    let cutovers = spawn_cutover_tasks(&config, postgres.clone(), &guard, &ticker, &reports, tasks);
     if let Some(source) = &config.postgres.passfile_source {
         let (file, page) = (source.with_file_name(catalog::FILE), Arc::clone(page));
-        let (guard, beat, reports) = (guard.clone(), beat.clone(), reports.clone());
-        let keeper =
-            catalog::Keeper { postgres: postgres.clone(), guard, file, beat, page, reports };
-        tasks.spawn(erased(keeper.run(cutovers.situation.subscribe())));
+        let (guard, ticker, reports) = (guard.clone(), ticker.clone(), reports.clone());
+        let reconciler = catalog::CatalogReconciler {
+            postgres: postgres.clone(),
+            guard,
+            file,
+            ticker,
+            page,
+            reports,
+        };
+        tasks.spawn(erased(reconciler.run(cutovers.input.subscribe())));
     }
-    let outside = crate::outside::start(&engine, &guard, &reports, tasks);
-    let (knocker, postgres) = (Arc::new(Peers(postgres)), &config.postgres);
-    let server = Managed {
-        tools: Tools {
+    let external_primary = crate::external_primary::start(&engine, &guard, &reports, tasks);
+    let (peer_prober, postgres) = (Arc::new(PostgresPeerProber(postgres)), &config.postgres);
+    let server = ManagedPostgres {
+        executor: StepExecutor {
             engine,
             guard: guard.clone(),
             me: config.instance.clone(),
             input: StepInput::default(),
             host_rules,
             has_settings,
-            declared: Vec::new(),
-            sources: Vec::new(),
+            declared_instances: Vec::new(),
+            external_hosts: Vec::new(),
             is_taken_over: false,
-            host_stops: false,
-            discard: false,
+            is_host_stopping: false,
+            may_discard_data: false,
             clone_sources: Vec::new(),
             near_sources: None,
             backups_suspect_until: None,
             reports,
-            log,
+            log_path,
             data_dir: postgres.data_dir.clone(),
-            dir: postgres.data_dir.parent().map(Into::into).unwrap_or_else(|| "/".into()),
-            turn: Arc::default(),
-            laggards: Vec::new(),
+            working_dir: postgres.data_dir.parent().map(Into::into).unwrap_or_else(|| "/".into()),
+            step_lock: Arc::default(),
+            lagging_walsenders: Vec::new(),
             member,
             site: None,
         },
-        knocker,
+        peer_prober,
         page: Arc::clone(page),
-        tasks: Tasks {
-            canary,
-            nudge,
-            prepare,
+        tasks: TaskChannels {
+            test_commits,
+            async_commits,
+            prepare_switchover,
             slots,
             settings,
             health,
             peers,
-            outside,
+            external_primary,
             cutovers,
             verifications,
         },
@@ -277,21 +312,21 @@ async fn assemble(
 }
 
 /// Starts the tasks for cutovers, for the archive, and for a delayed standby.
-fn cutovers(
+fn spawn_cutover_tasks(
     config: &AgentConfig,
     postgres: Arc<Postgres>,
-    guard: &Guard,
-    beat: &Beat,
-    reports: &mpsc::UnboundedSender<Report>,
+    guard: &FencerHandle,
+    ticker: &Ticker,
+    reports: &mpsc::UnboundedSender<TaskReport>,
     tasks: &mut tokio::task::JoinSet<()>,
-) -> Cutovers {
-    let (situation, heard) = watch::channel(Situation::default());
+) -> CutoverHandle {
+    let (input, heard) = watch::channel(CutoverInput::default());
     let has_program = config.backup.is_some();
-    tasks.spawn(erased(crate::backups::keep(
+    tasks.spawn(erased(crate::backups::maintain_archive(
         postgres.clone(),
         Arc::new(guard.clone()),
         has_program,
-        beat.clone(),
+        ticker.clone(),
         heard.clone(),
         reports.clone(),
     )));
@@ -305,49 +340,60 @@ fn cutovers(
     if config.postgres.restore_command.is_some() {
         tasks.spawn(erased(crate::backups::watch_restores(
             postgres.clone(),
-            beat.clone(),
+            ticker.clone(),
             heard.clone(),
             reports.clone(),
         )));
     }
-    tasks.spawn(erased(crate::delay::watch(postgres.clone(), beat.clone(), reports.clone())));
+    tasks.spawn(erased(crate::delay::watch(postgres.clone(), ticker.clone(), reports.clone())));
     let outcome = Arc::default();
-    let worker = Worker {
+    let worker = CutoverWorker {
         staging: Box::new(Staging::new(
             postgres.clone(),
             Arc::new(guard.clone()),
             config.instance.clone(),
         )),
         disks: postgres.clone(),
-        situation: heard,
-        voice: Voice { outcome: Arc::clone(&outcome), reports: reports.clone() },
-        unpublished: config.state_dir.join("unpublished"),
+        input: heard,
+        reporter: CutoverReporter { outcome: Arc::clone(&outcome), reports: reports.clone() },
+        cleanup_marker_path: config.state_dir.join("unpublished"),
     };
     tasks.spawn(erased(worker.run()));
-    Cutovers { situation, outcome }
+    CutoverHandle { input, outcome }
 }
 
 /// What a former start of the agent left running is taken over (E2): the fencer never stopped.
-async fn adopt(known: &mut Local, guard: &Guard, book: &Notebook, engine: &dyn Engine) {
+async fn adopt_running_server(
+    known: &mut LocalInstanceState,
+    guard: &FencerHandle,
+    book: &AgentState,
+    engine: &dyn Engine,
+) {
     if !guard.is_running() {
         // Without a receipt the end is not proven: this fencer did not start what ran before.
-        known.proven = crate::guard::is_proof(&guard.status());
+        known.is_exit_proven = crate::guard::is_stop_proven(&guard.status());
         return;
     }
-    known.adopted();
+    known.record_server_adopted();
     let asked = regent_fencer::clock::now();
-    match engine.observe(ANSWERS_WITHIN).await {
+    match engine.observe(INITIAL_QUERY_TIMEOUT).await {
         // Whether clients may connect is not asked: letting them in again does no harm, nor does
         // shutting them out once more before a promotion.
         Ok(seen) => {
-            let own = crate::streams::sort(&seen.senders, &book.stream_names, &[]).own;
-            known.observed(asked, local::seen(seen, own), regent_fencer::clock::now());
+            let own = crate::streams::classify(&seen.senders, &book.stream_names, &[]).genuine;
+            known.record_poll(
+                asked,
+                local::observation_to_core(seen, own),
+                regent_fencer::clock::now(),
+            );
         }
         // Nothing can be done there for a while: a primary that serves is to go on being called one.
-        Err(error) if error.answer().is_some() => {
-            let refused = Feeling::Refused(ConditionKind::LoginRefused, error.words());
-            known.conditions.feel(refused, "", asked);
-            known.found_open = engine.is_open(ANSWERS_WITHIN).await.unwrap_or(false);
+        Err(error) if error.login_rejection().is_some() => {
+            let refused =
+                HealthProbeResult::Refused(ConditionKind::LoginRefused, error.server_message());
+            known.conditions.record_probe(refused, "", asked);
+            known.had_clients_at_takeover =
+                engine.accepts_clients(INITIAL_QUERY_TIMEOUT).await.unwrap_or(false);
         }
         Err(_) => {}
     }

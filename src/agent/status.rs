@@ -7,22 +7,22 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use regent_core::agent::Naming;
-use regent_core::agent::machine::{self, Machine};
+use regent_core::agent::PrimaryValidity;
+use regent_core::agent::machine::{self, AgentMachine};
 use regent_core::id::InstanceName;
-use regent_core::time::Reading;
-use regent_files::{Atomic, Flush};
-use regent_names::Threads;
+use regent_core::time::ClockReading;
+use regent_files::{AtomicWrite, Flush};
+use regent_names::BlockingPool;
 use serde::Serialize;
 use tokio::sync::{Notify, oneshot};
 
-use crate::guard::Guard;
+use crate::guard::FencerHandle;
 use crate::roster::Roster;
-use crate::site::Partitions;
+use crate::site::ServedPartitions;
 
 /// What the agent says of itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Published {
+pub struct PublishedStatus {
     /// The instance.
     pub instance: String,
     /// What runs.
@@ -81,23 +81,23 @@ pub struct Published {
     pub is_current: bool,
 }
 
-impl Published {
-    fn of(instance: &InstanceName, page: &machine::Page) -> Self {
+impl PublishedStatus {
+    fn from_machine_page(instance: &InstanceName, page: &machine::LocalStatus) -> Self {
         let it = &page.summary;
         Self {
             instance: instance.to_string(),
             run: it.run.as_str(),
-            open: it.is_open,
-            reads: it.reads,
-            takes_reads: it.takes_reads,
-            held: it.is_held,
-            answers: it.answers,
-            epoch: it.led.to_string(),
-            streams: it.streams,
+            open: it.accepts_writes,
+            reads: it.admits_readers,
+            takes_reads: it.is_read_target,
+            held: it.serves_without_lease,
+            answers: it.is_responsive,
+            epoch: it.last_primary_epoch.to_string(),
+            streams: it.is_streaming,
             lag_bytes: page.lag_bytes,
             read_weight: it.read_weight,
             position: page.position.map(|position| position.to_string()).unwrap_or_default(),
-            doing: it.doing.clone(),
+            doing: it.activity.clone(),
             problem: it.problem.clone(),
             conditions: it
                 .conditions
@@ -110,7 +110,7 @@ impl Published {
             slowest_fence_ms: it.guard.slowest_fence_ms,
             fence_budget_ms: it.guard.fence_budget_ms,
             watchdog_ms: it.guard.watchdog_ms,
-            kernel_deadline: it.guard.kernel_deadline == Some(true),
+            kernel_deadline: it.guard.has_kernel_deadline == Some(true),
             timeline: it.timeline,
             end: page.position.map_or(0, |position| position.end.0),
             is_current: false,
@@ -120,105 +120,112 @@ impl Published {
 
 /// What the port for health checks tells from.
 #[derive(Clone, Debug, Default)]
-pub struct Page {
+pub struct StatusPage {
     /// As of the loop's last turn.
-    pub published: Published,
+    pub published: PublishedStatus,
     /// For how long it may be said that it takes writes.
-    pub naming: Naming,
+    pub writable_validity: PrimaryValidity,
     /// All instances of the service.
     pub roster: Roster,
     /// What it may be used for as a member of a site.
-    pub partitions: Partitions,
+    pub partitions: ServedPartitions,
     /// Until when its session lasts.
-    pub renewed_until: Option<Reading>,
+    pub renewed_until: Option<ClockReading>,
     /// On a primary with a backup program: the times to which the service can be restored.
-    pub restorable: Option<regent_core::role::observe::Restorable>,
+    pub restorable: Option<regent_core::role::observe::RestorableRanges>,
     /// The agent rests (protocol.md Q).
-    pub rests: bool,
+    pub is_idle_polling: bool,
     /// The SHA-256 of the loaded file `tls.ca`.
-    pub bundle: Option<String>,
+    pub ca_bundle_sha256: Option<String>,
     /// The major version of a server that serves.
-    pub major: Option<u32>,
+    pub major_version: Option<u32>,
     /// The id of the declared catalog, while it is in force on this primary.
     pub catalog: Option<String>,
     /// How far a standby has replayed its WAL.
-    pub replayed: u64,
+    pub replayed_lsn: u64,
     /// When the nodes last renewed the session, in seconds since 1970; 0: never.
     pub renewed_at_s: u64,
 }
 
-impl Page {
+impl StatusPage {
     /// What is true at this moment (S8).
-    pub fn at(&self, now: Reading) -> Published {
-        let mut told = self.published.clone();
-        let named = self.naming.holds(now);
-        told.open &= named;
-        told.held &= named;
-        told.is_current = self.renewed_until.is_some_and(|until| now.is_before(until));
-        told
+    pub fn status_at(&self, now: ClockReading) -> PublishedStatus {
+        let mut status = self.published.clone();
+        let named = self.writable_validity.is_valid_at(now);
+        status.open &= named;
+        status.held &= named;
+        status.is_current = self.renewed_until.is_some_and(|until| now.is_before(until));
+        status
     }
 
     /// The same for a router that asks about one partition, if it names one.
-    pub fn of_partition(&self, now: Reading, partition: Option<&str>) -> Published {
-        let mut told = self.at(now);
-        if let Some(wanted) = partition {
-            told.open &= self.partitions.writes.iter().any(|it| it.as_str() == wanted);
-            told.takes_reads &= self.partitions.reads.iter().any(|it| it.as_str() == wanted);
+    pub fn partition_status_at(
+        &self,
+        now: ClockReading,
+        partition: Option<&str>,
+    ) -> PublishedStatus {
+        let mut status = self.status_at(now);
+        if let Some(requested) = partition {
+            status.open &= self.partitions.writes.iter().any(|it| it.as_str() == requested);
+            status.takes_reads &= self.partitions.reads.iter().any(|it| it.as_str() == requested);
         }
-        told
+        status
     }
 }
 
 /// `status.json` follows the position of the WAL this slowly, because that changes with each commit.
-const POSITION_WRITTEN: Duration = Duration::from_secs(10);
+const POSITION_WRITE_INTERVAL: Duration = Duration::from_secs(10);
 
-static THREADS: Threads = Threads::new("status");
+static THREADS: BlockingPool = BlockingPool::new("status");
 
 /// Keeps the page and the file up to date.
-pub struct Status {
+pub struct StatusPublisher {
     /// The page.
-    pub page: Arc<Mutex<Page>>,
+    pub page: Arc<Mutex<StatusPage>>,
     /// Wakes the role hook when the page has changed.
     pub changed: Arc<Notify>,
     file: StatusFile,
     /// The machine's page that was published last.
-    known: Option<machine::Page>,
+    last_published: Option<machine::LocalStatus>,
     /// Since when the file has an old position.
-    unwritten: Option<Instant>,
+    stale_since: Option<Instant>,
 }
 
-impl Status {
+impl StatusPublisher {
     /// Publishes to `page`, and to the file at `path`.
-    pub fn new(page: Arc<Mutex<Page>>, path: PathBuf) -> Self {
-        let file = StatusFile { path, next: Arc::default() };
-        Self { page, changed: Arc::default(), file, known: None, unwritten: None }
+    pub fn new(page: Arc<Mutex<StatusPage>>, path: PathBuf) -> Self {
+        let file = StatusFile { path, pending_write: Arc::default() };
+        Self { page, changed: Arc::default(), file, last_published: None, stale_since: None }
     }
 
     /// After each turn of the machine.
-    pub fn publish(&mut self, machine: &Machine, guard: &Guard) {
-        let now = machine.page();
-        let is_news = self.known.as_ref().is_none_or(|known| known.summary != now.summary);
+    pub fn publish(&mut self, machine: &AgentMachine, guard: &FencerHandle) {
+        let now = machine.local_status();
+        let is_news = self.last_published.as_ref().is_none_or(|known| known.summary != now.summary);
         let mut page = self.page.lock();
-        page.rests = machine.tempo().rest().is_some();
-        if self.known.as_ref() != Some(now) {
-            let published = Published::of(machine.me(), now);
+        page.is_idle_polling = machine.poll_mode().idle_polling_interval().is_some();
+        if self.last_published.as_ref() != Some(now) {
+            let published = PublishedStatus::from_machine_page(machine.me(), now);
             if page.published != published {
-                self.unwritten.get_or_insert_with(Instant::now);
+                self.stale_since.get_or_insert_with(Instant::now);
             }
             if now.renewed_until.is_some_and(|until| {
                 page.renewed_until.is_none_or(|before| before.is_before(until))
             }) {
                 page.renewed_at_s = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
             }
-            let seen = machine.local().seen.as_ref();
-            page.replayed =
+            let seen = machine.local().last_poll.as_ref();
+            page.replayed_lsn =
                 seen.map_or(0, |(it, _)| it.position.end.0.saturating_sub(it.replay_lag_bytes));
-            (page.published, page.naming, page.renewed_until) =
-                (published, now.naming, now.renewed_until);
-            self.known = Some(now.clone());
+            (page.published, page.writable_validity, page.renewed_until) =
+                (published, now.primary_validity, now.renewed_until);
+            self.last_published = Some(now.clone());
             self.changed.notify_one();
         }
-        if self.unwritten.take_if(|since| is_news || since.elapsed() >= POSITION_WRITTEN).is_some()
+        if self
+            .stale_since
+            .take_if(|since| is_news || since.elapsed() >= POSITION_WRITE_INTERVAL)
+            .is_some()
         {
             self.file.write(&page.published, guard);
         }
@@ -230,23 +237,23 @@ impl Status {
 struct StatusFile {
     path: PathBuf,
     /// What is to be written next, and whether a thread is at it.
-    next: Arc<Mutex<(Option<Published>, bool)>>,
+    pending_write: Arc<Mutex<(Option<PublishedStatus>, bool)>>,
 }
 
 #[derive(Serialize)]
-struct File<'a> {
+struct StatusFileContent<'a> {
     agent_pid: u32,
     fencer_pid: i32,
     postmaster_pid: Option<i32>,
     #[serde(flatten)]
-    published: &'a Published,
+    published: &'a PublishedStatus,
 }
 
 impl StatusFile {
     /// Writes it beside the loop, the newest only: a disk that stalls holds one thread up and no task.
     /// Nothing rests on this file.
-    fn write(&self, published: &Published, guard: &Guard) {
-        let mut next = self.next.lock();
+    fn write(&self, published: &PublishedStatus, guard: &FencerHandle) {
+        let mut next = self.pending_write.lock();
         next.0 = Some(published.clone());
         if std::mem::replace(&mut next.1, true) {
             return;
@@ -254,14 +261,15 @@ impl StatusFile {
         drop(next);
         let (status, guard) = (self.clone(), guard.clone());
         regent_tasks::spawn(async move {
-            while let Some(published) = status.newest() {
+            while let Some(published) = status.take_pending() {
                 let postmaster_pid = guard.postmaster_pid().await;
                 let (fencer_pid, path) = (guard.pid(), status.path.clone());
                 let (done, written) = oneshot::channel();
                 let work = move || {
                     let agent_pid = std::process::id();
                     let published = &published;
-                    let file = File { agent_pid, fencer_pid, postmaster_pid, published };
+                    let file =
+                        StatusFileContent { agent_pid, fencer_pid, postmaster_pid, published };
                     let _ = done.send(write(&path, &file));
                 };
                 // Its end is heard of, too, when it could not begin.
@@ -274,15 +282,15 @@ impl StatusFile {
     }
 
     /// What must be written now; `None`: nothing, and the next [`Self::write`] starts a new task.
-    fn newest(&self) -> Option<Published> {
-        let mut next = self.next.lock();
+    fn take_pending(&self) -> Option<PublishedStatus> {
+        let mut next = self.pending_write.lock();
         next.1 = next.0.is_some();
         next.0.take()
     }
 }
 
-fn write(path: &Path, file: &File<'_>) -> io::Result<()> {
-    Atomic { flush: Flush::Nothing, ..Atomic::PUBLIC }
+fn write(path: &Path, file: &StatusFileContent<'_>) -> io::Result<()> {
+    AtomicWrite { flush: Flush::Nothing, ..AtomicWrite::PUBLIC }
         .replace(path, &serde_json::to_vec_pretty(file)?)
 }
 
@@ -293,20 +301,31 @@ mod tests {
     /// S8: the loop may wait for a disk while the page is asked.
     #[test]
     fn nobody_is_named_beyond_the_right_that_the_loop_saw_last() {
-        let published =
-            Published { run: "primary", open: true, held: true, ..Published::default() };
-        let naming = Naming::Until(Reading::at_us(100));
-        let mut page = Page { published, naming, ..Page::default() };
-        assert!(page.at(Reading::at_us(99)).open && page.at(Reading::at_us(99)).held);
-        for over in [Reading::at_us(100), Reading { boottime_us: 100, raw_us: 50 }] {
-            assert!(!page.at(over).open && !page.at(over).held, "{over:?}");
+        let published = PublishedStatus {
+            run: "primary",
+            open: true,
+            held: true,
+            ..PublishedStatus::default()
+        };
+        let writable_validity = PrimaryValidity::Until(ClockReading::at_us(100));
+        let mut page = StatusPage { published, writable_validity, ..StatusPage::default() };
+        assert!(
+            page.status_at(ClockReading::at_us(99)).open
+                && page.status_at(ClockReading::at_us(99)).held
+        );
+        for over in [ClockReading::at_us(100), ClockReading { boottime_us: 100, raw_us: 50 }] {
+            assert!(!page.status_at(over).open && !page.status_at(over).held, "{over:?}");
         }
-        page.naming = Naming::Paused;
-        assert!(page.at(Reading::at_us(500)).open);
-        page.naming = Naming::Never;
-        assert!(!page.at(Reading::at_us(50)).open);
-        let reads = Published { run: "standby", reads: true, ..Published::default() };
-        let standby = Page { published: reads, naming: Naming::Never, ..Page::default() };
-        assert!(standby.at(Reading::at_us(500)).reads);
+        page.writable_validity = PrimaryValidity::Paused;
+        assert!(page.status_at(ClockReading::at_us(500)).open);
+        page.writable_validity = PrimaryValidity::Never;
+        assert!(!page.status_at(ClockReading::at_us(50)).open);
+        let reads = PublishedStatus { run: "standby", reads: true, ..PublishedStatus::default() };
+        let standby = StatusPage {
+            published: reads,
+            writable_validity: PrimaryValidity::Never,
+            ..StatusPage::default()
+        };
+        assert!(standby.status_at(ClockReading::at_us(500)).reads);
     }
 }

@@ -2,22 +2,22 @@
 
 /// Why a step failed; it is tried again as long as it is the next one.
 #[derive(Debug, thiserror::Error)]
-#[error("{doing}: {why}")]
+#[error("{action}: {reason}")]
 pub struct StepError {
     /// What was being done.
-    pub doing: &'static str,
+    pub action: &'static str,
     /// Causes, without any secret.
-    pub why: String,
+    pub reason: String,
 }
 
-pub(crate) fn failed<E: std::error::Error>(doing: &'static str) -> impl FnOnce(E) -> StepError {
+pub(crate) fn failed<E: std::error::Error>(action: &'static str) -> impl FnOnce(E) -> StepError {
     move |error| {
-        let mut why = error.to_string();
+        let mut reason = error.to_string();
         let mut source = error.source();
         while let Some(cause) = source {
-            why = format!("{why}: {cause}");
+            reason = format!("{reason}: {cause}");
             source = cause.source();
         }
-        StepError { doing, why }
+        StepError { action, reason }
     }
 }

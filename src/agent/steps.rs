@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_core::agent::machine::{StepInput, TRY_AGAIN};
-use regent_core::agent::{Done, Step, Wanted};
+use regent_core::agent::machine::{RETRY_DELAY, StepInput};
+use regent_core::agent::{AgentStep, RequiredLockout, StepResult};
 use regent_core::id::{Epoch, InstanceName};
 use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::role::{Lsn, Position, SyncSet};
@@ -15,53 +15,54 @@ use regent_core::site::SiteOrder;
 use regent_core::spec::InstanceSpec;
 use regent_core::time::Micros;
 use regent_engine::{
-    Database, Discovery, MemberName, ServerProcess, Source, SqlError, StartAs, SyncNames, Upstream,
+    DataDirInspection, DatabaseCapabilities, MemberName, ServerProcess, SourceServer, SqlError,
+    StartAs, SyncNames, Upstream,
 };
-use regent_fencer::Arm;
-use regent_fencer::wire::{Bound, Notice, StartCommand, StopMode, Target};
+use regent_fencer::FencerDeadline;
+use regent_fencer::wire::{ServerSignal, SignalTarget, StartCommand, StartDeadline, StopMode};
 
 use tokio::sync::mpsc;
 
-use crate::guard::Guard;
-use crate::report::Report;
-use crate::site::Member;
+use crate::guard::FencerHandle;
+use crate::report::TaskReport;
+use crate::site::SiteMember;
 use crate::step_error::{StepError, failed};
-use crate::stopping::{keep_memory, memory_freed};
+use crate::stopping::{pin_shared_memory, wait_for_memory_release};
 
 /// Bound on a small change; a hung server must not hold the agent up for longer.
-pub(crate) const SOON: Duration = Duration::from_millis(1_500);
+pub(crate) const QUICK_STEP_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Bound on sending readers away before a promotion. It needs several logins, which are slow on a busy host.
 /// The kill that follows costs a crash recovery, and that is slower there too.
-const READERS: Duration = Duration::from_secs(2);
+const DISCONNECT_READERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bound on a commit that waits for standbys: they may be on their way.
-const COMMIT: Duration = Duration::from_secs(5);
+const SYNC_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a detached standby may replay before its first receipt is sent. Most standbys replay
 /// what they have received within this time, also on a busy host. One receipt then says both:
 /// detached and recruited. A separate receipt for "detached" would gain nothing: in quorum mode no
 /// candidate is granted the role by it, and in lease mode it proves no primary's end. The time is
 /// longer than a startup process needs to see that the last record is incomplete.
-const AT_ONCE: Duration = Duration::from_millis(200);
+const INITIAL_REPLAY_WAIT: Duration = Duration::from_millis(200);
 /// Bound on the block for a hard RPO. After half of it the engine terminates the walsenders that do not read
 /// their settings, and that must come well before the fencer's deadline.
-const BLOCK: Duration = Duration::from_millis(1_200);
+const BLOCK_COMMITS_TIMEOUT: Duration = Duration::from_millis(1_200);
 /// Bound on replaying what was received.
-const REPLAY: Duration = Duration::from_secs(60);
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The first start of a server waits this long for the declared settings.
-const SETTINGS_WITHIN: Duration = Duration::from_secs(3);
+const SETTINGS_WAIT: Duration = Duration::from_secs(3);
 /// How long an orderly shutdown may take before all is ended.
-const SHUTDOWN: Duration = Duration::from_secs(15);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Bound on the checkpoint of a primary that is withdrawn: its right may come back meanwhile.
-const BEFORE_THE_END: Duration = Duration::from_secs(5);
+const PRE_KILL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 /// What becomes dirty within this long is written by the stop itself: its clients wait for that, and
 /// for no second checkpoint.
-const STILL_CLEAN: Micros = Micros::from_ms(1_000);
+const RECENT_CHECKPOINT_AGE: Micros = Micros::from_ms(1_000);
 /// What steps work with.
 #[derive(Clone)]
-pub struct Tools {
+pub struct StepExecutor {
     /// The database.
-    pub engine: Arc<dyn Database>,
+    pub engine: Arc<dyn DatabaseCapabilities>,
     /// The fencer.
-    pub guard: Guard,
+    pub guard: FencerHandle,
     /// This instance.
     pub me: InstanceName,
     /// The machine's input for the step that runs.
@@ -71,15 +72,15 @@ pub struct Tools {
     /// This start of the agent has written the declared settings, or has tried to.
     pub has_settings: tokio::sync::watch::Receiver<bool>,
     /// Where the instances are.
-    pub declared: Vec<InstanceSpec>,
+    pub declared_instances: Vec<InstanceSpec>,
     /// The hosts of the outside primary that the service follows, each with its name.
-    pub sources: Vec<(String, InstanceName)>,
+    pub external_hosts: Vec<(String, InstanceName)>,
     /// The log has granted the role by a takeover from such a primary.
     pub is_taken_over: bool,
     /// The host shuts down.
-    pub host_stops: bool,
+    pub is_host_stopping: bool,
     /// An operator allowed the removal of the outdated copy before a new one is made.
-    pub discard: bool,
+    pub may_discard_data: bool,
     /// The standbys from which a new copy is made, if one of them streams.
     pub clone_sources: Vec<InstanceName>,
     /// The other standbys to clone; `None`: instances differ, so only the primary has the right data.
@@ -87,30 +88,34 @@ pub struct Tools {
     /// No clone uses a backup that ended at this time or earlier.
     pub backups_suspect_until: Option<regent_core::time::WallMs>,
     /// Where progress is reported.
-    pub reports: mpsc::UnboundedSender<Report>,
+    pub reports: mpsc::UnboundedSender<TaskReport>,
     /// What PostgreSQL writes to its own log.
-    pub log: std::path::PathBuf,
+    pub log_path: std::path::PathBuf,
     /// The data directory.
     pub data_dir: std::path::PathBuf,
     /// The directory PostgreSQL starts in.
-    pub dir: std::path::PathBuf,
+    pub working_dir: std::path::PathBuf,
     /// Held by the step that is being done. One that is aborted holds it until it has let go.
-    pub turn: Arc<tokio::sync::Mutex<()>>,
+    pub step_lock: Arc<tokio::sync::Mutex<()>>,
     /// The walsenders that an orderly stop does not wait for, as of the last look.
-    pub laggards: Vec<i32>,
+    pub lagging_walsenders: Vec<i32>,
     /// This instance as a member of a site.
-    pub(crate) member: Arc<Member>,
+    pub(crate) member: Arc<SiteMember>,
     /// The order for that site; `None`: the service is none.
     pub site: Option<SiteOrder>,
 }
 
-impl Guard {
+impl FencerHandle {
     /// The fencer feeds its watchdog until the timeout before the deadline, so a lease that is not
     /// longer than that would end in a reset of a machine that is well.
-    pub(crate) fn fits(&self, doing: &'static str, arm: Option<Arm>) -> Result<Arm, StepError> {
+    pub(crate) fn validate_deadline(
+        &self,
+        action: &'static str,
+        arm: Option<FencerDeadline>,
+    ) -> Result<FencerDeadline, StepError> {
         let arm = arm.ok_or(StepError {
-            doing,
-            why: "no deadline is set for the fencer (Regent's \
+            action,
+            reason: "no deadline is set for the fencer (Regent's \
                 watchdog process)"
                 .to_owned(),
         })?;
@@ -119,36 +124,36 @@ impl Guard {
         if left_us > watchdog.timeout_ms.saturating_mul(1_000) {
             return Ok(arm);
         }
-        let why = format!(
+        let reason = format!(
             "the watchdog's timeout of {} ms is not shorter than the {} ms left of the lease, so \
              the watchdog could reset a healthy host: lower the timeout, or raise policy.ttl_ms",
             watchdog.timeout_ms,
             left_us / 1_000
         );
-        Err(StepError { doing, why })
+        Err(StepError { action, reason })
     }
 }
 
 #[regent_boxed::boxed]
-impl ServerProcess for Guard {
+impl ServerProcess for FencerHandle {
     async fn reload(&self) -> std::io::Result<()> {
-        crate::reload::send(self).await
+        crate::reload::send_sighup(self).await
     }
 
-    async fn children(&self) -> std::io::Result<Vec<regent_engine::Child>> {
+    async fn children(&self) -> std::io::Result<Vec<regent_engine::PostmasterChild>> {
         let unknown = || std::io::Error::other("the server's main process is unknown");
         let pid = self.postmaster_pid().await.ok_or_else(unknown)?;
-        regent_tasks::spawn_blocking(move || crate::children::of(pid)).await?
+        regent_tasks::spawn_blocking(move || crate::children::list_children(pid)).await?
     }
 
     async fn terminate(&self, pid: i32) -> std::io::Result<()> {
-        use regent_fencer::ClientError;
-        use regent_fencer::wire::Refusal;
-        match self.signal(Target::Inside(pid), Notice::Terminate).await {
+        use regent_fencer::FencerClientError;
+        use regent_fencer::wire::FencerRefusal;
+        match self.signal(SignalTarget::Inside(pid), ServerSignal::Terminate).await {
             // Gone already.
-            Err(crate::guard::GuardError::Client(ClientError::Refused(Refusal::CannotSignal(
-                _,
-            )))) => Ok(()),
+            Err(crate::guard::GuardError::Client(FencerClientError::Refused(
+                FencerRefusal::CannotSignal(_),
+            ))) => Ok(()),
             other => other.map_err(std::io::Error::other),
         }
     }
@@ -156,77 +161,87 @@ impl ServerProcess for Guard {
 
 /// The position where a WAL ends that was not read. Its epoch stays unknown: only the instance that
 /// wrote the WAL knows it.
-fn at(end: Lsn, timeline: u32) -> Position {
+fn position_without_epoch(end: Lsn, timeline: u32) -> Position {
     Position { epoch: Epoch::NONE, end, timeline }
 }
 
-impl Tools {
+impl StepExecutor {
     /// Does it.
     ///
     /// # Errors
     /// [`StepError`].
-    pub async fn run(&self, step: &Step, arm: Option<Arm>) -> Result<Done, StepError> {
+    pub async fn run(
+        &self,
+        step: &AgentStep,
+        arm: Option<FencerDeadline>,
+    ) -> Result<StepResult, StepError> {
         // The declaration may have changed while the host was away, and a start counts as its restart. A
         // primary gets its names before its start, and the deadline of that start must not wait.
-        if matches!(step, Step::StartStandby(_) | Step::SetNames(_)) && !self.guard.is_running() {
+        if matches!(step, AgentStep::StartStandby(_) | AgentStep::SetNames(_))
+            && !self.guard.is_running()
+        {
             let mut has_settings = self.has_settings.clone();
-            let _ = tokio::time::timeout(SETTINGS_WITHIN, has_settings.wait_for(|it| *it)).await;
+            let _ = tokio::time::timeout(SETTINGS_WAIT, has_settings.wait_for(|it| *it)).await;
         }
-        let _turn = self.turn.lock().await;
-        if !matches!(step, Step::Kill) {
+        let _turn = self.step_lock.lock().await;
+        if !matches!(step, AgentStep::Kill) {
             // What an aborted step still writes comes first (S2): an end must not wait for a disk.
-            self.engine.settled().await;
+            self.engine.wait_for_cancelled_writes().await;
         }
-        let done = self.take(step, arm).await;
-        if done.is_err() && matches!(step, Step::StartStandby(_) | Step::StartPrimary) {
+        let done = self.dispatch(step, arm).await;
+        if done.is_err() && matches!(step, AgentStep::StartStandby(_) | AgentStep::StartPrimary) {
             // Whether it runs all the same is asked, not remembered: what the fencer said last may be
             // older than the end that this start follows.
-            let _ = self.guard.look().await;
+            let _ = self.guard.refresh_status().await;
         }
         done
     }
 
-    async fn take(&self, step: &Step, arm: Option<Arm>) -> Result<Done, StepError> {
+    async fn dispatch(
+        &self,
+        step: &AgentStep,
+        arm: Option<FencerDeadline>,
+    ) -> Result<StepResult, StepError> {
         match step {
-            Step::Kill => self.kill().await,
-            Step::ShutDown => self.shut_down().await,
-            Step::Withdraw => self.withdraw().await,
-            Step::CloseOnDisk => self.close_on_disk().await,
-            Step::FindEnd => self.find_end().await,
-            Step::Detach => self.detach().await,
-            Step::Replay => self.replay_all(REPLAY).await,
-            Step::Restart(upstream) => self.restart(upstream).await,
-            Step::RestartPrimary => self.restart_primary().await,
-            Step::StartStandby(upstream) => self.start_standby(upstream.as_ref()).await,
-            Step::Follow(upstream) => self.follow(upstream).await,
-            Step::Relay(relay) => self.use_relay(relay).await,
-            Step::AskUpstream(upstream) => Ok(self.ask_upstream(upstream).await),
-            Step::Compare(upstream) => self.compare(upstream).await,
-            Step::Rewind(upstream) => self.rewind(upstream).await,
-            Step::Clone(upstream) => self.clone_from(upstream).await,
-            Step::EnsureSlots => self.ensure_slots().await,
-            Step::SetNames(set) => self.set_names(set).await,
-            Step::Block => self.block().await,
-            Step::StartPrimary => self.start_primary(arm).await,
-            Step::Promote(timeline) => self.promote(*timeline, arm).await,
-            Step::WriteEpoch(epoch) => self.write_epoch(*epoch).await,
-            Step::SetGates(epoch) => self.set_gates(*epoch).await,
-            Step::Open => self.open().await,
-            Step::Greet => self.greet().await,
-            Step::Close => self.close().await,
-            Step::ShutOut => self.shut_out().await,
-            Step::ShutReaders => self.shut_readers().await,
-            Step::Rest
-            | Step::Stuck(_)
-            | Step::Pledge(_)
-            | Step::SendReceipt
-            | Step::NoteLead(_)
-            | Step::ConfirmSet(_)
-            | Step::ReportCovered(_)
-            | Step::ReportHistory(..)
-            | Step::ReportPromoted(_) => Err(StepError {
-                doing: "starting a step",
-                why: format!(
+            AgentStep::Kill => self.kill().await,
+            AgentStep::ShutDown => self.shut_down().await,
+            AgentStep::Withdraw => self.kill_isolated_primary().await,
+            AgentStep::CloseOnDisk => self.configure_detached_standby().await,
+            AgentStep::FindEnd => self.find_wal_end().await,
+            AgentStep::Detach => self.detach().await,
+            AgentStep::Replay => self.replay_all(REPLAY_TIMEOUT).await,
+            AgentStep::Restart(upstream) => self.restart(upstream).await,
+            AgentStep::RestartPrimary => self.restart_primary().await,
+            AgentStep::StartStandby(upstream) => self.start_standby(upstream.as_ref()).await,
+            AgentStep::Follow(upstream) => self.follow(upstream).await,
+            AgentStep::Relay(relay) => self.use_relay(relay).await,
+            AgentStep::AskUpstream(upstream) => Ok(self.probe_upstream(upstream).await),
+            AgentStep::Compare(upstream) => self.compare_histories(upstream).await,
+            AgentStep::Rewind(upstream) => self.rewind(upstream).await,
+            AgentStep::Clone(upstream) => self.clone_from(upstream).await,
+            AgentStep::EnsureSlots => self.ensure_slots().await,
+            AgentStep::SetNames(set) => self.set_sync_standby_names(set).await,
+            AgentStep::Block => self.block_commits().await,
+            AgentStep::StartPrimary => self.start_primary(arm).await,
+            AgentStep::Promote(timeline) => self.promote(*timeline, arm).await,
+            AgentStep::WriteEpoch(epoch) => self.write_epoch(*epoch).await,
+            AgentStep::SetGates(epoch) => self.set_write_gates(*epoch).await,
+            AgentStep::Open => self.admit_clients().await,
+            AgentStep::Greet => self.allow_logins().await,
+            AgentStep::Close => self.reject_clients().await,
+            AgentStep::ShutOut => self.block_unsafe_sessions().await,
+            AgentStep::ShutReaders => self.disconnect_readers().await,
+            AgentStep::Rest
+            | AgentStep::Stuck(_)
+            | AgentStep::Pledge(_)
+            | AgentStep::SendReceipt
+            | AgentStep::NoteLead(_)
+            | AgentStep::ConfirmSet(_)
+            | AgentStep::ReportCovered(_)
+            | AgentStep::ReportHistory(..)
+            | AgentStep::ReportPromoted(_) => Err(StepError {
+                action: "starting a step",
+                reason: format!(
                     "internal error: the agent's state machine should have handled {} itself",
                     step.name()
                 ),
@@ -235,39 +250,40 @@ impl Tools {
     }
 
     /// What lies on disk after a step that may have left it half done; as long as that takes.
-    pub async fn inspect(&self) -> Discovery {
-        drop(self.turn.lock().await);
-        self.engine.settled().await;
-        let mut said = String::new();
+    pub async fn inspect(&self) -> DataDirInspection {
+        drop(self.step_lock.lock().await);
+        self.engine.wait_for_cancelled_writes().await;
+        let mut logged_error = String::new();
         loop {
             match self.engine.check().await {
                 Ok(found) => return found,
-                Err(error) if said != error.to_string() => {
-                    said = error.to_string();
+                Err(error) if logged_error != error.to_string() => {
+                    logged_error = error.to_string();
                     tracing::warn!(%error, "cannot inspect the data directory; trying again");
                 }
                 Err(_) => {}
             }
-            tokio::time::sleep(Duration::from_micros(TRY_AGAIN.0)).await;
+            tokio::time::sleep(Duration::from_micros(RETRY_DELAY.0)).await;
         }
     }
 
-    pub(crate) async fn kill(&self) -> Result<Done, StepError> {
+    pub(crate) async fn kill(&self) -> Result<StepResult, StepError> {
         let killing = self.guard.stop(StopMode::Kill, Duration::ZERO);
         let stopped =
-            crate::hang_up::meanwhile(self.guard.namespace(), self.guard.pid(), killing).await;
+            crate::hang_up::disconnect_survivors(self.guard.namespace(), self.guard.pid(), killing)
+                .await;
         let proven = stopped.map_err(failed("killing PostgreSQL"))?;
-        Ok(Done::Ended { is_proven: proven })
+        Ok(StepResult::Ended { is_proven: proven })
     }
 
     /// Without standbys an orderly stop could wait for them. After a checkpoint the next start is short.
-    async fn withdraw(&self) -> Result<Done, StepError> {
+    async fn kill_isolated_primary(&self) -> Result<StepResult, StepError> {
         tracing::warn!(
             "this primary is cut off and must not serve clients; killing PostgreSQL so that \
              clients try the next host. It will restart when its lease is renewed, or follow the \
              new primary"
         );
-        if let Err(error) = self.engine.checkpoint(BEFORE_THE_END).await {
+        if let Err(error) = self.engine.checkpoint(PRE_KILL_CHECKPOINT_TIMEOUT).await {
             tracing::info!(
                 %error,
                 "the checkpoint before killing PostgreSQL failed; the next start will take longer"
@@ -276,18 +292,19 @@ impl Tools {
         self.kill().await
     }
 
-    async fn shut_down(&self) -> Result<Done, StepError> {
+    async fn shut_down(&self) -> Result<StepResult, StepError> {
         let doing = "shutting down";
         // Clients are sent away by the fast stop; the checkpoint before it makes that short.
         let now = regent_fencer::clock::now();
-        if self.input.checkpointed.is_none_or(|at| now.since(at) > STILL_CLEAN) {
-            self.engine.checkpoint(SHUTDOWN).await.map_err(failed("checkpoint"))?;
+        if self.input.checkpointed_at.is_none_or(|at| now.since(at) > RECENT_CHECKPOINT_AGE) {
+            self.engine.checkpoint(SHUTDOWN_TIMEOUT).await.map_err(failed("checkpoint"))?;
         }
-        let _memory = self.guard.postmaster_pid().await.and_then(keep_memory);
-        let stopped = self.stop_primary(SHUTDOWN).await;
+        let _memory = self.guard.postmaster_pid().await.and_then(pin_shared_memory);
+        let stopped = self.stop_primary(SHUTDOWN_TIMEOUT).await;
         let proven = stopped.map_err(failed(doing))?;
         // Where it ended is read while it is closed on disk; neither needs the other.
-        let (clean, closed) = tokio::join!(self.engine.clean_stop(), self.engine.close_on_disk());
+        let (clean, closed) =
+            tokio::join!(self.engine.clean_stop(), self.engine.persist_detached_standby());
         // It is over, whether its end can be read at once or not: then it is looked for later.
         let clean = clean.unwrap_or_else(|error| {
             tracing::warn!(
@@ -297,15 +314,15 @@ impl Tools {
             );
             None
         });
-        let clean = clean.map(|it| at(it.end, it.timeline));
-        Ok(Done::Stopped { is_proven: proven, clean, is_closed: closed.is_ok() })
+        let clean = clean.map(|it| position_without_epoch(it.end, it.timeline));
+        Ok(StepResult::Stopped { is_proven: proven, clean, is_closed: closed.is_ok() })
     }
 
     /// Stops a primary that starts again as one. What lies on disk stays a primary's, and is closed as after
     /// a crash.
-    async fn restart_primary(&self) -> Result<Done, StepError> {
+    async fn restart_primary(&self) -> Result<StepResult, StepError> {
         let doing = "restarting the primary";
-        match self.engine.checkpoint(SHUTDOWN).await {
+        match self.engine.checkpoint(SHUTDOWN_TIMEOUT).await {
             // The checkpoint only shortens the stop, and the restart may be the cure.
             Err(error @ (SqlError::Connect(_) | SqlError::NoPassword(_))) => {
                 tracing::warn!(
@@ -316,81 +333,85 @@ impl Tools {
             }
             done => done.map_err(failed("checkpoint"))?,
         }
-        let stopped = self.stop_primary(SHUTDOWN).await;
+        let stopped = self.stop_primary(SHUTDOWN_TIMEOUT).await;
         let proven = stopped.map_err(failed(doing))?;
-        Ok(Done::Ended { is_proven: proven })
+        Ok(StepResult::Ended { is_proven: proven })
     }
 
-    async fn close_on_disk(&self) -> Result<Done, StepError> {
+    async fn configure_detached_standby(&self) -> Result<StepResult, StepError> {
         self.engine
-            .close_on_disk()
+            .persist_detached_standby()
             .await
             .map_err(failed("configuring the server to start as a detached standby"))?;
-        Ok(Done::ClosedOnDisk)
+        Ok(StepResult::ClosedOnDisk)
     }
 
-    async fn find_end(&self) -> Result<Done, StepError> {
+    async fn find_wal_end(&self) -> Result<StepResult, StepError> {
         let end = self.engine.wal_end().await.map_err(failed("finding the end of the WAL"))?;
-        Ok(Done::FoundEnd(at(end.end, end.timeline), self.input.may_carry))
+        Ok(StepResult::FoundEnd(
+            position_without_epoch(end.end, end.timeline),
+            self.input.max_wal_epoch,
+        ))
     }
 
-    async fn detach(&self) -> Result<Done, StepError> {
-        if let Err(error) = self.engine.detach(&self.guard, self.for_login()).await {
-            return self.end_if_deaf(failed("detaching")(error)).await;
+    async fn detach(&self) -> Result<StepResult, StepError> {
+        if let Err(error) = self.engine.detach(&self.guard, self.login_step_timeout()).await {
+            return self.kill_if_reload_fails(failed("detaching")(error)).await;
         }
-        let replayed = self.engine.recruit(&self.guard, AT_ONCE).await.ok();
-        Ok(Done::Detached(replayed))
+        let replayed = self.engine.finish_replay(&self.guard, INITIAL_REPLAY_WAIT).await.ok();
+        Ok(StepResult::Detached(replayed))
     }
 
     pub(crate) fn upstream(&self, name: &InstanceName) -> Result<Upstream, StepError> {
         let (host, port) = self.address(name)?;
-        let me = self.member(&self.me)?;
+        let me = self.replication_name(&self.me)?;
         Ok(Upstream { host, port, me, slot: Some(self.me.to_string()) })
     }
 
     /// Whether this is a host of an outside primary.
-    pub(crate) fn is_outside(&self, name: &InstanceName) -> bool {
-        self.sources.iter().any(|(_, it)| it == name)
+    pub(crate) fn is_external_host(&self, name: &InstanceName) -> bool {
+        self.external_hosts.iter().any(|(_, it)| it == name)
     }
 
     /// Where another instance is.
-    pub(crate) fn source(&self, name: &InstanceName) -> Result<Source, StepError> {
+    pub(crate) fn source(&self, name: &InstanceName) -> Result<SourceServer, StepError> {
         let (host, port) = self.address(name)?;
-        Ok(Source { host, port })
+        Ok(SourceServer { host, port })
     }
 
     pub(crate) fn address(&self, name: &InstanceName) -> Result<(String, u16), StepError> {
-        let doing = "finding the upstream server";
-        let declared = self.declared.iter().find(|one| one.name == *name);
-        let outside = self.sources.iter().find(|(_, it)| it == name).map(|(address, _)| address);
+        let action = "finding the upstream server";
+        let declared = self.declared_instances.iter().find(|one| one.name == *name);
+        let outside =
+            self.external_hosts.iter().find(|(_, it)| it == name).map(|(address, _)| address);
         let address = declared.map(|one| &one.address).or(outside).map_or("", String::as_str);
         crate::local::host_and_port(address).ok_or_else(|| {
-            let why = match self.declared.is_empty() {
+            let reason = match self.declared_instances.is_empty() {
                 true => format!("no coordinator has sent the address of {name} yet"),
                 false => format!("{name} is no longer in the service's declaration"),
             };
-            StepError { doing, why }
+            StepError { action, reason }
         })
     }
 
-    fn member(&self, name: &InstanceName) -> Result<MemberName, StepError> {
-        let stream = MemberName::parse(self.input.stream_names.of(name));
-        Ok(stream.map_err(failed("checking an instance's name"))?.of(name.as_str()))
+    fn replication_name(&self, name: &InstanceName) -> Result<MemberName, StepError> {
+        let stream = MemberName::parse(self.input.stream_names.name_of(name));
+        Ok(stream.map_err(failed("checking an instance's name"))?.with_instance(name.as_str()))
     }
 
-    async fn start(&self, start: &StartAs, bound: Bound) -> Result<u64, StepError> {
+    async fn start(&self, start: &StartAs, bound: StartDeadline) -> Result<u64, StepError> {
         let doing = "starting";
-        memory_freed().await;
-        self.tell_failed_starts().await;
+        wait_for_memory_release().await;
+        self.report_failed_starts().await;
         let command = self.engine.prepare_start(start).await.map_err(failed(doing))?;
-        let command = self.engine.fit_start(start, command).await;
+        let command = self.engine.apply_standby_minimums(start, command).await;
         let words = |word: std::ffi::OsString| word.into();
         let command = StartCommand {
             program: command.program.into(),
             args: command.args.into_iter().map(words).collect(),
             env: command.env.into_iter().map(|(key, value)| (key.into(), value.into())).collect(),
-            dir: self.dir.clone().into(),
-            log: self.log.clone().into(),
+            dir: self.working_dir.clone().into(),
+            log: self.log_path.clone().into(),
             bound,
             acknowledges: 0,
         };
@@ -399,28 +420,31 @@ impl Tools {
         Ok(after)
     }
 
-    async fn start_standby(&self, upstream: Option<&InstanceName>) -> Result<Done, StepError> {
+    async fn start_standby(
+        &self,
+        upstream: Option<&InstanceName>,
+    ) -> Result<StepResult, StepError> {
         if let Some(upstream) = upstream.filter(|_| self.input.has_died) {
             self.make_tablespaces(upstream).await;
         }
         let start =
             StartAs::Standby { upstream: upstream.map(|name| self.upstream(name)).transpose()? };
-        let after = self.start(&start, Bound::Unbound).await?;
-        Ok(Done::StartedStandby { after, upstream: upstream.cloned() })
+        let after = self.start(&start, StartDeadline::Unbound).await?;
+        Ok(StepResult::StartedStandby { after, upstream: upstream.cloned() })
     }
 
-    async fn start_primary(&self, arm: Option<Arm>) -> Result<Done, StepError> {
+    async fn start_primary(&self, arm: Option<FencerDeadline>) -> Result<StepResult, StepError> {
         let doing = "starting as primary";
-        let arm = self.guard.fits(doing, arm)?;
+        let arm = self.guard.validate_deadline(doing, arm)?;
         // No standby matches these names. So nothing is acknowledged until the set is confirmed.
         let start = StartAs::Primary { names: SyncNames::Blocked };
-        let after = self.start(&start, Bound::Until(arm)).await?;
-        Ok(Done::StartedPrimary { after })
+        let after = self.start(&start, StartDeadline::Until(arm)).await?;
+        Ok(StepResult::StartedPrimary { after })
     }
 
-    async fn follow(&self, name: &InstanceName) -> Result<Done, StepError> {
+    async fn follow(&self, name: &InstanceName) -> Result<StepResult, StepError> {
         let upstream = self.upstream(name)?;
-        let may_follow = self.engine.may_follow(&upstream, &self.guard, COMMIT);
+        let may_follow = self.engine.may_follow(&upstream, &self.guard, SYNC_COMMIT_TIMEOUT);
         if !leaves_out(Mutant::FollowCompares)
             && !may_follow.await.map_err(failed("comparing timeline histories"))?
         {
@@ -429,114 +453,133 @@ impl Tools {
                 "this standby has diverged: it has WAL that its new upstream server does not \
                  have, so it does not start streaming from that server"
             );
-            return Ok(Done::Compared { has_diverged: true });
+            return Ok(StepResult::Compared { has_diverged: true });
         }
         self.engine.follow(&upstream, &self.guard).await.map_err(failed("following"))?;
-        Ok(Done::Follows(name.clone()))
+        Ok(StepResult::Follows(name.clone()))
     }
 
-    fn names(&self, set: &SyncSet) -> Result<SyncNames, StepError> {
+    fn sync_standby_names(&self, set: &SyncSet) -> Result<SyncNames, StepError> {
         if set.is_degraded() {
             return Ok(SyncNames::Unprotected);
         }
-        let members = set.members.iter().map(|name| self.member(name)).collect::<Result<_, _>>()?;
+        let members =
+            set.members.iter().map(|name| self.replication_name(name)).collect::<Result<_, _>>()?;
         Ok(SyncNames::Any { k: set.k, members })
     }
 
-    async fn set_names(&self, set: &SyncSet) -> Result<Done, StepError> {
+    async fn set_sync_standby_names(&self, set: &SyncSet) -> Result<StepResult, StepError> {
         let doing = "setting synchronous_standby_names";
-        let status = self.guard.look().await.map_err(failed(doing))?;
+        let status = self.guard.refresh_status().await.map_err(failed(doing))?;
         if status.running.is_none() {
-            return Ok(Done::WillHaveNames(set.revision));
+            return Ok(StepResult::WillHaveNames(set.revision));
         }
-        let names = self.names(set)?;
+        let names = self.sync_standby_names(set)?;
         let text = names.setting();
-        self.engine.set_sync_names(&names, &self.guard, COMMIT).await.map_err(failed(doing))?;
-        Ok(Done::HasNames(set.revision, text))
+        self.engine
+            .set_sync_names(&names, &self.guard, SYNC_COMMIT_TIMEOUT)
+            .await
+            .map_err(failed(doing))?;
+        Ok(StepResult::HasNames(set.revision, text))
     }
 
-    async fn block(&self) -> Result<Done, StepError> {
-        let blocked = self.engine.set_sync_names(&SyncNames::Blocked, &self.guard, BLOCK).await;
+    async fn block_commits(&self) -> Result<StepResult, StepError> {
+        let blocked = self
+            .engine
+            .set_sync_names(&SyncNames::Blocked, &self.guard, BLOCK_COMMITS_TIMEOUT)
+            .await;
         blocked.map_err(failed("blocking commits with synchronous_standby_names"))?;
-        Ok(Done::Blocked(SyncNames::Blocked.setting()))
+        Ok(StepResult::Blocked(SyncNames::Blocked.setting()))
     }
 
-    async fn ensure_slots(&self) -> Result<Done, StepError> {
+    async fn ensure_slots(&self) -> Result<StepResult, StepError> {
         // Perhaps no node has named the other instances yet, or a slot cannot be made. Neither may
         // keep a primary from serving. `slots` looks after them from here on.
-        let others = crate::roster::others(&self.declared, &self.me);
+        let others = crate::roster::peer_names(&self.declared_instances, &self.me);
         if !others.is_empty()
-            && let Err(error) = self.engine.ensure_slots(&others, SOON).await
+            && let Err(error) = self.engine.ensure_slots(&others, QUICK_STEP_TIMEOUT).await
         {
             tracing::warn!(
                 %error,
                 "cannot create every replication slot; trying again in the background"
             );
         }
-        Ok(Done::HasSlots)
+        Ok(StepResult::HasSlots)
     }
 
-    async fn promote(&self, timeline: u32, arm: Option<Arm>) -> Result<Done, StepError> {
-        let doing = "promoting";
+    async fn promote(
+        &self,
+        timeline: u32,
+        arm: Option<FencerDeadline>,
+    ) -> Result<StepResult, StepError> {
+        let action = "promoting";
         // O2: the service was deleted, and declared again without its source.
-        if self.engine.is_copy() && !self.is_taken_over {
+        if self.engine.is_external_copy() && !self.is_taken_over {
             let why = "the data is a copy of an external primary, which may still accept writes: \
                 declare the service with policy.follow, and run `regent takeover`";
-            return Err(StepError { doing, why: why.to_owned() });
+            return Err(StepError { action, reason: why.to_owned() });
         }
-        let arm = self.guard.fits(doing, arm)?;
-        self.guard.arm(arm).await.map_err(failed(doing))?;
-        let switch =
-            self.engine.promote(timeline, &self.guard, COMMIT).await.map_err(failed(doing))?;
+        let arm = self.guard.validate_deadline(action, arm)?;
+        self.guard.arm(arm).await.map_err(failed(action))?;
+        let switch = self
+            .engine
+            .promote(timeline, &self.guard, SYNC_COMMIT_TIMEOUT)
+            .await
+            .map_err(failed(action))?;
         tracing::info!(
             timeline = switch.timeline,
             at = %switch.at,
             "promoted this instance to primary"
         );
-        Ok(Done::Promoted(switch.timeline))
+        Ok(StepResult::Promoted(switch.timeline))
     }
 
-    async fn write_epoch(&self, epoch: Epoch) -> Result<Done, StepError> {
-        let written = self.engine.write_epoch(epoch, &self.guard, COMMIT).await;
+    async fn write_epoch(&self, epoch: Epoch) -> Result<StepResult, StepError> {
+        let written = self.engine.write_epoch(epoch, &self.guard, SYNC_COMMIT_TIMEOUT).await;
         written.map_err(failed("committing the new epoch"))?;
-        Ok(Done::Wrote(epoch))
+        Ok(StepResult::Wrote(epoch))
     }
 
-    async fn set_gates(&self, epoch: Epoch) -> Result<Done, StepError> {
+    async fn set_write_gates(&self, epoch: Epoch) -> Result<StepResult, StepError> {
         if let Some(order) = &self.site {
             let set = self.member.set_gates(order).await;
             set.map_err(|error| StepError {
-                doing: "setting which partitions accept writes",
-                why: error.to_string(),
+                action: "setting which partitions accept writes",
+                reason: error.to_string(),
             })?;
         }
-        Ok(Done::Gated(epoch))
+        Ok(StepResult::Gated(epoch))
     }
 
     /// The bound on a step that needs a login. It grows with each failure, because logins may be slow.
-    pub(crate) fn for_login(&self) -> Duration {
-        SOON * (1 + self.input.failure_count.min(3))
+    pub(crate) fn login_step_timeout(&self) -> Duration {
+        QUICK_STEP_TIMEOUT * (1 + self.input.failure_count.min(3))
     }
 
-    async fn open(&self) -> Result<Done, StepError> {
-        let refused = self.input.lowered.refused.clone();
-        let opened = self.engine.open_clients(&refused, &self.guard, self.for_login()).await;
+    async fn admit_clients(&self) -> Result<StepResult, StepError> {
+        let refused = self.input.sync_commit_enforcement.refused.clone();
+        let opened =
+            self.engine.open_clients(&refused, &self.guard, self.login_step_timeout()).await;
         opened.map_err(failed("opening the server to clients"))?;
-        Ok(Done::Opened(refused))
+        Ok(StepResult::Opened(refused))
     }
 
-    async fn greet(&self) -> Result<Done, StepError> {
-        let greeted = self.engine.greet_clients(&self.guard, self.for_login()).await;
+    async fn allow_logins(&self) -> Result<StepResult, StepError> {
+        let greeted = self.engine.allow_logins_only(&self.guard, self.login_step_timeout()).await;
         greeted.map_err(failed("allowing client logins"))?;
         tracing::info!(
             "clients can log in, but their reads are refused until this standby is streaming"
         );
-        Ok(Done::Greeted)
+        Ok(StepResult::Greeted)
     }
 
-    async fn shut_out(&self) -> Result<Done, StepError> {
-        let Wanted { refused, ended } = self.input.lowered.clone();
-        let done = self.engine.shut_out(&refused, &ended, &self.guard, SOON).await;
+    async fn block_unsafe_sessions(&self) -> Result<StepResult, StepError> {
+        let RequiredLockout { refused, sessions_to_terminate } =
+            self.input.sync_commit_enforcement.clone();
+        let done = self
+            .engine
+            .shut_out(&refused, &sessions_to_terminate, &self.guard, QUICK_STEP_TIMEOUT)
+            .await;
         done.map_err(failed("blocking sessions that lower synchronous_commit"))?;
         for one in &refused {
             let (value, role, database) = (&one.value, &one.role, &one.database);
@@ -548,7 +591,7 @@ impl Tools {
                  failover could lose commits; refusing logins for that role or database"
             );
         }
-        for one in &ended {
+        for one in &sessions_to_terminate {
             let (value, role, pid) = (&one.value, &one.role, one.pid);
             tracing::warn!(
                 value,
@@ -557,19 +600,19 @@ impl Tools {
                 "a session lowers synchronous_commit; terminated the session"
             );
         }
-        Ok(Done::ShutOut(refused))
+        Ok(StepResult::ShutOut(refused))
     }
 
-    async fn close(&self) -> Result<Done, StepError> {
-        let closed = self.engine.close_clients(&self.guard, SOON).await;
+    async fn reject_clients(&self) -> Result<StepResult, StepError> {
+        let closed = self.engine.close_clients(&self.guard, QUICK_STEP_TIMEOUT).await;
         closed.map_err(failed("closing the server to clients"))?;
-        Ok(Done::Closed)
+        Ok(StepResult::Closed)
     }
 
     /// A promotion does not wait for readers that cannot be sent away.
-    async fn shut_readers(&self) -> Result<Done, StepError> {
-        match self.engine.close_clients(&self.guard, READERS).await {
-            Ok(()) => Ok(Done::Closed),
+    async fn disconnect_readers(&self) -> Result<StepResult, StepError> {
+        match self.engine.close_clients(&self.guard, DISCONNECT_READERS_TIMEOUT).await {
+            Ok(()) => Ok(StepResult::Closed),
             Err(error) => {
                 tracing::warn!(
                     %error,

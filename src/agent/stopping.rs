@@ -17,49 +17,49 @@
 use std::fs::File;
 use std::time::Duration;
 
-use regent_engine::{Child, Sender, ServerProcess, procfs};
+use regent_engine::{PostmasterChild, ServerProcess, WalSenderProcess, procfs};
 use regent_fencer::wire::StopMode;
 use tokio::sync::{Mutex, oneshot};
 
 use crate::children;
 use crate::guard::GuardError;
-use crate::steps::Tools;
+use crate::steps::StepExecutor;
 
 /// A switchover begins when its candidate is less than a second behind, so that one has everything by then.
-const PATIENCE: Duration = Duration::from_millis(1_200);
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(1_200);
 /// A start waits so long for the memory of the last server. The kernel frees about 240 GB in that time.
-const FREED_WITHIN: Duration = Duration::from_secs(60);
+const MEMORY_FREE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A receiver that is no instance has so long to confirm the last WAL.
-const OTHERS_WITHIN: Duration = Duration::from_millis(200);
+const OTHER_RECEIVER_GRACE: Duration = Duration::from_millis(200);
 /// The same if the host stops and no switchover is prepared. A service that follows this one needs the
 /// shutdown checkpoint to take over without a loss.
-const OTHERS_AT_LEISURE: Duration = Duration::from_secs(10);
+const HOST_STOP_RECEIVER_GRACE: Duration = Duration::from_secs(10);
 /// So much WAL is on its way to a sound standby at any time.
-const NEAR_BYTES: u64 = 1 << 20;
+const LAG_THRESHOLD_BYTES: u64 = 1 << 20;
 /// Between two signals to a process that must end.
-const SIGNAL_AGAIN: Duration = Duration::from_millis(30);
+const SIGNAL_INTERVAL: Duration = Duration::from_millis(30);
 /// Between two looks at the processes that are left.
-const LOOK: Duration = Duration::from_millis(4);
+const POLL_INTERVAL: Duration = Duration::from_millis(4);
 
 /// Locked while this process keeps the shared memory of a server allocated.
-static MEMORY: Mutex<()> = Mutex::const_new(());
+static SHARED_MEMORY_LOCK: Mutex<()> = Mutex::const_new(());
 
-impl Tools {
+impl StepExecutor {
     /// Stops the primary in order, and ends all of it after `within`. Returns whether its end is proven.
     pub(crate) async fn stop_primary(&self, within: Duration) -> Result<bool, GuardError> {
         let postmaster = self.guard.postmaster_pid().await;
         let before = postmaster.map(children::pids).unwrap_or_default();
-        let is_last = self.host_stops && self.input.checkpointed.is_none();
+        let is_last = self.is_host_stopping && self.input.checkpointed_at.is_none();
         let helps = async {
             tokio::join!(
-                end_laggards(&self.laggards, &self.guard),
-                end_latecomers(postmaster, &before, &self.guard),
-                end_links(self.site.is_some(), &self.guard),
-                end_other_receivers(
-                    if is_last { OTHERS_AT_LEISURE } else { OTHERS_WITHIN },
+                terminate_lagging_walsenders(&self.lagging_walsenders, &self.guard),
+                terminate_late_backends(postmaster, &before, &self.guard),
+                terminate_site_walsenders(self.site.is_some(), &self.guard),
+                terminate_other_walsenders(
+                    if is_last { HOST_STOP_RECEIVER_GRACE } else { OTHER_RECEIVER_GRACE },
                     &self.guard
                 ),
-                self.end_archiver()
+                self.stop_waiting_for_archiver()
             );
             std::future::pending().await
         };
@@ -70,18 +70,18 @@ impl Tools {
     }
 
     /// Ends a server whose last checkpoint is written and sent, and which only waits for its archiver.
-    async fn end_archiver(&self) {
-        tokio::time::sleep(PATIENCE).await;
+    async fn stop_waiting_for_archiver(&self) {
+        tokio::time::sleep(SHUTDOWN_GRACE).await;
         while !(waits_for_archiver(&self.guard.children().await.unwrap_or_default())
             && matches!(self.engine.clean_stop().await, Ok(Some(_))))
         {
-            tokio::time::sleep(SIGNAL_AGAIN).await;
+            tokio::time::sleep(SIGNAL_INTERVAL).await;
         }
         tracing::warn!(
             "archive_command is delaying the shutdown; killing it, so the last WAL segments may \
              be missing from the archive"
         );
-        let _ = self.guard.stop(StopMode::Immediate, OTHERS_WITHIN).await;
+        let _ = self.guard.stop(StopMode::Immediate, OTHER_RECEIVER_GRACE).await;
     }
 }
 
@@ -89,13 +89,13 @@ impl Tools {
 /// it, while the role change goes on. The agent never reads the memory.
 ///
 /// Opening the mapping needs `CAP_SYS_ADMIN`. Without it the postmaster frees the memory, as usual.
-pub(crate) fn keep_memory(postmaster: i32) -> Option<oneshot::Sender<()>> {
-    let locked = MEMORY.try_lock().ok()?;
+pub(crate) fn pin_shared_memory(postmaster: i32) -> Option<oneshot::Sender<()>> {
+    let locked = SHARED_MEMORY_LOCK.try_lock().ok()?;
     let (kept, dropped) = oneshot::channel();
     drop(regent_tasks::spawn_blocking(move || {
         let maps = std::fs::read_to_string(procfs::path(postmaster, "maps")).unwrap_or_default();
         let open = |range| File::open(procfs::path(postmaster, &format!("map_files/{range}"))).ok();
-        let files: Vec<File> = anonymous_shared(&maps).filter_map(open).collect();
+        let files: Vec<File> = anonymous_shared_ranges(&maps).filter_map(open).collect();
         let _ = dropped.blocking_recv();
         drop(files);
         drop(locked);
@@ -104,8 +104,8 @@ pub(crate) fn keep_memory(postmaster: i32) -> Option<oneshot::Sender<()>> {
 }
 
 /// Waits until the memory of [`keep_memory`] is free. The host may have no room for two servers.
-pub(crate) async fn memory_freed() {
-    if tokio::time::timeout(FREED_WITHIN, MEMORY.lock()).await.is_err() {
+pub(crate) async fn wait_for_memory_release() {
+    if tokio::time::timeout(MEMORY_FREE_TIMEOUT, SHARED_MEMORY_LOCK.lock()).await.is_err() {
         tracing::warn!(
             "the shared memory of the previous PostgreSQL processes is not free yet; starting \
              PostgreSQL anyway"
@@ -115,24 +115,24 @@ pub(crate) async fn memory_freed() {
 
 /// The address ranges of anonymous shared memory in `/proc/PID/maps`. Huge pages are few, and are left out.
 /// So is the System V segment, by which a new server looks for processes of the old one.
-fn anonymous_shared(maps: &str) -> impl Iterator<Item = &str> {
+fn anonymous_shared_ranges(maps: &str) -> impl Iterator<Item = &str> {
     let lines = maps.lines().filter(|line| line.ends_with(" /dev/zero (deleted)"));
     lines.filter_map(|line| line.split(' ').next())
 }
 
 /// The processes that stream to an instance which is far behind the best one. A stream that has not answered
 /// yet is the furthest behind.
-pub(crate) fn laggards(senders: &[Sender]) -> Vec<i32> {
+pub(crate) fn lagging_walsenders(senders: &[WalSenderProcess]) -> Vec<i32> {
     let streams =
-        || senders.iter().filter(|one| one.has_role_of_instances() && one.state != "backup");
-    let flushed = |one: &Sender| one.flushed.map_or(0, |at| at.0);
+        || senders.iter().filter(|one| one.uses_replication_role() && one.state != "backup");
+    let flushed = |one: &WalSenderProcess| one.flushed.map_or(0, |at| at.0);
     let best = streams().map(flushed).max().unwrap_or(0);
-    streams().filter(|one| best - flushed(one) > NEAR_BYTES).map(|one| one.pid).collect()
+    streams().filter(|one| best - flushed(one) > LAG_THRESHOLD_BYTES).map(|one| one.pid).collect()
 }
 
 /// These streams cannot come back, because a server that stops refuses new ones.
-async fn end_laggards(laggards: &[i32], server: &dyn ServerProcess) {
-    tokio::time::sleep(PATIENCE).await;
+async fn terminate_lagging_walsenders(laggards: &[i32], server: &dyn ServerProcess) {
+    tokio::time::sleep(SHUTDOWN_GRACE).await;
     for pid in laggards {
         tracing::warn!(
             pid,
@@ -147,12 +147,12 @@ async fn end_laggards(laggards: &[i32], server: &dyn ServerProcess) {
                 tracing::debug!(%error, pid, "cannot disconnect the lagging standby");
             }
         }
-        tokio::time::sleep(SIGNAL_AGAIN).await;
+        tokio::time::sleep(SIGNAL_INTERVAL).await;
     }
 }
 
 /// Ends the streams to the other site, as long as the stop lasts.
-async fn end_links(is_site: bool, server: &dyn ServerProcess) {
+async fn terminate_site_walsenders(is_site: bool, server: &dyn ServerProcess) {
     if !is_site {
         return;
     }
@@ -162,50 +162,54 @@ async fn end_links(is_site: bool, server: &dyn ServerProcess) {
                 let _ = server.terminate(child.pid).await;
             }
         }
-        tokio::time::sleep(SIGNAL_AGAIN).await;
+        tokio::time::sleep(SIGNAL_INTERVAL).await;
     }
 }
 
-fn waits_for_archiver(children: &[Child]) -> bool {
+fn waits_for_archiver(children: &[PostmasterChild]) -> bool {
     let has = |part: &str| children.iter().any(|child| child.title.contains(part));
     has(": archiver") && !has(": walsender ")
 }
 
 /// Ends the streams of receivers that are no instances, if they have not confirmed the last WAL soon.
-async fn end_other_receivers(within: Duration, server: &dyn ServerProcess) {
+async fn terminate_other_walsenders(within: Duration, server: &dyn ServerProcess) {
     tokio::time::sleep(within).await;
-    let mut told = Vec::new();
+    let mut logged_pids = Vec::new();
     loop {
         let children = server.children().await.unwrap_or_default().into_iter();
-        for Child { pid, title } in
+        for PostmasterChild { pid, title } in
             children.filter(|it| it.title.contains(": walsender ") && !it.streams_to_instance())
         {
-            if !told.contains(&pid) {
+            if !logged_pids.contains(&pid) {
                 tracing::warn!(
                     title,
                     "a WAL receiver is delaying the shutdown; disconnecting the receiver"
                 );
-                told.push(pid);
+                logged_pids.push(pid);
             }
             let _ = server.terminate(pid).await;
         }
-        tokio::time::sleep(SIGNAL_AGAIN).await;
+        tokio::time::sleep(SIGNAL_INTERVAL).await;
     }
 }
 
 /// Waits until the processes of `before` the stop have ended. Until then each client is told why it is
 /// refused, and goes on to its next host.
-async fn end_latecomers(postmaster: Option<i32>, before: &[i32], server: &dyn ServerProcess) {
+async fn terminate_late_backends(
+    postmaster: Option<i32>,
+    before: &[i32],
+    server: &dyn ServerProcess,
+) {
     let Some(postmaster) = postmaster else { return };
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let now = children::pids(postmaster);
         // The logger stays to the end.
         let old = now.iter().filter(|pid| before.contains(pid)).count();
         if old > 1 || old == now.len() {
             continue;
         }
-        for pid in latecomers(&server.children().await.unwrap_or_default()) {
+        for pid in late_backends(&server.children().await.unwrap_or_default()) {
             // It may have ended by itself, or the server may have.
             let _ = server.terminate(pid).await;
         }
@@ -214,8 +218,8 @@ async fn end_latecomers(postmaster: Option<i32>, before: &[i32], server: &dyn Se
 
 /// The processes that only refuse a connection, if nothing else is left that does any work. They never get
 /// a title of their own.
-fn latecomers(children: &[Child]) -> Vec<i32> {
-    let is_titled = |child: &&Child| child.title.starts_with("postgres: ");
+fn late_backends(children: &[PostmasterChild]) -> Vec<i32> {
+    let is_titled = |child: &&PostmasterChild| child.title.starts_with("postgres: ");
     if children.iter().filter(is_titled).any(|child| !child.title.ends_with(": logger")) {
         return Vec::new();
     }
@@ -225,7 +229,7 @@ fn latecomers(children: &[Child]) -> Vec<i32> {
 #[cfg(test)]
 mod tests {
     use regent_core::role::Lsn;
-    use regent_engine::postgres::REPLICATION;
+    use regent_engine::postgres::REPLICATION_ROLE;
 
     use super::*;
 
@@ -235,13 +239,17 @@ mod tests {
             7f09c2ca9000-7f09e52bf000 rw-s 00000000 00:01 55   /dev/zero (deleted)\n\
             7f09e7a4c000-7f09e7a53000 rw-s 00000000 00:1f 36   /dev/shm/PostgreSQL.2867824212\n\
             7f09e7a53000-7f09e7a54000 rw-s 00000000 00:01 67   /SYSV0037de6d (deleted)\n";
-        assert_eq!(anonymous_shared(maps).collect::<Vec<_>>(), ["7f09c2ca9000-7f09e52bf000"]);
+        assert_eq!(
+            anonymous_shared_ranges(maps).collect::<Vec<_>>(),
+            ["7f09c2ca9000-7f09e52bf000"]
+        );
     }
 
     #[tokio::test]
     async fn a_start_waits_until_the_kept_memory_is_free() {
-        let kept = keep_memory(std::process::id().cast_signed());
-        let within = |ms| tokio::time::timeout(Duration::from_millis(ms), memory_freed());
+        let kept = pin_shared_memory(std::process::id().cast_signed());
+        let within =
+            |ms| tokio::time::timeout(Duration::from_millis(ms), wait_for_memory_release());
         assert!(within(50).await.is_err());
         drop(kept);
         assert!(within(30_000).await.is_ok());
@@ -249,7 +257,7 @@ mod tests {
 
     #[test]
     fn a_laggard_is_an_instance_far_behind_the_best_one() {
-        let sender = |pid, user: &str, state: &str, flushed: Option<u64>| Sender {
+        let sender = |pid, user: &str, state: &str, flushed: Option<u64>| WalSenderProcess {
             pid,
             user: user.to_owned(),
             name: String::new(),
@@ -261,16 +269,16 @@ mod tests {
             age: Duration::ZERO,
         };
         let senders = [
-            sender(1, REPLICATION, "streaming", Some(9 << 20)),
-            sender(2, REPLICATION, "streaming", Some(8 << 20)),
-            sender(3, REPLICATION, "catchup", Some(7 << 20)),
-            sender(4, REPLICATION, "startup", None),
-            sender(5, REPLICATION, "backup", None),
+            sender(1, REPLICATION_ROLE, "streaming", Some(9 << 20)),
+            sender(2, REPLICATION_ROLE, "streaming", Some(8 << 20)),
+            sender(3, REPLICATION_ROLE, "catchup", Some(7 << 20)),
+            sender(4, REPLICATION_ROLE, "startup", None),
+            sender(5, REPLICATION_ROLE, "backup", None),
             sender(6, "subscriber", "streaming", Some(1)),
             sender(7, "subscriber", "streaming", Some(99 << 20)),
         ];
-        assert_eq!(laggards(&senders), [3, 4]);
-        assert!(laggards(&senders[2..3]).is_empty(), "the only standby is waited for");
+        assert_eq!(lagging_walsenders(&senders), [3, 4]);
+        assert!(lagging_walsenders(&senders[2..3]).is_empty(), "the only standby is waited for");
     }
 
     #[test]
@@ -284,8 +292,8 @@ mod tests {
             ("postgres: walsender regent_replication 10.0.0.2(4711) streaming 0/3000060", vec![]),
             ("postgres: archiver archiving 000000010000000000000003", vec![]),
         ] {
-            let child = |pid, title: &str| Child { pid, title: title.to_owned() };
-            assert_eq!(latecomers(&[child(1, late), child(2, other)]), ended, "{other}");
+            let child = |pid, title: &str| PostmasterChild { pid, title: title.to_owned() };
+            assert_eq!(late_backends(&[child(1, late), child(2, other)]), ended, "{other}");
         }
     }
 }

@@ -9,60 +9,60 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use regent_core::id::{Revision, ServiceName};
-use regent_core::verify::{Headway, VerifyOrder, VerifyReport};
-use regent_engine::{Against, Verified, Verifier};
-use regent_rpc::convert::verify::Keys;
+use regent_core::verify::{VerifyOrder, VerifyProgress, VerifyReport};
+use regent_engine::{ComparisonOutcome, Verifier, VerifyTargets};
+use regent_rpc::convert::verify::DifferingRowKeys;
 use tokio::sync::{mpsc, watch};
 
-use crate::report::Report;
+use crate::report::TaskReport;
 
 /// Each report of progress is an entry of the log. They become rarer in a long run.
-const TELL_EACH: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(15)];
+const PROGRESS_INTERVAL_RANGE: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(15)];
 
 /// An order, with the copies that it means or the reason why there are none.
-pub(crate) type Job = (VerifyOrder, Result<Against, String>);
+pub(crate) type VerificationJob = (VerifyOrder, Result<VerifyTargets, String>);
 
 /// The loop's side.
 #[derive(Default)]
 pub(crate) struct Verifications {
-    pub job: watch::Sender<Option<Job>>,
+    pub job: watch::Sender<Option<VerificationJob>>,
     /// The keys of the newest verification of the service, and of its pair.
-    keys: Arc<Mutex<BTreeMap<ServiceName, (Revision, Keys)>>>,
+    keys: Arc<Mutex<BTreeMap<ServiceName, (Revision, DifferingRowKeys)>>>,
 }
 
 impl Verifications {
-    pub fn keys(&self, id: Revision) -> Keys {
+    pub fn keys(&self, id: Revision) -> DifferingRowKeys {
         let all = self.keys.lock();
         all.values().find(|(of, _)| *of == id).map(|(_, keys)| keys.clone()).unwrap_or_default()
     }
 
     /// The worker. It drops a comparison, and with it all sessions, as soon as its order ends.
-    pub fn work(
+    pub fn worker(
         &self,
         engine: Arc<dyn Verifier>,
-        reports: mpsc::UnboundedSender<Report>,
+        reports: mpsc::UnboundedSender<TaskReport>,
     ) -> impl Future<Output = ()> + use<> {
         let (mut jobs, all_keys) = (self.job.subscribe(), Arc::clone(&self.keys));
         async move {
             loop {
                 let job = jobs.borrow_and_update().clone();
-                let id = |job: &Option<Job>| job.as_ref().map(|(order, _)| order.id);
+                let id = |job: &Option<VerificationJob>| job.as_ref().map(|(order, _)| order.id);
                 let work = async {
                     if let Some((order, against)) = &job {
-                        let tell = |headway| {
+                        let tell = |progress| {
                             let report = VerifyReport {
                                 id: order.id,
                                 subject: order.subject.clone(),
-                                headway,
+                                progress,
                             };
-                            let _ = reports.send(Report::Verified(Box::new(report)));
+                            let _ = reports.send(TaskReport::Verified(Box::new(report)));
                         };
                         tell(match run(&*engine, order, against, &tell).await {
-                            Ok(Verified { findings, keys }) => {
+                            Ok(ComparisonOutcome { findings, keys }) => {
                                 all_keys.lock().insert(order.subject.clone(), (order.id, keys));
-                                Headway::Done(findings)
+                                VerifyProgress::Done(findings)
                             }
-                            Err(why) => Headway::Failed(why),
+                            Err(why) => VerifyProgress::Failed(why),
                         });
                     }
                     std::future::pending::<()>().await;
@@ -83,22 +83,24 @@ impl Verifications {
 async fn run(
     engine: &dyn Verifier,
     order: &VerifyOrder,
-    against: &Result<Against, String>,
-    tell: &(dyn Fn(Headway) + Sync),
-) -> Result<Verified, String> {
+    against: &Result<VerifyTargets, String>,
+    tell: &(dyn Fn(VerifyProgress) + Sync),
+) -> Result<ComparisonOutcome, String> {
     let (id, begun) = (order.id, Instant::now());
     tracing::info!(%id, subject = %order.subject, "starting a data verification");
-    let told = Mutex::new(begun);
+    let last_reported_at = Mutex::new(begun);
     let progress = |text: String| {
-        let mut told = told.lock();
-        if told.elapsed() >= (begun.elapsed() / 20).clamp(TELL_EACH[0], TELL_EACH[1]) {
-            *told = Instant::now();
-            tell(Headway::Progress(text));
+        let mut last_reported_at = last_reported_at.lock();
+        if last_reported_at.elapsed()
+            >= (begun.elapsed() / 20).clamp(PROGRESS_INTERVAL_RANGE[0], PROGRESS_INTERVAL_RANGE[1])
+        {
+            *last_reported_at = Instant::now();
+            tell(VerifyProgress::Progress(text));
         }
     };
     let verified = engine.verify(against.as_ref()?, order.effort, &progress).await;
-    let verified =
-        verified.map_err(|error| format!("cannot read from the primary: {}", error.words()))?;
+    let verified = verified
+        .map_err(|error| format!("cannot read from the primary: {}", error.server_message()))?;
     for it in &verified.findings.differences {
         tracing::warn!(
             %id,

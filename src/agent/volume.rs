@@ -9,18 +9,18 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use regent_files::Atomic;
+use regent_files::AtomicWrite;
 
 use crate::config::AgentConfig;
-use crate::notes::Notes;
+use crate::state_file::AgentStateFile;
 
 /// In `state_dir`: one line with the id.
 const FILE: &str = "volume";
 /// What Kubernetes' `fsGroup` makes of a directory with mode 700 or 750.
-const OPENED: u32 = 0o2770;
+const FS_GROUP_MODE: u32 = 0o2770;
 
 /// The volume on which this state was written.
-pub(crate) fn recorded(state_dir: &Path) -> io::Result<Option<String>> {
+pub(crate) fn recorded_volume_id(state_dir: &Path) -> io::Result<Option<String>> {
     match fs::read_to_string(state_dir.join(FILE)) {
         Ok(text) => Ok(Some(text.trim().to_owned())),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -29,8 +29,12 @@ pub(crate) fn recorded(state_dir: &Path) -> io::Result<Option<String>> {
 }
 
 /// Records the volume, and gives a copy another disk id.
-pub(crate) fn bind(state_dir: &Path, id: &str, notes: &mut Notes) -> io::Result<()> {
-    match recorded(state_dir)? {
+pub(crate) fn bind_to_volume(
+    state_dir: &Path,
+    id: &str,
+    notes: &mut AgentStateFile,
+) -> io::Result<()> {
+    match recorded_volume_id(state_dir)? {
         Some(original) if original == id => return Ok(()),
         Some(original) => {
             tracing::error!(
@@ -45,7 +49,7 @@ pub(crate) fn bind(state_dir: &Path, id: &str, notes: &mut Notes) -> io::Result<
         }
         None => {}
     }
-    Atomic::PRIVATE.replace(&state_dir.join(FILE), format!("{id}\n").as_bytes())
+    AtomicWrite::PRIVATE.replace(&state_dir.join(FILE), format!("{id}\n").as_bytes())
 }
 
 /// Makes the directories private again that `fsGroup` has opened: PostgreSQL refuses them.
@@ -61,7 +65,8 @@ fn repair(data_dir: &Path, state_dir: &Path) {
     let kept = beside.filter(|dir| dir.file_stem() == data_dir.file_name());
     let own = [data_dir, state_dir].map(Path::to_owned);
     for dir in own.into_iter().chain(kept).chain(entries(state_dir)) {
-        if !fs::metadata(&dir).is_ok_and(|meta| meta.permissions().mode() & 0o7777 == OPENED) {
+        if !fs::metadata(&dir).is_ok_and(|meta| meta.permissions().mode() & 0o7777 == FS_GROUP_MODE)
+        {
             continue;
         }
         let changed = fs::set_permissions(&dir, fs::Permissions::from_mode(0o700));
@@ -103,19 +108,19 @@ mod tests {
     fn a_copy_never_presents_the_disk_of_its_original_and_keeps_its_boot_counter() {
         let dir = scratch();
         let start = |id| {
-            bind(&dir, id, &mut Notes::open(&dir).unwrap()).unwrap();
-            Notes::open(&dir).unwrap().book
+            bind_to_volume(&dir, id, &mut AgentStateFile::open(&dir).unwrap()).unwrap();
+            AgentStateFile::open(&dir).unwrap().state
         };
-        let mut notes = Notes::open(&dir).unwrap();
+        let mut notes = AgentStateFile::open(&dir).unwrap();
         notes.change(|book| book.boot = 3).unwrap();
-        assert_eq!([start("first"), start("first")], [notes.book.clone(), notes.book.clone()]);
+        assert_eq!([start("first"), start("first")], [notes.state.clone(), notes.state.clone()]);
         let golden = include_bytes!("testdata/formats/2026-12-31/volume");
         assert_eq!(fs::read(dir.join(FILE)).unwrap(), golden);
 
         let copy = start("second");
-        assert!(copy.disk != notes.book.disk && copy.boot == 3, "{copy:?}");
+        assert!(copy.disk != notes.state.disk && copy.boot == 3, "{copy:?}");
         assert_eq!(start("second"), copy);
-        assert_ne!(start("first").disk, notes.book.disk);
+        assert_ne!(start("first").disk, notes.state.disk);
         fs::remove_dir_all(dir).unwrap();
     }
 
@@ -123,11 +128,11 @@ mod tests {
     fn only_the_mode_of_fs_group_on_the_instances_own_directories_is_repaired() {
         let root = scratch();
         let cases = [
-            ("data", OPENED, 0o700),
-            ("data.before-7", OPENED, 0o700),
-            ("state/fencer", OPENED, 0o700),
+            ("data", FS_GROUP_MODE, 0o700),
+            ("data.before-7", FS_GROUP_MODE, 0o700),
+            ("state/fencer", FS_GROUP_MODE, 0o700),
             ("data.old-1", 0o770, 0o770),
-            ("database", OPENED, OPENED),
+            ("database", FS_GROUP_MODE, FS_GROUP_MODE),
         ];
         for (name, mode, _) in cases {
             fs::create_dir_all(root.join(name)).unwrap();

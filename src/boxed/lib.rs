@@ -32,16 +32,16 @@ pub fn boxed(_: TokenStream, item: TokenStream) -> TokenStream {
             }
             _ => continue,
         };
-        let (boxing, forwarding) = split(signature, &called);
+        let (boxing, forwarding) = generate_wrappers(signature, &called);
         own.items.push(boxing);
         *item = forwarding;
     }
-    Qualify(&block).visit_item_impl_mut(&mut own);
+    AssociatedTypeResolver(&block).visit_item_impl_mut(&mut own);
     quote!(#own #block).into()
 }
 
 /// The function that boxes the future of `called`, and the trait's method, which forwards to that function.
-fn split(mut signature: Signature, called: &Ident) -> (ImplItem, ImplItem) {
+fn generate_wrappers(mut signature: Signature, called: &Ident) -> (ImplItem, ImplItem) {
     let name = &signature.ident;
     let boxing = format_ident!("{name}_boxed");
     let mut names: Vec<Ident> = Vec::new();
@@ -59,7 +59,7 @@ fn split(mut signature: Signature, called: &Ident) -> (ImplItem, ImplItem) {
     let future = |life| quote!(::core::pin::Pin<Box<dyn Future<Output = #output> + Send + #life>>);
 
     let mut inputs = signature.inputs.clone();
-    inputs.iter_mut().for_each(|it| Name(&mut || parse_quote!('all)).visit_fn_arg_mut(it));
+    inputs.iter_mut().for_each(|it| LifetimeNamer(&mut || parse_quote!('all)).visit_fn_arg_mut(it));
     let returned = future(quote!('all));
     let boxer = parse_quote! {
         fn #boxing<'all>(#inputs) -> #returned {
@@ -80,7 +80,7 @@ fn split(mut signature: Signature, called: &Ident) -> (ImplItem, ImplItem) {
         life
     };
     let mut inputs = signature.inputs.clone();
-    inputs.iter_mut().for_each(|it| Name(&mut next).visit_fn_arg_mut(it));
+    inputs.iter_mut().for_each(|it| LifetimeNamer(&mut next).visit_fn_arg_mut(it));
     let returned = future(quote!('future));
     let forwarding = parse_quote! {
         fn #name<#(#lives,)* 'future>(#inputs) -> #returned where #(#lives: 'future,)* Self: 'future {
@@ -91,9 +91,9 @@ fn split(mut signature: Signature, called: &Ident) -> (ImplItem, ImplItem) {
 }
 
 /// Gives each elided lifetime a name.
-struct Name<'a>(&'a mut dyn FnMut() -> Lifetime);
+struct LifetimeNamer<'a>(&'a mut dyn FnMut() -> Lifetime);
 
-impl VisitMut for Name<'_> {
+impl VisitMut for LifetimeNamer<'_> {
     fn visit_receiver_mut(&mut self, receiver: &mut syn::Receiver) {
         if let syn::ReceiverKind::Reference(_, life @ None, _) = &mut receiver.kind {
             *life = Some(self.0());
@@ -113,9 +113,9 @@ impl VisitMut for Name<'_> {
 }
 
 /// Replaces `Self::Stream` with its definition, because the type's own methods cannot name it.
-struct Qualify<'a>(&'a ItemImpl);
+struct AssociatedTypeResolver<'a>(&'a ItemImpl);
 
-impl VisitMut for Qualify<'_> {
+impl VisitMut for AssociatedTypeResolver<'_> {
     fn visit_type_mut(&mut self, found: &mut syn::Type) {
         for item in &self.0.items {
             if let ImplItem::Type(syn::ImplItemType { ident, ty, .. }) = item

@@ -13,13 +13,13 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use crate::error::{CliError, Context as _, Outcome};
+use crate::error::{CliError, CliResult, ErrorContext as _};
 use regent_rpc::suggest;
 
 /// The file's content.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ClientFile {
+pub struct ClientConfigFile {
     /// `host:port` of nodes.
     #[serde(default)]
     pub endpoints: Vec<String>,
@@ -33,23 +33,23 @@ pub struct ClientFile {
     pub trust_domain: Option<String>,
 }
 
-const KEYS: [&str; 5] = ["endpoints", "cert", "key", "ca", "trust_domain"];
+const KNOWN_KEYS: [&str; 5] = ["endpoints", "cert", "key", "ca", "trust_domain"];
 
-impl ClientFile {
+impl ClientConfigFile {
     /// Reads the file.
     ///
     /// # Errors
     /// It cannot be read, is no TOML, or has a key that does not exist (with the nearest one).
-    pub fn read(path: &Path) -> Outcome<Self> {
+    pub fn read(path: &Path) -> CliResult<Self> {
         let what = || format!("cannot use {} as client configuration", path.display());
         let text = regent_rpc::text::read(path).or_usage(what)?;
         let table: toml::Table = text.parse().or_usage(what)?;
         for key in table.keys() {
-            if !KEYS.contains(&key.as_str()) {
+            if !KNOWN_KEYS.contains(&key.as_str()) {
                 let error = CliError::usage(what()).because(format!("unknown key {key:?}"));
-                return Err(match suggest::nearest(key, KEYS) {
+                return Err(match suggest::nearest(key, KNOWN_KEYS) {
                     Some(near) => error.hint(format!("did you mean {near:?}?")),
-                    None => error.hint(format!("known keys are {}", KEYS.join(", "))),
+                    None => error.hint(format!("known keys are {}", KNOWN_KEYS.join(", "))),
                 });
             }
         }
@@ -67,12 +67,12 @@ impl ClientFile {
 mod tests {
     use super::*;
 
-    fn read(name: &str, text: &str) -> Outcome<ClientFile> {
+    fn read(name: &str, text: &str) -> CliResult<ClientConfigFile> {
         let dir = std::env::temp_dir().join(format!("regent-client-{}-{name}", std::process::id()));
         std::fs::create_dir_all(&dir).expect("a temporary directory");
         let path = dir.join("client.toml");
         std::fs::write(&path, text).expect("written");
-        let result = ClientFile::read(&path);
+        let result = ClientConfigFile::read(&path);
         std::fs::remove_dir_all(&dir).expect("removed");
         result
     }

@@ -14,7 +14,7 @@ use rand::RngExt as _;
 use regent_rpc::calls::REQUEST_ID;
 use regent_rpc::channel::{ChannelOptions, connect_lazy};
 use regent_rpc::client::{CallError, Client, ClientOptions, OpenError, Pending, Safety};
-use regent_rpc::convert::page::Listing;
+use regent_rpc::convert::page::PaginatedResponse;
 use regent_rpc::convert::status::Refused;
 use regent_rpc::method::{Message, Method};
 use regent_rpc::pb::v1;
@@ -22,16 +22,16 @@ use regent_rpc::tls::{ExpectPeer, Tls, TlsFiles};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
-use crate::config::ClientFile;
+use crate::config::ClientConfigFile;
 use crate::context::Globals;
-use crate::error::{CliError, Context as _, Kind, Outcome};
+use crate::error::{CliError, CliErrorKind, CliResult, ErrorContext as _};
 
 /// A request that is under way.
-pub type Asked<'a, T> = Pin<Box<dyn Future<Output = Outcome<T>> + Send + 'a>>;
+pub type ResponseFuture<'a, T> = Pin<Box<dyn Future<Output = CliResult<T>> + Send + 'a>>;
 
 /// Everything needed to reach a cluster, from all sources together.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct ConnectionSettings {
     /// `host:port` of nodes.
     pub endpoints: Vec<String>,
     /// Certificate chain.
@@ -46,15 +46,15 @@ pub struct Settings {
     pub timeout: Duration,
 }
 
-impl Settings {
+impl ConnectionSettings {
     /// Puts flags and environment over the file.
     ///
     /// # Errors
     /// Names everything that is missing at once, and how to give it.
-    pub fn resolve(globals: &Globals) -> Outcome<Self> {
+    pub fn resolve(globals: &Globals) -> CliResult<Self> {
         let file = match &globals.config {
-            Some(path) => ClientFile::read(path)?,
-            None => ClientFile::default(),
+            Some(path) => ClientConfigFile::read(path)?,
+            None => ClientConfigFile::default(),
         };
         let endpoints =
             if globals.endpoints.is_empty() { file.endpoints } else { globals.endpoints.clone() };
@@ -92,30 +92,30 @@ impl Settings {
 
 /// The nodes of a cluster, ready to be asked.
 #[derive(Debug)]
-pub struct Cluster {
-    settings: Settings,
+pub struct ClusterClient {
+    settings: ConnectionSettings,
     nodes: Vec<(String, Channel)>,
     /// For nodes that only a hint names.
     dialer: Dialer,
     client: Client,
-    lane: u64,
-    serial: AtomicU64,
+    client_id: u64,
+    last_request_serial: AtomicU64,
 }
 
-impl Cluster {
+impl ClusterClient {
     /// Makes channels to all endpoints; nothing is dialled yet.
     ///
     /// # Errors
     /// Settings are missing, or a certificate cannot be used.
-    pub fn open(globals: &Globals) -> Outcome<Self> {
-        Self::with(Settings::resolve(globals)?)
+    pub fn open(globals: &Globals) -> CliResult<Self> {
+        Self::with_settings(ConnectionSettings::resolve(globals)?)
     }
 
     /// The same from settings.
     ///
     /// # Errors
     /// A certificate cannot be used, or an endpoint is no `host:port`.
-    pub fn with(settings: Settings) -> Outcome<Self> {
+    pub fn with_settings(settings: ConnectionSettings) -> CliResult<Self> {
         let dialer = Dialer::new(&settings)?;
         let options = ClientOptions { timeout: settings.timeout, ..ClientOptions::default() };
         let client = match Client::new(&settings.endpoints, Arc::clone(&dialer.tls), options) {
@@ -125,15 +125,22 @@ impl Cluster {
         }?
         .in_turn();
         // A random lane: two runs of this program must never share one.
-        let (lane, serial) = (rand::rng().random(), AtomicU64::new(0));
-        Ok(Self { settings, nodes: client.channels(), dialer, client, lane, serial })
+        let (client_id, last_request_serial) = (rand::rng().random(), AtomicU64::new(0));
+        Ok(Self {
+            settings,
+            nodes: client.channels(),
+            dialer,
+            client,
+            client_id,
+            last_request_serial,
+        })
     }
 
     /// The node at this address, whether it was given or only named by another one.
     ///
     /// # Errors
     /// It is no `host:port`.
-    pub fn node_at(&self, address: &str) -> Outcome<(String, Channel)> {
+    pub fn node_at(&self, address: &str) -> CliResult<(String, Channel)> {
         match self.nodes.iter().find(|(endpoint, _)| endpoint == address) {
             Some(known) => Ok(known.clone()),
             None => Ok((address.to_owned(), self.dialer.channel(address)?)),
@@ -144,7 +151,7 @@ impl Cluster {
     ///
     /// # Errors
     /// It is no `host:port`.
-    pub fn connect(&self, endpoint: &str) -> Outcome<Channel> {
+    pub fn connect(&self, endpoint: &str) -> CliResult<Channel> {
         self.dialer.channel(endpoint)
     }
 
@@ -152,15 +159,15 @@ impl Cluster {
     ///
     /// # Errors
     /// A certificate cannot be used, or an endpoint is no `host:port`.
-    pub fn client(&self) -> Outcome<Client> {
-        self.client_from(0)
+    pub fn client(&self) -> CliResult<Client> {
+        self.client_starting_at(0)
     }
 
     /// The same, which tries the endpoint at this place first.
     ///
     /// # Errors
     /// As [`Cluster::client`].
-    pub fn client_from(&self, first: usize) -> Outcome<Client> {
+    pub fn client_starting_at(&self, first: usize) -> CliResult<Client> {
         let mut endpoints = self.settings.endpoints.clone();
         endpoints.rotate_left(first % self.settings.endpoints.len().max(1));
         let tls = Arc::clone(&self.dialer.tls);
@@ -169,7 +176,7 @@ impl Cluster {
     }
 
     /// The settings in force.
-    pub fn settings(&self) -> &Settings {
+    pub fn settings(&self) -> &ConnectionSettings {
         &self.settings
     }
 
@@ -179,9 +186,9 @@ impl Cluster {
     }
 
     /// The id of the next write: sent with every attempt of it.
-    pub fn request(&self) -> Option<v1::RequestId> {
-        let serial = self.serial.fetch_add(1, Ordering::Relaxed) + 1;
-        Some(v1::RequestId { client: self.lane, serial })
+    pub fn next_request_id(&self) -> Option<v1::RequestId> {
+        let serial = self.last_request_serial.fetch_add(1, Ordering::Relaxed) + 1;
+        Some(v1::RequestId { client: self.client_id, serial })
     }
 
     /// Begins the next question at another node than the last one.
@@ -204,8 +211,8 @@ impl Cluster {
         what: &str,
         method: Method<Q, A>,
         request: &Q,
-    ) -> Asked<'_, A> {
-        self.worded(what, Safety::Read, self.client.call(Safety::Read, method, request))
+    ) -> ResponseFuture<'_, A> {
+        self.with_cli_errors(what, Safety::Read, self.client.call(Safety::Read, method, request))
     }
 
     /// The same for an act that carries no request id: asked again only after an answer that says
@@ -218,18 +225,18 @@ impl Cluster {
         what: &str,
         method: Method<Q, A>,
         request: &Q,
-    ) -> Asked<'_, A> {
-        self.worded(what, Safety::Once, self.client.call(Safety::Once, method, request))
+    ) -> ResponseFuture<'_, A> {
+        self.with_cli_errors(what, Safety::Once, self.client.call(Safety::Once, method, request))
     }
 
     /// Reads all pages of a list. It fails as [`Self::call`] does.
-    pub fn list<A: Listing>(
+    pub fn list<A: PaginatedResponse>(
         &self,
         what: &str,
         method: Method<A::Request, A>,
         request: A::Request,
-    ) -> Asked<'_, A> {
-        self.worded(what, Safety::Read, self.client.list(method, request))
+    ) -> ResponseFuture<'_, A> {
+        self.with_cli_errors(what, Safety::Read, self.client.list(method, request))
     }
 
     /// Opens a stream of answers. It fails as [`Self::call`] does.
@@ -238,61 +245,64 @@ impl Cluster {
         what: &str,
         method: Method<Q, Streaming<A>>,
         request: &'a Q,
-    ) -> Asked<'a, Streaming<A>> {
-        self.ask(what, move |channel| method.open(channel, request))
+    ) -> ResponseFuture<'a, Streaming<A>> {
+        self.call_with(what, move |channel| method.open(channel, request))
     }
 
     /// [`Self::call`] for an attempt that is more than one plain RPC.
-    pub fn ask<'a, T: Send + 'static, F>(
+    pub fn call_with<'a, T: Send + 'static, F>(
         &'a self,
         what: &str,
         call: impl Fn(Channel) -> F + Send + 'a,
-    ) -> Asked<'a, T>
+    ) -> ResponseFuture<'a, T>
     where
         F: Future<Output = Result<Response<T>, Status>> + Send + 'a,
     {
         let answer = self.client.retry(Safety::Read, move |node, _| call(node.channel()));
-        self.worded(what, Safety::Read, answer)
+        self.with_cli_errors(what, Safety::Read, answer)
     }
 
     /// [`Self::call_once`] for an attempt that is more than one plain RPC.
-    pub fn act<'a, T: Send + 'static, F>(
+    pub fn call_once_with<'a, T: Send + 'static, F>(
         &'a self,
         what: &str,
         call: impl Fn(Channel) -> F + Send + 'a,
-    ) -> Asked<'a, T>
+    ) -> ResponseFuture<'a, T>
     where
         F: Future<Output = Result<Response<T>, Status>> + Send + 'a,
     {
         let answer = self.client.retry(Safety::Once, move |node, _| call(node.channel()));
-        self.worded(what, Safety::Once, answer)
+        self.with_cli_errors(what, Safety::Once, answer)
     }
 
-    fn worded<'a, T: 'static>(
+    fn with_cli_errors<'a, T: 'static>(
         &self,
         what: &str,
         safety: Safety,
         answer: Pending<'a, T>,
-    ) -> Asked<'a, T> {
+    ) -> ResponseFuture<'a, T> {
         let (what, has_time) = (what.to_owned(), !self.settings.timeout.is_zero());
         Box::pin(async move {
             match has_time {
-                true => answer.await.map_err(|error| failure(&what, safety, &error)),
-                false => Err(no_time(&what)),
+                true => answer.await.map_err(|error| call_failure(&what, safety, &error)),
+                false => Err(zero_timeout_error(&what)),
             }
         })
     }
 }
 
-fn no_time(what: &str) -> CliError {
+fn zero_timeout_error(what: &str) -> CliError {
     CliError::unreachable(format!("cannot {what}")).because("--timeout must be greater than zero")
 }
 
 /// A call that was repeated until its time was up has reached no node, even if overloaded nodes answered.
-fn failure(what: &str, safety: Safety, error: &CallError) -> CliError {
-    let failure = from_call(what, error);
+fn call_failure(what: &str, safety: Safety, error: &CallError) -> CliError {
+    let failure = error_from_call(what, error);
     let nobody_answered = safety != Safety::Once && error.is_transient();
-    CliError { kind: if nobody_answered { Kind::Unreachable } else { failure.kind }, ..failure }
+    CliError {
+        kind: if nobody_answered { CliErrorKind::Unreachable } else { failure.kind },
+        ..failure
+    }
 }
 
 /// Makes channels with one identity.
@@ -307,7 +317,7 @@ impl Dialer {
     ///
     /// # Errors
     /// Names the file and what is wrong with it.
-    pub fn new(settings: &Settings) -> Outcome<Self> {
+    pub fn new(settings: &ConnectionSettings) -> CliResult<Self> {
         let files = TlsFiles {
             cert: settings.cert.clone(),
             key: settings.key.clone(),
@@ -325,7 +335,7 @@ impl Dialer {
     }
 
     /// Trust domain of the cluster.
-    pub fn trust(&self) -> String {
+    pub fn trust_domain(&self) -> String {
         self.tls.trust()
     }
 
@@ -333,19 +343,19 @@ impl Dialer {
     ///
     /// # Errors
     /// The endpoint is no `host:port`.
-    pub fn channel(&self, endpoint: &str) -> Outcome<Channel> {
+    pub fn channel(&self, endpoint: &str) -> CliResult<Channel> {
         connect_lazy(endpoint, Arc::clone(&self.tls), ExpectPeer::AnyNode, self.options)
             .or_usage(|| format!("{endpoint:?} is not a valid endpoint (HOST:PORT)"))
     }
 }
 
 /// What a failed call of the client library means to a person.
-pub fn from_call(what: &str, error: &CallError) -> CliError {
-    from_status(what, &error.endpoint, &error.status)
+pub fn error_from_call(what: &str, error: &CallError) -> CliError {
+    error_from_status(what, &error.endpoint, &error.status)
 }
 
 /// What a status means to a person.
-pub fn from_status(what: &str, endpoint: &str, status: &Status) -> CliError {
+pub fn error_from_status(what: &str, endpoint: &str, status: &Status) -> CliError {
     let what = format!("cannot {what}");
     let message = status.message();
     let error = match status.code() {
@@ -396,7 +406,7 @@ pub fn from_status(what: &str, endpoint: &str, status: &Status) -> CliError {
 fn with_details(mut error: CliError, status: &Status) -> CliError {
     error.code = Some(status.code());
     let id = status.metadata().get(REQUEST_ID).and_then(|id| id.to_str().ok());
-    error.request = id.map(Box::from);
+    error.request_id = id.map(Box::from);
     let Some(refused) = Refused::from_status(status) else { return error };
     error.reason = refused.reason.map(Box::new);
     if !refused.rule.is_empty() {
@@ -422,11 +432,11 @@ mod tests {
             ca: None,
             trust_domain: None,
             config: None,
-            output: crate::render::Destination::Format(crate::render::Format::Table),
+            output: crate::render::OutputOption::Format(crate::render::OutputFormat::Table),
             timeout: Duration::from_secs(1),
             verbose: 0,
         };
-        let error = Settings::resolve(&globals).expect_err("too little");
+        let error = ConnectionSettings::resolve(&globals).expect_err("too little");
         assert_eq!(error.kind.exit_code(), 2);
         let text = error.to_string();
         for name in ["--cert", "--key", "--ca", "hint: "] {
@@ -453,7 +463,7 @@ mod tests {
             (Code::Unimplemented, 4),
         ];
         for (code, exit) in codes {
-            let error = from_status("do it", "db1:7400", &Status::new(code, "because"));
+            let error = error_from_status("do it", "db1:7400", &Status::new(code, "because"));
             assert_eq!(error.kind.exit_code(), exit, "{code:?}");
         }
     }
@@ -462,7 +472,7 @@ mod tests {
     fn the_rule_and_the_hint_of_the_node_reach_the_person() {
         let refused = Refused { hint: "ask for 1900 ms".into(), ..Refused::of("c6_ttl_too_short") };
         let status = refused.into_status(Code::InvalidArgument, "a ttl of 5 ms is too short");
-        let error = from_status("open a session", "db1:7400", &status);
+        let error = error_from_status("open a session", "db1:7400", &status);
         assert_eq!(
             error.to_string(),
             "error: cannot open a session\n  because: a ttl of 5 ms is too short\n\
@@ -475,7 +485,7 @@ mod tests {
     fn the_id_under_which_the_nodes_log_has_a_request_reaches_the_person() {
         let mut status = Status::failed_precondition("another client leads");
         status.metadata_mut().insert(REQUEST_ID, "00c0ffee".parse().expect("plain"));
-        let error = from_status("proclaim", "db1:7400", &status);
+        let error = error_from_status("proclaim", "db1:7400", &status);
         let text = "error: cannot proclaim\n  because: another client leads\n  request 00c0ffee";
         assert_eq!(error.to_string(), text);
         assert_eq!(error.to_json()["error"]["request"], "00c0ffee");
@@ -486,7 +496,7 @@ mod tests {
         let status = regent_rpc::convert::status::overloaded("busy", Duration::ZERO);
         let refused = Refused::from_status(&status);
         let error = CallError { status, refused, endpoint: "db1:7400".into(), attempts: 1 };
-        assert_eq!(failure("list", Safety::Read, &error).kind.exit_code(), 3);
-        assert_eq!(failure("remove", Safety::Once, &error).kind.exit_code(), 1);
+        assert_eq!(call_failure("list", Safety::Read, &error).kind.exit_code(), 3);
+        assert_eq!(call_failure("remove", Safety::Once, &error).kind.exit_code(), 1);
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use clap::builder::TypedValueParser as _;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::error::{CliError, Context as _, Outcome};
-use crate::render::{Destination, Format, Output};
+use crate::error::{CliError, CliResult, ErrorContext as _};
+use crate::render::{Output, OutputFormat, OutputOption};
 
 /// Options that every verb understands.
 #[derive(Clone, Debug, clap::Args)]
@@ -42,8 +42,8 @@ pub struct Globals {
     pub config: Option<PathBuf>,
     /// Output format
     #[arg(short, long, global = true, default_value = "table", value_name = "FORMAT",
-          value_parser = clap::value_parser!(Format).map(Destination::Format))]
-    pub output: Destination,
+          value_parser = clap::value_parser!(OutputFormat).map(OutputOption::Format))]
+    pub output: OutputOption,
     /// Time limit for one request, including retries: 500ms, 10s, 1m
     #[arg(
         long,
@@ -60,14 +60,14 @@ pub struct Globals {
 
 /// What every verb is given.
 #[derive(Clone, Debug)]
-pub struct Context {
+pub struct CommandContext {
     /// The global options.
     pub globals: Globals,
     /// Where to print.
     pub out: Output,
 }
 
-impl Context {
+impl CommandContext {
     /// A context with these options.
     pub fn new(globals: Globals) -> Self {
         let out = Output { format: globals.output.format() };
@@ -82,29 +82,29 @@ impl Context {
 }
 
 /// SIGTERM and SIGINT: both mean "finish and end".
-pub struct Stop {
-    term: tokio::signal::unix::Signal,
-    int: tokio::signal::unix::Signal,
+pub struct ShutdownSignals {
+    sigterm: tokio::signal::unix::Signal,
+    sigint: tokio::signal::unix::Signal,
     hangup: Option<tokio::signal::unix::Signal>,
 }
 
-impl Stop {
+impl ShutdownSignals {
     /// Listens from now on; from now on these signals do not end the process by themselves.
     ///
     /// # Errors
     /// The system gives no handler.
-    pub fn listen() -> Outcome<Self> {
+    pub fn listen() -> CliResult<Self> {
         let what = || "cannot listen for signals".to_owned();
-        let term = signal(SignalKind::terminate()).or_internal(what)?;
-        let int = signal(SignalKind::interrupt()).or_internal(what)?;
-        Ok(Self { term, int, hangup: None })
+        let sigterm = signal(SignalKind::terminate()).or_internal(what)?;
+        let sigint = signal(SignalKind::interrupt()).or_internal(what)?;
+        Ok(Self { sigterm, sigint, hangup: None })
     }
 
     /// Also listens for the SIGHUP of a closed terminal, unless `nohup` has made the process ignore that.
     ///
     /// # Errors
     /// As [`Self::listen`].
-    pub fn or_hangup(self) -> Outcome<Self> {
+    pub fn with_sighup(self) -> CliResult<Self> {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
         if ignored.and_then(|it| u64::from_str_radix(it.trim(), 16).ok()).unwrap_or(0) & 1 != 0 {
@@ -116,10 +116,10 @@ impl Stop {
     }
 
     /// Waits for the next one.
-    pub async fn told(&mut self) {
+    pub async fn recv(&mut self) {
         tokio::select! {
-            _ = self.term.recv() => {}
-            _ = self.int.recv() => {}
+            _ = self.sigterm.recv() => {}
+            _ = self.sigint.recv() => {}
             Some(()) = async { self.hangup.as_mut()?.recv().await } => {}
         }
     }

@@ -8,7 +8,7 @@ pub fn parse_settings(text: &str) -> Result<Value, serde_json::Error> {
 }
 
 /// Splits a command at spaces. A relative path of a file becomes absolute, because drivers run elsewhere.
-pub fn words(command: &str) -> Vec<String> {
+pub fn split_command(command: &str) -> Vec<String> {
     let whole = |word: &str| {
         let file = std::path::absolute(word).ok().filter(|path| path.is_file());
         file.map_or_else(|| word.to_owned(), |path| path.display().to_string())

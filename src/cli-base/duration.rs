@@ -41,7 +41,7 @@ pub fn parse_ms(text: &str) -> Result<u64, String> {
 }
 
 /// Writes a length of time in the largest unit that keeps two digits.
-pub fn human(ms: u64) -> String {
+pub fn format_rounded(ms: u64) -> String {
     match ms {
         0..=9_999 => format!("{ms}ms"),
         10_000..=119_999 => format!("{}s", ms / 1_000),
@@ -68,9 +68,9 @@ mod tests {
 
     #[test]
     fn a_length_of_time_is_written_in_a_unit_people_can_compare() {
-        assert_eq!(human(12), "12ms");
-        assert_eq!(human(61_000), "61s");
-        assert_eq!(human(180 * 60_000), "3h");
-        assert_eq!(human(365 * 86_400_000), "365d");
+        assert_eq!(format_rounded(12), "12ms");
+        assert_eq!(format_rounded(61_000), "61s");
+        assert_eq!(format_rounded(180 * 60_000), "3h");
+        assert_eq!(format_rounded(365 * 86_400_000), "365d");
     }
 }

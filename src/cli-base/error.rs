@@ -8,13 +8,13 @@ use std::error::Error as StdError;
 use std::fmt;
 
 use regent_core::reason::Reason;
-use regent_core::spec::Setting;
-use regent_rpc::convert::reason::reason_out;
+use regent_core::spec::SettingContext;
+use regent_rpc::convert::reason::reason_to_proto;
 use serde_json::{Value, json};
 
 /// The class of a failure; each has its exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum CliErrorKind {
     /// A rule said no; the same request again is of no use until something changes.
     Refused,
     /// The command line, a file or a field is wrong.
@@ -25,7 +25,7 @@ pub enum Kind {
     Internal,
 }
 
-impl Kind {
+impl CliErrorKind {
     /// The process's exit code.
     pub const fn exit_code(self) -> u8 {
         match self {
@@ -51,7 +51,7 @@ impl Kind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CliError {
     /// Its class.
-    pub kind: Kind,
+    pub kind: CliErrorKind,
     /// What failed, as one clause without a full stop.
     pub what: String,
     /// Why, from the nearest cause to the farthest; or every problem found in a file.
@@ -63,14 +63,14 @@ pub struct CliError {
     /// The gRPC status, when a node gave one.
     pub code: Option<tonic::Code>,
     /// What the node's log calls the request, when a node answered it.
-    pub request: Option<Box<str>>,
+    pub request_id: Option<Box<str>>,
     /// The refusal as a code with fields, when the replicated state has refused.
     pub reason: Option<Box<Reason>>,
 }
 
 impl CliError {
     /// A failure of `kind`.
-    pub fn new(kind: Kind, what: impl Into<String>) -> Self {
+    pub fn new(kind: CliErrorKind, what: impl Into<String>) -> Self {
         Self {
             kind,
             what: what.into(),
@@ -78,32 +78,32 @@ impl CliError {
             hint: None,
             rule: None,
             code: None,
-            request: None,
+            request_id: None,
             reason: None,
         }
     }
     /// A rule said no.
     pub fn refused(what: impl Into<String>) -> Self {
-        Self::new(Kind::Refused, what)
+        Self::new(CliErrorKind::Refused, what)
     }
     /// The request is wrong.
     pub fn usage(what: impl Into<String>) -> Self {
-        Self::new(Kind::Usage, what)
+        Self::new(CliErrorKind::Usage, what)
     }
     /// No node answered.
     pub fn unreachable(what: impl Into<String>) -> Self {
-        Self::new(Kind::Unreachable, what)
+        Self::new(CliErrorKind::Unreachable, what)
     }
     /// A fault.
     pub fn internal(what: impl Into<String>) -> Self {
-        Self::new(Kind::Internal, what)
+        Self::new(CliErrorKind::Internal, what)
     }
 
     /// Adds an error and its sources as causes; a source that its parent already repeats is left
     /// out.
     #[must_use]
     pub fn caused_by(mut self, error: impl StdError) -> Self {
-        self.causes.push(with_excerpts(&error.to_string()));
+        self.causes.push(redact_source_excerpts(&error.to_string()));
         let mut source = error.source();
         while let Some(error) = source {
             self = self.because(error.to_string());
@@ -115,7 +115,7 @@ impl CliError {
     /// Adds a cause in words.
     #[must_use]
     pub fn because(mut self, cause: impl Into<String>) -> Self {
-        let cause = with_excerpts(&cause.into());
+        let cause = redact_source_excerpts(&cause.into());
         let known = self.causes.last().is_some_and(|last| last.contains(&cause));
         if !cause.is_empty() && !known {
             self.causes.push(cause);
@@ -142,14 +142,14 @@ impl CliError {
             "causes": self.causes,
             "hint": self.hint,
             "rule": self.rule,
-            "request": self.request,
-            "reason": self.reason.as_deref().and_then(reason_out).as_ref().map(crate::render::json::reason),
+            "request": self.request_id,
+            "reason": self.reason.as_deref().and_then(reason_to_proto).as_ref().map(crate::render::json::reason),
         }})
     }
 }
 
 /// The parser of TOML repeats the faulty line as `12 | text`. That line can be long, and can hold a secret.
-fn with_excerpts(cause: &str) -> String {
+fn redact_source_excerpts(cause: &str) -> String {
     const MAX_CHARS: usize = 160;
     let excerpt = |line: &str| {
         let (margin, text) = line
@@ -157,8 +157,8 @@ fn with_excerpts(cause: &str) -> String {
             .filter(|(it, _)| it.trim().bytes().all(|c| c.is_ascii_digit()))?;
         let text: String = text.chars().take(32 * MAX_CHARS).collect();
         let (key, value) = text.split_at(text.find(" = ").map_or(0, |at| at + 3));
-        let setting = Setting::Parameter(key.trim_matches([' ', '=', '"', '\'']));
-        let shown = format!("{}{}", Setting::Parameter("").hide(key), setting.hide(value));
+        let setting = SettingContext::Parameter(key.trim_matches([' ', '=', '"', '\'']));
+        let shown = format!("{}{}", SettingContext::Parameter("").hide(key), setting.hide(value));
         let end = if shown.chars().count() > MAX_CHARS { "..." } else { "" };
         Some(format!("{margin} | {}{end}", shown.chars().take(MAX_CHARS).collect::<String>()))
     };
@@ -172,7 +172,7 @@ impl fmt::Display for CliError {
         for cause in &self.causes {
             write!(f, "\n  because: {cause}")?;
         }
-        if let Some(request) = &self.request {
+        if let Some(request) = &self.request_id {
             write!(f, "\n  request {request}")?;
         }
         if let Some(hint) = &self.hint {
@@ -185,21 +185,21 @@ impl fmt::Display for CliError {
 impl StdError for CliError {}
 
 /// What every verb returns.
-pub type Outcome<T = ()> = Result<T, CliError>;
+pub type CliResult<T = ()> = Result<T, CliError>;
 
 /// Turns any error into a failure of a kind, saying what was being done.
-pub trait Context<T> {
+pub trait ErrorContext<T> {
     /// The input was wrong.
-    fn or_usage(self, what: impl FnOnce() -> String) -> Outcome<T>;
+    fn or_usage(self, what: impl FnOnce() -> String) -> CliResult<T>;
     /// Something of this machine or program failed.
-    fn or_internal(self, what: impl FnOnce() -> String) -> Outcome<T>;
+    fn or_internal(self, what: impl FnOnce() -> String) -> CliResult<T>;
 }
 
-impl<T, E: StdError> Context<T> for Result<T, E> {
-    fn or_usage(self, what: impl FnOnce() -> String) -> Outcome<T> {
+impl<T, E: StdError> ErrorContext<T> for Result<T, E> {
+    fn or_usage(self, what: impl FnOnce() -> String) -> CliResult<T> {
         self.map_err(|error| CliError::usage(what()).caused_by(error))
     }
-    fn or_internal(self, what: impl FnOnce() -> String) -> Outcome<T> {
+    fn or_internal(self, what: impl FnOnce() -> String) -> CliResult<T> {
         self.map_err(|error| CliError::internal(what()).caused_by(error))
     }
 }
@@ -234,8 +234,13 @@ mod tests {
 
     #[test]
     fn each_kind_has_the_documented_exit_code() {
-        let codes =
-            [Kind::Refused, Kind::Usage, Kind::Unreachable, Kind::Internal].map(Kind::exit_code);
+        let codes = [
+            CliErrorKind::Refused,
+            CliErrorKind::Usage,
+            CliErrorKind::Unreachable,
+            CliErrorKind::Internal,
+        ]
+        .map(CliErrorKind::exit_code);
         assert_eq!(codes, [1, 2, 3, 4]);
     }
 }

@@ -13,5 +13,5 @@ pub mod driver;
 pub mod duration;
 pub mod error;
 pub mod page;
-pub mod private;
+pub mod private_file;
 pub mod render;

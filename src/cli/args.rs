@@ -62,26 +62,26 @@ pub enum Command {
     #[command(subcommand)]
     Instances(command::instances::Verb),
     /// Restart PostgreSQL on the instances of a service, one at a time
-    Restart(command::work::Restart),
+    Restart(command::work::RestartArgs),
     /// Reload the PostgreSQL configuration files of a service
-    Reload(command::work::Reload),
+    Reload(command::work::ReloadArgs),
     /// Reinitialize a standby: replace its data with a new clone
-    Reinit(command::work::Reinit),
+    Reinit(command::work::ReinitArgs),
     /// Run a point-in-time recovery or a major PostgreSQL upgrade of a service
     #[command(subcommand)]
     Database(command::database::Verb),
     /// Compare data between a primary and its standbys, or active-active sites
     Verify(command::verify::Args),
     /// Stop the primary cleanly and promote a standby, without losing commits
-    Switchover(command::role_change::Switchover),
+    Switchover(command::role_change::SwitchoverArgs),
     /// Promote a standby because the primary has failed or is unreachable
-    Failover(command::role_change::Failover),
+    Failover(command::role_change::FailoverArgs),
     /// Promote a service that replicates from an external primary
     Takeover(command::takeover::Args),
     /// Move the primaries of all services out of a region or a zone
-    Evacuate(command::evacuate::Evacuate),
+    Evacuate(command::evacuate::EvacuateArgs),
     /// Move primaries back to where they were before an evacuation
-    Failback(command::evacuate::Failback),
+    Failback(command::evacuate::FailbackArgs),
     /// Show, approve or abort evacuations and failbacks
     #[command(subcommand)]
     Moves(command::evacuate::moves::Verb),
@@ -172,7 +172,7 @@ pub enum Command {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::render::{Destination, Format};
+    use crate::render::{OutputFormat, OutputOption};
     use clap::CommandFactory;
 
     #[test]
@@ -235,16 +235,16 @@ mod tests {
         let after = Cli::try_parse_from(["regent", "members", "list", "-o", "json"]);
         for cli in [before, after] {
             let cli = cli.expect("it parses");
-            assert_eq!(cli.globals.output.format(), Format::Json);
+            assert_eq!(cli.globals.output.format(), OutputFormat::Json);
         }
     }
 
     #[test]
     fn the_backup_verb_takes_a_file_or_a_format_as_o_and_no_other_verb_takes_a_file() {
         let file = Cli::try_parse_from(["regent", "backup", "-o", "x.backup"]).expect("a file");
-        assert_eq!(file.globals.output, Destination::File("x.backup".into()));
+        assert_eq!(file.globals.output, OutputOption::File("x.backup".into()));
         let format = Cli::try_parse_from(["regent", "backup", "--file", "x", "-o", "json"]);
-        assert_eq!(format.expect("a format").globals.output.format(), Format::Json);
+        assert_eq!(format.expect("a format").globals.output.format(), OutputFormat::Json);
         assert!(Cli::try_parse_from(["regent", "status", "-o", "x.backup"]).is_err());
     }
 

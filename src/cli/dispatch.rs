@@ -11,18 +11,18 @@ use crate::command::{
     restore, role_change, routes, server, services, simulate, status, takeover, verify, wait,
     windows, work,
 };
-use crate::context::Context;
-use crate::error::{CliError, Context as _, Outcome};
-use crate::render::Format;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult, ErrorContext as _};
+use crate::render::OutputFormat;
 
 /// Runs a verb. Boxed because `lab exec` runs a verb inside a verb.
-pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
+pub fn dispatch(context: &CommandContext, command: Command) -> BoxFuture<'_, CliResult> {
     Box::pin(async move {
         let prints_toml = matches!(
             command,
             Command::Services(services::Verb::Show { .. }) | Command::Lab(lab::Verb::Exec(_))
         );
-        if context.out.format == Format::Toml && !prints_toml {
+        if context.out.format == OutputFormat::Toml && !prints_toml {
             return Err(
                 CliError::usage("only `regent services show` supports -o toml").hint("use -o json")
             );
@@ -82,12 +82,12 @@ pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
             Command::Pki(verb) => pki::run(context, verb).await,
             Command::Bench(verb) => bench::run(context, verb).await,
             Command::Selftest(args) => crate::command::selftest::run(context, args).await,
-            Command::Lab(verb) => lab::run(context, verb, exec).await,
+            Command::Lab(verb) => lab::run(context, verb, exec_in_lab).await,
             Command::Demo(args) if args.console => console::demo(context, args).await,
             Command::Demo(args) => demo::run(context, args).await,
             Command::Completions(args) => completions::run(context, &args),
             Command::Internal(verb @ internal::Verb::Install { stay: true, .. }) => {
-                internal::run_and_stay(context, &verb).await
+                internal::run_and_wait_for_signal(context, &verb).await
             }
             Command::Internal(verb) => internal::run(context, &verb),
         }
@@ -95,7 +95,7 @@ pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
 }
 
 /// `regent lab exec`.
-fn exec(context: &Context, args: lab::Exec) -> BoxFuture<'_, Outcome> {
+fn exec_in_lab(context: &CommandContext, args: lab::LabExecArgs) -> BoxFuture<'_, CliResult> {
     Box::pin(async move {
         // A lab that is not there is the first thing to hear of.
         lab::open(&args.dir)?;
@@ -111,7 +111,7 @@ fn exec(context: &Context, args: lab::Exec) -> BoxFuture<'_, Outcome> {
                 return Err(CliError::usage("cannot run this command").because(why));
             }
         };
-        let context = Context::new(args.globals(context, cli.globals)?);
+        let context = CommandContext::new(args.globals(context, cli.globals)?);
         if let Some(notice) = cli.notice {
             context.out.note(notice);
         }

@@ -10,11 +10,11 @@ use clap::{Args as _, Command, CommandFactory as _, FromArgMatches as _};
 
 use crate::args::{self, Cli};
 use crate::context::Globals;
-use crate::help_groups::{GROUPS, INCIDENT, INCIDENT_TITLE};
-use crate::{foreign, help_all};
+use crate::help_groups::{GROUPS, INCIDENT_COMMANDS, INCIDENT_TITLE};
+use crate::{help_all, other_tools};
 
 /// Verbs whose usage is wider than a screen, with a shorter one. clap does not wrap that line.
-const USAGES: [(&str, &str); 5] = [
+const SHORT_USAGES: [(&str, &str); 5] = [
     ("regent freeze add", WINDOW_USAGE),
     ("regent maintenance add", WINDOW_USAGE),
     ("regent simulate", "<--host-down|--zone-down|--region-down|...> <WHAT> [SERVICE]"),
@@ -23,7 +23,7 @@ const USAGES: [(&str, &str); 5] = [
 ];
 const WINDOW_USAGE: &str = "--until <TIME> --reason <REASON> <--all|--tag <TAG>|...>";
 
-const MORE: &str = "\
+const MORE_HELP_HINT: &str = "\
 `regent help --all` lists every command and subcommand with its description.
 `regent COMMAND -h` shows a summary of a command. `regent COMMAND --help` adds examples and the
 global options, such as --endpoints, --config and -o json. `regent --version` prints the version.";
@@ -40,7 +40,9 @@ pub fn parse<T: Into<OsString> + Clone>(
     words: impl IntoIterator<Item = T>,
 ) -> Result<Cli, clap::Error> {
     let words: Vec<OsString> = words.into_iter().map(Into::into).collect();
-    let matches = command().try_get_matches_from(&words).map_err(|error| improve(error, &words))?;
+    let matches = command()
+        .try_get_matches_from(&words)
+        .map_err(|error| improve_unknown_command_error(error, &words))?;
     let mut cli = Cli::from_arg_matches(&matches)?;
     if matches!(cli.command, args::Command::Backup(_) | args::Command::Restore(_)) {
         cli.notice = match typed_command(&words).as_deref() {
@@ -64,14 +66,14 @@ fn typed_command(words: &[OsString]) -> Option<String> {
 
 /// Handles two cases that clap reports as an unknown command: `help --all`, because clap's `help`
 /// takes no options, and a command of another tool.
-fn improve(mut error: clap::Error, words: &[OsString]) -> clap::Error {
+fn improve_unknown_command_error(mut error: clap::Error, words: &[OsString]) -> clap::Error {
     let unknown = match (error.kind(), error.get(ContextKind::InvalidSubcommand)) {
         (ErrorKind::InvalidSubcommand, Some(ContextValue::String(name))) => name.clone(),
         _ => return error,
     };
     match typed_command(words).as_deref() {
         Some("help") if unknown == "--all" => return help_all::as_help(),
-        Some(typed) if typed == unknown => foreign::suggest(&mut error, typed),
+        Some(typed) if typed == unknown => other_tools::suggest(&mut error, typed),
         _ => {}
     }
     error
@@ -83,12 +85,12 @@ fn command() -> Command {
     root.help_template("{about}\n\n{usage-heading} {usage}{after-help}")
         .after_help(overview)
         .mut_args(|global| global.hide_short_help(true))
-        .mut_subcommands(|verb| shortened("regent", verb))
+        .mut_subcommands(|verb| with_short_help("regent", verb))
 }
 
 fn overview(root: &Command) -> String {
     let mut text = format!("{INCIDENT_TITLE}:\n");
-    for name in INCIDENT.split(' ') {
+    for name in INCIDENT_COMMANDS.split(' ') {
         let about = root.find_subcommand(name).and_then(Command::get_about);
         text.push_str(&format!("  {name:<12}{}\n", about.cloned().unwrap_or_default()));
     }
@@ -96,19 +98,19 @@ fn overview(root: &Command) -> String {
     for (title, verbs) in GROUPS {
         text.push_str(&format!("  {title:<19}{}\n", verbs.replace(' ', ", ")));
     }
-    format!("{text}\n{MORE}\n\n{}", root.get_after_help().cloned().unwrap_or_default())
+    format!("{text}\n{MORE_HELP_HINT}\n\n{}", root.get_after_help().cloned().unwrap_or_default())
 }
 
 /// Leaves the examples to `--help`.
-fn shortened(parent: &str, mut verb: Command) -> Command {
+fn with_short_help(parent: &str, mut verb: Command) -> Command {
     let path = format!("{parent} {}", verb.get_name());
-    if let Some((_, usage)) = USAGES.iter().find(|(of, _)| *of == path) {
+    if let Some((_, usage)) = SHORT_USAGES.iter().find(|(of, _)| *of == path) {
         verb = verb.override_usage(format!("{path} [OPTIONS] {usage}"));
     }
     let examples = verb.get_after_help().cloned().unwrap_or_default();
     verb.after_long_help(examples)
         .after_help("Use --help for the full help, including the global options.")
-        .mut_subcommands(|verb| shortened(&path, verb))
+        .mut_subcommands(|verb| with_short_help(&path, verb))
 }
 
 #[cfg(test)]
@@ -129,7 +131,7 @@ mod tests {
 
     #[test]
     fn each_verb_is_in_exactly_one_group() {
-        let groups = GROUPS.iter().map(|(_, verbs)| *verbs).chain([INCIDENT]);
+        let groups = GROUPS.iter().map(|(_, verbs)| *verbs).chain([INCIDENT_COMMANDS]);
         let mut grouped: Vec<_> = groups.flat_map(|verbs| verbs.split(' ')).collect();
         let root = Cli::command();
         let shown = root.get_subcommands().filter(|verb| !verb.is_hide_set());
@@ -148,7 +150,11 @@ mod tests {
             assert!(text.contains("regent help --all"), "{text}");
             let incident = text.lines().skip_while(|line| !line.starts_with(INCIDENT_TITLE));
             let line_count = incident.skip(1).take_while(|line| !line.is_empty()).count();
-            assert_eq!(line_count, INCIDENT.split(' ').count(), "a description wraps:\n{text}");
+            assert_eq!(
+                line_count,
+                INCIDENT_COMMANDS.split(' ').count(),
+                "a description wraps:\n{text}"
+            );
         }
     }
 

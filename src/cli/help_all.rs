@@ -6,7 +6,7 @@
 use clap::{Command, CommandFactory as _};
 
 use crate::args::Cli;
-use crate::help_groups::{GROUPS, INCIDENT, INCIDENT_TITLE};
+use crate::help_groups::{GROUPS, INCIDENT_COMMANDS, INCIDENT_TITLE};
 
 /// The column at which descriptions start. It leaves room for `members transfer-leader`.
 const DESCRIPTION_COLUMN: usize = 27;
@@ -15,14 +15,14 @@ const LINE_WIDTH: usize = 100;
 /// The list, in the form in which clap returns any help: an error that prints to stdout.
 pub fn as_help() -> clap::Error {
     Command::new("regent")
-        .override_help(text())
+        .override_help(command_list())
         .try_get_matches_from(["regent", "--help"])
         .expect_err("clap returns the help as an error")
 }
 
-fn text() -> String {
+fn command_list() -> String {
     let (root, mut text) = (Cli::command(), String::new());
-    for (title, names) in [(INCIDENT_TITLE, INCIDENT)].into_iter().chain(GROUPS) {
+    for (title, names) in [(INCIDENT_TITLE, INCIDENT_COMMANDS)].into_iter().chain(GROUPS) {
         text.push_str(&format!("{title}:\n"));
         for command in names.split(' ').filter_map(|name| root.find_subcommand(name)) {
             describe(&mut text, command.get_name(), command);

@@ -1,7 +1,7 @@
 //! The groups in which the overview and `regent help --all` list the commands.
 
 /// The first group. Only its commands have room for a description in the overview.
-pub const INCIDENT: &str =
+pub const INCIDENT_COMMANDS: &str =
     "status explain approvals approve deny failover switchover evacuate operations pause resume";
 pub const INCIDENT_TITLE: &str = "In an incident";
 

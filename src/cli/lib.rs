@@ -8,42 +8,42 @@
 //! verb is given, `regent-verbs` the verbs that only ask the cluster, and `regent-lab-cli` those of labs.
 
 pub mod args;
+pub mod backup_encryption;
 pub mod command;
 pub mod dispatch;
-mod foreign;
 mod help;
 mod help_all;
 mod help_groups;
+mod other_tools;
 pub mod reference;
-pub mod sealed;
 
 use std::process::ExitCode;
 use std::time::Duration;
 
-use regent_cli_base::{audit, private};
+use regent_cli_base::{audit, private_file};
 pub use regent_cli_base::{config, connect, context, duration, error, render};
 pub use regent_rpc::release::set_commit;
 pub use regent_verbs::{declare, follow};
 use regent_verbs::{instant, level};
 
 use crate::args::Cli;
-use crate::context::Context;
+use crate::context::CommandContext;
 
 /// Parses the command line, runs the verb, prints the error if there is one.
 pub fn main() -> ExitCode {
     regent_faults::begin();
-    end_without_memory();
-    if let Some(code) = as_fencer() {
+    install_out_of_memory_hook();
+    if let Some(code) = run_fencer_if_requested() {
         return code;
     }
     let cli = match help::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(error) => {
             // Help and version are answers, not errors; clap knows which stream each belongs to.
-            let code = if error.use_stderr() { error::Kind::Usage.exit_code() } else { 0 };
+            let code = if error.use_stderr() { error::CliErrorKind::Usage.exit_code() } else { 0 };
             return match error.print() {
                 Ok(()) => ExitCode::from(code),
-                Err(_) => ExitCode::from(error::Kind::Internal.exit_code()),
+                Err(_) => ExitCode::from(error::CliErrorKind::Internal.exit_code()),
             };
         }
     };
@@ -53,7 +53,7 @@ pub fn main() -> ExitCode {
 /// A thread that gets no memory for its start panics. With `RUST_BACKTRACE` the usual report needs memory
 /// too, and then hangs for good: the process would go on without that thread. So it ends, as after any other
 /// allocation that fails, and its unit starts it again.
-fn end_without_memory() {
+fn install_out_of_memory_hook() {
     let usual = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if panic
@@ -70,13 +70,13 @@ fn end_without_memory() {
 
 /// The fencer is started by an agent with arguments that it prints itself; it must not have the
 /// threads of a runtime, so it is told apart before anything else begins.
-fn as_fencer() -> Option<ExitCode> {
+fn run_fencer_if_requested() -> Option<ExitCode> {
     let mut words = std::env::args_os().skip(1);
     if words.next()? != "fencer" {
         return None;
     }
     regent_fencer::set_version(regent_rpc::release::version());
-    let outcome = match regent_fencer::Options::parse(words) {
+    let outcome = match regent_fencer::FencerOptions::parse(words) {
         Ok(options) => regent_fencer::run(&options).map_err(|error| {
             let causes = std::iter::successors(std::error::Error::source(&error), |it| it.source());
             causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
@@ -89,27 +89,27 @@ fn as_fencer() -> Option<ExitCode> {
             "hint: the fencer (the database's watchdog process) is normally started by an agent, \
              or as the command of a container; see `regent agent --help`"
         );
-        ExitCode::from(error::Kind::Usage.exit_code())
+        ExitCode::from(error::CliErrorKind::Usage.exit_code())
     }))
 }
 
 /// A thread that has done blocking work waits so long for more. Where the system allows no new thread, work
 /// waits for one that is there; with the usual ten seconds there may be none.
-const THREADS_KEPT: Duration = Duration::from_secs(24 * 3_600);
+const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_secs(24 * 3_600);
 
 fn run(cli: Cli) -> ExitCode {
-    let context = Context::new(cli.globals);
+    let context = CommandContext::new(cli.globals);
     if let Some(notice) = cli.notice {
         context.out.note(notice);
     }
     if matches!(cli.command, args::Command::Agent(_))
-        && let Err(error) = regent_fencer::capability::withhold()
+        && let Err(error) = regent_fencer::capability::disable_inheritance()
     {
         let what = "cannot prevent child processes from inheriting the agent's Linux capability";
         return context.fail(&error::CliError::internal(what).caused_by(error));
     }
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    let runtime = match builder.enable_all().thread_keep_alive(THREADS_KEPT).build() {
+    let runtime = match builder.enable_all().thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE).build() {
         Ok(runtime) => runtime,
         Err(error) => {
             let error =

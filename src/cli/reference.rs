@@ -16,10 +16,10 @@ pub fn markdown() -> String {
     );
     page.push_str("\n## Global options\n\n");
     for argument in root.get_arguments().filter(|argument| argument.is_global_set()) {
-        option(&mut page, argument);
+        write_option(&mut page, argument);
     }
     for verb in root.get_subcommands().filter(|verb| is_documented(verb)) {
-        section(&mut page, "regent", verb, 2);
+        write_command_section(&mut page, "regent", verb, 2);
     }
     page
 }
@@ -28,7 +28,7 @@ fn is_documented(verb: &Command) -> bool {
     !verb.is_hide_set() && verb.get_name() != "help"
 }
 
-fn section(page: &mut String, parent: &str, verb: &Command, depth: usize) {
+fn write_command_section(page: &mut String, parent: &str, verb: &Command, depth: usize) {
     let path = format!("{parent} {}", verb.get_name());
     let about = verb.get_long_about().or(verb.get_about()).map(ToString::to_string);
     page.push_str(&format!("\n{} `{path}`\n\n", "#".repeat(depth)));
@@ -47,17 +47,17 @@ fn section(page: &mut String, parent: &str, verb: &Command, depth: usize) {
         .collect();
     if !own.is_empty() {
         page.push('\n');
-        own.into_iter().for_each(|argument| option(page, argument));
+        own.into_iter().for_each(|argument| write_option(page, argument));
     }
     if let Some(examples) = verb.get_after_help() {
         page.push_str(&format!("\n```\n{}\n```\n", examples.to_string().trim_end()));
     }
     for child in children {
-        section(page, &path, child, depth + 1);
+        write_command_section(page, &path, child, depth + 1);
     }
 }
 
-fn option(page: &mut String, argument: &Arg) {
+fn write_option(page: &mut String, argument: &Arg) {
     let mut name = argument.to_string();
     if let Some(short) = argument.get_short() {
         name = format!("-{short}, {name}");
@@ -67,8 +67,9 @@ fn option(page: &mut String, argument: &Arg) {
     let defaults: Vec<_> =
         argument.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
     // A flag's default is always "false": that says nothing.
-    let is_said = defaults.iter().any(|value| !value.is_empty());
-    if is_said && argument.get_action().takes_values() && !argument.is_hide_default_value_set() {
+    let has_default = defaults.iter().any(|value| !value.is_empty());
+    if has_default && argument.get_action().takes_values() && !argument.is_hide_default_value_set()
+    {
         line.push_str(&format!(" (default `{}`)", defaults.join(",")));
     }
     if let Some(variable) = argument.get_env() {

@@ -15,7 +15,7 @@ pub const MAX_SYMPTOMS: usize = 2_000;
 /// The lines of a message. A pager shows no more.
 pub const MAX_LINES: usize = 12;
 /// The services that a message names.
-pub const MAX_NAMED: usize = 100;
+pub const MAX_LISTED_SERVICES: usize = 100;
 /// The length of a title or a line.
 pub const MAX_LINE_BYTES: usize = 600;
 
@@ -139,7 +139,7 @@ pub struct Symptom {
 
 /// The text of a notification. The log keeps sentences here, so that each retry sends the same text.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Message {
+pub struct AlertMessage {
     /// One line that stands alone.
     #[n(0)]
     pub title: String,
@@ -153,7 +153,7 @@ pub struct Message {
 
 /// What has happened to an alert.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Transition {
+pub enum AlertTransition {
     /// It has begun.
     #[n(0)]
     Opened,
@@ -168,7 +168,7 @@ pub enum Transition {
     Updated,
 }
 
-worded!(Transition {
+worded!(AlertTransition {
     Opened = "opened",
     Escalated = "escalated",
     Resolved = "resolved",
@@ -186,7 +186,7 @@ pub struct Notification {
     pub kind: AlertKind,
     /// What has happened.
     #[n(2)]
-    pub transition: Transition,
+    pub transition: AlertTransition,
     /// The alert's severity.
     #[n(3)]
     pub severity: AlertSeverity,
@@ -201,7 +201,7 @@ pub struct Notification {
     pub at: WallMs,
     /// The text.
     #[n(7)]
-    pub message: Message,
+    pub message: AlertMessage,
     /// The number of the alert's updates so far.
     #[n(8)]
     #[serde(skip)]
@@ -214,9 +214,9 @@ impl Notification {
         tag: impl std::fmt::Display,
         (kind, severity): (AlertKind, AlertSeverity),
         at: WallMs,
-        message: Message,
+        message: AlertMessage,
     ) -> Self {
-        let (alert, transition) = (format!("{}-{tag}", at.0), Transition::Opened);
+        let (alert, transition) = (format!("{}-{tag}", at.0), AlertTransition::Opened);
         let (escalated_from, update_count) = (None, None);
         Self {
             alert,
@@ -233,12 +233,17 @@ impl Notification {
 
     /// The next notification of the same alert. It names the same services, because receivers route by them.
     #[must_use]
-    pub fn then(&self, transition: Transition, at: WallMs, message: Message) -> Self {
-        let message = Message { services: self.message.services.clone(), ..message };
+    pub fn follow_up(
+        &self,
+        transition: AlertTransition,
+        at: WallMs,
+        message: AlertMessage,
+    ) -> Self {
+        let message = AlertMessage { services: self.message.services.clone(), ..message };
         let mut next = Self { transition, at, message, ..self.clone() };
         // An update has ended the former severity at each receiver.
-        next.escalated_from.take_if(|_| self.transition == Transition::Updated);
-        if transition == Transition::Escalated {
+        next.escalated_from.take_if(|_| self.transition == AlertTransition::Updated);
+        if transition == AlertTransition::Escalated {
             (next.escalated_from, next.severity) = (Some(self.severity), AlertSeverity::Critical);
         }
         next
@@ -246,8 +251,8 @@ impl Notification {
 
     /// The next notification of the same alert, with a new text and perhaps a new severity.
     #[must_use]
-    pub fn updated(&self, severity: AlertSeverity, at: WallMs, message: Message) -> Self {
-        let next = self.then(Transition::Updated, at, message);
+    pub fn updated(&self, severity: AlertSeverity, at: WallMs, message: AlertMessage) -> Self {
+        let next = self.follow_up(AlertTransition::Updated, at, message);
         Self {
             severity,
             escalated_from: Some(self.severity)
@@ -260,7 +265,7 @@ impl Notification {
 
     /// The same for each attempt, and on each node.
     pub fn id(&self) -> String {
-        let count = self.update_count.filter(|_| self.transition != Transition::Resolved);
+        let count = self.update_count.filter(|_| self.transition != AlertTransition::Resolved);
         let count = count.map(|count| format!("-{count}")).unwrap_or_default();
         format!("{}-{}{count}", self.alert, self.transition.as_str())
     }

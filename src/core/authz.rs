@@ -15,7 +15,7 @@ use crate::reason::fields_as_text;
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
 )]
-pub enum Role {
+pub enum AccessRole {
     /// A coordinator.
     #[n(0)]
     Node,
@@ -46,7 +46,7 @@ pub enum Role {
 }
 
 // As in a SPIFFE path.
-worded!(Role {
+worded!(AccessRole {
     Node = "node",
     Agent = "agent",
     Router = "router",
@@ -66,7 +66,7 @@ worded!(Role {
 )]
 pub struct UnknownRole(pub String);
 
-impl FromStr for Role {
+impl FromStr for AccessRole {
     type Err = UnknownRole;
     fn from_str(text: &str) -> Result<Self, UnknownRole> {
         Self::ALL
@@ -83,7 +83,7 @@ impl FromStr for Role {
 pub struct Principal {
     /// The role of the SPIFFE path.
     #[n(0)]
-    pub role: Role,
+    pub role: AccessRole,
     /// The rest of the SPIFFE path.
     #[n(1)]
     pub name: String,
@@ -91,19 +91,19 @@ pub struct Principal {
 
 impl Principal {
     /// A principal of `role` named `name`.
-    pub fn new(role: Role, name: impl Into<String>) -> Self {
+    pub fn new(role: AccessRole, name: impl Into<String>) -> Self {
         Self { role, name: name.into() }
     }
 
     /// The cluster acting by itself (expiry of leases, records).
     pub fn cluster() -> Self {
-        Self::new(Role::Node, "cluster")
+        Self::new(AccessRole::Node, "cluster")
     }
 
     /// Of an agent: its service and instance, from `<service>/<instance>`.
     pub fn instance(&self) -> Option<(ServiceName, InstanceName)> {
         let (service, instance) = self.name.rsplit_once('/')?;
-        let is_agent = self.role == Role::Agent;
+        let is_agent = self.role == AccessRole::Agent;
         is_agent.then(|| Some((service.parse().ok()?, instance.parse().ok()?)))?
     }
 
@@ -124,7 +124,7 @@ impl Principal {
         }
         // `01` would be node 1 where ids are compared, and another one where texts are.
         let is_id = name.parse::<u64>().is_ok_and(|id| id > 0 && id.to_string() == name);
-        if role == Role::Node && !is_id {
+        if role == AccessRole::Node && !is_id {
             return Err(SpiffeError::NodeId(name.to_owned()));
         }
         Ok(Self::new(role, name))
@@ -168,7 +168,7 @@ pub enum SpiffeError {
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
 )]
-pub enum Verb {
+pub enum Permission {
     /// Raft, forwarding and clock exchange among nodes.
     #[n(0)]
     Internal,
@@ -223,7 +223,7 @@ pub enum Verb {
 }
 
 // As in an audit record.
-worded!(Verb {
+worded!(Permission {
     Internal = "internal",
     StatusRead = "status.read",
     MembersRead = "members.read",
@@ -244,11 +244,11 @@ worded!(Verb {
 });
 
 /// The table of rights. What is not listed is denied.
-pub fn allows(role: Role, verb: Verb) -> bool {
-    use Verb as V;
+pub fn allows(role: AccessRole, verb: Permission) -> bool {
+    use Permission as V;
     match role {
-        Role::Node => matches!(verb, V::Internal | V::StatusRead | V::MembersRead),
-        Role::Agent => {
+        AccessRole::Node => matches!(verb, V::Internal | V::StatusRead | V::MembersRead),
+        AccessRole::Agent => {
             matches!(
                 verb,
                 V::StatusRead
@@ -259,15 +259,15 @@ pub fn allows(role: Role, verb: Verb) -> bool {
                     | V::OperationsRead
             )
         }
-        Role::Router => matches!(verb, V::StatusRead | V::ServicesRead | V::ElectionsRead),
-        Role::Client => {
+        AccessRole::Router => matches!(verb, V::StatusRead | V::ServicesRead | V::ElectionsRead),
+        AccessRole::Client => {
             matches!(verb, V::StatusRead | V::ElectionsRead | V::ElectionsLead | V::Sessions)
         }
-        Role::Observer => matches!(
+        AccessRole::Observer => matches!(
             verb,
             V::StatusRead | V::MembersRead | V::ServicesRead | V::ElectionsRead | V::OperationsRead
         ),
-        Role::Approver => matches!(
+        AccessRole::Approver => matches!(
             verb,
             V::StatusRead
                 | V::MembersRead
@@ -276,7 +276,7 @@ pub fn allows(role: Role, verb: Verb) -> bool {
                 | V::OperationsRead
                 | V::ApprovalsAnswer
         ),
-        Role::Auditor => matches!(
+        AccessRole::Auditor => matches!(
             verb,
             V::StatusRead
                 | V::MembersRead
@@ -285,7 +285,7 @@ pub fn allows(role: Role, verb: Verb) -> bool {
                 | V::AuditRead
                 | V::OperationsRead
         ),
-        Role::Operator => matches!(
+        AccessRole::Operator => matches!(
             verb,
             V::StatusRead
                 | V::MembersRead
@@ -299,7 +299,7 @@ pub fn allows(role: Role, verb: Verb) -> bool {
                 | V::OperationsRun
         ),
         // A person's certificate must never speak Raft, nor for an instance.
-        Role::Admin => !matches!(verb, V::Internal | V::InstanceSpeak),
+        AccessRole::Admin => !matches!(verb, V::Internal | V::InstanceSpeak),
     }
 }
 
@@ -309,8 +309,8 @@ mod tests {
 
     #[test]
     fn nobody_but_a_node_speaks_raft() {
-        for role in Role::ALL {
-            assert_eq!(allows(role, Verb::Internal), role == Role::Node, "{role}");
+        for role in AccessRole::ALL {
+            assert_eq!(allows(role, Permission::Internal), role == AccessRole::Node, "{role}");
         }
     }
 
@@ -324,6 +324,6 @@ mod tests {
         }
         assert!(Principal::from_spiffe("spiffe://here/node/10", "here").is_ok());
         let ok = Principal::from_spiffe("spiffe://here/agent/orders/pg1", "here");
-        assert_eq!(ok, Ok(Principal::new(Role::Agent, "orders/pg1")));
+        assert_eq!(ok, Ok(Principal::new(AccessRole::Agent, "orders/pg1")));
     }
 }

@@ -20,7 +20,7 @@ pub const DAY_MS: u64 = 86_400_000;
 /// Changes of offset that a zone carries: 32 years of summer time.
 pub const MAX_OFFSETS: usize = 64;
 /// The year 9999. Later instants are refused, so that no sum overflows.
-pub const LAST: WallMs = WallMs(253_370_764_800_000);
+pub const MAX_INSTANT: WallMs = WallMs(253_370_764_800_000);
 const DAY_MINUTES: u32 = 1_440;
 /// The longest time whose openings are listed.
 const MAX_DAYS: usize = 4_000;
@@ -29,7 +29,7 @@ const MAX_DAYS: usize = 4_000;
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
 )]
-pub struct Span {
+pub struct TimeSpan {
     /// The first instant.
     #[n(0)]
     pub from: WallMs,
@@ -38,9 +38,9 @@ pub struct Span {
     pub until: WallMs,
 }
 
-impl Span {
+impl TimeSpan {
     /// The span of this length that begins at `from`.
-    pub fn of(from: WallMs, length_ms: u64) -> Self {
+    pub fn starting_at(from: WallMs, length_ms: u64) -> Self {
         Self { from, until: WallMs(from.0.saturating_add(length_ms)) }
     }
 
@@ -50,7 +50,7 @@ impl Span {
     }
 
     /// The part that is in `other` too.
-    pub fn within(self, other: Self) -> Option<Self> {
+    pub fn intersection(self, other: Self) -> Option<Self> {
         let both = Self { from: self.from.max(other.from), until: self.until.min(other.until) };
         (both.from < both.until).then_some(both)
     }
@@ -60,7 +60,7 @@ impl Span {
         others.sort();
         let (mut rest, mut sum) = (self, 0);
         for other in others {
-            if let Some(part) = rest.within(other) {
+            if let Some(part) = rest.intersection(other) {
                 (rest.from, sum) = (part.until, sum + part.length_ms());
             }
         }
@@ -96,7 +96,7 @@ impl TimeZone {
 
 /// The same hours on some days of each week.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Weekly {
+pub struct WeeklySchedule {
     /// The days on which it opens, one bit for each of [`DAYS`].
     #[n(0)]
     pub days: u8,
@@ -111,24 +111,24 @@ pub struct Weekly {
     pub zone: TimeZone,
 }
 
-impl Weekly {
+impl WeeklySchedule {
     /// The names of its days.
     pub fn day_names(&self) -> Vec<&'static str> {
         (0..DAYS.len()).filter(|day| self.days >> day & 1 == 1).map(|day| DAYS[day]).collect()
     }
 
-    fn on(&self, day: u64) -> Option<Span> {
+    fn opening_on_day(&self, day: u64) -> Option<TimeSpan> {
         let to = u64::from(self.to_minute)
             + u64::from(if self.to_minute < self.from_minute { DAY_MINUTES } else { 0 });
         let at = |minute: u64| self.zone.instant_of(day * DAY_MS + minute * 60_000);
         // The first day of 1970 was a Thursday.
         (self.days >> ((day + 3) % 7) & 1 == 1)
-            .then(|| Span { from: at(self.from_minute.into()), until: at(to) })
+            .then(|| TimeSpan { from: at(self.from_minute.into()), until: at(to) })
     }
 }
 
 /// An instant as in RFC 3339, with milliseconds.
-pub fn utc(at: WallMs) -> String {
+pub fn format_utc(at: WallMs) -> String {
     let (days, ms) = (at.0 / 86_400_000, at.0 % 86_400_000);
     // Years that begin in March have their leap day last, and repeat after 146,097 days.
     let (era, day) = ((days + 719_468) / 146_097, (days + 719_468) % 146_097);
@@ -142,52 +142,52 @@ pub fn utc(at: WallMs) -> String {
 }
 
 /// Minutes after midnight, as a clock shows them.
-pub fn clock(minute: u32) -> String {
+pub fn format_time_of_day(minute: u32) -> String {
     format!("{:02}:{:02}", minute / 60, minute % 60)
 }
 
-impl fmt::Display for Weekly {
+impl fmt::Display for WeeklySchedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (from, to) = (clock(self.from_minute), clock(self.to_minute));
+        let (from, to) = (format_time_of_day(self.from_minute), format_time_of_day(self.to_minute));
         write!(f, "{} {from} to {to} {}", self.day_names().join(","), self.zone.name)
     }
 }
 
 /// When a window is open.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum When {
+pub enum WindowSchedule {
     /// One time.
     #[n(0)]
-    Once(#[n(0)] Span),
+    Once(#[n(0)] TimeSpan),
     /// Each week.
     #[n(1)]
-    Weekly(#[n(0)] Weekly),
+    Weekly(#[n(0)] WeeklySchedule),
 }
 
-impl When {
+impl WindowSchedule {
     /// Each opening that reaches into `span`, whole and in order.
-    pub fn openings(&self, span: Span) -> Vec<Span> {
-        let day = |at: WallMs| at.min(LAST).0 / DAY_MS;
+    pub fn openings(&self, span: TimeSpan) -> Vec<TimeSpan> {
+        let day = |at: WallMs| at.min(MAX_INSTANT).0 / DAY_MS;
         let mut all = match self {
             Self::Once(once) => vec![*once],
             Self::Weekly(weekly) => {
                 let days = day(span.from).saturating_sub(2)..=day(span.until) + 1;
-                days.take(MAX_DAYS).filter_map(|day| weekly.on(day)).collect()
+                days.take(MAX_DAYS).filter_map(|day| weekly.opening_on_day(day)).collect()
             }
         };
-        all.retain(|opening| opening.within(span).is_some());
+        all.retain(|opening| opening.intersection(span).is_some());
         all
     }
 
     /// The opening that holds `now`.
-    pub fn open_at(&self, now: WallMs) -> Option<Span> {
-        self.openings(Span::of(now, 1)).first().copied()
+    pub fn open_at(&self, now: WallMs) -> Option<TimeSpan> {
+        self.openings(TimeSpan::starting_at(now, 1)).first().copied()
     }
 
     /// That opening, or else the next one.
-    pub fn next(&self, now: WallMs) -> Option<Span> {
-        let reach = if matches!(self, Self::Once(_)) { LAST.0 } else { 15 * DAY_MS };
-        self.openings(Span::of(now, reach)).first().copied()
+    pub fn current_or_next_opening(&self, now: WallMs) -> Option<TimeSpan> {
+        let reach = if matches!(self, Self::Once(_)) { MAX_INSTANT.0 } else { 15 * DAY_MS };
+        self.openings(TimeSpan::starting_at(now, reach)).first().copied()
     }
 
     /// Whether it can be kept, and is open now or later.
@@ -196,21 +196,21 @@ impl When {
     /// What is wrong, and the fix.
     pub fn check(&self, now: WallMs) -> Result<(), (Reason, Reason)> {
         match self {
-            Self::Once(once) if once.until > LAST => {
+            Self::Once(once) if once.until > MAX_INSTANT => {
                 Err((reason!(window_ends_too_late), reason!(fix_end_sooner)))
             }
-            Self::Once(_) if self.next(now).is_none() => {
+            Self::Once(_) if self.current_or_next_opening(now).is_none() => {
                 Err((reason!(window_never_opens), reason!(fix_window_end)))
             }
             Self::Weekly(it) if it.from_minute >= DAY_MINUTES || it.to_minute > DAY_MINUTES => {
                 Err((reason!(time_outside_day), reason!(fix_time_of_day)))
             }
-            Self::Weekly(Weekly { zone, .. })
+            Self::Weekly(WeeklySchedule { zone, .. })
                 if zone.offsets.len() > MAX_OFFSETS || zone.name.len() > MAX_NAME_BYTES =>
             {
                 Err((reason!(time_zone_too_large), reason!(fix_time_zone)))
             }
-            Self::Weekly(_) if self.next(now).is_none() => {
+            Self::Weekly(_) if self.current_or_next_opening(now).is_none() => {
                 Err((reason!(window_never_opens), reason!(fix_weekly_window)))
             }
             _ => Ok(()),
@@ -224,14 +224,14 @@ mod tests {
 
     #[test]
     fn an_instant_is_written_in_utc() {
-        assert_eq!(utc(WallMs(0)), "1970-01-01T00:00:00.000Z");
-        assert_eq!(utc(WallMs(951_868_799_999)), "2000-02-29T23:59:59.999Z");
-        assert_eq!(utc(WallMs(4_107_542_400_001)), "2100-03-01T00:00:00.001Z");
+        assert_eq!(format_utc(WallMs(0)), "1970-01-01T00:00:00.000Z");
+        assert_eq!(format_utc(WallMs(951_868_799_999)), "2000-02-29T23:59:59.999Z");
+        assert_eq!(format_utc(WallMs(4_107_542_400_001)), "2100-03-01T00:00:00.001Z");
     }
 
     #[test]
     fn time_that_two_spans_cover_counts_once() {
-        let span = |from, until| Span { from: WallMs(from), until: WallMs(until) };
+        let span = |from, until| TimeSpan { from: WallMs(from), until: WallMs(until) };
         let others = vec![span(90, 200), span(15, 30), span(0, 20), span(16, 17)];
         assert_eq!(span(10, 100).covered_ms(others), 30);
     }

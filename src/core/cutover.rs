@@ -19,7 +19,7 @@ use crate::time::WallMs;
 
 /// How an upgraded copy gets the commits that arrive while it is made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Way {
+pub enum UpgradeMethod {
     /// It is upgraded first, and then follows by logical replication.
     #[n(0)]
     Logical,
@@ -30,7 +30,7 @@ pub enum Way {
 
 /// What the service gets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Goal {
+pub enum CutoverGoal {
     /// An earlier state.
     #[n(0)]
     Restore {
@@ -52,7 +52,7 @@ pub enum Goal {
         version: u32,
         /// How.
         #[n(1)]
-        way: Way,
+        way: UpgradeMethod,
     },
     /// The data that the last cutover has kept.
     #[n(2)]
@@ -62,7 +62,7 @@ pub enum Goal {
     Discard,
 }
 
-impl Goal {
+impl CutoverGoal {
     /// One word for people and the wire.
     pub const fn name(&self) -> &'static str {
         match self {
@@ -74,14 +74,14 @@ impl Goal {
     }
 
     /// Whether it gives acknowledged commits up.
-    pub const fn loses(&self) -> bool {
+    pub const fn loses_commits(&self) -> bool {
         !matches!(self, Self::Upgrade { .. })
     }
 }
 
 /// One history of an archive, as an operator names it: `3`, or `7312345678901234567/3`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct History {
+pub struct ArchiveHistory {
     /// PostgreSQL's system identifier. Each major upgrade begins another system, on timeline 1.
     #[n(0)]
     pub system: Option<u64>,
@@ -90,16 +90,16 @@ pub struct History {
     pub timeline: u32,
 }
 
-impl fmt::Display for History {
+impl fmt::Display for ArchiveHistory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.system.iter().try_for_each(|system| write!(f, "{system}/"))?;
         write!(f, "{}", self.timeline)
     }
 }
 
-fields_as_text!(History);
+fields_as_text!(ArchiveHistory);
 
-impl std::str::FromStr for History {
+impl std::str::FromStr for ArchiveHistory {
     type Err = std::num::ParseIntError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -110,7 +110,7 @@ impl std::str::FromStr for History {
 
 /// How far a cutover goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Depth {
+pub enum CutoverMode {
     /// The agents check it, and say what they would do.
     #[n(0)]
     DryRun,
@@ -126,7 +126,7 @@ pub enum Depth {
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
 )]
-pub enum Stage {
+pub enum CutoverPhase {
     /// Each agent checks its host.
     #[n(0)]
     Check,
@@ -153,7 +153,7 @@ pub enum Stage {
     Swap,
 }
 
-worded!(Stage {
+worded!(CutoverPhase {
     Check = "check",
     Build = "build",
     Copy = "copy",
@@ -166,7 +166,7 @@ worded!(Stage {
 
 /// The builder's copy, for the agents that copy it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Staged {
+pub struct StagedCopyInfo {
     /// Its server's port on the builder's host; 0: it cannot be copied yet.
     #[n(0)]
     pub port: u16,
@@ -196,11 +196,11 @@ pub struct CutoverOrder {
     /// The revision that began the cutover.
     pub id: Revision,
     /// What the service gets.
-    pub goal: Goal,
+    pub goal: CutoverGoal,
     /// How far the cutover goes.
-    pub depth: Depth,
+    pub depth: CutoverMode,
     /// Where it stands.
-    pub stage: Stage,
+    pub stage: CutoverPhase,
     /// The instance that makes the staged copy.
     pub builder: InstanceName,
     /// This instance has yet to report the stage.
@@ -210,7 +210,7 @@ pub struct CutoverOrder {
     /// This instance must keep its server stopped.
     pub halts: bool,
     /// The builder's copy.
-    pub staged: Staged,
+    pub staged: StagedCopyInfo,
     /// The first timeline that a restored copy may begin.
     pub timeline: u32,
     /// The cutover whose kept data [`Goal::Back`] means.
@@ -218,7 +218,7 @@ pub struct CutoverOrder {
     /// The history that an operator chose for a restore. It travels in its own field of the instruction,
     /// because older agents read the other fields by position.
     #[serde(skip)]
-    pub history: Option<History>,
+    pub history: Option<ArchiveHistory>,
     /// The backup that an operator chose for a restore. It travels as `history` does.
     #[serde(skip)]
     pub backup: Option<String>,
@@ -235,7 +235,7 @@ pub struct CutoverOrder {
 
 /// What became of an agent's part in a stage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Said {
+pub enum CutoverPhaseStatus {
     /// It goes on.
     #[n(0)]
     Progress(#[n(0)] String),
@@ -247,7 +247,7 @@ pub enum Said {
         notes: Vec<String>,
         /// The builder's copy.
         #[n(1)]
-        staged: Option<Staged>,
+        staged: Option<StagedCopyInfo>,
     },
     /// It cannot be done, for these reasons.
     #[n(2)]
@@ -262,13 +262,13 @@ pub struct CutoverReport {
     pub id: Revision,
     /// The stage.
     #[n(1)]
-    pub stage: Stage,
+    pub stage: CutoverPhase,
     /// The start of the agent. What an earlier start has made is gone.
     #[n(2)]
     pub nonce: Nonce,
     /// What became of its part.
     #[n(3)]
-    pub said: Said,
+    pub said: CutoverPhaseStatus,
 }
 
 impl CutoverOrder {
@@ -290,7 +290,7 @@ impl CutoverOrder {
     pub fn is_before(&self, taken: &Self) -> bool {
         // A discard is asked about before its `Build`, and has no later stage.
         let stage = |it: &Self| match (&it.goal, it.stage) {
-            (Goal::Discard, Stage::Build) => Stage::Ready,
+            (CutoverGoal::Discard, CutoverPhase::Build) => CutoverPhase::Ready,
             (_, stage) => stage,
         };
         let rank = |it: &Self| (it.id, stage(it), it.is_over, !it.is_due);
@@ -302,7 +302,7 @@ impl CutoverReport {
     /// [`Staged::is_archive_in_use`], if the report describes a copy.
     pub const fn is_archive_in_use(&self) -> Option<bool> {
         match &self.said {
-            Said::Done { staged: Some(staged), .. } => staged.is_archive_in_use,
+            CutoverPhaseStatus::Done { staged: Some(staged), .. } => staged.is_archive_in_use,
             _ => None,
         }
     }

@@ -5,29 +5,29 @@ use std::cmp::Reverse;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::calendar::When;
+use crate::calendar::WindowSchedule;
 use crate::id::{InstanceName, ServiceName};
 use crate::limits::{MAX_DRILL_STEPS, MAX_NAME_BYTES};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reason::fields_as_reason;
-use crate::spec::{InstanceSpec, Mode, ServiceSpec};
+use crate::spec::{InstanceSpec, ReplicationMode, ServiceSpec};
 use crate::state::moves::Area;
-use crate::state::version::{CUTOVERS_LEVEL, DRILLS_LEVEL, RECOVERY_LEVEL};
+use crate::state::version::{CUTOVERS_LEVEL, DISASTER_RECOVERY_LEVEL, DRILLS_LEVEL};
 use crate::time::WallMs;
 
 /// The longest cut. No order reaches an agent that is cut off, so a cut cannot be ended early.
 pub const MAX_CUT_SECONDS: u32 = 120;
 /// How long approvers have in a drill that names no time. The service takes no writes meanwhile.
-pub const USUAL_ANSWER_SECONDS: u32 = 120;
+pub const DEFAULT_APPROVAL_SECONDS: u32 = 120;
 /// The most time that a drill may give them.
-const MAX_ANSWER_SECONDS: u32 = 600;
+const MAX_APPROVAL_SECONDS: u32 = 600;
 /// The longest time of all stays together: the probe remembers each of its rows.
 const MAX_STAY_MS: u64 = 6 * 3_600_000;
 
 /// Where a switchover goes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Destination {
+pub enum SwitchoverDestination {
     /// The best standby in the region of the primary.
     #[n(0)]
     Near,
@@ -39,7 +39,7 @@ pub enum Destination {
     Region(#[n(0)] String),
 }
 
-impl Destination {
+impl SwitchoverDestination {
     /// The standby that it means while `primary` has the role: by priority, then by name.
     ///
     /// # Errors
@@ -51,12 +51,12 @@ impl Destination {
         is_ready: impl Fn(&InstanceSpec) -> bool,
     ) -> Result<InstanceName, Reason> {
         let is_meant = |one: &&InstanceSpec| match self {
-            Self::Near => spec.is_near(primary, &one.name),
+            Self::Near => spec.is_same_region(primary, &one.name),
             Self::Instance(name) => one.name == *name,
             Self::Region(region) => one.locality.region == *region,
         };
         let could =
-            |one: &&InstanceSpec| one.name != *primary && spec.may_lead(one) && is_ready(one);
+            |one: &&InstanceSpec| one.name != *primary && spec.can_be_primary(one) && is_ready(one);
         let best = spec
             .instances
             .iter()
@@ -73,7 +73,7 @@ impl Destination {
 
 /// What an agent does to its own instance for a drill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Fault {
+pub enum DrillFault {
     /// It kills the postmaster.
     #[n(0)]
     Kill,
@@ -96,7 +96,7 @@ pub enum Fault {
 
 /// The part of the primary's place that a drill loses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Extent {
+pub enum OutageExtent {
     /// Its zone.
     #[n(0)]
     Zone,
@@ -105,12 +105,12 @@ pub enum Extent {
     Region,
 }
 
-impl Extent {
+impl OutageExtent {
     /// The area of this primary.
     ///
     /// # Errors
     /// The declaration does not name it.
-    pub fn around(self, spec: &ServiceSpec, primary: &InstanceName) -> Result<Area, Reason> {
+    pub fn area_of(self, spec: &ServiceSpec, primary: &InstanceName) -> Result<Area, Reason> {
         let at = spec.instance(primary).map(|one| one.locality.clone()).unwrap_or_default();
         match self {
             Self::Zone if !at.zone.is_empty() => Ok(Area { region: at.region, zone: at.zone }),
@@ -124,13 +124,13 @@ impl Extent {
 
 /// One step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Step {
+pub enum DrillStep {
     /// A planned change of the primary.
     #[n(0)]
     Switchover {
         /// Where to.
         #[n(0)]
-        to: Destination,
+        to: SwitchoverDestination,
         /// It may go to an instance whose commits would wait for no standby.
         #[n(1)]
         unprotected: bool,
@@ -150,7 +150,7 @@ pub enum Step {
     Strike {
         /// Which.
         #[n(0)]
-        fault: Fault,
+        fault: DrillFault,
         /// Where; `None`: at the primary.
         #[n(1)]
         instance: Option<InstanceName>,
@@ -168,7 +168,7 @@ pub enum Step {
     Lose {
         /// The area.
         #[n(0)]
-        extent: Extent,
+        extent: OutageExtent,
         /// The time that approvers have, if a failover there would need them.
         #[n(1)]
         answer_seconds: u32,
@@ -178,13 +178,13 @@ pub enum Step {
     },
 }
 
-impl Step {
+impl DrillStep {
     /// How long it takes at least.
-    pub fn least_ms(&self) -> u64 {
+    pub fn min_duration_ms(&self) -> u64 {
         match self {
             Self::Stay { seconds }
             | Self::Strike {
-                fault: Fault::Cut { seconds } | Fault::CutReplication { seconds },
+                fault: DrillFault::Cut { seconds } | DrillFault::CutReplication { seconds },
                 ..
             } => u64::from(*seconds) * 1_000,
             _ => 0,
@@ -192,30 +192,34 @@ impl Step {
     }
 }
 
-impl Step {
+impl DrillStep {
     /// The step as a code with fields.
     pub fn reason(&self) -> Reason {
         match self {
-            Self::Switchover { to: Destination::Near, .. } => reason!(step_switchover_near),
-            Self::Switchover { to: Destination::Instance(to), .. } => reason!(step_switchover, to),
-            Self::Switchover { to: Destination::Region(region), .. } => {
+            Self::Switchover { to: SwitchoverDestination::Near, .. } => {
+                reason!(step_switchover_near)
+            }
+            Self::Switchover { to: SwitchoverDestination::Instance(to), .. } => {
+                reason!(step_switchover, to)
+            }
+            Self::Switchover { to: SwitchoverDestination::Region(region), .. } => {
                 reason!(step_switchover_to_region, region)
             }
             Self::Stay { seconds } => reason!(step_stay, seconds),
             Self::Home => reason!(step_home),
             Self::Restore { recipe } => reason!(step_restore, recipe),
-            Self::Lose { extent: Extent::Zone, .. } => reason!(step_lose_zone),
-            Self::Lose { extent: Extent::Region, .. } => reason!(step_lose_region),
+            Self::Lose { extent: OutageExtent::Zone, .. } => reason!(step_lose_zone),
+            Self::Lose { extent: OutageExtent::Region, .. } => reason!(step_lose_region),
             Self::Strike { fault, instance } => {
                 let usual = match fault {
-                    Fault::CutReplication { .. } => reason!(a_standby),
+                    DrillFault::CutReplication { .. } => reason!(a_standby),
                     _ => reason!(the_primary),
                 };
                 let instance = instance.as_ref().map_or(usual, |it| it.as_str().into());
                 match fault {
-                    Fault::Kill => reason!(step_kill, instance),
-                    Fault::Cut { seconds } => reason!(step_cut, instance, seconds),
-                    Fault::CutReplication { seconds } => {
+                    DrillFault::Kill => reason!(step_kill, instance),
+                    DrillFault::Cut { seconds } => reason!(step_cut, instance, seconds),
+                    DrillFault::CutReplication { seconds } => {
                         reason!(step_cut_replication, instance, seconds)
                     }
                 }
@@ -224,11 +228,11 @@ impl Step {
     }
 }
 
-fields_as_reason!(Step);
+fields_as_reason!(DrillStep);
 
 /// What a recovery has to meet; `None`: anything.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Targets {
+pub struct RecoveryTargets {
     /// The longest time without a write.
     #[n(0)]
     pub rto_ms: Option<u64>,
@@ -237,7 +241,7 @@ pub struct Targets {
     pub rpo_ms: Option<u64>,
 }
 
-impl Targets {
+impl RecoveryTargets {
     /// What these figures miss. A loss that is not known misses each target.
     pub fn missed_by(self, gap_ms: u64, lost_ms: Option<u64>) -> Vec<Reason> {
         let both = [("rto_ms", self.rto_ms, Some(gap_ms)), ("rpo_ms", self.rpo_ms, lost_ms)];
@@ -253,7 +257,7 @@ impl Targets {
 
 /// Three values that can end a drill. A plan has the limits, a report the worst values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Guards {
+pub struct DrillGuards {
     /// The replay lag of a standby, outside of role changes.
     #[n(0)]
     pub lag_ms: u64,
@@ -265,9 +269,10 @@ pub struct Guards {
     pub probe_gap_ms: u64,
 }
 
-impl Guards {
+impl DrillGuards {
     /// The limits of a plan that names none.
-    pub const USUAL: Self = Self { lag_ms: 2_000, probe_errors_percent: 20, probe_gap_ms: 15_000 };
+    pub const DEFAULT: Self =
+        Self { lag_ms: 2_000, probe_errors_percent: 20, probe_gap_ms: 15_000 };
 
     /// Each value with its name.
     pub fn named(self) -> [(&'static str, u64); 3] {
@@ -279,7 +284,7 @@ impl Guards {
     }
 
     /// The first of these limits that `worst` passes.
-    pub fn red(self, worst: Self) -> Option<Reason> {
+    pub fn first_exceeded(self, worst: Self) -> Option<Reason> {
         let ((name, limit), (_, value)) =
             self.named().into_iter().zip(worst.named()).find(|(limit, value)| value.1 > limit.1)?;
         Some(reason!(guard_red, name, value, limit))
@@ -288,7 +293,7 @@ impl Guards {
 
 /// What a probe has seen since the drill began.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Measured {
+pub struct DrillMeasurements {
     /// Rows that were acknowledged.
     #[n(0)]
     pub acked_count: u64,
@@ -306,12 +311,12 @@ pub struct Measured {
     pub error: String,
     /// What is missing in the end; `None`: the probe has not counted.
     #[n(5)]
-    pub lost: Option<Lost>,
+    pub lost: Option<LostRows>,
 }
 
 /// Acknowledged rows that are gone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Lost {
+pub struct LostRows {
     /// How many.
     #[n(0)]
     pub row_count: u64,
@@ -322,7 +327,7 @@ pub struct Lost {
 
 /// A drill as people write it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Plan {
+pub struct DrillPlan {
     /// Its name. A name runs once in each opening of its window.
     #[n(0)]
     pub name: String,
@@ -331,49 +336,50 @@ pub struct Plan {
     pub service: ServiceName,
     /// When steps may begin; `None`: at any time.
     #[n(2)]
-    pub window: Option<When>,
+    pub window: Option<WindowSchedule>,
     /// What it has to meet. The tier of the service fills in what is missing.
     #[n(3)]
-    pub targets: Targets,
+    pub targets: RecoveryTargets,
     /// What ends it early.
     #[n(4)]
-    pub guards: Guards,
+    pub guards: DrillGuards,
     /// The steps. The way home follows them in any case.
     #[n(5)]
-    pub steps: Vec<Step>,
+    pub steps: Vec<DrillStep>,
 }
 
 /// A field, what is wrong with it, and the fix.
-pub type Mistake = (String, Reason, Reason);
+pub type DrillPlanError = (String, Reason, Reason);
 
-impl Plan {
+impl DrillPlan {
     /// Whether it restores a backup. Such a plan has no other step.
     pub fn is_restore(&self) -> bool {
-        self.steps.iter().any(|step| matches!(step, Step::Restore { .. }))
+        self.steps.iter().any(|step| matches!(step, DrillStep::Restore { .. }))
     }
 
     /// The feature level that its steps need.
     pub fn level(&self) -> u32 {
-        let level = |step: &Step| match step {
-            Step::Lose { .. } | Step::Strike { fault: Fault::CutReplication { .. }, .. } => {
-                RECOVERY_LEVEL
+        let level = |step: &DrillStep| match step {
+            DrillStep::Lose { .. }
+            | DrillStep::Strike { fault: DrillFault::CutReplication { .. }, .. } => {
+                DISASTER_RECOVERY_LEVEL
             }
-            Step::Restore { .. } => CUTOVERS_LEVEL,
+            DrillStep::Restore { .. } => CUTOVERS_LEVEL,
             _ => DRILLS_LEVEL,
         };
         self.steps.iter().map(level).fold(DRILLS_LEVEL, u32::max)
     }
 
     /// How long it takes at least.
-    pub fn least_ms(&self) -> u64 {
-        self.steps.iter().map(Step::least_ms).sum()
+    pub fn min_duration_ms(&self) -> u64 {
+        self.steps.iter().map(DrillStep::min_duration_ms).sum()
     }
 
     /// Checks what can be checked without a cluster.
     ///
     /// # Errors
     /// The first mistake.
-    pub fn check(&self, now: WallMs) -> Result<(), Mistake> {
+    pub fn check(&self, now: WallMs) -> Result<(), DrillPlanError> {
         let wrong = |field: &str, problem, fix| Err((field.to_owned(), problem, fix));
         if self.name.is_empty()
             || self.name.len() > MAX_NAME_BYTES
@@ -387,15 +393,16 @@ impl Plan {
         if self.steps.len() > MAX_DRILL_STEPS {
             return wrong("steps", reason!(too_many), reason!(fix_at_most, most = MAX_DRILL_STEPS));
         }
-        if self.steps.iter().all(|step| matches!(step, Step::Home | Step::Stay { .. })) {
+        if self.steps.iter().all(|step| matches!(step, DrillStep::Home | DrillStep::Stay { .. })) {
             return wrong("steps", reason!(steps_rehearse_nothing), reason!(fix_add_step));
         }
         let is_named = |recipe: &str| (1..=MAX_NAME_BYTES).contains(&recipe.len());
-        let is_alone = matches!(&self.steps[..], [Step::Restore { recipe }] if is_named(recipe));
+        let is_alone =
+            matches!(&self.steps[..], [DrillStep::Restore { recipe }] if is_named(recipe));
         if self.is_restore() && !is_alone {
             return wrong("steps", reason!(restore_not_alone), reason!(fix_split));
         }
-        if self.least_ms() > MAX_STAY_MS {
+        if self.min_duration_ms() > MAX_STAY_MS {
             return wrong("steps", reason!(steps_too_long), reason!(fix_shorter_stay));
         }
         if self.guards.probe_errors_percent > 100 {
@@ -405,21 +412,23 @@ impl Plan {
                 reason!(fix_zero_to_100),
             );
         }
-        let waits_long = |step: &Step| match step {
-            Step::Lose { answer_seconds, .. } => !(1..=MAX_ANSWER_SECONDS).contains(answer_seconds),
+        let waits_long = |step: &DrillStep| match step {
+            DrillStep::Lose { answer_seconds, .. } => {
+                !(1..=MAX_APPROVAL_SECONDS).contains(answer_seconds)
+            }
             _ => false,
         };
         if let Some(at) = self.steps.iter().position(waits_long) {
-            let fix = reason!(fix_one_to, most = MAX_ANSWER_SECONDS);
+            let fix = reason!(fix_one_to, most = MAX_APPROVAL_SECONDS);
             return wrong(
                 &format!("steps[{at}].answer_seconds"),
                 reason!(answer_time_too_long),
                 fix,
             );
         }
-        let is_long = |step: &Step| match step {
-            Step::Strike {
-                fault: Fault::Cut { seconds } | Fault::CutReplication { seconds },
+        let is_long = |step: &DrillStep| match step {
+            DrillStep::Strike {
+                fault: DrillFault::Cut { seconds } | DrillFault::CutReplication { seconds },
                 ..
             } => !(1..=MAX_CUT_SECONDS).contains(seconds),
             _ => false,
@@ -438,10 +447,13 @@ impl Plan {
     ///
     /// # Errors
     /// The first mistake.
-    pub fn fits(&self, spec: &ServiceSpec) -> Result<(), Mistake> {
+    pub fn check_against_spec(&self, spec: &ServiceSpec) -> Result<(), DrillPlanError> {
         for (at, step) in self.steps.iter().enumerate() {
-            let tries: Vec<_> =
-                spec.instances.iter().map(|one| step.aim(spec, &one.name, &one.name)).collect();
+            let tries: Vec<_> = spec
+                .instances
+                .iter()
+                .map(|one| step.target_instance(spec, &one.name, &one.name))
+                .collect();
             let longest = tries
                 .iter()
                 .filter_map(|it| it.as_ref().err())
@@ -458,19 +470,21 @@ impl Plan {
     }
 }
 
-impl Step {
+impl DrillStep {
     /// The instance that it acts on while `primary` has the role.
     ///
     /// # Errors
     /// Why there is none.
-    pub fn aim(
+    pub fn target_instance(
         &self,
         spec: &ServiceSpec,
         primary: &InstanceName,
         home: &InstanceName,
     ) -> Result<InstanceName, Reason> {
         let protected = |to: InstanceName, unprotected: bool| {
-            if spec.policy.mode == Mode::Quorum && spec.peers(&to).next().is_none() && !unprotected
+            if spec.policy.mode == ReplicationMode::Quorum
+                && spec.sync_candidates(&to).next().is_none()
+                && !unprotected
             {
                 return Err(reason!(destination_unprotected, instance = to));
             }
@@ -481,25 +495,31 @@ impl Step {
                 protected(to.choose(spec, primary, |_| true)?, *unprotected)
             }
             Self::Lose { extent, unprotected, .. } => {
-                let area = extent.around(spec, primary)?;
+                let area = extent.area_of(spec, primary)?;
                 let left = spec
                     .instances
                     .iter()
-                    .filter(|it| spec.may_lead(it) && !area.holds(&it.locality));
+                    .filter(|it| spec.can_be_primary(it) && !area.contains(&it.locality));
                 let best = left.max_by_key(|one| {
-                    let rank = Reverse(spec.policy.placement.rank(&one.locality.region));
-                    (spec.is_near(primary, &one.name), rank, one.priority, Reverse(&one.name))
+                    let rank = Reverse(spec.policy.placement.region_rank(&one.locality.region));
+                    (
+                        spec.is_same_region(primary, &one.name),
+                        rank,
+                        one.priority,
+                        Reverse(&one.name),
+                    )
                 });
                 protected(
                     best.ok_or_else(|| reason!(no_standby_outside, area))?.name.clone(),
                     *unprotected,
                 )
             }
-            Self::Strike { fault: Fault::CutReplication { .. }, instance } => {
+            Self::Strike { fault: DrillFault::CutReplication { .. }, instance } => {
                 let is_meant = |name: &InstanceName| instance.as_ref().is_none_or(|it| it == name);
                 let names = spec.instances.iter().map(|one| &one.name);
                 let standbys = names.filter(|name| *name != primary && is_meant(name));
-                let farthest = standbys.max_by_key(|name| (!spec.is_near(primary, name), *name));
+                let farthest =
+                    standbys.max_by_key(|name| (!spec.is_same_region(primary, name), *name));
                 farthest.cloned().ok_or(reason!(no_such_standby))
             }
             Self::Home => Ok(home.clone()),

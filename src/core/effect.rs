@@ -7,27 +7,27 @@ use std::sync::Arc;
 
 use crate::id::{ElectionName, PartitionName, Revision, ServiceName, SessionId};
 use crate::reply::Reply;
-use crate::state::annex::Annex;
 use crate::state::audit::AuditRecord;
-use crate::state::cutover::row::Cutover;
-use crate::state::drills::Drill;
+use crate::state::cutover::row::CutoverRow;
+use crate::state::drills::DrillRow;
 use crate::state::election::Election;
-use crate::state::pair::row::Pair;
+use crate::state::extras::ServiceExtras;
+use crate::state::maintenance::Maintenance;
+use crate::state::pair::row::PairRow;
 use crate::state::partition::Partition;
-use crate::state::role::row::{Operation, ServiceRole};
-use crate::state::service::Service;
-use crate::state::upkeep::Upkeep;
-use crate::state::verification::Verifications;
+use crate::state::role::row::{RoleOperation, ServiceRole};
+use crate::state::service::DeclaredService;
+use crate::state::verification::VerificationList;
 
 /// Everything one applied entry did.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Applied {
+pub struct AppliedEntry {
     /// The entry's index.
     pub revision: Revision,
     /// What the proposer is told.
     pub reply: Reply,
     /// Rows that changed, each once with its final value, by table and key.
-    pub changes: Vec<Change>,
+    pub changes: Vec<RowChange>,
     /// What happened to session clocks.
     pub clocks: Vec<ClockEffect>,
     /// Records appended to the audit chain.
@@ -36,9 +36,9 @@ pub struct Applied {
 
 /// One row's new value; `None` when it is gone.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Change {
+pub enum RowChange {
     /// A service.
-    Service(ServiceName, Option<Arc<Service>>),
+    Service(ServiceName, Option<Arc<DeclaredService>>),
     /// An election: its holder, value or queue.
     Election(ElectionName, Option<Arc<Election>>),
     /// A partition of a service.
@@ -46,26 +46,26 @@ pub enum Change {
     /// A service's role: its primary, sets, fence, instances.
     Role(ServiceName, Option<Arc<ServiceRole>>),
     /// An operation of a service; its id is the revision that began it.
-    Operation(ServiceName, Revision, Option<Arc<Operation>>),
+    Operation(ServiceName, Revision, Option<Arc<RoleOperation>>),
     /// A step of a drill has begun or ended.
-    Drill(ServiceName, Arc<Drill>),
+    Drill(ServiceName, Arc<DrillRow>),
     /// Settings and work of a service.
-    Upkeep(ServiceName, Option<Arc<Upkeep>>),
+    Maintenance(ServiceName, Option<Arc<Maintenance>>),
     /// The cluster row: incarnation, timing, feature level, members' boots.
     Cluster,
     /// A new incarnation: every watch, session and lease of before is void.
     Incarnation,
     /// A pair. Where it is gone, its last row says which sites it had.
-    Pair(Arc<Pair>),
+    Pair(Arc<PairRow>),
     /// The newest cutover of a service.
-    Cutover(ServiceName, Option<Arc<Cutover>>),
+    Cutover(ServiceName, Option<Arc<CutoverRow>>),
     /// The annex of a service.
-    Annex(ServiceName, Option<Arc<Annex>>),
+    Extras(ServiceName, Option<Arc<ServiceExtras>>),
     /// The verifications of a service, and of its pair.
-    Verifications(ServiceName, Verifications),
+    Verifications(ServiceName, VerificationList),
 }
 
-impl Change {
+impl RowChange {
     /// The service whose rows it touches. A partition is no row of a role.
     pub fn service(&self) -> Option<&ServiceName> {
         match self {
@@ -74,9 +74,9 @@ impl Change {
             | Self::Operation(name, _, _)
             | Self::Drill(name, _)
             | Self::Cutover(name, _)
-            | Self::Annex(name, _)
+            | Self::Extras(name, _)
             | Self::Verifications(name, _)
-            | Self::Upkeep(name, _) => Some(name),
+            | Self::Maintenance(name, _) => Some(name),
             Self::Pair(..)
             | Self::Partition(..)
             | Self::Election(..)

@@ -5,7 +5,7 @@
 use minicbor::{Decode, Decoder, Encode, decode};
 use serde::{Deserialize, Serialize};
 
-use crate::reason::{Field, Value, fields_as_text};
+use crate::reason::{ReasonField, Value, fields_as_text};
 use std::borrow::Borrow;
 use std::fmt;
 use std::str::FromStr;
@@ -26,7 +26,7 @@ macro_rules! number {
                 self.0.fmt(f)
             }
         }
-        impl Field for $name {
+        impl ReasonField for $name {
             fn value(&self) -> Value {
                 Value::Number(self.0)
             }
@@ -266,11 +266,11 @@ pub struct Locality {
 
 impl Locality {
     /// Whether this place lies in `wanted`; its empty parts want nothing.
-    pub fn within(&self, wanted: &Self) -> bool {
-        let fits = |wanted: &str, here: &str| wanted.is_empty() || wanted == here;
-        fits(&wanted.region, &self.region)
-            && fits(&wanted.zone, &self.zone)
-            && fits(&wanted.host, &self.host)
+    pub fn within(&self, required: &Self) -> bool {
+        let fits = |required: &str, here: &str| required.is_empty() || required == here;
+        fits(&required.region, &self.region)
+            && fits(&required.zone, &self.zone)
+            && fits(&required.host, &self.host)
     }
 }
 

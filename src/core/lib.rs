@@ -27,7 +27,7 @@
 //! order · S14 the audit chain holds every change and every refused attempt · S15 rights.
 
 #[macro_use]
-mod worded;
+mod string_enum;
 
 pub mod agent;
 pub mod alert;

@@ -27,7 +27,7 @@ pub const MAX_ELECTIONS: usize = 200_000;
 pub const MAX_CANDIDATES: usize = 1_024;
 /// Client lanes whose last reply is remembered; of the principal with the most lanes the one idle
 /// longest is forgotten first.
-pub const MAX_CLIENT_LANES: usize = 65_536;
+pub const MAX_IDEMPOTENCY_SLOTS: usize = 65_536;
 /// Audit records kept in memory and snapshots; older ones live in the node's history store.
 pub const AUDIT_WINDOW: usize = 10_000;
 /// Refused attempts in one entry; more of one second are counted, not listed.
@@ -36,9 +36,9 @@ pub const MAX_REFUSALS_PER_ENTRY: usize = 64;
 pub const MAX_TEXT_BYTES: usize = 1_024;
 /// Highest clock-rate difference between two machines that leases survive (rho, protocol.md A1),
 /// in parts per million: 1 %.
-pub const RHO_PPM: u64 = 10_000;
+pub const MAX_CLOCK_DRIFT_PPM: u64 = 10_000;
 /// A clock difference above this is alarmed (0.2 %), long before [`RHO_PPM`] is reached.
-pub const RHO_ALARM_PPM: u64 = 2_000;
+pub const CLOCK_DRIFT_ALARM_PPM: u64 = 2_000;
 /// How long a host's clock may stop while its peers' run (protocol.md A1), in milliseconds.
 pub const PAUSE_MARGIN_MS: u64 = 250;
 /// After this long without a renewal that names it, a granted lease is given to the next (C8).
@@ -47,7 +47,7 @@ pub const GRANT_TIMEOUT_MS: u64 = 2_000;
 pub const MAX_GRANTS_PER_ENTRY: usize = 1_000;
 /// How long a ttl a new life of the cluster waits out at least before it grants anything: the usual
 /// one, and half as much again, for sessions that the state it begins with knows nothing of.
-pub const LEAST_HOLD_MS: u64 = 15_000;
+pub const MIN_INCARNATION_WAIT_MS: u64 = 15_000;
 /// How long a primary may outlive an agent that was stopped on purpose, in milliseconds (protocol.md E6).
 /// A package upgrade or a restart on a busy host fits into it.
 pub const AGENT_GRACE_MS: u64 = 30_000;
@@ -57,7 +57,7 @@ pub const MAX_TTL_MS: u64 = 86_400_000;
 /// election copies and hashes its row.
 pub const MAX_QUEUE_BYTES: usize = 256 * 1024;
 /// Elections that one session may lead or wait in: bounds what the end of one session costs.
-pub const MAX_PLACES_PER_SESSION: usize = 4_096;
+pub const MAX_ELECTIONS_PER_SESSION: usize = 4_096;
 /// Nodes whose starts are remembered: far above any membership; ids are never reused, so rows of
 /// nodes long gone stay.
 pub const MAX_NODES: usize = 1_024;
@@ -92,13 +92,13 @@ pub const MAX_APPROVERS: usize = 32;
 /// Moves that are kept, with those that are over.
 pub const MAX_MOVES: usize = 64;
 /// Operations that one move can run at the same time.
-pub const MAX_PARALLEL: u32 = 64;
+pub const MAX_PARALLEL_OPERATIONS: u32 = 64;
 /// How long the clock of a primary may stand still during its hold, in all (K6).
-pub const HOLD_PAUSES_MS: u64 = 1_000;
+pub const FAILSAFE_PAUSE_MARGIN_MS: u64 = 1_000;
 /// Windows that are kept, with those that are over.
 pub const MAX_WINDOWS: usize = 256;
 /// Names in the selector of a window, and tags of a service.
-pub const MAX_SELECTED: usize = 64;
+pub const MAX_SELECTOR_NAMES: usize = 64;
 /// Drills that are kept. The audit chain has the outcomes of older ones.
 pub const MAX_DRILLS: usize = 256;
 /// Steps of a drill.

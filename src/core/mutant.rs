@@ -22,7 +22,7 @@ pub enum Mutant {
     /// D, Covered: names are in force as soon as they are written.
     CoveredByNewTransaction,
     /// D: a receipt is sent before what it promises is on disk, the order to promise it included.
-    PledgeSynced,
+    PromiseSynced,
     /// B, S4: a directive below the highest is obeyed.
     LowerDirectiveRefused,
     /// B: any start is accepted.
@@ -173,7 +173,7 @@ pub enum Mutant {
     /// The voters survive the loss of an area that has half of them.
     MajorityOutside,
     /// The leader hands over to a preferred region at once.
-    SeatAfterCalm,
+    LeaderMovesWhenIdle,
     /// A switchover is fenced however far its candidate is behind.
     CatchUpFirst,
     /// A switchover to another region waits for no standby there.
@@ -319,7 +319,7 @@ pub enum Mutant {
     /// N9: a candidate that has noted its grant counts as told to promote, although no call was sent.
     SparesUntold,
     /// N9: a candidate is spared although its driver was told to promote it.
-    KillsTold,
+    KillsPromotingCandidate,
     /// H11: a primary that still runs is fenced before the approval request.
     RunningPrimaryAsks,
     /// N12: the loss bound excuses the candidate of a switchover.
@@ -341,7 +341,7 @@ pub enum Mutant {
     /// S4: a guard admits every epoch.
     GuardCompares,
     /// F6: a container's fencer takes its request for a kill as the proof, without the keeper's answer.
-    KeeperFindsNone,
+    SupervisorFindsNone,
     /// F7: each free lock proves the end of the earlier fencer, also the lock of a snapshot.
     SameLock,
     /// F7: a restart of the container turns a doubt about an earlier fencer into a proof.

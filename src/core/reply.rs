@@ -10,7 +10,7 @@ use crate::id::{Epoch, Incarnation, NodeId, RenewalNumber, Revision, SessionId};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reason::fields_as_text;
-use crate::state::numbered;
+use crate::state::cbor_codec;
 
 /// The answer to one command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -479,7 +479,7 @@ impl Reply {
     pub fn to_forwarded(&self) -> Vec<u8> {
         let mut bytes = postcard::to_stdvec(self).expect("a reply has no type postcard refuses");
         if matches!(self, Self::Rejected(_)) {
-            numbered::append(&mut bytes, self);
+            cbor_codec::append(&mut bytes, self);
         }
         bytes
     }
@@ -490,7 +490,7 @@ impl Reply {
     /// The positional form cannot be read.
     pub fn from_forwarded(bytes: &[u8]) -> postcard::Result<Self> {
         let (plain, rest) = postcard::take_from_bytes(bytes)?;
-        let coded = (!rest.is_empty()).then(|| numbered::decode(rest).ok()).flatten();
+        let coded = (!rest.is_empty()).then(|| cbor_codec::decode(rest).ok()).flatten();
         Ok(coded.map_or(plain, |(coded, _)| coded))
     }
 

@@ -5,9 +5,9 @@
 //! `spec/validate.rs` and `spec/survival.rs`, the words of each choice in `spec/words.rs`.
 
 mod approvals;
-mod ask;
-mod bypass;
+mod choices;
 mod detection;
+mod failover_approval;
 mod follow;
 mod keys;
 mod level;
@@ -21,26 +21,26 @@ mod secrets;
 mod secrets_tests;
 mod settings;
 mod survival;
+mod unsafe_settings;
 mod validate;
 mod verify;
 mod weights;
-mod words;
 
-pub use approvals::Approvals;
-pub use ask::AskBefore;
-pub use bypass::{BYPASSES, Bypass, Countermeasure};
-pub use detection::{Check, Detection};
-pub use follow::Follow;
-pub use keys::{Declared, KeyChange, is_privileged};
+pub use approvals::ApprovalPolicy;
+pub use choices::{InvalidChoice, StringChoice};
+pub use detection::{DetectionTimeouts, HealthCheckQuery};
+pub use failover_approval::FailoverApproval;
+pub use follow::FollowPolicy;
+pub use keys::{KeyChange, ServiceDeclaration, is_privileged};
 pub use pair::{PairSpec, PartitionSpec};
 pub use placement::{LAST_TIER, OnRpo, Placement, SyncScope};
-pub use policy_key::{KeyKind, KeyValue, Keys, PolicyKey};
+pub use policy_key::{KeyKind, KeyValue, KeyValues, PolicyKey};
 pub use policy_keys::POLICY_KEYS;
-pub use secrets::{HIDDEN, Setting, has_reference};
-pub use settings::{InstanceSettings, Parameters, Settings};
+pub use secrets::{SECRET_PLACEHOLDER, SettingContext, has_secret_reference};
+pub use settings::{InstanceSettings, Parameters, ServiceSettings};
+pub use unsafe_settings::{Countermeasure, UNSAFE_SETTINGS, UnsafeSetting};
 pub use verify::VerifyPolicy;
 pub use weights::ReadWeights;
-pub use words::{Choice, WordError};
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -48,7 +48,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{InstanceName, Locality, PartitionName, ServiceName};
 use crate::reason::Reason;
 use crate::state::legacy;
-use crate::timing::TtlAsk;
+use crate::timing::TtlRequest;
 
 /// A service as declared.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -61,7 +61,7 @@ pub struct ServiceSpec {
     pub description: String,
     /// What runs it.
     #[n(2)]
-    pub engine: Engine,
+    pub engine: EngineKind,
     /// One primary, or one owner per partition.
     #[n(3)]
     pub topology: TopologyKind,
@@ -81,7 +81,7 @@ pub const TESTED_POSTGRES: std::ops::RangeInclusive<u32> = 13..=18;
 
 /// Which engine an agent drives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Engine {
+pub enum EngineKind {
     /// PostgreSQL 13 to 18.
     #[n(0)]
     Postgres,
@@ -125,11 +125,11 @@ pub struct InstanceSpec {
 /// How a service is to be run. Defaults are protocol.md's. [`POLICY_KEYS`] has the key of each field, and
 /// [`legacy`] the positional form.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-#[serde(from = "legacy::policy::Stored", into = "legacy::policy::Stored")]
+#[serde(from = "legacy::policy::StoredPolicy", into = "legacy::policy::StoredPolicy")]
 pub struct Policy {
     /// Lease mode or quorum mode (protocol.md A).
     #[n(0)]
-    pub mode: Mode,
+    pub mode: ReplicationMode,
     /// The primary's lease, in milliseconds; checked against C6.
     #[n(1)]
     pub ttl_ms: u64,
@@ -153,10 +153,10 @@ pub struct Policy {
     pub loss_bound: LossBound,
     /// How far an automatic failover may go.
     #[n(8)]
-    pub max_failover_scope: Scope,
+    pub max_failover_scope: FailoverScope,
     /// What the loss of must be survivable.
     #[n(9)]
-    pub survive: Survive,
+    pub survive: SurvivalTarget,
     /// Time for an orderly restart before a failover begins, in milliseconds.
     #[n(10)]
     pub restart_grace_ms: u64,
@@ -171,7 +171,7 @@ pub struct Policy {
     pub placement: Placement,
     /// Which people answer questions, and how many of them.
     #[n(14)]
-    pub approvals: Approvals,
+    pub approvals: ApprovalPolicy,
     /// The shares of the reads.
     #[n(15)]
     pub read_weights: ReadWeights,
@@ -180,19 +180,19 @@ pub struct Policy {
     pub tags: Vec<String>,
     /// How long trouble may last before a failover.
     #[n(17)]
-    pub detection: Detection,
+    pub detection: DetectionTimeouts,
     /// The service's own check of each instance.
     #[n(18)]
-    pub check: Option<Box<Check>>,
+    pub check: Option<Box<HealthCheckQuery>>,
     /// When the cluster verifies the service by itself.
     #[n(19)]
     pub verify: Option<VerifyPolicy>,
     /// The automatic failovers that wait for approval; `None`: never.
     #[n(20)]
-    pub ask_before_failover: Option<AskBefore>,
+    pub ask_before_failover: Option<FailoverApproval>,
     /// The outside primary that the service follows until its takeover.
     #[n(21)]
-    pub follow: Option<Box<Follow>>,
+    pub follow: Option<Box<FollowPolicy>>,
     /// The standbys of another region stream from one of them; `None`: they do not.
     #[n(22)]
     pub relays: Option<bool>,
@@ -218,7 +218,7 @@ impl AwaitRouters {
 
 impl Policy {
     /// protocol.md's defaults for a mode (sections F and H).
-    pub fn default_for(mode: Mode) -> Self {
+    pub fn default_for(mode: ReplicationMode) -> Self {
         let ttl_ms = 3_000;
         let common = Self {
             mode,
@@ -229,16 +229,16 @@ impl Policy {
             on_lowered_sync: LoweredSync::Report,
             on_coordinator_loss: CoordinatorLoss::Hold,
             loss_bound: LossBound { max_bytes: 0, max_ms: 0, on_violation: OnViolation::Ask },
-            max_failover_scope: Scope::Region,
-            survive: Survive::Instance,
+            max_failover_scope: FailoverScope::Region,
+            survive: SurvivalTarget::Instance,
             restart_grace_ms: 10_000,
             failover_cooldown_ms: 600_000,
             await_routers: AwaitRouters::NONE,
             placement: Placement::default(),
-            approvals: Approvals::default(),
+            approvals: ApprovalPolicy::default(),
             read_weights: ReadWeights::default(),
             tags: Vec::new(),
-            detection: Detection::default(),
+            detection: DetectionTimeouts::default(),
             check: None,
             verify: None,
             ask_before_failover: None,
@@ -246,14 +246,14 @@ impl Policy {
             relays: None,
         };
         match mode {
-            Mode::Quorum => common,
-            Mode::Lease => Self {
+            ReplicationMode::Quorum => common,
+            ReplicationMode::Lease => Self {
                 sync_standbys: 0,
                 min_sync_standbys: 0,
                 on_coordinator_loss: CoordinatorLoss::Stop,
                 loss_bound: LossBound {
                     max_bytes: LossBound::ANY_BYTES,
-                    max_ms: LossBound::usual_ms(ttl_ms),
+                    max_ms: LossBound::default_max_ms(ttl_ms),
                     on_violation: OnViolation::Ask,
                 },
                 ..common
@@ -268,14 +268,14 @@ impl LossBound {
 
     /// What a failover by lapse may lose at most under a lease of `ttl_ms`: ttl + 2 renew
     /// intervals, in milliseconds (protocol.md H).
-    pub fn usual_ms(ttl_ms: u64) -> u64 {
-        ttl_ms.saturating_add(2 * TtlAsk::default_interval_ms(ttl_ms))
+    pub fn default_max_ms(ttl_ms: u64) -> u64 {
+        ttl_ms.saturating_add(2 * TtlRequest::default_interval_ms(ttl_ms))
     }
 }
 
 /// Which protocol keeps one primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Mode {
+pub enum ReplicationMode {
     /// Asynchronous replication; failover waits for a proof.
     #[n(0)]
     Lease,
@@ -349,7 +349,7 @@ pub enum OnViolation {
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
 )]
-pub enum Scope {
+pub enum FailoverScope {
     /// Inside its zone.
     #[n(0)]
     Zone,
@@ -363,7 +363,7 @@ pub enum Scope {
 
 /// What the service must survive the loss of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Survive {
+pub enum SurvivalTarget {
     /// One instance.
     #[n(0)]
     Instance,
@@ -378,7 +378,7 @@ pub enum Survive {
 /// Something wrong with a declaration: which field, what, and what would be right.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{field}: {problem}; {fix}")]
-pub struct Problem {
+pub struct SpecError {
     /// Path of the field, as in the TOML file: `instances[1].address`.
     pub field: String,
     /// What is wrong.

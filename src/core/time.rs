@@ -44,14 +44,14 @@ impl fmt::Display for Micros {
 /// One machine's CLOCK_BOOTTIME and CLOCK_MONOTONIC_RAW, read together, in microseconds.
 /// Readings of different machines, or of different boots, must never be compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Reading {
+pub struct ClockReading {
     /// CLOCK_BOOTTIME: goes on in a suspend, is slewed by NTP.
     pub boottime_us: u64,
     /// CLOCK_MONOTONIC_RAW: stops in a suspend, is never slewed.
     pub raw_us: u64,
 }
 
-impl Reading {
+impl ClockReading {
     /// A reading on which both clocks show the same; for simulators and tests.
     pub const fn at_us(us: u64) -> Self {
         Self { boottime_us: us, raw_us: us }

@@ -8,7 +8,7 @@
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{MAX_PROFILE_MS, MAX_TTL_MS, RHO_PPM};
+use crate::limits::{MAX_CLOCK_DRIFT_PPM, MAX_PROFILE_MS, MAX_TTL_MS};
 use crate::reason;
 use crate::reason::Reason;
 
@@ -132,8 +132,8 @@ impl Timing {
     /// C6 holds in a cluster that promised `promised` only if no node is slower than that. `None`:
     /// a node with this profile is not; else the first figure that is too slow. Each term of the
     /// sum by itself, because the slow terms of several nodes add up.
-    pub fn slower_than(&self, promised: &Self) -> Option<TooSlow> {
-        let elect = match self.elect_ms() > promised.elect_ms() {
+    pub fn slower_than(&self, promised: &Self) -> Option<TimingTooSlow> {
+        let elect = match self.max_leaderless_ms() > promised.max_leaderless_ms() {
             false => ("election_max_ms", 0, 0),
             true if self.election_max_ms > promised.election_max_ms => {
                 ("election_max_ms", self.election_max_ms, promised.election_max_ms)
@@ -147,66 +147,73 @@ impl Timing {
         ]
         .into_iter()
         .find(|(_, own_ms, promised_ms)| own_ms > promised_ms)
-        .map(|(field, own_ms, promised_ms)| TooSlow { field, own_ms, promised_ms })
+        .map(|(field, own_ms, promised_ms)| TimingTooSlow { field, own_ms, promised_ms })
     }
 
     /// Longest time without a leader after one was lost: followers wait out its vote lease
     /// (`election_max_ms`) plus a random draw (up to the same), then a round, then at worst one
     /// split vote.
-    pub fn elect_ms(&self) -> u64 {
+    pub fn max_leaderless_ms(&self) -> u64 {
         self.election_max_ms.saturating_mul(3).saturating_add(self.round_ms)
     }
 
     /// The left side of C6 and what it is made of.
-    pub fn need(&self, ask: &TtlAsk) -> Need {
+    pub fn lease_budget(&self, ask: &TtlRequest) -> LeaseBudget {
         let silent_ms = (ask.ttl_ms / 8).min(300);
         let reconnect_ms = silent_ms.saturating_add(self.dial_ms);
-        let rho_ms = (ask.ttl_ms.saturating_mul(RHO_PPM)).div_ceil(1_000_000);
+        let clock_drift_ms = (ask.ttl_ms.saturating_mul(MAX_CLOCK_DRIFT_PPM)).div_ceil(1_000_000);
         // Saturating: an ask comes from outside, and a sum that wraps in one build and panics in
         // another would make replicas differ.
-        let total_ms =
-            [self.commit_tick_ms, self.elect_ms(), reconnect_ms, ask.fence_budget_ms, rho_ms]
-                .into_iter()
-                .fold(ask.renew_interval_ms.saturating_mul(2), u64::saturating_add);
-        Need { total_ms, reconnect_ms, rho_ms }
+        let total_ms = [
+            self.commit_tick_ms,
+            self.max_leaderless_ms(),
+            reconnect_ms,
+            ask.fence_budget_ms,
+            clock_drift_ms,
+        ]
+        .into_iter()
+        .fold(ask.renew_interval_ms.saturating_mul(2), u64::saturating_add);
+        LeaseBudget { total_ms, reconnect_ms, clock_drift_ms }
     }
 
     /// Whether C6 allows this ttl.
-    pub fn allows(&self, ask: &TtlAsk) -> bool {
+    pub fn allows(&self, ask: &TtlRequest) -> bool {
         ask.ttl_ms <= MAX_TTL_MS
             && ask.renew_interval_ms > 0
-            && self.need(ask).total_ms <= ask.ttl_ms
+            && self.lease_budget(ask).total_ms <= ask.ttl_ms
     }
 
     /// The smallest ttl that C6 allows with the default renew interval, `min(500 ms, ttl/10)`;
     /// [`MAX_TTL_MS`] if there is none.
-    pub fn least_ttl_ms(&self, fence_budget_ms: u64) -> u64 {
-        Self::least(|ttl_ms| self.allows(&TtlAsk::with_default_interval(ttl_ms, fence_budget_ms)))
+    pub fn min_ttl_ms(&self, fence_budget_ms: u64) -> u64 {
+        Self::search_min_ttl(|ttl_ms| {
+            self.allows(&TtlRequest::with_default_interval(ttl_ms, fence_budget_ms))
+        })
     }
 
     /// The smallest ttl that C6 allows with the interval and the budget of `ask`;
     /// [`MAX_TTL_MS`] if there is none.
-    pub fn least_ttl_like(&self, ask: &TtlAsk) -> u64 {
-        Self::least(|ttl_ms| self.allows(&TtlAsk { ttl_ms, ..*ask }))
+    pub fn min_ttl_for_request(&self, ask: &TtlRequest) -> u64 {
+        Self::search_min_ttl(|ttl_ms| self.allows(&TtlRequest { ttl_ms, ..*ask }))
     }
 
     /// The terms of C6 for people, in milliseconds: what a ttl must cover.
-    pub fn terms(&self, ask: &TtlAsk) -> Reason {
-        let need = self.need(ask);
+    pub fn explain_budget(&self, ask: &TtlRequest) -> Reason {
+        let need = self.lease_budget(ask);
         reason!(
             ttl_terms,
             renew_interval_ms = ask.renew_interval_ms,
             commit_tick_ms = self.commit_tick_ms,
-            elect_ms = self.elect_ms(),
+            elect_ms = self.max_leaderless_ms(),
             reconnect_ms = need.reconnect_ms,
             fence_budget_ms = ask.fence_budget_ms,
-            rho_ms = need.rho_ms,
+            rho_ms = need.clock_drift_ms,
             total_ms = need.total_ms
         )
     }
 
     /// `ok` is monotone in ttl: its right side grows by 1, its left side by at most 0.34.
-    fn least(ok: impl Fn(u64) -> bool) -> u64 {
+    fn search_min_ttl(ok: impl Fn(u64) -> bool) -> u64 {
         let (mut low, mut high) = (1, MAX_TTL_MS);
         while low < high {
             let mid = low + (high - low) / 2;
@@ -218,7 +225,7 @@ impl Timing {
 
 /// What a session asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TtlAsk {
+pub struct TtlRequest {
     /// How long a lease may go without a renewal.
     pub ttl_ms: u64,
     /// How often the client renews.
@@ -227,7 +234,7 @@ pub struct TtlAsk {
     pub fence_budget_ms: u64,
 }
 
-impl TtlAsk {
+impl TtlRequest {
     /// The default renew interval for a ttl: `min(500 ms, ttl/10)`, at least 1 ms.
     pub fn default_interval_ms(ttl_ms: u64) -> u64 {
         (ttl_ms / 10).clamp(1, 500)
@@ -241,19 +248,19 @@ impl TtlAsk {
 
 /// What C6 adds up to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Need {
+pub struct LeaseBudget {
     /// The sum; must not be above the ttl.
     pub total_ms: u64,
     /// T_reconnect.
     pub reconnect_ms: u64,
     /// rho·ttl.
-    pub rho_ms: u64,
+    pub clock_drift_ms: u64,
 }
 
 /// A node's profile is slower than the cluster promised its leases (C6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field} is {own_ms} ms here, but the cluster promised its leases {promised_ms} ms")]
-pub struct TooSlow {
+pub struct TimingTooSlow {
     /// Which figure.
     pub field: &'static str,
     /// The node's.
@@ -288,9 +295,9 @@ mod tests {
     #[test]
     fn the_least_ttl_is_allowed_and_one_below_is_not() {
         for profile in [Timing::LAN, Timing::FAST, Timing::WAN] {
-            let least = profile.least_ttl_ms(250);
-            assert!(profile.allows(&TtlAsk::with_default_interval(least, 250)));
-            assert!(!profile.allows(&TtlAsk::with_default_interval(least - 1, 250)));
+            let least = profile.min_ttl_ms(250);
+            assert!(profile.allows(&TtlRequest::with_default_interval(least, 250)));
+            assert!(!profile.allows(&TtlRequest::with_default_interval(least - 1, 250)));
         }
     }
 
@@ -317,11 +324,11 @@ mod tests {
     #[test]
     fn an_ask_of_enormous_numbers_is_refused_and_nothing_overflows() {
         let ask =
-            TtlAsk { ttl_ms: u64::MAX, renew_interval_ms: u64::MAX, fence_budget_ms: u64::MAX };
+            TtlRequest { ttl_ms: u64::MAX, renew_interval_ms: u64::MAX, fence_budget_ms: u64::MAX };
         for profile in [Timing::LAN, Timing::FAST, Timing::WAN] {
             assert!(!profile.allows(&ask));
-            assert_eq!(profile.least_ttl_like(&ask), MAX_TTL_MS);
-            assert!(!profile.terms(&ask).is_empty());
+            assert_eq!(profile.min_ttl_for_request(&ask), MAX_TTL_MS);
+            assert!(!profile.explain_budget(&ask).is_empty());
         }
         let huge = Timing { election_min_ms: u64::MAX, ..Timing::LAN };
         assert_eq!(huge.check().expect_err("too long").field, "election_min_ms");

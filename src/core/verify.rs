@@ -12,15 +12,15 @@ use crate::id::{Revision, ServiceName};
 /// The most differences that a report lists, and the most omissions. Both lists fit into an agent's message.
 pub const MAX_LISTED: usize = 32;
 /// The longest name or sentence in such a list.
-pub const MAX_WORDS_BYTES: usize = 256;
+pub const MAX_FINDING_TEXT_BYTES: usize = 256;
 /// The most keys that a report names of one difference.
 pub const MAX_KEYS: usize = 10;
 /// The beginning of the cause of an omission of busy rows. Nodes recognise it, so it must stay.
-pub const BUSY_ROWS: &str = "clients wrote rows during each attempt to compare them";
+pub const BUSY_ROWS_PREFIX: &str = "clients wrote rows during each attempt to compare them";
 
 /// How a verification reads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Effort {
+pub struct VerifyEffort {
     /// It also checks tables and indexes with `amcheck`.
     #[n(0)]
     pub is_deep: bool,
@@ -33,7 +33,7 @@ pub struct Effort {
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
 )]
-pub enum Aspect {
+pub enum DatabaseAspect {
     /// The rows of a table.
     #[n(0)]
     Rows,
@@ -60,7 +60,7 @@ pub enum Aspect {
     LargeObjects,
 }
 
-worded!(Aspect {
+worded!(DatabaseAspect {
     Rows = "rows",
     Damage = "damage",
     Schema = "schema",
@@ -79,7 +79,7 @@ pub struct Difference {
     pub at: String,
     /// The part of the database.
     #[n(1)]
-    pub aspect: Aspect,
+    pub aspect: DatabaseAspect,
     /// The object, with its database.
     #[n(2)]
     pub object: String,
@@ -104,7 +104,7 @@ pub struct Omission {
 
 /// The result of a verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Findings {
+pub struct VerifyFindings {
     /// The tables that were compared.
     #[n(0)]
     pub table_count: u64,
@@ -131,11 +131,11 @@ pub struct Findings {
     pub delayed: Vec<String>,
 }
 
-impl Findings {
+impl VerifyFindings {
     /// Whether this verification has looked at the place of an earlier difference.
-    pub fn covers(&self, earlier: &Difference, effort: Effort) -> bool {
+    pub fn covers(&self, earlier: &Difference, effort: VerifyEffort) -> bool {
         let hides = |it: &Omission| it.at == earlier.at && earlier.object.starts_with(&it.object);
-        (effort.is_deep || earlier.aspect != Aspect::Damage)
+        (effort.is_deep || earlier.aspect != DatabaseAspect::Damage)
             && self.omission_count == self.omissions.len() as u64
             && !self.omissions.iter().any(hides)
             && !self.delayed.contains(&earlier.at)
@@ -143,9 +143,9 @@ impl Findings {
 
     /// Whether this verification has found the place of an earlier difference equal. `source` names the
     /// server with which it compared the others.
-    pub fn rules_out(&self, earlier: &Difference, effort: Effort, source: &str) -> bool {
+    pub fn rules_out(&self, earlier: &Difference, effort: VerifyEffort, source: &str) -> bool {
         // A copy that has become the source may still differ from each server that is left out.
-        let is_source = earlier.at == source && earlier.aspect != Aspect::Damage;
+        let is_source = earlier.at == source && earlier.aspect != DatabaseAspect::Damage;
         let hides = |it: &Omission| is_source && earlier.object.starts_with(&it.object);
         self.covers(earlier, effort)
             && self.difference_count <= self.differences.len() as u64
@@ -155,9 +155,9 @@ impl Findings {
     /// An agent of 0.2.0 counts busy rows, and names no table. They become an omission beyond the list, which
     /// keeps each known difference.
     #[must_use]
-    pub fn with_busy_rows_left_out(mut self) -> Self {
+    pub fn with_busy_rows_omitted(mut self) -> Self {
         let are_left_out = self.omission_count > self.omissions.len() as u64
-            || self.omissions.iter().any(|it| it.why.starts_with(BUSY_ROWS));
+            || self.omissions.iter().any(|it| it.why.starts_with(BUSY_ROWS_PREFIX));
         if self.busy_row_count > 0 && !are_left_out {
             self.omission_count += 1;
         }
@@ -173,22 +173,22 @@ pub struct VerifyOrder {
     /// The agent's own service, or the pair of which that service is the first site.
     pub subject: ServiceName,
     /// How it reads.
-    pub effort: Effort,
+    pub effort: VerifyEffort,
     /// The parameters that the declaration gives to single instances. They may differ.
-    pub own_parameters: Vec<String>,
+    pub per_instance_parameters: Vec<String>,
     /// The second site of the pair; empty: the subject is a service.
     pub other_site: String,
 }
 
 /// How far a verification is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Headway {
+pub enum VerifyProgress {
     /// It goes on.
     #[n(0)]
     Progress(#[n(0)] String),
     /// It is done.
     #[n(1)]
-    Done(#[n(0)] Findings),
+    Done(#[n(0)] VerifyFindings),
     /// It cannot go on, for this reason.
     #[n(2)]
     Failed(#[n(0)] String),
@@ -202,5 +202,5 @@ pub struct VerifyReport {
     /// As in its order.
     pub subject: ServiceName,
     /// How far it is.
-    pub headway: Headway,
+    pub progress: VerifyProgress,
 }

@@ -7,9 +7,9 @@ use hickory_proto::rr::rdata::{NS, SOA};
 use hickory_proto::rr::{DNSClass, RData, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable as _, BinDecoder};
 
-use crate::records::{addresses, endpoints, of_one, ports};
-use crate::zone::{Asked, Part, Role, Zone, label_of};
-use crate::{Known, Source};
+use crate::records::{address_records, endpoints, instance_records, srv_records};
+use crate::zone::{QueriedName, QueriedRole, ServiceQuery, Zone, dns_label};
+use crate::{RouteSource, ServiceLookup};
 
 /// Longest answer over UDP. It passes every usual network path in one piece. It also limits what a
 /// question with a false source address can send to a victim. The rest is available over TCP.
@@ -30,7 +30,7 @@ const EXPIRE_S: i32 = 3_600;
 
 /// How a message came.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Over {
+pub enum DnsTransport {
     /// In a datagram.
     Udp,
     /// On a connection.
@@ -39,7 +39,7 @@ pub enum Over {
 
 /// What became of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum QueryOutcome {
     /// There were records.
     Answered,
     /// The name exists, but not these records. For example, no instance takes writes.
@@ -60,7 +60,7 @@ pub enum Outcome {
     Dropped,
 }
 
-impl Outcome {
+impl QueryOutcome {
     fn code(self) -> ResponseCode {
         match self {
             Self::Answered | Self::NoData | Self::Dropped => ResponseCode::NoError,
@@ -75,49 +75,49 @@ impl Outcome {
 }
 
 /// The answer to a message, where it gets one, and what became of it.
-pub fn answer<S: Source>(
+pub fn answer<S: RouteSource>(
     zone: &Zone,
     source: &S,
     message: &[u8],
-    over: Over,
-) -> (Option<Vec<u8>>, Outcome) {
+    over: DnsTransport,
+) -> (Option<Vec<u8>>, QueryOutcome) {
     // The header comes first: the rest of a message with another operation need not be understood.
     let Ok(header) = Header::read(&mut BinDecoder::new(message)) else {
-        return (None, Outcome::Dropped);
+        return (None, QueryOutcome::Dropped);
     };
     if header.message_type == MessageType::Response {
-        return (None, Outcome::Dropped);
+        return (None, QueryOutcome::Dropped);
     }
     let mut reply = reply_to(&header);
     if header.op_code != OpCode::Query {
-        return end(reply, Outcome::NotImplemented, MIN_UDP_ANSWER);
+        return encode_reply(reply, QueryOutcome::NotImplemented, MIN_UDP_ANSWER);
     }
     // Checked before decoding, too: the decoder reserves memory for as many questions as are
     // promised.
     if header.counts.queries != 1 {
-        return end(reply, Outcome::Malformed, MIN_UDP_ANSWER);
+        return encode_reply(reply, QueryOutcome::Malformed, MIN_UDP_ANSWER);
     }
     let Ok(message) = Message::from_vec(message) else {
-        return end(reply, Outcome::Malformed, MIN_UDP_ANSWER);
+        return encode_reply(reply, QueryOutcome::Malformed, MIN_UDP_ANSWER);
     };
     let [question] = &message.queries[..] else {
-        return end(reply, Outcome::Malformed, MIN_UDP_ANSWER);
+        return encode_reply(reply, QueryOutcome::Malformed, MIN_UDP_ANSWER);
     };
     reply.add_query(question.clone());
     let limit = match over {
-        Over::Udp => message.max_payload().clamp(MIN_UDP_ANSWER, MAX_UDP_ANSWER),
-        Over::Tcp => MAX_TCP_ANSWER,
+        DnsTransport::Udp => message.max_payload().clamp(MIN_UDP_ANSWER, MAX_UDP_ANSWER),
+        DnsTransport::Tcp => MAX_TCP_ANSWER,
     };
     if let Some(asked) = &message.edns {
         let mut edns = Edns::new();
         edns.set_max_payload(MAX_UDP_ANSWER).set_dnssec_ok(asked.flags().dnssec_ok);
         reply.set_edns(edns);
         if asked.version() > 0 {
-            return end(reply, Outcome::BadVersion, limit);
+            return encode_reply(reply, QueryOutcome::BadVersion, limit);
         }
     }
-    let outcome = fill(zone, source, question, &mut reply);
-    end(reply, outcome, limit)
+    let outcome = fill_reply(zone, source, question, &mut reply);
+    encode_reply(reply, outcome, limit)
 }
 
 fn reply_to(header: &Header) -> Message {
@@ -130,7 +130,11 @@ fn reply_to(header: &Header) -> Message {
 
 /// The bytes of `reply`. If they are too long, the additional records go first, because they only
 /// save another question. If they are still too long, the client asks again over TCP.
-fn end(mut reply: Message, outcome: Outcome, limit: u16) -> (Option<Vec<u8>>, Outcome) {
+fn encode_reply(
+    mut reply: Message,
+    outcome: QueryOutcome,
+    limit: u16,
+) -> (Option<Vec<u8>>, QueryOutcome) {
     reply.metadata.response_code = outcome.code();
     let fits = |bytes: &Vec<u8>| bytes.len() <= usize::from(limit);
     let mut bytes = reply.to_vec();
@@ -143,32 +147,37 @@ fn end(mut reply: Message, outcome: Outcome, limit: u16) -> (Option<Vec<u8>>, Ou
     }
     match bytes {
         Ok(bytes) => (Some(bytes), outcome),
-        Err(_) => (None, Outcome::Dropped),
+        Err(_) => (None, QueryOutcome::Dropped),
     }
 }
 
 /// Fills in what `question` asks for.
-fn fill<S: Source>(zone: &Zone, source: &S, question: &Query, reply: &mut Message) -> Outcome {
-    let wanted = question.query_type();
-    let is_meta = (FIRST_META..=LAST_META).contains(&u16::from(wanted));
-    if question.query_class() != DNSClass::IN || is_meta || !zone.holds(question.name()) {
-        return Outcome::Refused;
+fn fill_reply<S: RouteSource>(
+    zone: &Zone,
+    source: &S,
+    question: &Query,
+    reply: &mut Message,
+) -> QueryOutcome {
+    let record_type = question.query_type();
+    let is_meta = (FIRST_META..=LAST_META).contains(&u16::from(record_type));
+    if question.query_class() != DNSClass::IN || is_meta || !zone.contains(question.name()) {
+        return QueryOutcome::Refused;
     }
-    if wanted == RecordType::OPT {
-        return Outcome::Malformed;
+    if record_type == RecordType::OPT {
+        return QueryOutcome::Malformed;
     }
-    let found = look(zone, source, question, reply.id, wanted);
+    let found = look_up_records(zone, source, question, reply.id, record_type);
     let outcome = match &found {
-        Found::Rows { answers, .. } if answers.is_empty() => Outcome::NoData,
-        Found::Rows { .. } => Outcome::Answered,
-        Found::NoName => Outcome::NoName,
-        Found::NotHere => return Outcome::NotHere,
+        DnsLookup::Rows { answers, .. } if answers.is_empty() => QueryOutcome::NoData,
+        DnsLookup::Rows { .. } => QueryOutcome::Answered,
+        DnsLookup::NoName => QueryOutcome::NoName,
+        DnsLookup::NotHere => return QueryOutcome::NotHere,
     };
     reply.metadata.authoritative = true;
     match found {
-        Found::Rows { answers, more } if outcome == Outcome::Answered => {
+        DnsLookup::Rows { answers, additionals } if outcome == QueryOutcome::Answered => {
             reply.answers = answers;
-            reply.additionals = more;
+            reply.additionals = additionals;
         }
         // The SOA limits how long a negative answer may be kept (RFC 2308).
         _ => reply.authorities = vec![soa(zone, source)],
@@ -176,101 +185,104 @@ fn fill<S: Source>(zone: &Zone, source: &S, question: &Query, reply: &mut Messag
     outcome
 }
 
-enum Found {
+enum DnsLookup {
     /// The name is there, with these records of the type that was asked for.
     Rows {
         answers: Vec<Record>,
-        more: Vec<Record>,
+        additionals: Vec<Record>,
     },
     NoName,
     NotHere,
 }
 
-impl Found {
-    const NO_DATA: Self = Self::Rows { answers: Vec::new(), more: Vec::new() };
+impl DnsLookup {
+    const NO_DATA: Self = Self::Rows { answers: Vec::new(), additionals: Vec::new() };
 
     fn answers(answers: Vec<Record>) -> Self {
-        Self::Rows { answers, more: Vec::new() }
+        Self::Rows { answers, additionals: Vec::new() }
     }
 }
 
-fn look<S: Source>(
+fn look_up_records<S: RouteSource>(
     zone: &Zone,
     source: &S,
     question: &Query,
-    turn: u16,
-    wanted: RecordType,
-) -> Found {
+    rotation: u16,
+    record_type: RecordType,
+) -> DnsLookup {
     let name = question.name();
-    let (service, part) = match zone.asked(name) {
-        Asked::Apex => return apex(zone, source, wanted),
-        Asked::Server => return server(zone, wanted),
-        Asked::Nothing => return Found::NoName,
-        Asked::Of { service, part } => (service, part),
+    let (service, part) = match zone.classify(name) {
+        QueriedName::Apex => return apex_records(zone, source, record_type),
+        QueriedName::Server => return name_server_records(zone, record_type),
+        QueriedName::Nothing => return DnsLookup::NoName,
+        QueriedName::Of { service, part } => (service, part),
     };
     let routes = match source.find(&service) {
-        Known::Routes(routes) => routes,
-        Known::Nothing => return Found::NoName,
-        Known::NotHere => return Found::NotHere,
+        ServiceLookup::Routes(routes) => routes,
+        ServiceLookup::Nothing => return DnsLookup::NoName,
+        ServiceLookup::NotHere => return DnsLookup::NotHere,
     };
     // Another node may know the standbys.
-    let is_reads = matches!(part, Part::Role(Role::Replicas) | Part::Ports(Role::Replicas));
+    let is_reads = matches!(
+        part,
+        ServiceQuery::Role(QueriedRole::Replicas) | ServiceQuery::Ports(QueriedRole::Replicas)
+    );
     if is_reads && routes.reads_unknown {
-        return Found::NotHere;
+        return DnsLookup::NotHere;
     }
     match part {
-        Part::Between => Found::NO_DATA,
-        Part::Role(role) => {
-            let tiers = endpoints(&routes, role, &source.place(), turn);
-            Found::answers(addresses(zone, name, wanted, &tiers))
+        ServiceQuery::Between => DnsLookup::NO_DATA,
+        ServiceQuery::Role(role) => {
+            let tiers = endpoints(&routes, role, &source.client_locality(), rotation);
+            DnsLookup::answers(address_records(zone, name, record_type, &tiers))
         }
-        Part::Ports(_) if wanted != RecordType::SRV => Found::NO_DATA,
-        Part::Ports(role) => {
-            let tiers = endpoints(&routes, role, &source.place(), turn);
-            let (answers, more) = ports(zone, name, &routes, &tiers);
-            Found::Rows { answers, more }
+        ServiceQuery::Ports(_) if record_type != RecordType::SRV => DnsLookup::NO_DATA,
+        ServiceQuery::Ports(role) => {
+            let tiers = endpoints(&routes, role, &source.client_locality(), rotation);
+            let (answers, additionals) = srv_records(zone, name, &routes, &tiers);
+            DnsLookup::Rows { answers, additionals }
         }
-        Part::Instance(instance) => {
-            let is_it = |own: &str| label_of(own).is_some_and(|own| own == instance);
+        ServiceQuery::Instance(instance) => {
+            let is_it = |own: &str| dns_label(own).is_some_and(|own| own == instance);
             match routes.all.iter().find(|one| is_it(one.instance.as_str())) {
-                Some(one) => Found::answers(of_one(zone, name, wanted, one)),
-                None => Found::NoName,
+                Some(one) => DnsLookup::answers(instance_records(zone, name, record_type, one)),
+                None => DnsLookup::NoName,
             }
         }
-        Part::Unknown => Found::NoName,
+        ServiceQuery::Unknown => DnsLookup::NoName,
     }
 }
 
-fn apex<S: Source>(zone: &Zone, source: &S, wanted: RecordType) -> Found {
-    match wanted {
-        RecordType::SOA => Found::answers(vec![soa(zone, source)]),
+fn apex_records<S: RouteSource>(zone: &Zone, source: &S, record_type: RecordType) -> DnsLookup {
+    match record_type {
+        RecordType::SOA => DnsLookup::answers(vec![soa(zone, source)]),
         RecordType::NS => {
             let data = |name: &_| RData::NS(NS(Clone::clone(name)));
             let record = |data| Record::from_rdata(zone.origin.clone(), zone.ttl, data);
             let answers = zone.servers.iter().map(data).map(record).collect();
-            Found::Rows { answers, more: own(zone) }
+            DnsLookup::Rows { answers, additionals: own_address_records(zone) }
         }
-        _ => Found::NO_DATA,
+        _ => DnsLookup::NO_DATA,
     }
 }
 
-fn server(zone: &Zone, wanted: RecordType) -> Found {
-    let mut own = own(zone);
-    own.retain(|record| record.record_type() == wanted);
-    Found::answers(own)
+fn name_server_records(zone: &Zone, record_type: RecordType) -> DnsLookup {
+    let mut own = own_address_records(zone);
+    own.retain(|record| record.record_type() == record_type);
+    DnsLookup::answers(own)
 }
 
 /// The address record of this server. Empty if the zone names other servers, or if this one listens
 /// on all addresses.
-fn own(zone: &Zone) -> Vec<Record> {
+fn own_address_records(zone: &Zone) -> Vec<Record> {
     let name = zone.servers.first();
-    let own = zone.own.zip(name);
+    let own = zone.own_address.zip(name);
     own.map(|(ip, name)| Record::from_rdata(name.clone(), zone.ttl, RData::from(ip)))
         .into_iter()
         .collect()
 }
 
-fn soa<S: Source>(zone: &Zone, source: &S) -> Record {
+fn soa<S: RouteSource>(zone: &Zone, source: &S) -> Record {
     let first = zone.servers.first().unwrap_or(&zone.origin).clone();
     let person = zone.origin.prepend_label("hostmaster").unwrap_or_else(|_| zone.origin.clone());
     let serial = source.serial();

@@ -29,13 +29,13 @@ use std::sync::Arc;
 use regent_core::id::Locality;
 use regent_core::route::table::Routes;
 
-pub use answer::{MAX_UDP_ANSWER, Outcome, Over, answer};
-pub use serve::{Bounds, Ports, serve};
-pub use zone::{BadName, Zone, label_of};
+pub use answer::{DnsTransport, MAX_UDP_ANSWER, QueryOutcome, answer};
+pub use serve::{DnsSockets, TcpLimits, serve};
+pub use zone::{InvalidDnsName, Zone, dns_label};
 
 /// What is known of a service.
 #[derive(Clone, Debug)]
-pub enum Known {
+pub enum ServiceLookup {
     /// Its routes.
     Routes(Arc<Routes>),
     /// There is no such service.
@@ -45,17 +45,17 @@ pub enum Known {
 }
 
 /// What the responder needs of a node.
-pub trait Source: Send + Sync + 'static {
+pub trait RouteSource: Send + Sync + 'static {
     /// Finds the service whose label ([`label_of`]) this is. Any client can cause a call with each
     /// message that it sends, so this must not block.
-    fn find(&self, label: &str) -> Known;
+    fn find(&self, label: &str) -> ServiceLookup;
 
     /// Serial of the zone: it rises with what is applied.
     fn serial(&self) -> u32;
 
     /// The place where clients are assumed to be. Standbys near to it come first.
-    fn place(&self) -> Locality;
+    fn client_locality(&self) -> Locality;
 
     /// A message was answered, or dropped.
-    fn noted(&self, outcome: Outcome);
+    fn record_outcome(&self, outcome: QueryOutcome);
 }

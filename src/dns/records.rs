@@ -6,48 +6,48 @@ use std::net::{IpAddr, SocketAddr};
 use hickory_proto::rr::rdata::{CNAME, SRV};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use regent_core::id::Locality;
-use regent_core::route::near::{Distance, Tier, reads};
-use regent_core::route::table::{Endpoint, Routes};
+use regent_core::route::near::{Distance, ReadTier, read_tiers};
+use regent_core::route::table::{RouteEndpoint, Routes};
 
-use crate::zone::{Role, Zone, name_of};
+use crate::zone::{QueriedRole, Zone, parse_dns_name};
 
 /// Where an instance is, as it was declared.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Host {
+pub(crate) enum DeclaredHost {
     Ip(IpAddr),
     Name(Name),
 }
 
 /// Host and port of a declared address; `None`: DNS cannot express it. A name within this zone
 /// would be an alias that leads back here.
-pub(crate) fn host(zone: &Zone, address: &str) -> Option<(Host, u16)> {
+pub(crate) fn parse_address(zone: &Zone, address: &str) -> Option<(DeclaredHost, u16)> {
     if let Ok(socket) = address.parse::<SocketAddr>() {
-        return Some((Host::Ip(socket.ip()), socket.port()));
+        return Some((DeclaredHost::Ip(socket.ip()), socket.port()));
     }
     let (host, port) = address.rsplit_once(':')?;
-    let name = name_of(host).ok().filter(|name| !zone.holds(name))?;
-    Some((Host::Name(name), port.parse().ok()?))
+    let name = parse_dns_name(host).ok().filter(|name| !zone.contains(name))?;
+    Some((DeclaredHost::Name(name), port.parse().ok()?))
 }
 
 /// The instances that have `role`, the nearest first. `turn` differs from question to question, so
 /// that equally near instances take turns in coming first.
 pub(crate) fn endpoints<'a>(
     routes: &'a Routes,
-    role: Role,
+    role: QueriedRole,
     place: &Locality,
-    turn: u16,
-) -> Vec<Tier<'a>> {
+    rotation: u16,
+) -> Vec<ReadTier<'a>> {
     let mut tiers = match role {
-        Role::Primary => {
+        QueriedRole::Primary => {
             let primary = routes.write.primary().into_iter();
-            let tier = |one| Tier { distance: Distance::Primary, endpoints: vec![one] };
+            let tier = |one| ReadTier { distance: Distance::Primary, endpoints: vec![one] };
             primary.map(tier).collect()
         }
-        Role::Replicas => reads(routes, place),
+        QueriedRole::Replicas => read_tiers(routes, place),
     };
     for tier in &mut tiers {
         let count = tier.endpoints.len();
-        tier.endpoints.rotate_left(usize::from(turn) % count.max(1));
+        tier.endpoints.rotate_left(usize::from(rotation) % count.max(1));
     }
     tiers
 }
@@ -55,71 +55,82 @@ pub(crate) fn endpoints<'a>(
 /// Addresses of `tiers`, for a question about `name`. Addresses have no lasting order, so order
 /// cannot mark the primary as the last resort of reads. The primary is therefore included only
 /// where no other instance is.
-pub(crate) fn addresses(
+pub(crate) fn address_records(
     zone: &Zone,
     name: &Name,
-    wanted: RecordType,
-    tiers: &[Tier<'_>],
+    record_type: RecordType,
+    tiers: &[ReadTier<'_>],
 ) -> Vec<Record> {
-    let hosts = |last_resort: bool| -> Vec<Host> {
+    let hosts = |last_resort: bool| -> Vec<DeclaredHost> {
         let of = tiers.iter().filter(|tier| (tier.distance == Distance::Primary) == last_resort);
-        let hosts = of.flat_map(|tier| &tier.endpoints).map(|one| host(zone, &one.address));
+        let hosts =
+            of.flat_map(|tier| &tier.endpoints).map(|one| parse_address(zone, &one.address));
         hosts.flatten().map(|(host, _)| host).collect()
     };
-    let mut told = hosts(false);
-    if told.is_empty() {
-        told = hosts(true);
+    let mut selected = hosts(false);
+    if selected.is_empty() {
+        selected = hosts(true);
     }
-    of_hosts(zone, name, wanted, told)
+    host_records(zone, name, record_type, selected)
 }
 
 /// The address of one instance.
-pub(crate) fn of_one(zone: &Zone, name: &Name, wanted: RecordType, one: &Endpoint) -> Vec<Record> {
-    let host = host(zone, &one.address).map(|(host, _)| host);
-    of_hosts(zone, name, wanted, host.into_iter().collect())
+pub(crate) fn instance_records(
+    zone: &Zone,
+    name: &Name,
+    record_type: RecordType,
+    one: &RouteEndpoint,
+) -> Vec<Record> {
+    let host = parse_address(zone, &one.address).map(|(host, _)| host);
+    host_records(zone, name, record_type, host.into_iter().collect())
 }
 
 /// An alias must be the only record of its name (RFC 1034), and names only one host. So hosts with
 /// names are left out if any host has an IP address. Otherwise only the first name is used.
-fn of_hosts(zone: &Zone, name: &Name, wanted: RecordType, hosts: Vec<Host>) -> Vec<Record> {
+fn host_records(
+    zone: &Zone,
+    name: &Name,
+    record_type: RecordType,
+    hosts: Vec<DeclaredHost>,
+) -> Vec<Record> {
     let mut seen = BTreeSet::new();
     let ips = hosts.iter().filter_map(|host| match host {
-        Host::Ip(ip) => Some(*ip),
-        Host::Name(_) => None,
+        DeclaredHost::Ip(ip) => Some(*ip),
+        DeclaredHost::Name(_) => None,
     });
     let ips: Vec<_> = ips.filter(|ip| seen.insert(*ip)).collect();
     let record = |data| Record::from_rdata(name.clone(), zone.ttl, data);
     if ips.is_empty() {
         let alias = hosts.into_iter().find_map(|host| match host {
-            Host::Name(of) => Some(record(RData::CNAME(CNAME(of)))),
-            Host::Ip(_) => None,
+            DeclaredHost::Name(of) => Some(record(RData::CNAME(CNAME(of)))),
+            DeclaredHost::Ip(_) => None,
         });
         return alias.into_iter().collect();
     }
-    ips.into_iter().map(|ip| record(RData::from(ip))).filter(is(wanted)).collect()
+    ips.into_iter().map(|ip| record(RData::from(ip))).filter(has_type(record_type)).collect()
 }
 
-fn is(wanted: RecordType) -> impl Fn(&Record) -> bool {
-    move |record| record.record_type() == wanted
+fn has_type(record_type: RecordType) -> impl Fn(&Record) -> bool {
+    move |record| record.record_type() == record_type
 }
 
 /// Ports of `tiers`, and the addresses of their targets. The nearest tier has the lowest priority
 /// number. A target must be no alias (RFC 2782), so an instance that was declared by a host name
 /// has this name as its target.
-pub(crate) fn ports(
+pub(crate) fn srv_records(
     zone: &Zone,
     name: &Name,
     routes: &Routes,
-    tiers: &[Tier<'_>],
+    tiers: &[ReadTier<'_>],
 ) -> (Vec<Record>, Vec<Record>) {
     let (mut answers, mut more) = (Vec::new(), Vec::new());
     for (priority, tier) in (0..).zip(tiers) {
         for one in &tier.endpoints {
-            let Some((host, port)) = host(zone, &one.address) else { continue };
+            let Some((host, port)) = parse_address(zone, &one.address) else { continue };
             let target = match host {
-                Host::Name(name) => name,
-                Host::Ip(ip) => {
-                    let own = zone.of_instance(routes.service.as_str(), one.instance.as_str());
+                DeclaredHost::Name(name) => name,
+                DeclaredHost::Ip(ip) => {
+                    let own = zone.instance_name(routes.service.as_str(), one.instance.as_str());
                     let Some(own) = own else { continue };
                     more.push(Record::from_rdata(own.clone(), zone.ttl, RData::from(ip)));
                     own

@@ -13,48 +13,48 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::{Id, JoinSet};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::answer::{Outcome, Over, answer};
-use crate::{Source, Zone};
+use crate::answer::{DnsTransport, QueryOutcome, answer};
+use crate::{RouteSource, Zone};
 
 /// Longest question that is read: a name has 255 bytes, options are few.
-const MAX_QUESTION: usize = 4_096;
+const MAX_QUERY_BYTES: usize = 4_096;
 /// Pause after an error of a socket, so that a lasting error costs nothing.
-const AFTER_ERROR: Duration = Duration::from_millis(20);
+const ERROR_BACKOFF: Duration = Duration::from_millis(20);
 /// How often another port is tried where the system chooses one.
 const PORT_ATTEMPTS: usize = 16;
 
 /// What clients over TCP may use.
 #[derive(Clone, Copy, Debug)]
-pub struct Bounds {
+pub struct TcpLimits {
     /// Connections at a time; more are closed at once.
-    pub connections: usize,
+    pub max_connections: usize,
     /// Connections at a time from one address.
-    pub of_one_address: usize,
+    pub max_per_address: usize,
     /// Time for the client to send the next question completely, and again to take its answer.
-    pub idle: Duration,
+    pub idle_timeout: Duration,
     /// Longest life of a connection. A resolver then opens another one.
-    pub life: Duration,
+    pub max_lifetime: Duration,
 }
 
-impl Default for Bounds {
+impl Default for TcpLimits {
     fn default() -> Self {
         Self {
-            connections: 128,
-            of_one_address: 16,
-            idle: Duration::from_secs(5),
-            life: Duration::from_secs(60),
+            max_connections: 128,
+            max_per_address: 16,
+            idle_timeout: Duration::from_secs(5),
+            max_lifetime: Duration::from_secs(60),
         }
     }
 }
 
 /// The two sockets of a responder, at one address.
 #[derive(Debug)]
-pub struct Ports {
+pub struct DnsSockets {
     udp: UdpSocket,
     tcp: TcpListener,
 }
 
-impl Ports {
+impl DnsSockets {
     /// Opens both at `address`; with port 0 at one that is free for both.
     ///
     /// # Errors
@@ -82,41 +82,52 @@ impl Ports {
 }
 
 /// Answers on `ports` for as long as it is polled.
-pub async fn serve<S: Source>(ports: Ports, zone: Zone, source: Arc<S>, bounds: Bounds) {
-    let Ports { udp, tcp } = ports;
+pub async fn serve<S: RouteSource>(
+    ports: DnsSockets,
+    zone: Zone,
+    source: Arc<S>,
+    bounds: TcpLimits,
+) {
+    let DnsSockets { udp, tcp } = ports;
     let zone = Arc::new(zone);
-    tokio::join!(datagrams(udp, &zone, source.as_ref()), connections(tcp, &zone, &source, bounds));
+    tokio::join!(serve_udp(udp, &zone, source.as_ref()), serve_tcp(tcp, &zone, &source, bounds));
 }
 
 /// The answer, whatever the bytes are. Any sender can send them, and a third-party library decodes
 /// them. A panic there must not end the node.
-fn guarded<S: Source>(zone: &Zone, source: &S, bytes: &[u8], over: Over) -> Option<Vec<u8>> {
+fn answer_catching_panics<S: RouteSource>(
+    zone: &Zone,
+    source: &S,
+    bytes: &[u8],
+    over: DnsTransport,
+) -> Option<Vec<u8>> {
     let answered = catch_unwind(AssertUnwindSafe(|| answer(zone, source, bytes, over)));
     let (reply, outcome) = answered.unwrap_or_else(|_| {
         tracing::error!(
             length = bytes.len(),
             "bug: answering a DNS query panicked; dropping the query"
         );
-        (None, Outcome::Dropped)
+        (None, QueryOutcome::Dropped)
     });
-    source.noted(outcome);
+    source.record_outcome(outcome);
     reply
 }
 
 /// Answers one datagram after the other. An answer takes microseconds. The system drops the
 /// datagrams that it has no room for.
-async fn datagrams<S: Source>(udp: UdpSocket, zone: &Zone, source: &S) {
-    let mut buffer = vec![0; MAX_QUESTION];
+async fn serve_udp<S: RouteSource>(udp: UdpSocket, zone: &Zone, source: &S) {
+    let mut buffer = vec![0; MAX_QUERY_BYTES];
     loop {
         let (length, from) = match udp.recv_from(&mut buffer).await {
             Ok(received) => received,
             Err(error) => {
                 tracing::debug!(%error, "cannot receive a DNS query over UDP");
-                sleep(AFTER_ERROR).await;
+                sleep(ERROR_BACKOFF).await;
                 continue;
             }
         };
-        if let Some(reply) = guarded(zone, source, &buffer[..length], Over::Udp)
+        if let Some(reply) =
+            answer_catching_panics(zone, source, &buffer[..length], DnsTransport::Udp)
             && let Err(error) = udp.send_to(&reply, from).await
         {
             tracing::debug!(%from, %error, "cannot send a DNS answer");
@@ -124,11 +135,11 @@ async fn datagrams<S: Source>(udp: UdpSocket, zone: &Zone, source: &S) {
     }
 }
 
-async fn connections<S: Source>(
+async fn serve_tcp<S: RouteSource>(
     tcp: TcpListener,
     zone: &Arc<Zone>,
     source: &Arc<S>,
-    bounds: Bounds,
+    bounds: TcpLimits,
 ) {
     let mut open = JoinSet::new();
     let mut whose: HashMap<Id, IpAddr> = HashMap::new();
@@ -145,18 +156,18 @@ async fn connections<S: Source>(
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!(%error, "cannot accept a DNS connection");
-                sleep(AFTER_ERROR).await;
+                sleep(ERROR_BACKOFF).await;
                 continue;
             }
         };
         let of_it = whose.values().filter(|ip| **ip == from.ip()).count();
-        if open.len() >= bounds.connections || of_it >= bounds.of_one_address {
+        if open.len() >= bounds.max_connections || of_it >= bounds.max_per_address {
             continue;
         }
         let (zone, source) = (zone.clone(), source.clone());
         let task = open.spawn(async move {
             // An error ends the connection, so the client cannot be told of it.
-            let _ = converse(stream, &zone, source.as_ref(), bounds).await;
+            let _ = serve_connection(stream, &zone, source.as_ref(), bounds).await;
         });
         whose.insert(task.id(), from.ip());
     }
@@ -165,34 +176,36 @@ async fn connections<S: Source>(
 /// Answers the questions of one connection, each before the next is read. A client that sends many
 /// at once gets its answers in that order. While a client takes no answers, its questions are not
 /// read.
-async fn converse<S: Source>(
+async fn serve_connection<S: RouteSource>(
     mut stream: TcpStream,
     zone: &Zone,
     source: &S,
-    bounds: Bounds,
+    bounds: TcpLimits,
 ) -> io::Result<()> {
     let _ = stream.set_nodelay(true);
-    let until = Instant::now() + bounds.life;
-    let mut buffer = vec![0; MAX_QUESTION];
+    let until = Instant::now() + bounds.max_lifetime;
+    let mut buffer = vec![0; MAX_QUERY_BYTES];
     loop {
-        let soon = until.min(Instant::now() + bounds.idle);
-        let length = timeout_at(soon, question(&mut stream, &mut buffer)).await??;
-        let Some(reply) = guarded(zone, source, &buffer[..length], Over::Tcp) else {
+        let soon = until.min(Instant::now() + bounds.idle_timeout);
+        let length = timeout_at(soon, read_query(&mut stream, &mut buffer)).await??;
+        let Some(reply) =
+            answer_catching_panics(zone, source, &buffer[..length], DnsTransport::Tcp)
+        else {
             return Ok(());
         };
         let Ok(prefix) = u16::try_from(reply.len()) else { return Ok(()) };
         let mut framed = prefix.to_be_bytes().to_vec();
         framed.extend(reply);
-        timeout(bounds.idle, stream.write_all(&framed)).await??;
+        timeout(bounds.idle_timeout, stream.write_all(&framed)).await??;
     }
 }
 
 /// Reads the next question into `buffer`, and returns its length.
-async fn question(stream: &mut TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
+async fn read_query(stream: &mut TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
     let length = usize::from(stream.read_u16().await?);
-    let Some(room) = buffer.get_mut(..length) else {
+    let Some(query_bytes) = buffer.get_mut(..length) else {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "too long"));
     };
-    stream.read_exact(room).await?;
+    stream.read_exact(query_bytes).await?;
     Ok(length)
 }

@@ -16,7 +16,7 @@ const MAX_LABEL_BYTES: usize = 63;
 
 /// Why a text is no name of DNS.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadName {
+pub enum InvalidDnsName {
     /// It is empty, or has an empty label.
     #[error("one of its dot-separated labels is empty")]
     Empty,
@@ -35,45 +35,45 @@ pub enum BadName {
 }
 
 /// The label of a service's or an instance's name: lower case. `None`: it has none.
-pub fn label_of(name: &str) -> Option<String> {
+pub fn dns_label(name: &str) -> Option<String> {
     let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     let is_label = (1..=MAX_LABEL_BYTES).contains(&name.len()) && name.chars().all(fits);
     is_label.then(|| name.to_ascii_lowercase())
 }
 
 /// A name of several labels, with or without the dot at its end.
-pub(crate) fn name_of(text: &str) -> Result<Name, BadName> {
+pub(crate) fn parse_dns_name(text: &str) -> Result<Name, InvalidDnsName> {
     let text = text.strip_suffix('.').unwrap_or(text);
     if text.len() > MAX_ZONE_BYTES * 2 {
-        return Err(BadName::Long(text.len()));
+        return Err(InvalidDnsName::Long(text.len()));
     }
     let mut labels = Vec::new();
     for part in text.split('.') {
         let label =
-            label_of(part).ok_or_else(|| match part.chars().find(|c| !is_of_label(*c)) {
-                Some(c) => BadName::BadCharacter(c),
-                None if part.is_empty() => BadName::Empty,
-                None => BadName::LongLabel(part.to_owned()),
+            dns_label(part).ok_or_else(|| match part.chars().find(|c| !is_label_char(*c)) {
+                Some(c) => InvalidDnsName::BadCharacter(c),
+                None if part.is_empty() => InvalidDnsName::Empty,
+                None => InvalidDnsName::LongLabel(part.to_owned()),
             })?;
         labels.push(label.into_bytes());
     }
     let labels = labels.iter().map(Vec::as_slice);
-    Name::from_labels(labels).map_err(|_| BadName::Long(text.len()))
+    Name::from_labels(labels).map_err(|_| InvalidDnsName::Long(text.len()))
 }
 
-fn is_of_label(c: char) -> bool {
+fn is_label_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '-' | '_')
 }
 
 /// The role that a name asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Role {
+pub(crate) enum QueriedRole {
     Primary,
     Replicas,
 }
 
-impl Role {
-    fn of(label: &str) -> Option<Self> {
+impl QueriedRole {
+    fn from_label(label: &str) -> Option<Self> {
         match label {
             "primary" => Some(Self::Primary),
             "replicas" => Some(Self::Replicas),
@@ -84,27 +84,27 @@ impl Role {
 
 /// What a name of the zone is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Asked {
+pub(crate) enum QueriedName {
     /// The zone itself.
     Apex,
     /// This server at `ns.<zone>`, if the configuration names no other server. A service called
     /// `ns` still has its names below that.
     Server,
     /// A name of a service, or a name below it. The service must exist.
-    Of { service: String, part: Part },
+    Of { service: String, part: ServiceQuery },
     /// No service could have it.
     Nothing,
 }
 
 /// The part of a service that a name asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum ServiceQuery {
     /// There are no records at the name itself, but there are names below it.
     Between,
     /// The addresses of the instances that have a role.
-    Role(Role),
+    Role(QueriedRole),
     /// The same instances with ports and order.
-    Ports(Role),
+    Ports(QueriedRole),
     /// The address of an instance, whatever its role.
     Instance(String),
     /// There is no such name.
@@ -120,9 +120,9 @@ pub struct Zone {
     /// Its servers; the first is named in the SOA, too.
     pub(crate) servers: Vec<Name>,
     /// Address of [`Asked::Server`].
-    pub(crate) own: Option<IpAddr>,
+    pub(crate) own_address: Option<IpAddr>,
     /// Whether `ns.<zone>` is this server.
-    names_itself: bool,
+    uses_default_ns: bool,
 }
 
 impl Zone {
@@ -137,53 +137,56 @@ impl Zone {
         ttl: u32,
         servers: &[String],
         listens: SocketAddr,
-    ) -> Result<Self, BadName> {
-        let origin = name_of(origin)?;
+    ) -> Result<Self, InvalidDnsName> {
+        let origin = parse_dns_name(origin)?;
         if origin.len() > MAX_ZONE_BYTES {
-            return Err(BadName::Long(origin.len()));
+            return Err(InvalidDnsName::Long(origin.len()));
         }
         let mut servers: Vec<_> =
-            servers.iter().map(|name| name_of(name)).collect::<Result<_, _>>()?;
-        let names_itself = servers.is_empty();
-        if names_itself {
-            let own = origin.prepend_label("ns").map_err(|_| BadName::Long(origin.len()))?;
-            servers.push(own);
+            servers.iter().map(|name| parse_dns_name(name)).collect::<Result<_, _>>()?;
+        let uses_default_ns = servers.is_empty();
+        if uses_default_ns {
+            let own_address =
+                origin.prepend_label("ns").map_err(|_| InvalidDnsName::Long(origin.len()))?;
+            servers.push(own_address);
         }
-        let own = Some(listens.ip()).filter(|ip| names_itself && !ip.is_unspecified());
-        Ok(Self { origin, ttl, servers, own, names_itself })
+        let own_address = Some(listens.ip()).filter(|ip| uses_default_ns && !ip.is_unspecified());
+        Ok(Self { origin, ttl, servers, own_address, uses_default_ns })
     }
 
     /// Whether `name` lies in the zone.
-    pub(crate) fn holds(&self, name: &Name) -> bool {
+    pub(crate) fn contains(&self, name: &Name) -> bool {
         self.origin.zone_of(name)
     }
 
     /// What `name`, which lies in the zone, is.
-    pub(crate) fn asked(&self, name: &Name) -> Asked {
+    pub(crate) fn classify(&self, name: &Name) -> QueriedName {
         let above = usize::from(self.origin.num_labels());
-        let labels: Option<Vec<String>> = name.iter().map(label_in).collect();
-        let Some(labels) = labels else { return Asked::Nothing };
+        let labels: Option<Vec<String>> = name.iter().map(normalize_label).collect();
+        let Some(labels) = labels else { return QueriedName::Nothing };
         let below = &labels[..labels.len().saturating_sub(above)];
         let below: Vec<&str> = below.iter().map(String::as_str).collect();
-        let Some((service, of_it)) = below.split_last() else { return Asked::Apex };
+        let Some((service, of_it)) = below.split_last() else { return QueriedName::Apex };
         let part = match of_it {
-            [] if self.names_itself && *service == "ns" => return Asked::Server,
-            [] => Part::Between,
-            [one] => match Role::of(one) {
-                Some(role) => Part::Role(role),
-                None => Part::Instance((*one).to_owned()),
+            [] if self.uses_default_ns && *service == "ns" => return QueriedName::Server,
+            [] => ServiceQuery::Between,
+            [one] => match QueriedRole::from_label(one) {
+                Some(role) => ServiceQuery::Role(role),
+                None => ServiceQuery::Instance((*one).to_owned()),
             },
-            ["_tcp", role] if Role::of(role).is_some() => Part::Between,
-            ["_postgresql", "_tcp", role] => Role::of(role).map_or(Part::Unknown, Part::Ports),
-            _ => Part::Unknown,
+            ["_tcp", role] if QueriedRole::from_label(role).is_some() => ServiceQuery::Between,
+            ["_postgresql", "_tcp", role] => {
+                QueriedRole::from_label(role).map_or(ServiceQuery::Unknown, ServiceQuery::Ports)
+            }
+            _ => ServiceQuery::Unknown,
         };
-        Asked::Of { service: (*service).to_owned(), part }
+        QueriedName::Of { service: (*service).to_owned(), part }
     }
 
     /// `<instance>.<service>.<zone>`, where there is such a name that is the instance's alone.
-    pub(crate) fn of_instance(&self, service: &str, instance: &str) -> Option<Name> {
-        let (service, instance) = (label_of(service)?, label_of(instance)?);
-        if Role::of(&instance).is_some() {
+    pub(crate) fn instance_name(&self, service: &str, instance: &str) -> Option<Name> {
+        let (service, instance) = (dns_label(service)?, dns_label(instance)?);
+        if QueriedRole::from_label(&instance).is_some() {
             return None;
         }
         let of_service = self.origin.prepend_label(service.as_bytes()).ok()?;
@@ -191,14 +194,19 @@ impl Zone {
     }
 
     /// Why an instance cannot be found here; `None`: it can be found.
-    pub fn leaves_out(&self, service: &str, instance: &str, address: &str) -> Option<&'static str> {
-        match crate::records::host(self, address) {
+    pub fn exclusion_reason(
+        &self,
+        service: &str,
+        instance: &str,
+        address: &str,
+    ) -> Option<&'static str> {
+        match crate::records::parse_address(self, address) {
             None => Some(
                 "its address is not a valid DNS name, or is a name inside Regent's own DNS zone",
             ),
-            Some((crate::records::Host::Name(_), _)) => None,
-            Some((crate::records::Host::Ip(_), _)) => {
-                let none = self.of_instance(service, instance).is_none();
+            Some((crate::records::DeclaredHost::Name(_), _)) => None,
+            Some((crate::records::DeclaredHost::Ip(_), _)) => {
+                let none = self.instance_name(service, instance).is_none();
                 none.then_some(
                     "its name cannot be used as a DNS label of its own, so SRV records cannot \
                      list it",
@@ -209,6 +217,6 @@ impl Zone {
 }
 
 /// A label in the form that is compared; `None`: no name of this zone looks like this.
-fn label_in(label: &[u8]) -> Option<String> {
-    label_of(std::str::from_utf8(label).ok()?)
+fn normalize_label(label: &[u8]) -> Option<String> {
+    dns_label(std::str::from_utf8(label).ok()?)
 }

@@ -10,16 +10,16 @@ use tempfile::TempDir;
 
 use crate::handle::{CallError, Driver};
 use crate::valkey::split_address;
-use crate::wire::{Call, Found, Hello, VERSION};
+use crate::wire::{CheckReadResponse, DriverCall, Hello, VERSION};
 
 /// Reads and writes keys at one address.
 #[derive(Debug)]
-pub struct Client {
+pub struct DriverClient {
     driver: Driver,
     _dir: TempDir,
 }
 
-impl Client {
+impl DriverClient {
     /// The driver starts with the first call. `address` is `host:port`.
     pub fn new(
         command: Vec<String>,
@@ -44,8 +44,8 @@ impl Client {
 
     /// `None`: the key is missing.
     pub async fn read(&self, key: &str, within: Duration) -> Result<Option<String>, CallError> {
-        let call = Call::CheckRead { key: key.to_owned() };
-        self.driver.call(call, within).await.map(|it: Found| it.value)
+        let call = DriverCall::CheckRead { key: key.to_owned() };
+        self.driver.call(call, within).await.map(|it: CheckReadResponse| it.value)
     }
 
     /// Returns when the server has acknowledged the write. `None` deletes the key.
@@ -55,7 +55,7 @@ impl Client {
         value: Option<String>,
         within: Duration,
     ) -> Result<(), CallError> {
-        let call = Call::CheckWrite { key: key.to_owned(), value };
+        let call = DriverCall::CheckWrite { key: key.to_owned(), value };
         self.driver.call::<Value>(call, within).await.map(drop)
     }
 }

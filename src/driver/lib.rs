@@ -11,6 +11,9 @@ mod process;
 pub mod valkey;
 pub mod wire;
 
-pub use client::Client;
-pub use handle::{CallError, Driver, MARGIN};
-pub use wire::{Greeting, Hello, Observed, Place, Pong, Start, State, Stream, Upstream, VERSION};
+pub use client::DriverClient;
+pub use handle::{CallError, Driver, TIMEOUT_GRACE};
+pub use wire::{
+    DriverObservation, Greeting, Hello, PingResult, ReplicationPosition, ServerStartCommand,
+    ServerState, StandbyStream, Upstream, VERSION,
+};

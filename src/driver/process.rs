@@ -17,7 +17,7 @@ use rustix::thread::{CapabilitySet, capabilities, set_capabilities, set_no_new_p
 use serde_json::json;
 use tokio::sync::oneshot;
 
-use crate::wire::{Answer, Call, parse_answer};
+use crate::wire::{CallResult, DriverCall, parse_answer};
 
 /// The longest answer. An observation has some hundred bytes.
 const MAX_ANSWER_BYTES: u64 = 1 << 20;
@@ -29,7 +29,7 @@ const QUOTED_BYTES: usize = 80;
 const STDERR_WAIT: Duration = Duration::from_millis(100);
 
 /// A command that leads a process group, and dies with the thread that starts it.
-pub(crate) fn bound_to_thread(words: &[String]) -> Command {
+pub(crate) fn thread_bound_command(words: &[String]) -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig=KILL", "--"]).args(words).process_group(0);
     command
@@ -45,40 +45,40 @@ pub(crate) fn kill_group(child: &mut Child) -> Option<std::process::ExitStatus> 
 
 /// Why and when a process has ended.
 #[derive(Clone)]
-pub(crate) struct End {
+pub(crate) struct ProcessExit {
     pub why: String,
     pub at: Instant,
 }
 
 #[derive(Default)]
-struct Calls {
+struct CallTable {
     last_id: u64,
-    open: BTreeMap<u64, oneshot::Sender<Answer>>,
-    end: Option<End>,
+    pending: BTreeMap<u64, oneshot::Sender<CallResult>>,
+    exit: Option<ProcessExit>,
 }
 
 /// The state that the threads of one process share.
-struct Shared {
-    calls: Mutex<Calls>,
+struct DriverProcessState {
+    calls: Mutex<CallTable>,
     /// Takes the reason for a kill. The first one counts.
-    kills: mpsc::Sender<String>,
+    kill_requests: mpsc::Sender<String>,
 }
 
 /// A driver process. Dropping it kills the process.
-pub(crate) struct Process {
-    shared: Arc<Shared>,
+pub(crate) struct DriverProcess {
+    shared: Arc<DriverProcessState>,
     requests: mpsc::Sender<String>,
 }
 
-impl Process {
+impl DriverProcess {
     /// A start that fails appears as a process that has ended.
     pub fn start(words: Vec<String>, user: Option<(u32, u32)>) -> Self {
-        let (kills, killed) = mpsc::channel();
+        let (kill_requests, killed) = mpsc::channel();
         let (requests, lines) = mpsc::channel();
-        let shared = Arc::new(Shared { calls: Mutex::default(), kills });
+        let shared = Arc::new(DriverProcessState { calls: Mutex::default(), kill_requests });
         let own = shared.clone();
-        let parent = in_thread(move || {
-            own.finish(spawn(&words, user).and_then(|child| own.keep(child, lines, &killed)));
+        let parent = spawn_thread(move || {
+            own.finish(spawn(&words, user).and_then(|child| own.supervise(child, lines, &killed)));
         });
         if let Err(error) = parent {
             shared.finish(Err(error));
@@ -87,8 +87,8 @@ impl Process {
     }
 
     /// Sends a call. The receiver fails once the process has ended.
-    pub fn send(&self, call: &Call, within: Duration) -> oneshot::Receiver<Answer> {
-        let (id, answer) = self.open_call();
+    pub fn send(&self, call: &DriverCall, within: Duration) -> oneshot::Receiver<CallResult> {
+        let (id, answer) = self.register_call();
         match serde_json::to_value(call) {
             Ok(mut request) => {
                 request["id"] = json!(id);
@@ -102,51 +102,51 @@ impl Process {
         answer
     }
 
-    fn open_call(&self) -> (u64, oneshot::Receiver<Answer>) {
+    fn register_call(&self) -> (u64, oneshot::Receiver<CallResult>) {
         let (tell, answer) = oneshot::channel();
         let mut calls = self.shared.calls.lock();
         calls.last_id += 1;
         let id = calls.last_id;
-        if calls.end.is_none() {
-            calls.open.insert(id, tell);
+        if calls.exit.is_none() {
+            calls.pending.insert(id, tell);
         }
         (id, answer)
     }
 
     /// `why` continues the words "the driver".
     pub fn kill(&self, why: String) {
-        let _ = self.shared.kills.send(why);
+        let _ = self.shared.kill_requests.send(why);
     }
 
-    pub fn end(&self) -> Option<End> {
-        self.shared.calls.lock().end.clone()
+    pub fn exit(&self) -> Option<ProcessExit> {
+        self.shared.calls.lock().exit.clone()
     }
 
     /// Waits until the process is gone, and returns the reason.
-    pub async fn ended(&self) -> String {
+    pub async fn wait_for_exit(&self) -> String {
         loop {
-            if let Some(end) = self.end() {
+            if let Some(end) = self.exit() {
                 return end.why;
             }
             // A call that is never sent fails at the end of the process.
-            let _ = self.open_call().1.await;
+            let _ = self.register_call().1.await;
         }
     }
 }
 
-impl Drop for Process {
+impl Drop for DriverProcess {
     fn drop(&mut self) {
         self.kill("is no longer needed".into());
     }
 }
 
-fn in_thread(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+fn spawn_thread(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     thread::Builder::new().name("driver".into()).spawn(work).map(drop)
 }
 
 /// Drops the calling thread's capabilities for good, and starts the driver.
 fn spawn(words: &[String], user: Option<(u32, u32)>) -> io::Result<Child> {
-    let mut command = bound_to_thread(words);
+    let mut command = thread_bound_command(words);
     // With this socket, the driver could speak to systemd as the agent.
     command.env_remove("NOTIFY_SOCKET");
     let mut kept = CapabilitySet::empty();
@@ -169,7 +169,7 @@ fn spawn(words: &[String], user: Option<(u32, u32)>) -> io::Result<Child> {
 }
 
 /// Copies stderr to the agent's log, and returns its last line.
-fn log(stderr: impl Read) -> Option<String> {
+fn forward_stderr(stderr: impl Read) -> Option<String> {
     let (mut stderr, mut last) = (BufReader::new(stderr), None);
     while let Some(line) = read_line(&mut stderr, MAX_LOG_BYTES) {
         let line = String::from_utf8_lossy(line.trim_ascii_end()).into_owned();
@@ -186,9 +186,9 @@ fn read_line(from: &mut impl BufRead, max_bytes: u64) -> Option<Vec<u8>> {
     (from.take(max_bytes).read_until(b'\n', &mut line).ok()? > 0).then_some(line)
 }
 
-impl Shared {
+impl DriverProcessState {
     /// Serves the pipes until there is a reason to kill the child. Returns that reason.
-    fn keep(
+    fn supervise(
         self: &Arc<Self>,
         mut child: Child,
         lines: mpsc::Receiver<String>,
@@ -199,9 +199,11 @@ impl Shared {
         let stderr = child.stderr.take().expect("stderr is piped");
         let (own, (tell, last_line)) = (self.clone(), mpsc::channel());
         let write = move || drop(lines.iter().try_for_each(|it| stdin.write_all(it.as_bytes())));
-        let why = in_thread(write)
-            .and_then(|()| in_thread(move || drop(own.kills.send(own.read_answers(stdout)))))
-            .and_then(|()| in_thread(move || drop(tell.send(log(stderr)))))
+        let why = spawn_thread(write)
+            .and_then(|()| {
+                spawn_thread(move || drop(own.kill_requests.send(own.read_answers(stdout))))
+            })
+            .and_then(|()| spawn_thread(move || drop(tell.send(forward_stderr(stderr)))))
             .map(|()| killed.recv().unwrap_or_default());
         let status = kill_group(&mut child);
         let mut why = why?;
@@ -225,7 +227,7 @@ impl Shared {
                     quoted.trim_end()
                 );
             };
-            let Some(call) = self.calls.lock().open.remove(&id) else {
+            let Some(call) = self.calls.lock().pending.remove(&id) else {
                 return format!("answered with the id {id}, which matches no pending call");
             };
             let _ = call.send(answer);
@@ -236,7 +238,7 @@ impl Shared {
     fn finish(&self, why: io::Result<String>) {
         let why = why.unwrap_or_else(|error| format!("cannot start: {error}"));
         let mut calls = self.calls.lock();
-        calls.end = Some(End { why, at: Instant::now() });
-        calls.open.clear();
+        calls.exit = Some(ProcessExit { why, at: Instant::now() });
+        calls.pending.clear();
     }
 }

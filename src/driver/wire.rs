@@ -40,7 +40,7 @@ pub struct Greeting {
 
 /// The command that starts the server closed, read-only and without an upstream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Start {
+pub struct ServerStartCommand {
     /// The first word may be a name on `PATH`.
     pub command: Vec<String>,
     #[serde(default)]
@@ -49,7 +49,7 @@ pub struct Start {
 
 /// A position in a stream of writes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Place {
+pub struct ReplicationPosition {
     /// An opaque name that each promotion renews.
     pub history: String,
     /// Rises with each write, and continues across a promotion.
@@ -59,7 +59,7 @@ pub struct Place {
 /// The state of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum State {
+pub enum ServerState {
     Down,
     /// The server reads its files, or a full copy from its upstream.
     Loading,
@@ -71,17 +71,17 @@ pub enum State {
 
 /// The answer to `observe` and `detach`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Observed {
-    pub state: State,
+pub struct DriverObservation {
+    pub state: ServerState,
     /// The server has no data at all, and no position.
     #[serde(default)]
     pub is_empty: bool,
     /// `None` on a server with data means that its history is unknown.
-    pub position: Option<Place>,
+    pub position: Option<ReplicationPosition>,
     pub upstream: Option<Upstream>,
     /// The standbys that are in sync.
     #[serde(default)]
-    pub streams: Vec<Stream>,
+    pub streams: Vec<StandbyStream>,
     /// Whether the server admits clients.
     #[serde(default)]
     pub is_open: bool,
@@ -92,9 +92,9 @@ pub struct Observed {
     pub discarded: Vec<String>,
 }
 
-impl Observed {
+impl DriverObservation {
     /// A server of which only the state is known.
-    pub fn only(state: State) -> Self {
+    pub fn from_state(state: ServerState) -> Self {
         Self {
             state,
             is_empty: false,
@@ -120,7 +120,7 @@ pub struct Upstream {
 
 /// A standby, as its primary sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stream {
+pub struct StandbyStream {
     /// The standby's [`Hello::instance`].
     pub instance: String,
     /// The end that the standby has acknowledged; 0 if the primary does not know it.
@@ -131,7 +131,7 @@ pub struct Stream {
 /// The result of a ping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Pong {
+pub enum PingResult {
     /// An error reply counts as an answer.
     Answers,
     /// The peer's host refuses the connection.
@@ -142,7 +142,7 @@ pub enum Pong {
 /// A call with its arguments. Empty braces make `args` an object in each request.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "call", content = "args", rename_all = "snake_case")]
-pub(crate) enum Call {
+pub(crate) enum DriverCall {
     Hello(Hello),
     Prepare {},
     Observe {},
@@ -158,7 +158,7 @@ pub(crate) enum Call {
         redundant: bool,
     },
     Promote {
-        at_least: Option<Place>,
+        at_least: Option<ReplicationPosition>,
     },
     Admit {
         open: bool,
@@ -175,30 +175,30 @@ pub(crate) enum Call {
     },
 }
 
-impl Call {
+impl DriverCall {
     /// Whether the call must wait for the changing call before it.
-    pub(crate) fn is_changing(&self) -> bool {
+    pub(crate) fn is_mutating(&self) -> bool {
         !matches!(self, Self::Observe {} | Self::Ping { .. })
     }
 }
 
 /// The answer to `ping`.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Pinged {
-    pub pong: Pong,
+pub(crate) struct PingResponse {
+    pub pong: PingResult,
 }
 
 /// The answer to `sync`.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Synced {
+pub(crate) struct SyncResponse {
     pub standbys: u32,
 }
 
 /// A call's result, or the driver's sentence about its failure.
-pub(crate) type Answer = Result<Value, String>;
+pub(crate) type CallResult = Result<Value, String>;
 
 /// Reads the id and the answer of a line; `None`: the line is no answer.
-pub(crate) fn parse_answer(line: &[u8]) -> Option<(u64, Answer)> {
+pub(crate) fn parse_answer(line: &[u8]) -> Option<(u64, CallResult)> {
     let Value::Object(mut fields) = serde_json::from_slice(line).ok()? else { return None };
     let id = fields.get("id")?.as_u64()?;
     match (fields.remove("ok"), fields.remove("error")) {
@@ -210,6 +210,6 @@ pub(crate) fn parse_answer(line: &[u8]) -> Option<(u64, Answer)> {
 
 /// The answer to `check_read`.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Found {
+pub(crate) struct CheckReadResponse {
     pub value: Option<String>,
 }

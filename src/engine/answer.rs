@@ -12,7 +12,7 @@ use crate::error::SqlError;
 
 /// What a living server answered to a login.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum LoginRejection {
     /// It refuses this role, database or address.
     Refused,
     /// It has no free connection for it.
@@ -23,10 +23,12 @@ pub enum Answer {
 
 impl SqlError {
     /// What a living and serving server answered; `None`: the error does not prove that there is one.
-    pub fn answer(&self) -> Option<Answer> {
+    pub fn login_rejection(&self) -> Option<LoginRejection> {
         match self {
-            Self::Connect(source) | Self::Statement { source, .. } => answer(source),
-            Self::Hidden(_) | Self::NoPrimaryYet | Self::NoPassword(_) => Some(Answer::Refused),
+            Self::Connect(source) | Self::Statement { source, .. } => classify_error(source),
+            Self::Hidden(_) | Self::NoPrimaryYet | Self::NoPassword(_) => {
+                Some(LoginRejection::Refused)
+            }
             Self::TimedOut(_) | Self::OtherServer(_) | Self::Disk(_) | Self::Source(_) => None,
         }
     }
@@ -37,7 +39,7 @@ impl SqlError {
     }
 
     /// The server's own words, with its code and hint; without any, the error's.
-    pub fn words(&self) -> String {
+    pub fn server_message(&self) -> String {
         let source = match self {
             Self::Connect(source) | Self::Statement { source, .. } => source,
             Self::NoPassword(source) => {
@@ -54,19 +56,19 @@ impl SqlError {
     }
 }
 
-fn answer(error: &tokio_postgres::Error) -> Option<Answer> {
+fn classify_error(error: &tokio_postgres::Error) -> Option<LoginRejection> {
     let Some(code) = error.code() else {
         // It asked for a kind of login that the agent does not know. The library hides its kinds of
         // errors behind their texts.
         let asked = error.to_string().starts_with("authentication error");
-        return asked.then_some(Answer::Refused);
+        return asked.then_some(LoginRejection::Refused);
     };
     match *code {
         // "the database system is starting up", "... is shutting down", "... is in recovery mode"; and
         // the crash of one process, after which the server ends.
         SqlState::CANNOT_CONNECT_NOW | SqlState::CRASH_SHUTDOWN => None,
-        SqlState::TOO_MANY_CONNECTIONS => Some(Answer::Full),
-        SqlState::ADMIN_SHUTDOWN => Some(Answer::Ended),
-        _ => Some(Answer::Refused),
+        SqlState::TOO_MANY_CONNECTIONS => Some(LoginRejection::Full),
+        SqlState::ADMIN_SHUTDOWN => Some(LoginRejection::Ended),
+        _ => Some(LoginRejection::Refused),
     }
 }

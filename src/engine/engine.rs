@@ -12,8 +12,10 @@ use regent_core::id::Epoch;
 use regent_core::role::Position;
 
 use crate::error::{ChangeError, CommitError, DiskError, SqlError};
-use crate::facts::{CleanStop, Discovery, Observation, Override, Switch};
-use crate::orders::{Source, StartAs, StartCommand, SyncNames, Upstream};
+use crate::facts::{
+    CleanStop, DataDirInspection, ServerObservation, SyncCommitOverride, TimelineSwitch,
+};
+use crate::orders::{SourceServer, StartAs, StartCommand, SyncNames, Upstream};
 
 /// Control over the server's processes: the fencer owns them, and the agent passes the calls on.
 #[async_trait]
@@ -25,12 +27,12 @@ pub trait ServerProcess: Send + Sync {
     async fn terminate(&self, pid: i32) -> io::Result<()>;
     /// Every process whose parent is the postmaster: also those that are logging in and stand in no
     /// list of the server's own.
-    async fn children(&self) -> io::Result<Vec<Child>>;
+    async fn children(&self) -> io::Result<Vec<PostmasterChild>>;
 }
 
 /// A process of the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Child {
+pub struct PostmasterChild {
     /// What the server itself calls it.
     pub pid: i32,
     /// What it calls itself.
@@ -38,20 +40,20 @@ pub struct Child {
 }
 
 /// The right to restart a standby while no other one does; it ends when this is dropped.
-pub type Turn = Box<dyn std::any::Any + Send + Sync>;
+pub type StandbyRestartGuard = Box<dyn std::any::Any + Send + Sync>;
 
 /// What a role change needs of a database. Every call may be repeated.
 #[async_trait]
 pub trait Engine: Send + Sync {
     /// Returns when nothing of an operation that was given up (its future dropped) can change the
     /// disk any more. A disk that hangs makes this wait as long.
-    async fn settled(&self);
+    async fn wait_for_cancelled_writes(&self);
 
     /// What lies in the data directory, and whether the programs for it are here.
     ///
     /// # Errors
     /// Names what is missing or cannot be read.
-    async fn check(&self) -> Result<Discovery, DiskError>;
+    async fn check(&self) -> Result<DataDirInspection, DiskError>;
 
     /// Writes role and settings to disk, syncs them, and returns the command that starts the
     /// server. A server that is started in any other way lets no client in (protocol.md E3).
@@ -65,11 +67,11 @@ pub trait Engine: Send + Sync {
     ///
     /// # Errors
     /// As for a start.
-    async fn close_on_disk(&self) -> Result<(), DiskError>;
+    async fn persist_detached_standby(&self) -> Result<(), DiskError>;
 
     /// Adds to a start what the configuration here lacks for it: a standby needs some settings at least as
     /// high as its primary's. Reads the files that [`Engine::prepare_start`] wrote.
-    async fn fit_start(&self, start: &StartAs, command: StartCommand) -> StartCommand;
+    async fn apply_standby_minimums(&self, start: &StartAs, command: StartCommand) -> StartCommand;
 
     /// Removes the record of how the server was started: an operator could repeat the start with
     /// it. Call this once the server runs.
@@ -82,13 +84,13 @@ pub trait Engine: Send + Sync {
     ///
     /// # Errors
     /// No answer within `within`.
-    async fn is_open(&self, within: Duration) -> Result<bool, SqlError>;
+    async fn accepts_clients(&self, within: Duration) -> Result<bool, SqlError>;
 
     /// The server's facts, over a connection that stays open.
     ///
     /// # Errors
     /// No answer within `within`, or a role that may not see what it must.
-    async fn observe(&self, within: Duration) -> Result<Observation, SqlError>;
+    async fn observe(&self, within: Duration) -> Result<ServerObservation, SqlError>;
 
     /// A small transaction of Regent's own that returned under the present set, and how long it
     /// took. A warning is a failure. One that timed out goes on waiting; until it ends no other is
@@ -96,13 +98,13 @@ pub trait Engine: Send + Sync {
     ///
     /// # Errors
     /// Anything but an acknowledged commit.
-    async fn canary(&self, within: Duration) -> Result<Duration, CommitError>;
+    async fn commit_canary(&self, within: Duration) -> Result<Duration, CommitError>;
 
     /// One commit that waits for the local disk, and for no standby.
     ///
     /// # Errors
     /// The commit has not returned.
-    async fn nudge(&self, within: Duration) -> Result<(), ChangeError>;
+    async fn commit_locally(&self, within: Duration) -> Result<(), ChangeError>;
 
     /// Writes the epoch into the WAL, by a synchronous commit under the names that are on disk: the server
     /// is made to read them, unless it is known to have.
@@ -127,7 +129,7 @@ pub trait Engine: Send + Sync {
         timeline: u32,
         server: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<Switch, ChangeError>;
+    ) -> Result<TimelineSwitch, ChangeError>;
 
     /// Takes the means to receive WAL away, on disk only. Enough for a server that is down.
     ///
@@ -149,7 +151,7 @@ pub trait Engine: Send + Sync {
     ///
     /// # Errors
     /// When the server still has an upstream, or is not done in time.
-    async fn recruit(
+    async fn finish_replay(
         &self,
         server: &dyn ServerProcess,
         within: Duration,
@@ -157,7 +159,7 @@ pub trait Engine: Send + Sync {
 
     /// Prepares [`Self::may_follow`] for these instances, and for no other. Without `begins` it only gives up
     /// the others. It does not wait, and nothing rests on it.
-    fn expect_upstreams(&self, _sources: &[Source], _begins: bool) {}
+    fn expect_upstreams(&self, _sources: &[SourceServer], _begins: bool) {}
 
     /// D16: whether `upstream` has all WAL of this running standby, or is its upstream already. A stream from
     /// another instance ends first.
@@ -186,7 +188,7 @@ pub trait Engine: Send + Sync {
     ///
     /// # Errors
     /// When the server refuses one.
-    async fn stay_connected(&self, within: Duration) -> Result<(), SqlError>;
+    async fn ensure_sessions(&self, within: Duration) -> Result<(), SqlError>;
 
     /// Puts a set in force and returns once no other can acknowledge a commit and a transaction
     /// begun after that has returned (on a standby: once they are on disk, and the server was told
@@ -207,7 +209,7 @@ pub trait Engine: Send + Sync {
     /// When that is not so in time.
     async fn open_clients(
         &self,
-        refused: &[Override],
+        refused: &[SyncCommitOverride],
         server: &dyn ServerProcess,
         within: Duration,
     ) -> Result<(), ChangeError>;
@@ -217,7 +219,7 @@ pub trait Engine: Send + Sync {
     ///
     /// # Errors
     /// When that is not so in time.
-    async fn greet_clients(
+    async fn allow_logins_only(
         &self,
         server: &dyn ServerProcess,
         within: Duration,

@@ -298,7 +298,7 @@ pub enum RebuildError {
          free. Even without the old data, {lacks_mib} MiB more are needed; free up space or use a \
          larger disk", dir.display()
     )]
-    NoRoom {
+    InsufficientSpace {
         /// A directory on that disk.
         dir: PathBuf,
         /// What the copy needs there.

@@ -4,12 +4,14 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use regent_core::agent::{Cause, Lowered, LoweredSession, Override};
+pub use regent_core::agent::{
+    CommitWaitCause, LoweredSession, LoweredSessionScan, SyncCommitOverride,
+};
 use regent_core::role::{Lsn, Position};
 
 /// A fresh login that succeeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Login {
+pub struct SuccessfulLogin {
     /// How long it took, with a first answer.
     pub took: Duration,
     /// New sessions may not write unless they ask for it (`default_transaction_read_only`).
@@ -29,7 +31,7 @@ impl fmt::Display for GenerationId {
 
 /// How far a copy has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Copied {
+pub struct CopiedBytes {
     /// Bytes that are here.
     pub bytes: u64,
     /// Bytes of the source when the copy began; 0: not known.
@@ -38,7 +40,7 @@ pub struct Copied {
 
 /// What lies in the data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Discovery {
+pub enum DataDirInspection {
     /// Nothing: init or clone.
     Empty,
     /// A cluster that can be started.
@@ -53,7 +55,7 @@ pub enum Discovery {
         /// Its system identifier.
         found: u64,
         /// The one that was expected.
-        wanted: u64,
+        expected: u64,
     },
     /// The directory belongs to another user, or others may read it.
     Unsafe {
@@ -144,7 +146,7 @@ pub struct CleanStop {
 
 /// A running server, as its monitoring connection saw it.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Observation {
+pub struct ServerObservation {
     /// Whether it is a standby.
     pub in_recovery: bool,
     /// Flushed end, with the epoch that the WAL carries as far as it is replayed.
@@ -154,11 +156,11 @@ pub struct Observation {
     /// The same on all instances of a cluster.
     pub system_identifier: u64,
     /// A standby's stream.
-    pub receiver: Option<Receiver>,
+    pub receiver: Option<WalReceiverProcess>,
     /// Streams to others.
-    pub senders: Vec<Sender>,
+    pub senders: Vec<WalSenderProcess>,
     /// Replication slots.
-    pub slots: Vec<Slot>,
+    pub slots: Vec<ReplicationSlotStatus>,
     /// `synchronous_standby_names` as a new session has them.
     pub sync_names: String,
     /// `synchronous_commit` as the agent's own session has it.
@@ -166,7 +168,7 @@ pub struct Observation {
     /// A file of the server has lowered that setting for all sessions.
     pub lowers_commits: bool,
     /// What lowers `synchronous_commit` for a role or a database.
-    pub overrides: Vec<Override>,
+    pub overrides: Vec<SyncCommitOverride>,
     /// Sessions of clients, Regent's own left out.
     pub client_count: u32,
     /// Whether replay is paused, or is asked to.
@@ -175,7 +177,7 @@ pub struct Observation {
     pub disk_free_bytes: u64,
 }
 
-impl Observation {
+impl ServerObservation {
     /// WAL that is flushed and not replayed, bytes.
     pub fn replay_lag_bytes(&self) -> u64 {
         self.position.end.0.saturating_sub(self.replayed.0)
@@ -184,7 +186,7 @@ impl Observation {
 
 /// A standby's stream.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Receiver {
+pub struct WalReceiverProcess {
     /// Process, as the server numbers it.
     pub pid: i32,
     /// `streaming`, `waiting`, ...
@@ -204,7 +206,7 @@ pub struct Receiver {
 
 /// A stream to another instance.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Sender {
+pub struct WalSenderProcess {
     /// Process, as the server numbers it.
     pub pid: i32,
     /// Role that it logged in as.
@@ -227,7 +229,7 @@ pub struct Sender {
 
 /// A replication slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Slot {
+pub struct ReplicationSlotStatus {
     /// Its name at the server.
     pub name: String,
     /// Whether a client or a standby uses it now.
@@ -238,7 +240,7 @@ pub struct Slot {
 
 /// A finished promotion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Switch {
+pub struct TimelineSwitch {
     /// The new timeline.
     pub timeline: u32,
     /// Where it leaves the old one.
@@ -265,7 +267,7 @@ pub struct HistoryFile {
 
 /// What another instance writes, asked of it while it is a primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SourceLine {
+pub struct SourceTimeline {
     /// The same on all instances of a cluster.
     pub system_identifier: u64,
     /// Its timeline and the history of that.
@@ -276,7 +278,7 @@ pub struct SourceLine {
 
 /// How this directory relates to another instance's line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Relation {
+pub enum TimelineRelation {
     /// It can follow as it is.
     Follows,
     /// It has WAL that the other does not have.
@@ -291,7 +293,7 @@ pub enum Relation {
         /// System identifier here.
         found: u64,
         /// The other's.
-        wanted: u64,
+        expected: u64,
     },
 }
 

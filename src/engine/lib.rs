@@ -27,29 +27,35 @@ mod facts;
 mod orders;
 pub mod postgres;
 pub mod procfs;
-mod scarce;
+mod resource_exhaustion;
 
-pub use answer::Answer;
+pub use answer::LoginRejection;
 pub use capability::{
-    Against, ArchiveSurvey, Archiver, Built, CloneOrder, CloneSource, Database, Differences,
-    Followers, Gates, Lane, Ping, Probes, Progress, Pulse, Rebuilds, Served, Settings, SiteError,
-    SiteSession, Sites, Slots, StageError, Stager, Verified, Verifier,
+    ArchiveScan, Archiver, CloneRequest, CloneSource, ComparisonOutcome, DatabaseCapabilities,
+    ExternalFollower, KnownDifferences, Ping, Probes, ProgressCallback, Rebuilds,
+    ReceivedHeartbeats, ReplicationSlots, ServedCertificate, ServerSettings, SiteError,
+    SiteSession, SiteSessionPurpose, Sites, StageError, StagedBuildResult, Stager, Verifier,
+    VerifyTargets, WriteGateOutcome,
 };
-pub use checks::{Demand, Health, PeerFault, Pending, Replay, Review, list as demands_text};
+pub use checks::{
+    ConfigReview, DatabaseHealth, PeerFault, PendingRestartSetting, SettingRequirement,
+    WalReplayState, format_requirements as demands_text,
+};
 /// The name of [`ServerProcess`] in earlier releases.
 pub use engine::ServerProcess as Postmaster;
-pub use engine::{Child, Engine, ServerProcess, Turn};
+pub use engine::{Engine, PostmasterChild, ServerProcess, StandbyRestartGuard};
 pub use error::{ChangeError, CommitError, DiskError, RebuildError, SqlError};
 pub use facts::{
-    Cause, CleanStop, Cluster, ClusterState, Copied, Discovery, GenerationId, HistoryEntry,
-    HistoryFile, Login, LostTransaction, LostTransactions, Lowered, LoweredSession, Observation,
-    Override, Receiver, Relation, Sender, Slot, SourceLine, Switch,
+    CleanStop, Cluster, ClusterState, CommitWaitCause, CopiedBytes, DataDirInspection,
+    GenerationId, HistoryEntry, HistoryFile, LostTransaction, LostTransactions, LoweredSession,
+    LoweredSessionScan, ReplicationSlotStatus, ServerObservation, SourceTimeline, SuccessfulLogin,
+    SyncCommitOverride, TimelineRelation, TimelineSwitch, WalReceiverProcess, WalSenderProcess,
 };
 pub use orders::{
-    DeclaredSettings, MemberName, NotAMemberName, OutsideSource, Secret, Secrets, Source, StartAs,
-    StartCommand, SyncNames, Upstream,
+    DeclaredSettings, ExternalPrimarySource, MemberName, NotAMemberName, Secret, Secrets,
+    SourceServer, StartAs, StartCommand, SyncNames, Upstream,
 };
-pub use scarce::could_not_ask;
+pub use resource_exhaustion::is_local_resource_error;
 
 /// Begins the answer of [`SiteSession::differs`] if the schemas of two sites differ.
 pub const SCHEMAS_DIFFER: &str = "the schemas differ";

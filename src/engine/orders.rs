@@ -24,7 +24,7 @@ pub struct MemberName {
 }
 
 /// The beginning of [`MemberName::relayed`].
-pub(crate) const RELAYED: &str = "regent:relayed:";
+pub(crate) const RELAYED_PREFIX: &str = "regent:relayed:";
 
 /// Why a text cannot name a member of a synchronous set.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,13 +51,13 @@ impl MemberName {
 
     /// The same name, for an instance that is called otherwise than its stream.
     #[must_use]
-    pub fn of(self, instance: &str) -> Self {
+    pub fn with_instance(self, instance: &str) -> Self {
         Self { instance: instance.to_owned(), ..self }
     }
 
     /// D20: the name of a stream from a relay. No sync set has a name with two colons.
     pub fn relayed(instance: &str) -> Self {
-        let prefix = if leaves_out(Mutant::RelayedName) { "" } else { RELAYED };
+        let prefix = if leaves_out(Mutant::RelayedName) { "" } else { RELAYED_PREFIX };
         let stream = format!("{prefix}{instance}").chars().take(MAX_MEMBER_BYTES).collect();
         Self { stream, instance: instance.to_owned() }
     }
@@ -118,7 +118,7 @@ pub struct Upstream {
 
 /// A server to copy from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Source {
+pub struct SourceServer {
     /// Host name or address.
     pub host: String,
     /// TCP port.
@@ -127,9 +127,9 @@ pub struct Source {
 
 /// A primary that Regent does not manage, as one instance reaches it (protocol.md O).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OutsideSource {
+pub struct ExternalPrimarySource {
     /// The servers that may be that primary.
-    pub hosts: Vec<Source>,
+    pub hosts: Vec<SourceServer>,
     /// The role that streams.
     pub user: String,
     /// The role with which the agent logs in to its own copy.

@@ -17,7 +17,7 @@ pub fn use_container(proc: OwnedFd) {
 }
 
 /// Whether the server runs in another container.
-pub(crate) fn is_of_container() -> bool {
+pub(crate) fn is_in_other_container() -> bool {
     CONTAINER.read().is_some()
 }
 

@@ -1,6 +1,6 @@
 //! A wrong clock: from one reading of the kernel on, it shows another reading and runs at another rate.
 
-use regent_core::time::Reading;
+use regent_core::time::ClockReading;
 
 const MILLION: i128 = 1_000_000;
 
@@ -8,13 +8,13 @@ const MILLION: i128 = 1_000_000;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FalseClock {
     /// The kernel's reading at the last change.
-    pub kernel: Reading,
+    pub kernel: ClockReading,
     /// What the machine showed then.
-    pub shown: Reading,
+    pub shown: ClockReading,
     /// How much faster it runs since, in parts per million. More than -1,000,000.
     pub rate_ppm: i64,
     /// How far the wall clock is ahead.
-    pub wall_ms: i64,
+    pub wall_offset_ms: i64,
 }
 
 impl FalseClock {
@@ -22,10 +22,10 @@ impl FalseClock {
     pub const BYTES: usize = 56;
 
     /// What the machine shows at the kernel's reading.
-    pub fn shown(&self, kernel: Reading) -> Reading {
+    pub fn reading_at(&self, kernel: ClockReading) -> ClockReading {
         let rate = MILLION + i128::from(self.rate_ppm);
         let one = |now, since, shown| scale(now, since, shown, rate, MILLION);
-        Reading {
+        ClockReading {
             boottime_us: one(kernel.boottime_us, self.kernel.boottime_us, self.shown.boottime_us),
             raw_us: one(kernel.raw_us, self.kernel.raw_us, self.shown.raw_us),
         }
@@ -39,18 +39,20 @@ impl FalseClock {
 
     /// The clock that goes on from `kernel` without a jump, at another rate.
     #[must_use]
-    pub fn with_rate(self, kernel: Reading, rate_ppm: i64) -> Self {
-        Self { kernel, shown: self.shown(kernel), rate_ppm, ..self }
+    pub fn with_rate(self, kernel: ClockReading, rate_ppm: i64) -> Self {
+        Self { kernel, shown: self.reading_at(kernel), rate_ppm, ..self }
     }
 
     /// The content of its file.
     pub fn encode(&self) -> [u8; Self::BYTES] {
-        let Self { kernel, shown, rate_ppm, wall_ms } = *self;
-        let (rate, wall) = (rate_ppm.cast_unsigned(), wall_ms.cast_unsigned());
+        let Self { kernel, shown, rate_ppm, wall_offset_ms } = *self;
+        let (rate, wall) = (rate_ppm.cast_unsigned(), wall_offset_ms.cast_unsigned());
         let words =
             [kernel.boottime_us, kernel.raw_us, shown.boottime_us, shown.raw_us, rate, wall];
         let mut bytes = [0; Self::BYTES];
-        for (place, word) in bytes.chunks_exact_mut(8).zip(words.into_iter().chain([sum(&words)])) {
+        for (place, word) in
+            bytes.chunks_exact_mut(8).zip(words.into_iter().chain([checksum(&words)]))
+        {
             place.copy_from_slice(&word.to_le_bytes());
         }
         bytes
@@ -61,11 +63,11 @@ impl FalseClock {
         let words: [u64; 7] = std::array::from_fn(|at| {
             u64::from_le_bytes(std::array::from_fn(|byte| bytes[8 * at + byte]))
         });
-        (sum(&words[..6]) == words[6]).then(|| Self {
-            kernel: Reading { boottime_us: words[0], raw_us: words[1] },
-            shown: Reading { boottime_us: words[2], raw_us: words[3] },
+        (checksum(&words[..6]) == words[6]).then(|| Self {
+            kernel: ClockReading { boottime_us: words[0], raw_us: words[1] },
+            shown: ClockReading { boottime_us: words[2], raw_us: words[3] },
             rate_ppm: words[4].cast_signed(),
-            wall_ms: words[5].cast_signed(),
+            wall_offset_ms: words[5].cast_signed(),
         })
     }
 }
@@ -76,7 +78,7 @@ fn scale(now: u64, since: u64, base: u64, times: i128, by: i128) -> u64 {
     u64::try_from(value.max(0)).unwrap_or(u64::MAX)
 }
 
-fn sum(words: &[u64]) -> u64 {
+fn checksum(words: &[u64]) -> u64 {
     words.iter().fold(0, |sum: u64, word| sum.rotate_left(9).wrapping_add(*word))
 }
 
@@ -84,23 +86,24 @@ fn sum(words: &[u64]) -> u64 {
 mod tests {
     use super::*;
 
-    fn at(us: u64) -> Reading {
-        Reading { boottime_us: us, raw_us: us }
+    fn at(us: u64) -> ClockReading {
+        ClockReading { boottime_us: us, raw_us: us }
     }
 
     #[test]
     fn a_change_of_rate_makes_no_jump_and_a_timer_fires_when_its_reading_is_shown() {
         let fast = FalseClock::default().with_rate(at(5_000_000), 10_000);
-        assert_eq!(fast.shown(at(5_000_000)), at(5_000_000));
-        assert_eq!(fast.shown(at(6_000_000)), at(6_010_000));
+        assert_eq!(fast.reading_at(at(5_000_000)), at(5_000_000));
+        assert_eq!(fast.reading_at(at(6_000_000)), at(6_010_000));
         assert_eq!(fast.kernel_us(6_010_000), 6_000_000);
         let right = fast.with_rate(at(6_000_000), 0);
-        assert_eq!(right.shown(at(7_000_000)), at(7_010_000));
+        assert_eq!(right.reading_at(at(7_000_000)), at(7_010_000));
     }
 
     #[test]
     fn a_torn_file_is_refused() {
-        let clock = FalseClock { wall_ms: -7, ..FalseClock::default().with_rate(at(9), -5_000) };
+        let clock =
+            FalseClock { wall_offset_ms: -7, ..FalseClock::default().with_rate(at(9), -5_000) };
         let mut bytes = clock.encode();
         assert_eq!(FalseClock::decode(bytes), Some(clock));
         bytes[..24].copy_from_slice(&FalseClock::default().encode()[..24]);

@@ -16,15 +16,15 @@ mod false_clock;
 pub use false_clock::FalseClock;
 
 /// The variable that names the directory.
-pub const DIR: &str = "REGENT_FAULTS";
+pub const DIR_VARIABLE: &str = "REGENT_FAULTS";
 /// The file with a [`FalseClock`].
-pub const CLOCK: &str = "clock";
+pub const CLOCK_FILE: &str = "clock";
 /// The file with the name of a step.
-pub const STEP: &str = "step";
+pub const STEP_FILE: &str = "step";
 /// The new name of [`STEP`], once a process has reached the step.
-pub const REACHED: &str = "step.reached";
+pub const STEP_REACHED_FILE: &str = "step.reached";
 /// The file with the name of a rule.
-pub const MUTANT: &str = "mutant";
+pub const MUTANT_FILE: &str = "mutant";
 /// What a test build prints at its start if it obeys a directory.
 pub const NOTICE: &str = "this is a test build, and it obeys the switches in";
 
@@ -49,8 +49,10 @@ pub const fn false_clock() -> Option<FalseClock> {
 pub fn reach(_when: &str, _step: &dyn std::fmt::Debug) {}
 
 /// The reading that this machine shows when the kernel's is `kernel`.
-pub fn shown(kernel: regent_core::time::Reading) -> regent_core::time::Reading {
-    false_clock().map_or(kernel, |clock| clock.shown(kernel))
+pub fn apply_clock_fault(
+    kernel: regent_core::time::ClockReading,
+) -> regent_core::time::ClockReading {
+    false_clock().map_or(kernel, |clock| clock.reading_at(kernel))
 }
 
 /// The kernel's CLOCK_BOOTTIME at which this machine shows `shown_us`, for timers. Zero stays zero.

@@ -11,14 +11,14 @@ use rustix::thread::{
     set_capabilities,
 };
 
-static IS_WITHHELD: AtomicBool = AtomicBool::new(false);
+static IS_INHERITANCE_DISABLED: AtomicBool = AtomicBool::new(false);
 
 /// The kernel also takes a capability that is not inheritable out of the ambient set.
-fn hand_on(is_wanted: bool) -> io::Result<()> {
+fn set_inherited(is_inherited: bool) -> io::Result<()> {
     let mut sets = capabilities(None)?;
-    sets.inheritable.set(CapabilitySet::SYS_ADMIN, is_wanted);
+    sets.inheritable.set(CapabilitySet::SYS_ADMIN, is_inherited);
     set_capabilities(None, sets)?;
-    Ok(configure_capability_in_ambient_set(CapabilitySet::SYS_ADMIN, is_wanted)?)
+    Ok(configure_capability_in_ambient_set(CapabilitySet::SYS_ADMIN, is_inherited)?)
 }
 
 /// From here on no child inherits the capability. Call it before the process has threads: each thread has its
@@ -26,10 +26,10 @@ fn hand_on(is_wanted: bool) -> io::Result<()> {
 ///
 /// # Errors
 /// The kernel's.
-pub fn withhold() -> io::Result<()> {
+pub fn disable_inheritance() -> io::Result<()> {
     if capability_is_in_ambient_set(CapabilitySet::SYS_ADMIN).unwrap_or(false) {
-        hand_on(false)?;
-        IS_WITHHELD.store(true, Ordering::Relaxed);
+        set_inherited(false)?;
+        IS_INHERITANCE_DISABLED.store(true, Ordering::Relaxed);
     }
     Ok(())
 }
@@ -38,11 +38,11 @@ pub fn withhold() -> io::Result<()> {
 ///
 /// # Errors
 /// The kernel's, or that of `start`.
-pub fn lend<T>(start: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    if !IS_WITHHELD.load(Ordering::Relaxed) {
+pub fn with_inheritance<T>(start: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    if !IS_INHERITANCE_DISABLED.load(Ordering::Relaxed) {
         return start();
     }
-    hand_on(true)?;
+    set_inherited(true)?;
     let started = start();
-    hand_on(false).and(started)
+    set_inherited(false).and(started)
 }

@@ -18,85 +18,86 @@ use std::path::{Path, PathBuf};
 
 use crate::disk;
 
-const PREFIX: &str = "regent-fencer-";
-const FENCER: &str = "fencer";
-const DATABASE: &str = "database";
+const BASE_CGROUP_PREFIX: &str = "regent-fencer-";
+const FENCER_CGROUP: &str = "fencer";
+const DATABASE_CGROUP: &str = "database";
 /// Moves the process that writes 0 to it.
-const MEMBERS: &str = "cgroup.procs";
+const PROCS_FILE: &str = "cgroup.procs";
 
 /// Moves this process, and with it all that it starts, into a new one.
-pub(crate) fn enter_own() -> io::Result<PathBuf> {
-    let parent = outside(own()?);
-    sweep(&parent);
-    let base = parent.join(format!("{PREFIX}{}", std::process::id()));
-    make(&base)?;
-    make(&base.join(DATABASE))?;
-    let mine = base.join(FENCER);
-    make(&mine)?;
-    fs::write(mine.join(MEMBERS), "0")?;
+pub(crate) fn enter_fencer_cgroup() -> io::Result<PathBuf> {
+    let parent = outside_fencer_cgroups(current_cgroup_dir()?);
+    remove_stale_cgroups(&parent);
+    let base = parent.join(format!("{BASE_CGROUP_PREFIX}{}", std::process::id()));
+    create_if_missing(&base)?;
+    create_if_missing(&base.join(DATABASE_CGROUP))?;
+    let mine = base.join(FENCER_CGROUP);
+    create_if_missing(&mine)?;
+    fs::write(mine.join(PROCS_FILE), "0")?;
     Ok(mine)
 }
 
 /// Moves this process from the fencer's into that beside it; nothing where the fencer has none.
-pub(crate) fn enter_database() -> io::Result<()> {
-    let mine = own()?;
-    let base = mine.parent().filter(|base| is_base(base) && mine.ends_with(FENCER));
+pub(crate) fn enter_database_cgroup() -> io::Result<()> {
+    let mine = current_cgroup_dir()?;
+    let base =
+        mine.parent().filter(|base| is_fencer_base_cgroup(base) && mine.ends_with(FENCER_CGROUP));
     match base {
         Some(base) => {
-            let database = base.join(DATABASE);
+            let database = base.join(DATABASE_CGROUP);
             // An empty one may have been swept.
-            make(&database)?;
-            fs::write(database.join(MEMBERS), "0")
+            create_if_missing(&database)?;
+            fs::write(database.join(PROCS_FILE), "0")
         }
         None => Ok(()),
     }
 }
 
-fn make(dir: &Path) -> io::Result<()> {
+fn create_if_missing(dir: &Path) -> io::Result<()> {
     match fs::create_dir(dir) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => Ok(()),
     }
 }
 
-fn is_base(dir: &Path) -> bool {
-    dir.file_name().is_some_and(|name| name.to_string_lossy().starts_with(PREFIX))
+fn is_fencer_base_cgroup(dir: &Path) -> bool {
+    dir.file_name().is_some_and(|name| name.to_string_lossy().starts_with(BASE_CGROUP_PREFIX))
 }
 
 /// Not inside another fencer's.
-fn outside(mut dir: PathBuf) -> PathBuf {
-    while let Some(base) = dir.ancestors().find(|one| is_base(one)) {
+fn outside_fencer_cgroups(mut dir: PathBuf) -> PathBuf {
+    while let Some(base) = dir.ancestors().find(|one| is_fencer_base_cgroup(one)) {
         dir = base.parent().unwrap_or(Path::new("/")).to_owned();
     }
     dir
 }
 
 /// Removes the cgroups of fencers that are gone. The kernel keeps each that still has a process.
-fn sweep(parent: &Path) {
+fn remove_stale_cgroups(parent: &Path) {
     let Ok(all) = fs::read_dir(parent) else { return };
-    for base in all.flatten().map(|entry| entry.path()).filter(|path| is_base(path)) {
+    for base in all.flatten().map(|entry| entry.path()).filter(|path| is_fencer_base_cgroup(path)) {
         let alive = base
             .file_name()
-            .and_then(|name| name.to_str()?.strip_prefix(PREFIX))
-            .is_some_and(|pid| disk::stat(pid).is_ok_and(|stat| stat.state != 'Z'));
+            .and_then(|name| name.to_str()?.strip_prefix(BASE_CGROUP_PREFIX))
+            .is_some_and(|pid| disk::read_proc_stat(pid).is_ok_and(|stat| stat.state != 'Z'));
         // One that is being made at this moment is empty, too: its maker lives.
         if !alive {
-            let _ = fs::remove_dir(base.join(DATABASE));
-            let _ = fs::remove_dir(base.join(FENCER));
+            let _ = fs::remove_dir(base.join(DATABASE_CGROUP));
+            let _ = fs::remove_dir(base.join(FENCER_CGROUP));
             let _ = fs::remove_dir(&base);
         }
     }
 }
 
 /// The directory of this process's cgroup.
-fn own() -> io::Result<PathBuf> {
+fn current_cgroup_dir() -> io::Result<PathBuf> {
     let missing = || io::Error::other("cgroup v2 is not available");
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
     let groups = fs::read_to_string("/proc/self/cgroup")?;
-    find(&mounts, &groups).ok_or_else(missing)
+    find_cgroup_dir(&mounts, &groups).ok_or_else(missing)
 }
 
-fn find(mounts: &str, groups: &str) -> Option<PathBuf> {
+fn find_cgroup_dir(mounts: &str, groups: &str) -> Option<PathBuf> {
     let inside = groups.lines().find_map(|line| line.strip_prefix("0::"))?;
     mounts.lines().find_map(|line| {
         let (mount, kind) = line.split_once(" - ")?;
@@ -120,18 +121,18 @@ mod tests {
         let whole = "30 24 0:26 / /sys/fs/cgroup rw,nosuid - cgroup2 cgroup2 rw";
         let both = format!("29 24 0:25 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu\n{whole}");
         let found = Some(PathBuf::from("/sys/fs/cgroup/system.slice/a.service"));
-        assert_eq!(find(whole, groups), found);
-        assert_eq!(find(&both, groups), found);
+        assert_eq!(find_cgroup_dir(whole, groups), found);
+        assert_eq!(find_cgroup_dir(&both, groups), found);
         let part = "30 24 0:26 /system.slice /sys/fs/cgroup rw - cgroup2 cgroup2 rw";
-        assert_eq!(find(part, groups), Some(PathBuf::from("/sys/fs/cgroup/a.service")));
-        assert_eq!(find("29 24 0:25 / /cpu rw - cgroup cgroup rw,cpu", groups), None);
-        assert_eq!(find(whole, "4:memory:/x\n"), None);
+        assert_eq!(find_cgroup_dir(part, groups), Some(PathBuf::from("/sys/fs/cgroup/a.service")));
+        assert_eq!(find_cgroup_dir("29 24 0:25 / /cpu rw - cgroup cgroup rw,cpu", groups), None);
+        assert_eq!(find_cgroup_dir(whole, "4:memory:/x\n"), None);
     }
 
     #[test]
     fn a_launch_from_within_a_fencers_own_makes_its_beside_it() {
         let within = PathBuf::from("/cg/a.service/regent-fencer-7/fencer");
-        assert_eq!(outside(within), PathBuf::from("/cg/a.service"));
-        assert_eq!(outside(PathBuf::from("/cg/a")), PathBuf::from("/cg/a"));
+        assert_eq!(outside_fencer_cgroups(within), PathBuf::from("/cg/a.service"));
+        assert_eq!(outside_fencer_cgroups(PathBuf::from("/cg/a")), PathBuf::from("/cg/a"));
     }
 }

@@ -12,7 +12,7 @@ use crate::disk;
 
 /// Pids of all living descendants of `root`, as this process's `/proc` shows them. Zombies are
 /// counted only if they may still have children, which they may not: so they are left out.
-pub(crate) fn of(root: i32) -> io::Result<Vec<i32>> {
+pub(crate) fn find_descendants(root: i32) -> io::Result<Vec<i32>> {
     let mut children: BTreeMap<i32, Vec<(i32, char)>> = BTreeMap::new();
     for entry in std::fs::read_dir("/proc")? {
         let name = entry?.file_name();
@@ -20,8 +20,8 @@ pub(crate) fn of(root: i32) -> io::Result<Vec<i32>> {
             continue;
         };
         // A process that is gone by now has no children any more.
-        let Ok(stat) = disk::stat(pid) else { continue };
-        children.entry(stat.parent).or_default().push((stat.pid, stat.state));
+        let Ok(stat) = disk::read_proc_stat(pid) else { continue };
+        children.entry(stat.parent_pid).or_default().push((stat.pid, stat.state));
     }
     let (mut found, mut open) = (Vec::new(), vec![root]);
     while let Some(parent) = open.pop() {
@@ -36,8 +36,8 @@ pub(crate) fn of(root: i32) -> io::Result<Vec<i32>> {
 }
 
 /// Kills every descendant found in one pass, and says which; empty when none was left.
-pub(crate) fn kill_once(root: i32) -> io::Result<Vec<i32>> {
-    let found = of(root)?;
+pub(crate) fn kill_descendants_once(root: i32) -> io::Result<Vec<i32>> {
+    let found = find_descendants(root)?;
     for pid in &found {
         if let Some(pid) = Pid::from_raw(*pid) {
             // ESRCH: gone by itself. EPERM: the next pass finds it again and the caller gives up.

@@ -20,13 +20,13 @@ use rustix::process::{Signal, getppid, set_parent_process_death_signal, setsid};
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup;
-use crate::options::Options;
-use crate::rights;
+use crate::options::FencerOptions;
+use crate::privileges;
 use crate::wire::StartCommand;
 
 /// What the init hands over on stdin.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Handover {
+pub(crate) struct ExecRequest {
     pub(crate) command: StartCommand,
     /// The value the fencer found for itself, to be set again.
     pub(crate) oom_score_adj: Option<String>,
@@ -50,37 +50,37 @@ pub enum ExecError {
 }
 
 /// Becomes the program; comes back only with the reason why not.
-pub(crate) fn run(options: &Options) -> Result<(), ExecError> {
-    let mut back = io::stdout()
+pub(crate) fn run(options: &FencerOptions) -> Result<(), ExecError> {
+    let mut result_pipe = io::stdout()
         .as_fd()
         .try_clone_to_owned()
         .map(std::fs::File::from)
         .map_err(|source| ExecError::Step { step: "way back", source })?;
-    let Err(error) = try_run(options) else { return Ok(()) };
+    let Err(error) = prepare_and_exec(options) else { return Ok(()) };
     let source = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
     // An init that had no time to wait does not listen any more. The exit code tells it.
-    let _ = writeln!(back, "{error}: {source}");
+    let _ = writeln!(result_pipe, "{error}: {source}");
     Err(error)
 }
 
-fn try_run(options: &Options) -> Result<(), ExecError> {
+fn prepare_and_exec(options: &FencerOptions) -> Result<(), ExecError> {
     let mut text = Vec::new();
     io::stdin().lock().read_to_end(&mut text).map_err(ExecError::Command)?;
-    let Handover { command, oom_score_adj } =
+    let ExecRequest { command, oom_score_adj } =
         serde_json::from_slice(&text).map_err(|e| ExecError::Command(e.into()))?;
     let step = |step| move |source| ExecError::Step { step, source };
     if let Some(value) = oom_score_adj {
-        rights::soften(&value);
+        privileges::restore_oom_score(&value);
     }
     // This comes before the rights are given away. Where it fails, the program stays in the
     // fencer's cgroup.
-    let _ = cgroup::enter_database();
+    let _ = cgroup::enter_database_cgroup();
     setsid().map_err(|e| step("own session")(e.into()))?;
     if let Some(user) = &options.user {
-        rights::become_user(user).map_err(step("change of user"))?;
+        privileges::become_user(user).map_err(step("change of user"))?;
     }
-    rights::keep_none().map_err(step("giving up capabilities"))?;
-    if options.weak.is_some() {
+    privileges::drop_all_capabilities().map_err(step("giving up capabilities"))?;
+    if options.weak_reason.is_some() {
         die_with_parent().map_err(step("death signal"))?;
     }
     let log = OpenOptions::new()
@@ -100,7 +100,7 @@ fn try_run(options: &Options) -> Result<(), ExecError> {
         .stdin(null)
         .stdout(log.try_clone().map_err(step("log file"))?)
         .stderr(log);
-    hear_all().map_err(step("signals"))?;
+    reset_ignored_signals().map_err(step("signals"))?;
     // The init blocks all signals and a mask outlives exec.
     sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None)
         .map_err(|e| step("signal mask")(e.into()))?;
@@ -110,14 +110,14 @@ fn try_run(options: &Options) -> Result<(), ExecError> {
 /// Makes the program hear all signals. What was started in the background, or by `nohup`, ignores
 /// some, and an exec keeps that. But an exec sets a signal with a handler back to its default. So
 /// each ignored signal gets a handler here.
-fn hear_all() -> io::Result<()> {
+fn reset_ignored_signals() -> io::Result<()> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
     let handler = Arc::new(AtomicBool::new(false));
     // Those that may have no handler are none of the signals that tell a program anything.
-    let may = |signal: &i32| !signal_hook::consts::FORBIDDEN.contains(signal);
-    for signal in (1..32).filter(may).filter(|signal| ignored & 1 << (signal - 1) != 0) {
+    let allows_handler = |signal: &i32| !signal_hook::consts::FORBIDDEN.contains(signal);
+    for signal in (1..32).filter(allows_handler).filter(|signal| ignored & 1 << (signal - 1) != 0) {
         signal_hook::flag::register(signal, Arc::clone(&handler))?;
     }
     Ok(())

@@ -1,37 +1,40 @@
 //! The fencer's status, as the agent's machine takes it.
 
-use regent_core::agent::machine::{FencerFacts, LastEnd};
-use regent_core::role::observe::Guarded;
+use regent_core::agent::machine::{FencerFacts, ServerExitRecord};
+use regent_core::role::observe::FencerSummary;
 use regent_core::role::{HolderInstant, MachineBoot, StopInstant};
 
-use crate::receipt::Receipt;
-use crate::wire::{Phase, Protection, Status};
+use crate::receipt::StopRecord;
+use crate::wire::{Containment, FencerPhase, FencerStatus};
 
-impl Status {
+impl FencerStatus {
     /// The facts that the fencer itself knows. The agent adds how long its kills took, and the watchdog.
-    pub fn facts(&self) -> FencerFacts {
+    pub fn to_fencer_facts(&self) -> FencerFacts {
         FencerFacts {
             run: self.fencer,
             boot: machine_boot(&self.boot_id),
-            is_armed: self.protection == Protection::Namespace,
+            is_armed: self.protection == Containment::Namespace,
             is_slow: false,
-            is_busy: self.phase != Phase::Idle,
+            is_busy: self.phase != FencerPhase::Idle,
             started_at: self.running.map(|running| running.since),
-            is_unbounded: self.running.is_some() && self.lease.until.is_none(),
-            number: self.lease.number,
+            runs_without_deadline: self.running.is_some() && self.lease.until.is_none(),
+            deadline_number: self.lease.number,
             deadline: self.lease.until,
             pause: self.lease.pause,
-            last_end: self.receipt.as_ref().map(Receipt::last_end),
-            guard: Guarded { kernel_deadline: Some(self.kernel.is_some()), ..Guarded::default() },
+            last_end: self.receipt.as_ref().map(StopRecord::to_last_end),
+            guard: FencerSummary {
+                has_kernel_deadline: Some(self.kernel.is_some()),
+                ..FencerSummary::default()
+            },
         }
     }
 }
 
-impl Receipt {
-    fn last_end(&self) -> LastEnd {
+impl StopRecord {
+    fn to_last_end(&self) -> ServerExitRecord {
         let at = HolderInstant(self.ended_at.boottime_us);
         let at = StopInstant { boot: machine_boot(&self.boot_id), at };
-        LastEnd { sequence: self.sequence, by: self.fencer, at }
+        ServerExitRecord { sequence: self.sequence, written_by: self.fencer, at }
     }
 }
 

@@ -9,11 +9,11 @@ use regent_formats::Format;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::container::{access, succession};
+use crate::container::{access, predecessor};
 use crate::disk::{self, InitRecord};
-use crate::receipt::{self, RECEIPT_FILE, Receipt};
+use crate::receipt::{self, STOP_RECORD_FILE, StopRecord};
 use crate::two_slot;
-use crate::wire::{self, Message, Request};
+use crate::wire::{self, FencerMessage, FencerRequest};
 
 const HOME: &str = env!("CARGO_MANIFEST_DIR");
 
@@ -36,32 +36,32 @@ impl Drop for Dir {
 
 fn line<T: Debug + Serialize + DeserializeOwned>(name: &str) {
     let decode = |bytes: &[u8]| serde_json::from_slice(bytes).map_err(|why| why.to_string());
-    Format::<T>::new(HOME, name, &wire::line, &decode).check();
+    Format::<T>::new(HOME, name, &wire::encode_line, &decode).check();
 }
 
 #[test]
 fn lines_of_the_socket_are_read_and_written_as_each_release_did() {
-    line::<Request>("socket-request");
-    line::<Message>("socket-message");
+    line::<FencerRequest>("socket-request");
+    line::<FencerMessage>("socket-message");
 }
 
 #[test]
 fn the_record_and_the_calls_of_a_container_are_read_and_written_as_each_release_did() {
-    line::<succession::Record>("container");
-    line::<access::Call>("keeper-call");
-    line::<access::Answer>("keeper-answer");
+    line::<predecessor::FencerLockRecord>("container");
+    line::<access::ContainerRequest>("keeper-call");
+    line::<access::ContainerReply>("keeper-answer");
 }
 
 #[test]
 fn receipts_are_read_and_written_as_each_release_did() {
     let dir = Dir::new("formats-receipt");
-    let encode = |written: &Receipt| {
+    let encode = |written: &StopRecord| {
         receipt::write(&dir.0, written).unwrap();
-        two_slot::read(&dir.0, RECEIPT_FILE).unwrap().unwrap()
+        two_slot::read(&dir.0, STOP_RECORD_FILE).unwrap().unwrap()
     };
     let decode = |bytes: &[u8]| {
-        two_slot::write(&dir.0, RECEIPT_FILE, bytes).unwrap();
-        receipt::last_receipt(&dir.0).map(Option::unwrap).map_err(|why| format!("{why:?}"))
+        two_slot::write(&dir.0, STOP_RECORD_FILE, bytes).unwrap();
+        receipt::read_stop_record(&dir.0).map(Option::unwrap).map_err(|why| format!("{why:?}"))
     };
     Format::new(HOME, "receipt", &encode, &decode).check();
 }
@@ -71,12 +71,12 @@ fn records_of_the_init_are_read_and_written_as_each_release_did() {
     let dir = Dir::new("formats-init");
     let file = dir.0.join("init.json");
     let encode = |record: &InitRecord| {
-        disk::write_init(&dir.0, record).unwrap();
+        disk::write_init_record(&dir.0, record).unwrap();
         std::fs::read(&file).unwrap()
     };
     let decode = |bytes: &[u8]| {
         std::fs::write(&file, bytes).unwrap();
-        disk::read_init(&dir.0).map(Option::unwrap).map_err(|why| why.to_string())
+        disk::read_init_record(&dir.0).map(Option::unwrap).map_err(|why| why.to_string())
     };
     Format::new(HOME, "init", &encode, &decode).check();
 }

@@ -13,14 +13,14 @@ use rustix::event::{PollFd, PollFlags, poll};
 use serde::{Deserialize, Serialize};
 
 use crate::disk;
-use crate::options::{Options, Stage};
+use crate::options::{FencerOptions, FencerStage};
 
 /// Longest time the init may take to be ready: it reads one file and binds one socket.
-pub(crate) const READY_WITHIN: Duration = Duration::from_secs(10);
+pub(crate) const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the launch stage prints, and the init before it: one line of JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Report {
+pub(crate) enum StartupReport {
     /// The init is ready; its pid on the host.
     Ready { pid: i32 },
     /// Another fencer lives on this state directory.
@@ -47,51 +47,56 @@ pub enum LaunchError {
 }
 
 /// Prints a report for the process that started this stage. If that is gone, this stage goes on.
-pub(crate) fn print(report: &Report) {
+pub(crate) fn print_report(report: &StartupReport) {
     let mut out = io::stdout().lock();
-    let _ = out.write_all(&crate::wire::line(report)).and_then(|()| out.flush());
+    let _ = out.write_all(&crate::wire::encode_line(report)).and_then(|()| out.flush());
 }
 
 /// Lets go of the pipe to the process that started this stage. The pipe has served, and a stage
 /// that stays must not keep it open.
-pub(crate) fn let_go_of_stdout() {
+pub(crate) fn detach_stdout() {
     if let Ok(null) = File::options().write(true).open("/dev/null") {
         let _ = rustix::stdio::dup2_stdout(null);
     }
 }
 
 /// Starts the keeper, and hands on what it reports.
-pub(crate) fn run(options: &Options) -> Result<(), LaunchError> {
+pub(crate) fn run(options: &FencerOptions) -> Result<(), LaunchError> {
     let begun = || {
         let step = |step| move |source| LaunchError::Step { step, source };
-        disk::make_dir(&options.state_dir).map_err(step("state directory"))?;
-        let mut keeper = options.at(Stage::Keep);
-        keeper.state_dir = options.state_dir.canonicalize().map_err(step("state directory"))?;
+        disk::create_state_dir(&options.state_dir).map_err(step("state directory"))?;
+        let mut supervisor = options.with_stage(FencerStage::Keep);
+        supervisor.state_dir = options.state_dir.canonicalize().map_err(step("state directory"))?;
         // Longer than the keeper's own bound, so that its reason is heard.
-        hear(&mut begin(&keeper, Stdio::null())?, READY_WITHIN + Duration::from_secs(1))
+        await_startup(
+            &mut spawn_stage(&supervisor, Stdio::null())?,
+            STARTUP_TIMEOUT + Duration::from_secs(1),
+        )
     };
-    tell(begun())
+    report_startup(begun())
 }
 
 /// Prints what became of a start.
-pub(crate) fn tell(report: Result<Report, LaunchError>) -> Result<(), LaunchError> {
+pub(crate) fn report_startup(
+    report: Result<StartupReport, LaunchError>,
+) -> Result<(), LaunchError> {
     let report = match report {
         Ok(report) => report,
         Err(LaunchError::Step { step, source }) => {
-            Report::Failed { why: format!("{step}: {source}") }
+            StartupReport::Failed { why: format!("{step}: {source}") }
         }
-        Err(error) => Report::Failed { why: error.to_string() },
+        Err(error) => StartupReport::Failed { why: error.to_string() },
     };
-    print(&report);
+    print_report(&report);
     match report {
-        Report::Ready { .. } => Ok(()),
-        Report::AlreadyRunning => Err(LaunchError::Init("another one is running".into())),
-        Report::Failed { why } => Err(LaunchError::Init(why)),
+        StartupReport::Ready { .. } => Ok(()),
+        StartupReport::AlreadyRunning => Err(LaunchError::Init("another one is running".into())),
+        StartupReport::Failed { why } => Err(LaunchError::Init(why)),
     }
 }
 
 /// Starts another stage of this program, which writes what people should know to the log.
-pub(crate) fn begin(stage: &Options, stdin: Stdio) -> Result<Child, LaunchError> {
+pub(crate) fn spawn_stage(stage: &FencerOptions, stdin: Stdio) -> Result<Child, LaunchError> {
     let step = |step| move |source| LaunchError::Step { step, source };
     let log = OpenOptions::new()
         .append(true)
@@ -101,7 +106,7 @@ pub(crate) fn begin(stage: &Options, stdin: Stdio) -> Result<Child, LaunchError>
         .map_err(step("log file"))?;
     Command::new("/proc/self/exe")
         .arg0("regent")
-        .args(stage.args())
+        .args(stage.to_args())
         .current_dir("/")
         .stdin(stdin)
         .stdout(Stdio::piped())
@@ -111,10 +116,13 @@ pub(crate) fn begin(stage: &Options, stdin: Stdio) -> Result<Child, LaunchError>
 }
 
 /// What a stage reports. One that is not ready by then is ended: nothing was started by it yet.
-pub(crate) fn hear(child: &mut Child, within: Duration) -> Result<Report, LaunchError> {
+pub(crate) fn await_startup(
+    child: &mut Child,
+    within: Duration,
+) -> Result<StartupReport, LaunchError> {
     let stdout = child.stdout.take().expect("it was asked for");
     let report = read_report(stdout, within);
-    if !matches!(report, Ok(Report::Ready { .. })) {
+    if !matches!(report, Ok(StartupReport::Ready { .. })) {
         // Killed, for one that is stuck.
         let _ = child.kill();
         let _ = child.wait();
@@ -123,8 +131,9 @@ pub(crate) fn hear(child: &mut Child, within: Duration) -> Result<Report, Launch
 }
 
 /// One report from a stage, within `within`.
-pub(crate) fn read_report(stdout: ChildStdout, within: Duration) -> io::Result<Report> {
-    let timeout = crate::clock::timespec(u64::try_from(within.as_micros()).unwrap_or(u64::MAX));
+pub(crate) fn read_report(stdout: ChildStdout, within: Duration) -> io::Result<StartupReport> {
+    let timeout =
+        crate::clock::micros_to_timespec(u64::try_from(within.as_micros()).unwrap_or(u64::MAX));
     let mut ready = [PollFd::from_borrowed_fd(stdout.as_fd(), PollFlags::IN)];
     if poll(&mut ready, Some(&timeout))? == 0 {
         return Err(io::ErrorKind::TimedOut.into());

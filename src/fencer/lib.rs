@@ -58,28 +58,28 @@ mod exec;
 #[cfg(test)]
 mod formats_tests;
 mod init;
-mod keeper;
 mod launch;
-mod rights;
+mod privileges;
+mod supervisor;
 mod watchdog;
 
 use std::process::ExitCode;
 use std::sync::OnceLock;
 
-pub use client::{ClientError, Events, Fencer, LaunchOptions};
-pub use container::access::Container;
-pub use disk::replace;
+pub use client::{FencerClient, FencerClientError, FencerEventStream, LaunchOptions};
+pub use container::access::FencerContainer;
+pub use disk::replace_file;
 pub use exec::ExecError;
 pub use facts::machine_boot;
 pub use init::InitError;
 pub use launch::LaunchError;
-pub use options::{Options, OptionsError, Stage};
-pub use receipt::{Receipt, last_receipt};
-pub use wire::{AgentId, Arm, KernelDeadline, Protection, StartCommand, Status};
+pub use options::{FencerOptions, FencerOptionsError, FencerStage};
+pub use receipt::{StopRecord, read_stop_record};
+pub use wire::{AgentId, Containment, FencerDeadline, FencerStatus, KernelDeadline, StartCommand};
 
 /// Why a stage of the fencer could not do its work.
 #[derive(Debug, thiserror::Error)]
-pub enum RunError {
+pub enum FencerStageError {
     /// The init could not be started, or did not report that it is ready.
     #[error("the fencer cannot be launched")]
     Launch(#[from] LaunchError),
@@ -91,7 +91,7 @@ pub enum RunError {
     Exec(#[from] ExecError),
     /// The keeper of a container could not begin, or failed.
     #[error("the fencer's supervisor process cannot run")]
-    Keeper(#[source] std::io::Error),
+    Supervisor(#[source] std::io::Error),
 }
 
 static VERSION: OnceLock<&'static str> = OnceLock::new();
@@ -106,14 +106,16 @@ pub fn set_version(version: &'static str) {
 ///
 /// # Errors
 /// [`RunError`]; the launch and exec stages have then already told their reader on stdout.
-pub fn run(options: &Options) -> Result<ExitCode, RunError> {
+pub fn run(options: &FencerOptions) -> Result<ExitCode, FencerStageError> {
     match options.stage {
-        Stage::Launch => launch::run(options)?,
-        Stage::Keep => keeper::run(options)?,
-        Stage::Init => init::run(options)?,
-        Stage::Exec => exec::run(options)?,
-        Stage::Container => init::container::run(options)?,
-        Stage::Trace => container::keeper::run(options).map_err(RunError::Keeper)?,
+        FencerStage::Launch => launch::run(options)?,
+        FencerStage::Keep => supervisor::run(options)?,
+        FencerStage::Init => init::run(options)?,
+        FencerStage::Exec => exec::run(options)?,
+        FencerStage::Container => init::container::run(options)?,
+        FencerStage::Trace => {
+            container::supervisor::run(options).map_err(FencerStageError::Supervisor)?
+        }
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -5,18 +5,18 @@ use std::path::Path;
 
 use regent_core::id::{Epoch, Nonce, RenewalNumber};
 use regent_core::mutant::{Mutant, leaves_out};
-use regent_core::time::Reading;
+use regent_core::time::ClockReading;
 use serde::{Deserialize, Serialize};
 
 use crate::two_slot;
-use crate::wire::{Protection, StopMode};
+use crate::wire::{Containment, StopMode};
 
 /// Name of the file in the state directory.
-pub const RECEIPT_FILE: &str = "receipt";
+pub const STOP_RECORD_FILE: &str = "receipt";
 
 /// How a process ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ExitStatus {
+pub enum ProgramExit {
     /// It ended by itself, with this code.
     Code(i32),
     /// This signal ended it.
@@ -25,7 +25,7 @@ pub enum ExitStatus {
 
 /// Why everything was ended. When several apply, the deadline wins, since it latches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reason {
+pub enum TerminationReason {
     /// The deadline was reached.
     Deadline,
     /// The agent asked.
@@ -39,7 +39,7 @@ pub enum Reason {
 
 /// What "nothing runs" rests on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Proof {
+pub enum TerminationProof {
     /// Pid 1 saw that its PID namespace has no other process, or the end of that pid 1 was seen.
     Namespace,
     /// No child and no descendant was found, but a namespace would have been sure.
@@ -51,7 +51,7 @@ pub enum Proof {
 
 /// One end of everything.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Receipt {
+pub struct StopRecord {
     /// Rises by one with each receipt of this state directory; starts at one.
     pub sequence: u64,
     /// Boot of the machine the instants belong to.
@@ -63,34 +63,34 @@ pub struct Receipt {
     /// Highest number in it.
     pub number: RenewalNumber,
     /// Why.
-    pub reason: Reason,
+    pub reason: TerminationReason,
     /// How the program ended; `None` if none ran, or if its end was not seen.
-    pub exit: Option<ExitStatus>,
+    pub exit: Option<ProgramExit>,
     /// What the fencer's own end was worth.
-    pub protection: Protection,
+    pub protection: Containment,
     /// What this receipt rests on.
-    pub proof: Proof,
+    pub proof: TerminationProof,
     /// When the program was started; `None` if none ran.
-    pub started_at: Option<Reading>,
+    pub started_at: Option<ClockReading>,
     /// When the killing began.
-    pub killed_at: Reading,
+    pub killed_at: ClockReading,
     /// When nothing was left.
-    pub ended_at: Reading,
+    pub ended_at: ClockReading,
 }
 
-impl Receipt {
+impl StopRecord {
     /// Whether it proves that nothing is left, to an agent on the machine whose boot this is. What was
     /// seen in another boot is of another run than the last, or of another machine whose disk this is an
     /// image of, and that one may run on.
-    pub fn proves_end(&self, boot_id: &str) -> bool {
+    pub fn proves_termination(&self, boot_id: &str) -> bool {
         let here = self.boot_id == boot_id || leaves_out(Mutant::ProofOfThisBoot);
-        self.proof == Proof::Namespace && here
+        self.proof == TerminationProof::Namespace && here
     }
 }
 
 /// Why a receipt could not be read.
 #[derive(Debug, thiserror::Error)]
-pub enum ReceiptError {
+pub enum StopRecordError {
     /// The file is there but cannot be read.
     #[error(
         "cannot read the record of the last server stop (the file `receipt` in the state \
@@ -109,12 +109,12 @@ pub enum ReceiptError {
 ///
 /// # Errors
 /// [`ReceiptError`]: a receipt is there and says nothing, so nothing is known.
-pub fn last_receipt(state_dir: &Path) -> Result<Option<Receipt>, ReceiptError> {
-    let found = two_slot::read(state_dir, RECEIPT_FILE).map_err(ReceiptError::Read)?;
-    found.map(|bytes| serde_json::from_slice(&bytes).map_err(ReceiptError::Damaged)).transpose()
+pub fn read_stop_record(state_dir: &Path) -> Result<Option<StopRecord>, StopRecordError> {
+    let found = two_slot::read(state_dir, STOP_RECORD_FILE).map_err(StopRecordError::Read)?;
+    found.map(|bytes| serde_json::from_slice(&bytes).map_err(StopRecordError::Damaged)).transpose()
 }
 
 /// Puts `receipt` on disk.
-pub(crate) fn write(state_dir: &Path, receipt: &Receipt) -> std::io::Result<()> {
-    two_slot::write(state_dir, RECEIPT_FILE, &crate::wire::line(receipt))
+pub(crate) fn write(state_dir: &Path, receipt: &StopRecord) -> std::io::Result<()> {
+    two_slot::write(state_dir, STOP_RECORD_FILE, &crate::wire::encode_line(receipt))
 }

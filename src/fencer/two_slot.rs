@@ -20,18 +20,18 @@ use std::path::Path;
 
 const MAGIC: [u8; 8] = *b"regent02";
 /// Magic, serial, length, checksum of these two and the record.
-const HEADER: usize = 24;
+const HEADER_BYTES: usize = 24;
 /// Slots begin where a disk's sectors and a memory's pages do: a torn one leaves the other alone.
-const PAGE: usize = 4096;
+const SLOT_ALIGNMENT_BYTES: usize = 4096;
 /// Nothing that is kept so is larger.
-const MAX_SLOT: usize = 16 << 20;
+const MAX_SLOT_BYTES: usize = 16 << 20;
 
-struct Slot<'a> {
+struct RecordSlot<'a> {
     serial: u64,
     record: &'a [u8],
 }
 
-fn array<const N: usize>(bytes: &[u8], from: usize) -> Option<[u8; N]> {
+fn read_array<const N: usize>(bytes: &[u8], from: usize) -> Option<[u8; N]> {
     bytes.get(from..from + N)?.try_into().ok()
 }
 
@@ -41,15 +41,15 @@ fn checksum(serial: u64, record: &[u8]) -> u32 {
     crc32c::crc32c_append(head, record)
 }
 
-fn decode(slot: &[u8]) -> Option<Slot<'_>> {
-    if array(slot, 0)? != MAGIC {
+fn decode(slot: &[u8]) -> Option<RecordSlot<'_>> {
+    if read_array(slot, 0)? != MAGIC {
         return None;
     }
-    let serial = u64::from_le_bytes(array(slot, 8)?);
-    let length = usize::try_from(u32::from_le_bytes(array(slot, 16)?)).ok()?;
-    let record = slot.get(HEADER..HEADER.checked_add(length)?)?;
-    let sound = u32::from_le_bytes(array(slot, 20)?) == checksum(serial, record);
-    sound.then_some(Slot { serial, record })
+    let serial = u64::from_le_bytes(read_array(slot, 8)?);
+    let length = usize::try_from(u32::from_le_bytes(read_array(slot, 16)?)).ok()?;
+    let record = slot.get(HEADER_BYTES..HEADER_BYTES.checked_add(length)?)?;
+    let sound = u32::from_le_bytes(read_array(slot, 20)?) == checksum(serial, record);
+    sound.then_some(RecordSlot { serial, record })
 }
 
 /// A slot of `bytes`, filled up with nothing; none when the record does not fit.
@@ -69,19 +69,19 @@ fn encode(serial: u64, record: &[u8], bytes: usize) -> Option<Vec<u8>> {
 }
 
 /// Both slots of a file's content.
-fn slots(content: &[u8]) -> [Option<Slot<'_>>; 2] {
+fn decode_slots(content: &[u8]) -> [Option<RecordSlot<'_>>; 2] {
     let (first, second) = content.split_at(content.len() / 2);
     [decode(first), decode(second)]
 }
 
-fn newest(content: &[u8]) -> Option<Slot<'_>> {
-    slots(content).into_iter().flatten().max_by_key(|slot| slot.serial)
+fn newest_slot(content: &[u8]) -> Option<RecordSlot<'_>> {
+    decode_slots(content).into_iter().flatten().max_by_key(|slot| slot.serial)
 }
 
-fn content(dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
+fn read_file(dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
     let path = dir.join(name);
     match std::fs::metadata(&path) {
-        Ok(meta) if meta.len() > 2 * MAX_SLOT as u64 => Err(ErrorKind::FileTooLarge.into()),
+        Ok(meta) if meta.len() > 2 * MAX_SLOT_BYTES as u64 => Err(ErrorKind::FileTooLarge.into()),
         Ok(_) => std::fs::read(&path).map(Some),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
@@ -93,11 +93,11 @@ fn content(dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
 /// # Errors
 /// It cannot be read, or neither slot is whole: then nothing is known of what was written there.
 pub fn read(dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
-    let Some(content) = content(dir, name)? else { return Ok(None) };
+    let Some(content) = read_file(dir, name)? else { return Ok(None) };
     let damaged = || {
         io::Error::new(ErrorKind::InvalidData, "both copies of the record in the file are damaged")
     };
-    newest(&content).map(|slot| Some(slot.record.to_vec())).ok_or_else(damaged)
+    newest_slot(&content).map(|slot| Some(slot.record.to_vec())).ok_or_else(damaged)
 }
 
 /// Makes `record` what `name` in `dir` holds, and returns when the disk has it. One writer at a time.
@@ -105,18 +105,18 @@ pub fn read(dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
 /// # Errors
 /// The disk's: the record is then the old one or the new one.
 pub fn write(dir: &Path, name: &str, record: &[u8]) -> io::Result<()> {
-    let content = content(dir, name)?.unwrap_or_default();
-    let (bytes, old) = (content.len() / 2, slots(&content));
+    let content = read_file(dir, name)?.unwrap_or_default();
+    let (bytes, old) = (content.len() / 2, decode_slots(&content));
     let serials = old.map(|slot| slot.map(|slot| slot.serial));
     let serial = serials.iter().flatten().max().map_or(1, |last| last.saturating_add(1));
     // What is not one of these files, or too small, is replaced whole.
     match (serials, encode(serial, record, bytes)) {
-        ([None, None], _) | (_, None) => make(dir, name, serial, record),
+        ([None, None], _) | (_, None) => create_file(dir, name, serial, record),
         (_, Some(slot)) => {
             let file = OpenOptions::new().write(true).open(dir.join(name))?;
             // The one that is whole and newer stays so until the other is.
-            let lesser = usize::from(serials[0] > serials[1]);
-            for at in [lesser, 1 - lesser] {
+            let older_slot = usize::from(serials[0] > serials[1]);
+            for at in [older_slot, 1 - older_slot] {
                 file.write_all_at(&slot, (at * bytes) as u64)?;
                 file.sync_data()?;
             }
@@ -125,12 +125,12 @@ pub fn write(dir: &Path, name: &str, record: &[u8]) -> io::Result<()> {
     }
 }
 
-fn make(dir: &Path, name: &str, serial: u64, record: &[u8]) -> io::Result<()> {
+fn create_file(dir: &Path, name: &str, serial: u64, record: &[u8]) -> io::Result<()> {
     // Room for twice as much, so that what grows is not made anew each time.
-    let bytes = (2 * (HEADER + record.len())).next_multiple_of(PAGE);
-    let slot = encode(serial, record, bytes).filter(|slot| slot.len() <= MAX_SLOT);
+    let bytes = (2 * (HEADER_BYTES + record.len())).next_multiple_of(SLOT_ALIGNMENT_BYTES);
+    let slot = encode(serial, record, bytes).filter(|slot| slot.len() <= MAX_SLOT_BYTES);
     let slot = slot.ok_or(ErrorKind::FileTooLarge)?;
-    crate::disk::replace(dir, name, &[slot.as_slice(), &slot].concat())
+    crate::disk::replace_file(dir, name, &[slot.as_slice(), &slot].concat())
 }
 
 #[cfg(test)]
@@ -180,7 +180,7 @@ mod tests {
             dir.write(&record);
             assert_eq!(dir.read(), Some(record));
         }
-        assert!(write(&dir.0, "it", &vec![0; MAX_SLOT]).is_err());
+        assert!(write(&dir.0, "it", &vec![0; MAX_SLOT_BYTES]).is_err());
         assert_eq!(dir.read(), Some(vec![b'x'; 4096]), "what does not fit leaves what was there");
     }
 
@@ -228,7 +228,7 @@ mod tests {
         dir.write(b"second");
         let image = dir.image();
         for slot in [0, image.len() / 2] {
-            for at in [0, 9, 17, 21, HEADER + 2] {
+            for at in [0, 9, 17, 21, HEADER_BYTES + 2] {
                 let mut rotten = image.clone();
                 rotten[slot + at] ^= 0x40;
                 dir.lay(&rotten);
@@ -238,7 +238,7 @@ mod tests {
             }
         }
         let mut rotten = image.clone();
-        (rotten[HEADER], rotten[image.len() / 2 + HEADER]) = (0, 0);
+        (rotten[HEADER_BYTES], rotten[image.len() / 2 + HEADER_BYTES]) = (0, 0);
         dir.lay(&rotten);
         assert!(read(&dir.0, "it").is_err());
         dir.lay(b"");

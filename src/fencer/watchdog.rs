@@ -13,19 +13,19 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 
-use regent_core::time::Reading;
+use regent_core::time::ClockReading;
 
-use crate::lease::Lease;
+use crate::lease::FencerLease;
 use crate::options::WatchdogOptions;
 
 /// Feedings in each timeout.
-const FEEDS: u64 = 4;
+const FEEDS_PER_TIMEOUT: u64 = 4;
 
 /// An open watchdog. Dropping it without [`Watchdog::close`] leaves it running, on purpose.
 pub(crate) struct Watchdog {
     file: File,
     timeout_us: u64,
-    fed_at: Option<u64>,
+    last_fed_at_us: Option<u64>,
 }
 
 impl Watchdog {
@@ -38,21 +38,27 @@ impl Watchdog {
             .open(&options.path)
             .or_else(|_| OpenOptions::new().write(true).open(&options.path))?;
         let timeout_us = options.timeout_ms.max(1).saturating_mul(1000);
-        Ok(Self { file, timeout_us, fed_at: None })
+        Ok(Self { file, timeout_us, last_fed_at_us: None })
     }
 
     /// Feeds the watchdog if it is time to and allowed. Returns in how many microseconds to call
     /// this again. If nothing is `alive`, nothing can outlive the deadline, and the watchdog is
     /// always fed.
-    pub(crate) fn tend(&mut self, lease: &Lease, alive: bool, now: Reading) -> u64 {
-        let every = self.timeout_us / FEEDS;
-        let since = self.fed_at.map(|at| now.boottime_us.saturating_sub(at));
+    pub(crate) fn feed_if_due(
+        &mut self,
+        lease: &FencerLease,
+        alive: bool,
+        now: ClockReading,
+    ) -> u64 {
+        let every = self.timeout_us / FEEDS_PER_TIMEOUT;
+        let since = self.last_fed_at_us.map(|at| now.boottime_us.saturating_sub(at));
         if since.is_some_and(|since| since < every) {
             return every - since.unwrap_or(0);
         }
-        let allowed = !alive || lease.left_us(now).is_none_or(|left_us| left_us >= self.timeout_us);
+        let allowed =
+            !alive || lease.remaining_us(now).is_none_or(|left_us| left_us >= self.timeout_us);
         if allowed && !(alive && lease.view().fired) && self.file.write_all(b"\0").is_ok() {
-            self.fed_at = Some(now.boottime_us);
+            self.last_fed_at_us = Some(now.boottime_us);
         }
         every
     }
@@ -67,7 +73,7 @@ impl Watchdog {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::wire::Arm;
+    use crate::wire::FencerDeadline;
     use regent_core::id::{Epoch, RenewalNumber};
 
     #[test]
@@ -76,15 +82,15 @@ mod tests {
         std::fs::write(&path, b"").unwrap();
         let options = WatchdogOptions { path: path.clone(), timeout_ms: 100 };
         let mut watchdog = Watchdog::open(&options).unwrap();
-        let mut lease = Lease::default();
-        let until = Reading::at_us(1_000_000);
-        lease.arm(&Arm { epoch: Epoch::NONE, number: RenewalNumber(0), until }).unwrap();
+        let mut lease = FencerLease::default();
+        let until = ClockReading::at_us(1_000_000);
+        lease.arm(&FencerDeadline { epoch: Epoch::NONE, number: RenewalNumber(0), until }).unwrap();
         for us in (0..2_000_000).step_by(5_000) {
-            watchdog.tend(&lease, true, Reading::at_us(us));
+            watchdog.feed_if_due(&lease, true, ClockReading::at_us(us));
         }
-        assert_eq!(watchdog.fed_at, Some(900_000));
-        watchdog.tend(&lease, false, Reading::at_us(2_000_000));
-        assert_eq!(watchdog.fed_at, Some(2_000_000));
+        assert_eq!(watchdog.last_fed_at_us, Some(900_000));
+        watchdog.feed_if_due(&lease, false, ClockReading::at_us(2_000_000));
+        assert_eq!(watchdog.last_fed_at_us, Some(2_000_000));
         watchdog.close();
         let bytes = std::fs::read(&path).unwrap();
         std::fs::remove_file(&path).unwrap();

@@ -16,12 +16,12 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 
 use regent_core::id::{Epoch, Nonce, RenewalNumber, Revision};
-use regent_core::time::Reading;
+use regent_core::time::ClockReading;
 use serde::{Deserialize, Serialize};
 
-use crate::receipt::{ExitStatus, Receipt};
+use crate::receipt::{ProgramExit, StopRecord};
 
-pub use regent_core::agent::right::Arm;
+pub use regent_core::agent::right::FencerDeadline;
 
 /// Most bytes of one line. Below the 64 KiB of a pipe, so that handing a start command to the exec
 /// stage can never block the init.
@@ -40,42 +40,42 @@ pub struct AgentId {
 /// Bytes of an argument or path: mostly text, kept whole when they are not.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum Bytes {
+pub enum WireOsString {
     /// Valid UTF-8.
     Text(String),
     /// Anything else.
     Raw(Vec<u8>),
 }
 
-impl From<OsString> for Bytes {
+impl From<OsString> for WireOsString {
     fn from(word: OsString) -> Self {
         word.into_string().map_or_else(|word| Self::Raw(word.into_vec()), Self::Text)
     }
 }
-impl From<&str> for Bytes {
+impl From<&str> for WireOsString {
     fn from(word: &str) -> Self {
         Self::Text(word.to_owned())
     }
 }
-impl From<PathBuf> for Bytes {
+impl From<PathBuf> for WireOsString {
     fn from(path: PathBuf) -> Self {
         path.into_os_string().into()
     }
 }
-impl From<&Bytes> for OsString {
-    fn from(bytes: &Bytes) -> Self {
+impl From<&WireOsString> for OsString {
+    fn from(bytes: &WireOsString) -> Self {
         match bytes {
-            Bytes::Text(text) => text.into(),
-            Bytes::Raw(raw) => std::ffi::OsStr::from_bytes(raw).to_owned(),
+            WireOsString::Text(text) => text.into(),
+            WireOsString::Raw(raw) => std::ffi::OsStr::from_bytes(raw).to_owned(),
         }
     }
 }
 
 /// What bounds the life of a program that is about to start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Bound {
+pub enum StartDeadline {
     /// A lease: killed at its deadline.
-    Until(Arm),
+    Until(FencerDeadline),
     /// None: only for what cannot serve writes (standby.signal on disk) or under a committed pause.
     Unbound,
 }
@@ -84,17 +84,17 @@ pub enum Bound {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartCommand {
     /// Absolute path of the program.
-    pub program: Bytes,
+    pub program: WireOsString,
     /// Its arguments, without its own name.
-    pub args: Vec<Bytes>,
+    pub args: Vec<WireOsString>,
     /// Its whole environment.
-    pub env: Vec<(Bytes, Bytes)>,
+    pub env: Vec<(WireOsString, WireOsString)>,
     /// Its working directory.
-    pub dir: Bytes,
+    pub dir: WireOsString,
     /// File its stdout and stderr are appended to; made if missing.
-    pub log: Bytes,
+    pub log: WireOsString,
     /// What bounds its life.
-    pub bound: Bound,
+    pub bound: StartDeadline,
     /// Sequence number of the last receipt, zero if there is none. An agent that starts the next
     /// program must have read how the one before ended.
     pub acknowledges: u64,
@@ -115,7 +115,7 @@ pub enum StopMode {
 
 /// The process that a signal is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Target {
+pub enum SignalTarget {
     /// The program that was started.
     Postmaster,
     /// A process by its pid *as seen inside*, which is what PostgreSQL itself reports (for example
@@ -125,7 +125,7 @@ pub enum Target {
 
 /// Signals the agent may send. Killing has its own request, so that a receipt is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Notice {
+pub enum ServerSignal {
     /// SIGHUP: read the configuration again.
     Reload,
     /// SIGUSR1: the postmaster looks for `promote`.
@@ -138,7 +138,7 @@ pub enum Notice {
 
 /// What an agent asks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Request {
+pub enum FencerRequest {
     /// Names the agent; must be first. With `watch`, events are sent on this connection too.
     Hello {
         /// The agent.
@@ -153,7 +153,7 @@ pub enum Request {
     /// Everything there is to know; answered from the main loop, so it is also the heartbeat.
     Status,
     /// A later deadline.
-    Arm(Arm),
+    Arm(FencerDeadline),
     /// No deadline until the next arm: a committed pause (protocol.md E5).
     Disarm {
         /// Revision of the pause; never falls.
@@ -171,9 +171,9 @@ pub enum Request {
     /// A signal to one process.
     Signal {
         /// The process that gets it.
-        target: Target,
+        target: SignalTarget,
         /// Which signal.
-        notice: Notice,
+        notice: ServerSignal,
     },
     /// End the fencer; refused while anything runs. A container stays until it is told to stop.
     Quit,
@@ -181,18 +181,18 @@ pub enum Request {
 
 /// What the fencer answers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reply {
+pub enum FencerReply {
     /// To hello, status, arm, disarm, start, stop and signal: the state after it.
-    Status(Box<Status>),
+    Status(Box<FencerStatus>),
     /// To quit.
     Quitting,
     /// Not done, nothing has changed.
-    Refused(Refusal),
+    Refused(FencerRefusal),
 }
 
 /// What is pushed to connections that watch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Event {
+pub enum FencerEvent {
     /// The deadline was reached; killing has begun.
     Fired {
         /// Epoch that fired.
@@ -200,21 +200,21 @@ pub enum Event {
         /// Its last number.
         number: RenewalNumber,
         /// When.
-        at: Reading,
+        at: ClockReading,
     },
     /// The program itself ended; what it left is being killed.
     Exited {
         /// Its pid inside.
         pid: i32,
         /// How it ended.
-        exit: ExitStatus,
+        exit: ProgramExit,
         /// When.
-        at: Reading,
+        at: ClockReading,
     },
     /// Nothing runs any more, and the receipt for it is on disk.
     Stopped {
         /// That receipt.
-        receipt: Receipt,
+        receipt: StopRecord,
     },
     /// The fencer's container was told to stop. Each agent that can attach to a container knows this value.
     ContainerStops,
@@ -222,16 +222,16 @@ pub enum Event {
 
 /// One line from the fencer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Message {
+pub enum FencerMessage {
     /// To the oldest unanswered request of this connection.
-    Reply(Reply),
+    Reply(FencerReply),
     /// Unasked.
-    Event(Event),
+    Event(FencerEvent),
 }
 
 /// Why a request was not done.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refusal {
+pub enum FencerRefusal {
     /// Another request came before hello.
     #[error("say hello first")]
     NoHello,
@@ -294,7 +294,7 @@ pub enum Refusal {
 
 /// Whether the end of the fencer is the end of all it started (protocol.md E1).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Protection {
+pub enum Containment {
     /// It is pid 1 of a PID namespace of its own.
     Namespace,
     /// It is not, or nothing could end its container if it stood still: `armed=weak`.
@@ -306,16 +306,16 @@ pub enum Protection {
 
 /// The program that runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Running {
+pub struct RunningProgram {
     /// Its pid as seen inside.
     pub pid: i32,
     /// When it was started.
-    pub since: Reading,
+    pub since: ClockReading,
 }
 
 /// What the fencer is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Phase {
+pub enum FencerPhase {
     /// Nothing runs.
     Idle,
     /// A program runs.
@@ -330,13 +330,13 @@ pub enum Phase {
 
 /// The lease as the fencer knows it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LeaseView {
+pub struct FencerLeaseStatus {
     /// Highest epoch it was ever armed with.
     pub epoch: Epoch,
     /// Highest number in that epoch.
     pub number: RenewalNumber,
     /// Present deadline; `None` when disarmed.
-    pub until: Option<Reading>,
+    pub until: Option<ClockReading>,
     /// Whether it fired and no start came since.
     pub fired: bool,
     /// Newest pause obeyed.
@@ -355,23 +355,23 @@ pub struct KernelDeadline {
 
 /// Everything the fencer tells about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
+pub struct FencerStatus {
     /// Names this run of the fencer; a new agent adopts only what it names (protocol.md E2).
     pub fencer: Nonce,
     /// Boot of the machine its readings belong to.
     pub boot_id: String,
     /// What its end is worth.
-    pub protection: Protection,
+    pub protection: Containment,
     /// The agent in command.
     pub agent: Option<AgentId>,
     /// Epoch, number, deadline.
-    pub lease: LeaseView,
+    pub lease: FencerLeaseStatus,
     /// What it is doing.
-    pub phase: Phase,
+    pub phase: FencerPhase,
     /// The program, from its start until it and all it left are gone.
-    pub running: Option<Running>,
+    pub running: Option<RunningProgram>,
     /// Last receipt on disk.
-    pub receipt: Option<Receipt>,
+    pub receipt: Option<StopRecord>,
     /// Why the next receipt could not be written yet.
     pub receipt_error: Option<String>,
     /// `None`: no keeper holds a deadline. The fencer is weak, or of a release without it.
@@ -381,11 +381,11 @@ pub struct Status {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub version: String,
     /// When this was answered.
-    pub now: Reading,
+    pub now: ClockReading,
 }
 
 /// One line, with its end.
-pub(crate) fn line<T: Serialize>(value: &T) -> Vec<u8> {
+pub(crate) fn encode_line<T: Serialize>(value: &T) -> Vec<u8> {
     let mut bytes = serde_json::to_vec(value).expect("these types are all representable in JSON");
     bytes.push(b'\n');
     bytes
@@ -411,18 +411,20 @@ mod tests {
 
     #[test]
     fn a_fencer_of_the_release_before_is_understood_and_so_can_be_adopted() {
-        let Message::Reply(Reply::Status(status)) = serde_json::from_str(BEFORE_KERNEL).unwrap()
+        let FencerMessage::Reply(FencerReply::Status(status)) =
+            serde_json::from_str(BEFORE_KERNEL).unwrap()
         else {
             panic!("it is a status")
         };
-        assert_eq!((status.phase, status.lease.number.0), (Phase::Running, 7));
+        assert_eq!((status.phase, status.lease.number.0), (FencerPhase::Running, 7));
         assert_eq!(
             status.receipt.as_ref().unwrap().reason,
-            crate::receipt::Reason::Stop(StopMode::Fast)
+            crate::receipt::TerminationReason::Stop(StopMode::Fast)
         );
         assert_eq!(status.kernel, None);
         // What that release knows of a status is written as it was.
-        let mut again = serde_json::to_value(Message::Reply(Reply::Status(status))).unwrap();
+        let mut again =
+            serde_json::to_value(FencerMessage::Reply(FencerReply::Status(status))).unwrap();
         again["Reply"]["Status"].as_object_mut().unwrap().remove("kernel").unwrap();
         assert_eq!(again, serde_json::from_str::<serde_json::Value>(BEFORE_KERNEL).unwrap());
     }
@@ -431,9 +433,9 @@ mod tests {
     fn an_agent_of_the_release_before_is_greeted() {
         let old = r#"{"Hello":{"agent":{"boot_count":3,"nonce":42},"watch":true}}"#;
         let agent = AgentId { boot_count: 3, nonce: Nonce(42) };
-        let hello = Request::Hello { agent, watch: true, fence_budget_ms: None };
-        assert_eq!(serde_json::from_str::<Request>(old).unwrap(), hello);
-        assert_eq!(line(&hello), [old.as_bytes(), b"\n"].concat());
+        let hello = FencerRequest::Hello { agent, watch: true, fence_budget_ms: None };
+        assert_eq!(serde_json::from_str::<FencerRequest>(old).unwrap(), hello);
+        assert_eq!(encode_line(&hello), [old.as_bytes(), b"\n"].concat());
     }
 
     #[test]
@@ -442,17 +444,18 @@ mod tests {
             bytes: &[u8],
         ) {
             let Ok(value) = serde_json::from_slice::<T>(bytes) else { return };
-            let written = line(&value);
+            let written = encode_line(&value);
             assert_eq!(written.iter().filter(|byte| **byte == b'\n').count(), 1);
             assert_eq!(serde_json::from_slice::<T>(&written).unwrap(), value);
         }
-        let mut samples = regent_formats::samples::<Request>().iter().map(line).collect::<Vec<_>>();
-        samples.extend(regent_formats::samples::<Message>().iter().map(line));
+        let mut samples =
+            regent_formats::samples::<FencerRequest>().iter().map(encode_line).collect::<Vec<_>>();
+        samples.extend(regent_formats::samples::<FencerMessage>().iter().map(encode_line));
         regent_formats::fuzz::bytes(
             &samples.iter().map(Vec::as_slice).collect::<Vec<_>>(),
             |bytes| {
-                again::<Request>(bytes);
-                again::<Message>(bytes);
+                again::<FencerRequest>(bytes);
+                again::<FencerMessage>(bytes);
             },
         );
     }
@@ -461,8 +464,8 @@ mod tests {
     #[test]
     fn fields_of_the_release_after_are_passed_over() {
         let newer = BEFORE_KERNEL.replacen(r#""phase""#, r#""new":{"a":[1]},"phase""#, 1);
-        assert!(serde_json::from_str::<Message>(&newer).is_ok());
+        assert!(serde_json::from_str::<FencerMessage>(&newer).is_ok());
         let newer = r#"{"Hello":{"agent":{"boot_count":3,"nonce":42},"watch":true,"new":1}}"#;
-        assert!(serde_json::from_str::<Request>(newer).is_ok());
+        assert!(serde_json::from_str::<FencerRequest>(newer).is_ok());
     }
 }

@@ -11,7 +11,7 @@ use std::path::Path;
 use tempfile::NamedTempFile;
 
 /// The ending of a temporary file. A crash can leave one behind.
-pub const TEMPORARY: &str = ".regent-new";
+pub const TEMP_SUFFIX: &str = ".regent-new";
 
 /// How much of a replacement survives a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub enum Flush {
 
 /// How a file is written.
 #[derive(Clone, Copy, Debug)]
-pub struct Atomic {
+pub struct AtomicWrite {
     /// Permissions, before the umask.
     pub mode: u32,
     /// User and group; `None`: those of this process.
@@ -35,13 +35,17 @@ pub struct Atomic {
     pub flush: Flush,
     /// Whether several writers may write the file at once. Each then gets a temporary name of its own.
     /// Otherwise the name is fixed, so the next write removes what a crash has left.
-    pub is_shared: bool,
+    pub has_concurrent_writers: bool,
 }
 
-impl Atomic {
+impl AtomicWrite {
     /// For its owner alone, durable, with one writer.
-    pub const PRIVATE: Self =
-        Self { mode: 0o600, owner: None, flush: Flush::ContentAndName, is_shared: false };
+    pub const PRIVATE: Self = Self {
+        mode: 0o600,
+        owner: None,
+        flush: Flush::ContentAndName,
+        has_concurrent_writers: false,
+    };
     /// The same for a file that the umask alone protects.
     pub const PUBLIC: Self = Self { mode: 0o666, ..Self::PRIVATE };
 
@@ -50,8 +54,8 @@ impl Atomic {
     /// # Errors
     /// The system's. The file is then the old one or the new one.
     pub fn replace(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        self.temporary(path, bytes)?.persist(path)?;
-        self.flush_name(path)
+        self.write_temporary(path, bytes)?.persist(path)?;
+        self.sync_directory_entry(path)
     }
 
     /// Like [`Self::replace`], but never overwrites a file, even in a race.
@@ -59,13 +63,13 @@ impl Atomic {
     /// # Errors
     /// The system's; [`io::ErrorKind::AlreadyExists`] if the name is taken.
     pub fn create(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        self.temporary(path, bytes)?.persist_noclobber(path)?;
-        self.flush_name(path)
+        self.write_temporary(path, bytes)?.persist_noclobber(path)?;
+        self.sync_directory_entry(path)
     }
 
-    fn temporary(&self, path: &Path, bytes: &[u8]) -> io::Result<NamedTempFile> {
+    fn write_temporary(&self, path: &Path, bytes: &[u8]) -> io::Result<NamedTempFile> {
         let open = |temporary: &Path| {
-            if !self.is_shared {
+            if !self.has_concurrent_writers {
                 // A leftover must not pass its mode on. If it cannot be removed, the next line says why.
                 let _ = fs::remove_file(temporary);
             }
@@ -73,8 +77,8 @@ impl Atomic {
         };
         let mut temporary = tempfile::Builder::new()
             .prefix(path.file_name().ok_or(io::ErrorKind::InvalidInput)?)
-            .rand_bytes(if self.is_shared { 6 } else { 0 })
-            .suffix(TEMPORARY)
+            .rand_bytes(if self.has_concurrent_writers { 6 } else { 0 })
+            .suffix(TEMP_SUFFIX)
             .make_in(directory_of(path), open)?;
         // Through the plain file, because the errors of `NamedTempFile` lose the system's code.
         let file = temporary.as_file_mut();
@@ -88,7 +92,7 @@ impl Atomic {
         Ok(temporary)
     }
 
-    fn flush_name(&self, path: &Path) -> io::Result<()> {
+    fn sync_directory_entry(&self, path: &Path) -> io::Result<()> {
         if self.flush == Flush::ContentAndName { sync_directory_of(path) } else { Ok(()) }
     }
 }
@@ -126,7 +130,7 @@ mod tests {
         let (path, left) = (dir.path().join("key"), dir.path().join("key.regent-new"));
         fs::write(&left, "half")?;
         fs::set_permissions(&left, fs::Permissions::from_mode(0o666))?;
-        Atomic::PRIVATE.replace(&path, b"whole")?;
+        AtomicWrite::PRIVATE.replace(&path, b"whole")?;
         assert_eq!(fs::read(&path)?, b"whole");
         assert_eq!(fs::metadata(&path)?.permissions().mode() & 0o777, 0o600);
         assert!(!left.exists());
@@ -137,13 +141,13 @@ mod tests {
     fn a_refused_write_keeps_the_old_file_the_error_code_and_no_temporary_file() -> io::Result<()> {
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("key");
-        Atomic::PRIVATE.create(&path, b"first")?;
-        let taken = Atomic::PRIVATE.create(&path, b"second").expect_err("the name is taken");
+        AtomicWrite::PRIVATE.create(&path, b"first")?;
+        let taken = AtomicWrite::PRIVATE.create(&path, b"second").expect_err("the name is taken");
         assert_eq!(taken.kind(), io::ErrorKind::AlreadyExists);
         assert_eq!(fs::read(&path)?, b"first");
         assert_eq!(fs::read_dir(dir.path())?.count(), 1);
         let absent =
-            Atomic::PRIVATE.replace(&dir.path().join("no/key"), b"").expect_err("no parent");
+            AtomicWrite::PRIVATE.replace(&dir.path().join("no/key"), b"").expect_err("no parent");
         assert!(absent.raw_os_error().is_some(), "{absent:?}");
         Ok(())
     }
@@ -152,7 +156,11 @@ mod tests {
     fn writers_of_a_shared_file_never_mix_their_content() -> io::Result<()> {
         let dir = tempfile::tempdir()?;
         let path = &dir.path().join("shared");
-        let shared = Atomic { flush: Flush::Nothing, is_shared: true, ..Atomic::PUBLIC };
+        let shared = AtomicWrite {
+            flush: Flush::Nothing,
+            has_concurrent_writers: true,
+            ..AtomicWrite::PUBLIC
+        };
         let write = move |byte: u8| {
             for _ in 0..200 {
                 shared.replace(path, &[byte; 9_000]).expect("written");

@@ -7,4 +7,4 @@ pub mod demo;
 pub mod lab;
 pub mod selftest;
 
-use regent_cli_base::{audit, connect, context, duration, error, private, render};
+use regent_cli_base::{audit, connect, context, duration, error, private_file, render};

@@ -6,33 +6,33 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use regent_rpc::pki;
 
-use crate::databases::{DatabaseError, Revived, Wanted};
-use crate::layout::{IDENTITIES, LAB_VERSION, Lab, LabNode, Launcher, OpenError, Profile};
+use crate::databases::{DatabaseError, DatabaseOptions, RevivedProcesses};
+use crate::layout::{IDENTITIES, LAB_VERSION, Lab, LabNode, Launcher, OpenLabError, Profile};
 use crate::network::{self, Machine, Network, NetworkError};
-use crate::observe::{Connections, View, view, view_nodes};
-use crate::process::{Fault, Life, Process};
-use crate::regions::{self, Counts, Delay};
+use crate::observe::{Connections, LabStatus, inspect_coordinators, inspect_lab};
+use crate::process::{Process, ProcessSignal, ProcessState};
+use crate::regions::{self, Delay, RegionCounts};
 use crate::{config, databases, ports, spawn};
 
 /// How long a node may drain before it is killed: longer than it takes to hand the lead over.
-const GRACE: Duration = Duration::from_secs(10);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 /// How long a new lab may take until all nodes follow one leader.
-const READY: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many entries a node may be behind and still count as well. Under load, the lab does not see
 /// all nodes at the same instant.
-const LAG: u64 = 1_000;
+const MAX_LAG_ENTRIES: u64 = 1_000;
 /// Another program may take a port between the lab's check and the server's start. Then the lab
 /// tries other ports.
-const ATTEMPTS: usize = 3;
+const START_ATTEMPTS: usize = 3;
 /// Zones are letters.
-const MOST_NODES: u64 = 9;
+const MAX_COORDINATORS: u64 = 9;
 
 /// What `up` makes.
 #[derive(Clone, Debug, Default)]
-pub struct Plan {
+pub struct LabPlan {
     /// Where.
     pub dir: PathBuf,
     /// Which binary to run.
@@ -70,9 +70,9 @@ pub enum LabError {
     },
     /// The lab cannot be read.
     #[error(transparent)]
-    Open(#[from] OpenError),
+    Open(#[from] OpenLabError),
     /// A number of nodes that cannot be.
-    #[error("a lab cannot have {nodes} coordinators; use 1 to {MOST_NODES}")]
+    #[error("a lab cannot have {nodes} coordinators; use 1 to {MAX_COORDINATORS}")]
     Size {
         /// How many were asked for.
         nodes: u64,
@@ -102,12 +102,12 @@ pub enum LabError {
     #[error("no free ports were found on 127.0.0.1")]
     Ports,
     /// A node ended instead of serving.
-    #[error("coordinator {id} exited right after it started: {last_words}")]
+    #[error("coordinator {id} exited right after it started: {log_tail}")]
     Died {
         /// Which.
         id: u64,
         /// The end of its log.
-        last_words: String,
+        log_tail: String,
     },
     /// The lab's own network could not be made, cut or removed.
     #[error(transparent)]
@@ -125,7 +125,7 @@ pub enum LabError {
     },
 }
 
-fn system(what: impl Into<String>) -> impl FnOnce(io::Error) -> LabError {
+fn system_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> LabError {
     let what = what.into();
     move |source| LabError::System { what, source }
 }
@@ -134,8 +134,8 @@ fn system(what: impl Into<String>) -> impl FnOnce(io::Error) -> LabError {
 ///
 /// # Errors
 /// [`LabError`]; nothing runs and nothing is left then.
-pub async fn up(plan: &Plan) -> Result<(Lab, View), LabError> {
-    if plan.nodes == 0 || plan.nodes > MOST_NODES {
+pub async fn up(plan: &LabPlan) -> Result<(Lab, LabStatus), LabError> {
+    if plan.nodes == 0 || plan.nodes > MAX_COORDINATORS {
         return Err(LabError::Size { nodes: plan.nodes });
     }
     if Lab::exists(&plan.dir) {
@@ -144,22 +144,23 @@ pub async fn up(plan: &Plan) -> Result<(Lab, View), LabError> {
     let existed = plan.dir.exists();
     if existed {
         let mut entries = fs::read_dir(&plan.dir)
-            .map_err(system(format!("read the directory {}", plan.dir.display())))?;
+            .map_err(system_error(format!("read the directory {}", plan.dir.display())))?;
         if entries.next().is_some() {
             return Err(LabError::NotEmpty { dir: plan.dir.clone() });
         }
     }
-    fs::create_dir_all(&plan.dir).map_err(system(format!("create {}", plan.dir.display())))?;
+    fs::create_dir_all(&plan.dir)
+        .map_err(system_error(format!("create {}", plan.dir.display())))?;
     // Absolute, so that `lab.json` means the same from everywhere.
-    let dir =
-        fs::canonicalize(&plan.dir).map_err(system(format!("find {}", plan.dir.display())))?;
+    let dir = fs::canonicalize(&plan.dir)
+        .map_err(system_error(format!("find {}", plan.dir.display())))?;
     let mut attempt = 1;
     loop {
-        match make(plan, &dir).await {
+        match create_lab(plan, &dir).await {
             Ok(done) => return Ok(done),
             Err(error) => {
-                remove_content(&dir).await?;
-                if attempt < ATTEMPTS && is_port_taken(&error) {
+                clean_up_partial_lab(&dir).await?;
+                if attempt < START_ATTEMPTS && is_port_taken(&error) {
                     attempt += 1;
                     continue;
                 }
@@ -178,22 +179,22 @@ pub async fn up(plan: &Plan) -> Result<(Lab, View), LabError> {
 ///
 /// # Errors
 /// [`LabError`]; nothing runs and nothing is left then.
-pub async fn up_with(
-    plan: &Plan,
-    wanted: &Wanted,
-    say: &(dyn Fn(String) + Sync),
-) -> Result<(Lab, View), LabError> {
+pub async fn up_with_databases(
+    plan: &LabPlan,
+    database_options: &DatabaseOptions,
+    on_progress: &(dyn Fn(String) + Sync),
+) -> Result<(Lab, LabStatus), LabError> {
     // What this machine lacks is found out before anything is started.
-    let ground = databases::Ground::survey(wanted).map_err(DatabaseError::from)?;
-    say(format!("starting {} coordinators", plan.nodes));
+    let ground = databases::Prerequisites::detect(database_options).map_err(DatabaseError::from)?;
+    on_progress(format!("starting {} coordinators", plan.nodes));
     let (mut lab, _) = up(plan).await?;
-    match databases::make(&mut lab, wanted, ground, say).await {
+    match databases::create_databases(&mut lab, database_options, ground, on_progress).await {
         Ok(()) => {
             let connections = Connections::new(&lab, &lab.certificates().admin)?;
-            let seen = view(&lab, &connections).await;
+            let seen = inspect_lab(&lab, &connections).await;
             Ok((lab, seen))
         }
-        Err(error) if wanted.keep => Err(error.into()),
+        Err(error) if database_options.keep_on_failure => Err(error.into()),
         Err(error) => {
             // The error that matters is the first one; a second one would hide it.
             let _ = down(&lab.dir).await;
@@ -202,14 +203,15 @@ pub async fn up_with(
     }
 }
 
-async fn make(plan: &Plan, dir: &Path) -> Result<(Lab, View), LabError> {
+async fn create_lab(plan: &LabPlan, dir: &Path) -> Result<(Lab, LabStatus), LabError> {
     let count = usize::try_from(plan.nodes).map_err(|_| LabError::Size { nodes: plan.nodes })?;
     let names: Vec<String> = plan.regions.iter().map(|(name, _)| name.clone()).collect();
-    let regions = regions::lay(&names, &plan.delays).map_err(LabError::Regions)?;
-    let network = if plan.network { Some(Network::over(regions)?) } else { None };
-    let places = Counts { total: plan.nodes, regions: plan.regions.clone() }.places();
+    let regions =
+        regions::compute_hub_latencies(&names, &plan.delays).map_err(LabError::Regions)?;
+    let network = if plan.network { Some(Network::plan_with_regions(regions)?) } else { None };
+    let places = RegionCounts { total: plan.nodes, regions: plan.regions.clone() }.localities();
     let each = 2 + usize::from(plan.sentinel);
-    let found = ports::free(each * count).ok_or(LabError::Ports)?;
+    let found = ports::find_free(each * count).ok_or(LabError::Ports)?;
     let nodes = (1..).zip(places).zip(found.chunks_exact(each));
     let nodes = nodes.map(|((id, (region, zone)), ports)| LabNode {
         id,
@@ -235,57 +237,58 @@ async fn make(plan: &Plan, dir: &Path) -> Result<(Lab, View), LabError> {
         network,
         launcher: plan.launcher.clone(),
     };
-    join(&mut lab)?;
-    certificates(&lab)?;
+    set_up_network(&mut lab)?;
+    issue_certificates(&lab)?;
     for node in &lab.nodes {
         fs::create_dir_all(&node.data_dir)
-            .map_err(system(format!("create {}", node.data_dir.display())))?;
-        fs::write(&node.config, config::text(&lab, node)?)
-            .map_err(system(format!("write {}", node.config.display())))?;
+            .map_err(system_error(format!("create {}", node.data_dir.display())))?;
+        fs::write(&node.config, config::render(&lab, node)?)
+            .map_err(system_error(format!("write {}", node.config.display())))?;
     }
     for at in 0..lab.nodes.len() {
-        start(&mut lab, at)?;
+        start_coordinator(&mut lab, at)?;
     }
     let connections = Connections::new(&lab, &lab.certificates().admin)?;
-    let view = wait_ready(&lab, &connections, READY).await?;
+    let view = wait_ready(&lab, &connections, READY_TIMEOUT).await?;
     Ok((lab, view))
 }
 
 /// Makes the lab's own network, if it has one, and gives every node its address there.
-fn join(lab: &mut Lab) -> Result<(), LabError> {
+fn set_up_network(lab: &mut Lab) -> Result<(), LabError> {
     let Some(mut network) = lab.network.clone() else { return Ok(()) };
-    let save = |lab: &Lab| lab.save().map_err(system(format!("write into {}", lab.dir.display())));
+    let save =
+        |lab: &Lab| lab.save().map_err(system_error(format!("write into {}", lab.dir.display())));
     // Its name is written down before anything has it, so that `down` finds what a crash leaves.
     save(lab)?;
-    network.claim()?;
+    network.create_switch()?;
     for node in &mut lab.nodes {
         // As many as zones: letters.
-        let address = network.address_of_node(node.id as u8);
+        let address = network.address_of_coordinator(node.id as u8);
         node.grpc = format!("{address}:{}", network::port::GRPC);
         node.http = format!("{address}:{}", network::port::HTTP);
         if let Some(sentinel) = &mut node.sentinel {
             *sentinel = format!("{address}:{}", network::port::SENTINEL);
         }
         let (region, zone) = (node.region.clone(), node.zone.clone());
-        let machine = Machine { name: node.machine(), region, zone, address };
-        network.join(&machine)?;
+        let machine = Machine { name: node.machine_name(), region, zone, address };
+        network.create_machine(&machine)?;
         network.machines.push(machine);
     }
     lab.network = Some(network);
     save(lab)
 }
 
-fn certificates(lab: &Lab) -> Result<(), LabError> {
+fn issue_certificates(lab: &Lab) -> Result<(), LabError> {
     let pki = lab.pki_dir();
     pki::init(&pki, &lab.trust_domain, pki::CA_DAYS, false)?;
     let issue = |role, name: String, address: &str| {
-        let mut request = pki::Request::new(role, name);
+        let mut request = pki::CertificateRequest::new(role, name);
         // Clients in other languages check the name they dialled.
-        request.names = names(address);
+        request.names = certificate_names(address);
         pki::issue(&pki, &request).map(|_| ())
     };
     for node in &lab.nodes {
-        issue(Role::Node, node.id.to_string(), &node.grpc)?;
+        issue(AccessRole::Node, node.id.to_string(), &node.grpc)?;
     }
     for identity in IDENTITIES {
         let role = identity.parse().expect("the list holds names of roles only");
@@ -296,7 +299,7 @@ fn certificates(lab: &Lab) -> Result<(), LabError> {
 
 /// Names for a machine's certificate: those of loopback, and the host of `address` (`host:port` or
 /// empty).
-fn names(address: &str) -> Vec<String> {
+fn certificate_names(address: &str) -> Vec<String> {
     let host = address.rsplit_once(':').map_or("", |(host, _)| host);
     let loopback = ["127.0.0.1", "localhost"];
     let own = Some(host).filter(|host| !host.is_empty() && !loopback.contains(host));
@@ -304,20 +307,21 @@ fn names(address: &str) -> Vec<String> {
 }
 
 fn is_port_taken(error: &LabError) -> bool {
-    matches!(error, LabError::Died { last_words, .. } if last_words.contains("cannot listen on"))
+    matches!(error, LabError::Died { log_tail, .. } if log_tail.contains("cannot listen on"))
 }
 
 /// Starts a node's process and saves its name at once. So a crash of this program leaves no process
 /// that `down` does not know.
-fn start(lab: &mut Lab, at: usize) -> Result<(), LabError> {
+fn start_coordinator(lab: &mut Lab, at: usize) -> Result<(), LabError> {
     let node = &lab.nodes[at];
     let what = || format!("start coordinator {}", node.id);
     let mut words: Vec<OsString> = vec!["server".into(), "--config".into()];
     words.push(node.config.clone().into());
-    let process =
-        lab.start_on(&node.machine(), &lab.binary, &words, &node.log).map_err(system(what()))?;
+    let process = lab
+        .start_on(&node.machine_name(), &lab.binary, &words, &node.log)
+        .map_err(system_error(what()))?;
     lab.nodes[at].process = Some(process);
-    lab.save().map_err(system(format!("write into {}", lab.dir.display())))
+    lab.save().map_err(system_error(format!("write into {}", lab.dir.display())))
 }
 
 /// Waits until every node that runs follows the same leader.
@@ -328,22 +332,19 @@ pub async fn wait_ready(
     lab: &Lab,
     connections: &Connections,
     within: Duration,
-) -> Result<View, LabError> {
+) -> Result<LabStatus, LabError> {
     let deadline = Instant::now() + within;
     loop {
-        let seen = view_nodes(lab, connections).await;
+        let seen = inspect_coordinators(lab, connections).await;
         for node in &seen.nodes {
-            if node.life == Life::Dead {
-                return Err(LabError::Died {
-                    id: node.id,
-                    last_words: spawn::last_words(&node.log),
-                });
+            if node.life == ProcessState::Dead {
+                return Err(LabError::Died { id: node.id, log_tail: spawn::log_tail(&node.log) });
             }
         }
         let newest = seen.nodes.iter().map(|node| node.applied).max().unwrap_or(0);
         let agreed = seen.leader != 0
             && seen.nodes.iter().all(|node| {
-                node.ready && node.leader == seen.leader && node.applied + LAG >= newest
+                node.ready && node.leader == seen.leader && node.applied + MAX_LAG_ENTRIES >= newest
             });
         if agreed {
             return Ok(seen);
@@ -366,14 +367,14 @@ pub async fn wait_ready(
 
 /// What `heal` did.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
-pub struct Healed {
+pub struct HealReport {
     /// Nodes that were dead and were started.
     pub started: Vec<u64>,
     /// Nodes that were frozen and were thawed.
     pub thawed: Vec<u64>,
     /// Instances whose agents were started, and those that were thawed.
     #[serde(flatten)]
-    pub instances: Revived,
+    pub instances: RevivedProcesses,
 }
 
 /// Mends cut links, starts dead nodes, agents and HAProxy, thaws what is frozen, and waits until all
@@ -381,37 +382,37 @@ pub struct Healed {
 ///
 /// # Errors
 /// [`LabError`].
-pub async fn heal(dir: &Path) -> Result<(Lab, View, Healed), LabError> {
+pub async fn heal(dir: &Path) -> Result<(Lab, LabStatus, HealReport), LabError> {
     let mut lab = Lab::open(dir)?;
     // A release that was replaced, or a lab that was moved: this one goes on with it.
     if !lab.binary.is_file() {
-        lab.binary =
-            std::env::current_exe().map_err(system("find the path of the regent executable"))?;
+        lab.binary = std::env::current_exe()
+            .map_err(system_error("find the path of the regent executable"))?;
     }
-    let mut healed = Healed::default();
-    lab.network.as_ref().map_or(Ok(()), Network::mend)?;
+    let mut healed = HealReport::default();
+    lab.network.as_ref().map_or(Ok(()), Network::heal)?;
     for at in 0..lab.nodes.len() {
         let id = lab.nodes[at].id;
-        match lab.nodes[at].process.as_ref().map_or(Life::Dead, |process| process.life()) {
-            Life::Running => {}
-            Life::Frozen => {
-                signal(&lab.nodes[at], Fault::Thaw)?;
+        match lab.nodes[at].process.as_ref().map_or(ProcessState::Dead, |process| process.state()) {
+            ProcessState::Running => {}
+            ProcessState::Frozen => {
+                signal(&lab.nodes[at], ProcessSignal::Thaw)?;
                 healed.thawed.push(id);
             }
-            Life::Dead => {
-                start(&mut lab, at)?;
+            ProcessState::Dead => {
+                start_coordinator(&mut lab, at)?;
                 healed.started.push(id);
             }
         }
     }
     let connections = Connections::new(&lab, &lab.certificates().admin)?;
-    wait_ready(&lab, &connections, READY).await?;
+    wait_ready(&lab, &connections, READY_TIMEOUT).await?;
     if lab.databases.is_some() {
         healed.instances = databases::revive(&mut lab)?;
-        databases::wait_redundant(&lab, databases::REDUNDANT, &|_| {}).await?;
+        databases::wait_redundant(&lab, databases::REDUNDANCY_TIMEOUT, &|_| {}).await?;
         healed.instances.started_proxies = databases::proxy::revive(&mut lab).await?;
     }
-    let view = view(&lab, &connections).await;
+    let view = inspect_lab(&lab, &connections).await;
     Ok((lab, view, healed))
 }
 
@@ -421,7 +422,7 @@ pub async fn heal(dir: &Path) -> Result<(Lab, View, Healed), LabError> {
 /// [`LabError`].
 pub fn restart(lab: &mut Lab, id: u64) -> Result<(), LabError> {
     match lab.nodes.iter().position(|node| node.id == id) {
-        Some(at) => start(lab, at),
+        Some(at) => start_coordinator(lab, at),
         None => Ok(()),
     }
 }
@@ -430,10 +431,10 @@ pub fn restart(lab: &mut Lab, id: u64) -> Result<(), LabError> {
 ///
 /// # Errors
 /// The system refused.
-pub fn signal(node: &LabNode, fault: Fault) -> Result<bool, LabError> {
+pub fn signal(node: &LabNode, fault: ProcessSignal) -> Result<bool, LabError> {
     match &node.process {
         Some(process) => {
-            process.signal(fault).map_err(system(format!("signal coordinator {}", node.id)))
+            process.signal(fault).map_err(system_error(format!("signal coordinator {}", node.id)))
         }
         None => Ok(false),
     }
@@ -446,16 +447,16 @@ pub fn signal(node: &LabNode, fault: Fault) -> Result<bool, LabError> {
 pub async fn down(dir: &Path) -> Result<usize, LabError> {
     let lab = Lab::open(dir)?;
     // The databases end first, because an agent would act on the loss of the nodes.
-    let databases = databases::end(&lab).await;
+    let databases = databases::stop_all(&lab).await;
     // The nodes are ended even if that failed, so that none of them runs on unnoticed.
-    let nodes = end_all(&lab).await;
+    let nodes = stop_coordinators(&lab).await;
     let ended = databases? + nodes?;
     lab.network.as_ref().map_or(Ok(()), Network::remove)?;
-    fs::remove_dir_all(&lab.dir).map_err(system(format!("remove {}", lab.dir.display())))?;
+    fs::remove_dir_all(&lab.dir).map_err(system_error(format!("remove {}", lab.dir.display())))?;
     Ok(ended)
 }
 
-async fn end_all(lab: &Lab) -> Result<usize, LabError> {
+async fn stop_coordinators(lab: &Lab) -> Result<usize, LabError> {
     let mut ends = tokio::task::JoinSet::new();
     let alive =
         lab.nodes.iter().filter(|node| node.process.as_ref().is_some_and(Process::is_alive));
@@ -464,9 +465,9 @@ async fn end_all(lab: &Lab) -> Result<usize, LabError> {
         ends.spawn(async move {
             match &node.process {
                 Some(process) => process
-                    .end(GRACE)
+                    .terminate(SHUTDOWN_GRACE)
                     .await
-                    .map_err(system(format!("stop coordinator {}", node.id))),
+                    .map_err(system_error(format!("stop coordinator {}", node.id))),
                 None => Ok(()),
             }
         });
@@ -481,19 +482,19 @@ async fn end_all(lab: &Lab) -> Result<usize, LabError> {
 }
 
 /// Takes back a lab that could not be made: its processes and everything inside the directory.
-async fn remove_content(dir: &Path) -> Result<(), LabError> {
+async fn clean_up_partial_lab(dir: &Path) -> Result<(), LabError> {
     if let Ok(lab) = Lab::open(dir) {
         for process in lab.nodes.iter().filter_map(|node| node.process.as_ref()) {
-            process.end(Duration::ZERO).await.map_err(system("stop a coordinator"))?;
+            process.terminate(Duration::ZERO).await.map_err(system_error("stop a coordinator"))?;
         }
         lab.network.as_ref().map_or(Ok(()), Network::remove)?;
     }
     let what = || format!("empty {}", dir.display());
-    for entry in fs::read_dir(dir).map_err(system(what()))? {
-        let path = entry.map_err(system(what()))?.path();
+    for entry in fs::read_dir(dir).map_err(system_error(what()))? {
+        let path = entry.map_err(system_error(what()))?.path();
         let removed =
             if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
-        removed.map_err(system(what()))?;
+        removed.map_err(system_error(what()))?;
     }
     Ok(())
 }

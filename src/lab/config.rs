@@ -10,39 +10,39 @@ use serde::Serialize;
 use crate::layout::{Lab, LabNode};
 
 #[derive(Serialize)]
-struct NodeFile {
+struct CoordinatorConfig {
     node_id: u64,
     cluster: String,
     data_dir: PathBuf,
     profile: &'static str,
     label: String,
-    listen: Listen,
-    locality: Place,
-    tls: Tls,
-    sentinel: Option<Sentinel>,
+    listen: ListenSection,
+    locality: LocalitySection,
+    tls: CoordinatorTlsSection,
+    sentinel: Option<SentinelSection>,
     initial_members: Vec<Member>,
 }
 
 #[derive(Serialize)]
-struct Sentinel {
+struct SentinelSection {
     listen: String,
 }
 
 #[derive(Serialize)]
-struct Listen {
+struct ListenSection {
     grpc: String,
     http: String,
 }
 
 #[derive(Serialize)]
-struct Place {
+struct LocalitySection {
     region: String,
     zone: String,
     host: String,
 }
 
 #[derive(Serialize)]
-struct Tls {
+struct CoordinatorTlsSection {
     cert: PathBuf,
     key: PathBuf,
     ca: PathBuf,
@@ -56,11 +56,11 @@ struct Member {
     address: String,
     http_address: String,
     label: String,
-    locality: Place,
+    locality: LocalitySection,
 }
 
-fn place(node: &LabNode) -> Place {
-    Place {
+fn locality_section(node: &LabNode) -> LocalitySection {
+    LocalitySection {
         region: node.region.clone(),
         zone: node.zone.clone(),
         host: format!("host-{}", node.id),
@@ -75,31 +75,31 @@ fn label(node: &LabNode) -> String {
 ///
 /// # Errors
 /// The serializer's; a path that is no UTF-8.
-pub fn text(lab: &Lab, node: &LabNode) -> Result<String, toml::ser::Error> {
+pub fn render(lab: &Lab, node: &LabNode) -> Result<String, toml::ser::Error> {
     let pki = lab.pki_dir();
     let members = lab.nodes.iter().map(|member| Member {
         id: member.id,
         address: member.grpc.clone(),
         http_address: member.http.clone(),
         label: label(member),
-        locality: place(member),
+        locality: locality_section(member),
     });
-    toml::to_string(&NodeFile {
+    toml::to_string(&CoordinatorConfig {
         node_id: node.id,
         cluster: lab.cluster.clone(),
         data_dir: node.data_dir.clone(),
         profile: lab.profile.as_str(),
         label: label(node),
-        listen: Listen { grpc: node.grpc.clone(), http: node.http.clone() },
-        locality: place(node),
-        tls: Tls {
+        listen: ListenSection { grpc: node.grpc.clone(), http: node.http.clone() },
+        locality: locality_section(node),
+        tls: CoordinatorTlsSection {
             cert: pki.join(format!("node-{}.crt", node.id)),
             key: pki.join(format!("node-{}.key", node.id)),
             ca: pki.join("bundle.crt"),
             trust_domain: lab.trust_domain.clone(),
-            revoked: lab.revoked(),
+            revoked: lab.revocation_list_path(),
         },
-        sentinel: node.sentinel.clone().map(|listen| Sentinel { listen }),
+        sentinel: node.sentinel.clone().map(|listen| SentinelSection { listen }),
         initial_members: members.collect(),
     })
 }

@@ -8,17 +8,17 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use regent_files::{Atomic, Flush};
+use regent_files::{AtomicWrite, Flush};
 use serde::{Deserialize, Serialize};
 
-use crate::databases::Databases;
+use crate::databases::LabDatabases;
 use crate::network::{self, Network};
 use crate::process::Process;
 use crate::spawn;
 
 /// Version of [`Lab`]'s form on disk.
 pub const LAB_VERSION: u32 = 1;
-const FILE: &str = "lab.json";
+const STATE_FILE: &str = "lab.json";
 
 /// Which Raft profile the nodes run with.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,7 +63,7 @@ pub struct Lab {
     pub nodes: Vec<LabNode>,
     /// Its databases; `None`: coordinator nodes only.
     #[serde(default)]
-    pub databases: Option<Databases>,
+    pub databases: Option<LabDatabases>,
     /// Its own network; `None`: everything shares the machine's loopback.
     #[serde(default)]
     pub network: Option<Network>,
@@ -90,7 +90,7 @@ pub struct LabNode {
     /// Its id.
     pub id: u64,
     /// Its region.
-    #[serde(default = "only_region")]
+    #[serde(default = "default_region")]
     pub region: String,
     /// Its zone: a, b, c, ...
     pub zone: String,
@@ -112,14 +112,14 @@ pub struct LabNode {
 }
 
 /// Labs of before had one region.
-pub(crate) fn only_region() -> String {
-    crate::regions::ONLY.to_owned()
+pub(crate) fn default_region() -> String {
+    crate::regions::DEFAULT_REGION.to_owned()
 }
 
 impl LabNode {
     /// Its machine's name in the lab's network, which is the name of its folder. A node that returns under a
     /// new id keeps it.
-    pub fn machine(&self) -> String {
+    pub fn machine_name(&self) -> String {
         let folder = self.config.parent().and_then(Path::file_name);
         folder.map_or_else(|| format!("node-{}", self.id), |name| name.display().to_string())
     }
@@ -127,7 +127,7 @@ impl LabNode {
 
 /// Files of one identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pair {
+pub struct IdentityFiles {
     /// Certificate chain.
     pub cert: PathBuf,
     /// Private key.
@@ -142,15 +142,15 @@ pub struct Certificates {
     /// What every process trusts.
     pub ca: PathBuf,
     /// Everything a person may do.
-    pub admin: Pair,
+    pub admin: IdentityFiles,
     /// Declares services, runs operations.
-    pub operator: Pair,
+    pub operator: IdentityFiles,
     /// Campaigns and holds leases.
-    pub client: Pair,
+    pub client: IdentityFiles,
     /// Reads everything.
-    pub auditor: Pair,
+    pub auditor: IdentityFiles,
     /// Follows routes.
-    pub router: Pair,
+    pub router: IdentityFiles,
 }
 
 /// People and programs of a lab: role and name, in the order of [`Certificates`].
@@ -158,7 +158,7 @@ pub const IDENTITIES: [&str; 5] = ["admin", "operator", "client", "auditor", "ro
 
 /// Why a lab cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub enum OpenError {
+pub enum OpenLabError {
     /// There is none.
     #[error("{} does not contain a lab", dir.display())]
     None {
@@ -190,21 +190,21 @@ impl Lab {
     ///
     /// # Errors
     /// [`OpenError`].
-    pub fn open(dir: &Path) -> Result<Self, OpenError> {
-        let path = dir.join(FILE);
+    pub fn open(dir: &Path) -> Result<Self, OpenLabError> {
+        let path = dir.join(STATE_FILE);
         let text = match fs::read(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(OpenError::None { dir: dir.to_owned() });
+                return Err(OpenLabError::None { dir: dir.to_owned() });
             }
-            Err(source) => return Err(OpenError::Read { path, source }),
+            Err(source) => return Err(OpenLabError::Read { path, source }),
         };
-        serde_json::from_slice(&text).map_err(|source| OpenError::Content { path, source })
+        serde_json::from_slice(&text).map_err(|source| OpenLabError::Content { path, source })
     }
 
     /// Whether a directory holds a lab.
     pub fn exists(dir: &Path) -> bool {
-        dir.join(FILE).exists()
+        dir.join(STATE_FILE).exists()
     }
 
     /// Writes the lab down, whole or not at all.
@@ -214,7 +214,8 @@ impl Lab {
     pub fn save(&self) -> io::Result<()> {
         let text = serde_json::to_vec_pretty(self).map_err(io::Error::other)?;
         // For its owner alone: it may hold the password of the databases.
-        Atomic { flush: Flush::Nothing, ..Atomic::PRIVATE }.replace(&self.dir.join(FILE), &text)
+        AtomicWrite { flush: Flush::Nothing, ..AtomicWrite::PRIVATE }
+            .replace(&self.dir.join(STATE_FILE), &text)
     }
 
     /// Where certificates are.
@@ -224,14 +225,14 @@ impl Lab {
 
     /// The list of certificates that the nodes refuse. It does not exist until an operator writes
     /// it.
-    pub fn revoked(&self) -> PathBuf {
+    pub fn revocation_list_path(&self) -> PathBuf {
         self.pki_dir().join("revoked")
     }
 
     /// The certificates of people and programs.
     pub fn certificates(&self) -> Certificates {
         let pki = self.pki_dir();
-        let pair = |role: &str| Pair {
+        let pair = |role: &str| IdentityFiles {
             cert: pki.join(format!("{role}-lab.crt")),
             key: pki.join(format!("{role}-lab.key")),
         };
@@ -252,8 +253,8 @@ impl Lab {
     }
 
     /// The network namespace of one of its machines; `None`: the caller's.
-    pub fn space(&self, machine: &str) -> Option<String> {
-        self.network.as_ref().map(|network| network.space(machine))
+    pub fn network_namespace(&self, machine: &str) -> Option<String> {
+        self.network.as_ref().map(|network| network.namespace_of(machine))
     }
 
     /// Starts `program` on one of its machines, with the output appended to `log`.
@@ -276,7 +277,7 @@ impl Lab {
                 spawn::detached(&launcher.program, &all, &self.dir, log)
             }
         };
-        network::within(self.space(machine).as_deref(), begin)?
+        network::in_namespace(self.network_namespace(machine).as_deref(), begin)?
     }
 
     /// The node with this id.

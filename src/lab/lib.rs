@@ -18,13 +18,15 @@ pub mod databases;
 pub mod layout;
 pub mod network;
 pub mod observe;
-pub mod played;
 pub mod ports;
 pub mod process;
 pub mod regions;
+pub mod simulated;
 pub mod spawn;
 pub mod writer;
 
-pub use cluster::{Healed, LabError, Plan, down, heal, restart, signal, up, up_with, wait_ready};
+pub use cluster::{
+    HealReport, LabError, LabPlan, down, heal, restart, signal, up, up_with_databases, wait_ready,
+};
 pub use layout::{Lab, LabNode, Launcher, Profile};
-pub use observe::{Connections, View, view, view_nodes};
+pub use observe::{Connections, LabStatus, inspect_coordinators, inspect_lab};

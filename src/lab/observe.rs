@@ -15,21 +15,21 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::databases::{self, DatabasesView};
-use crate::layout::{Certificates, Lab, LabNode, Pair};
+use crate::layout::{Certificates, IdentityFiles, Lab, LabNode};
 use crate::network::Network;
-use crate::process::{Life, Usage};
+use crate::process::{ProcessState, ResourceUsage};
 
 /// How long a node may take to answer before it counts as silent. A frozen process keeps its
 /// connections open and never answers.
-const PATIENCE: Duration = Duration::from_millis(1_000);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// A lab as it is now.
 #[derive(Clone, Debug, Serialize)]
-pub struct View {
+pub struct LabStatus {
     /// Its directory.
     pub dir: std::path::PathBuf,
     /// Its nodes.
-    pub nodes: Vec<NodeView>,
+    pub nodes: Vec<CoordinatorStatus>,
     /// The leader that the node with the highest term names; 0: none.
     pub leader: u64,
     /// Its databases; absent when it has none.
@@ -44,7 +44,7 @@ pub struct View {
 
 /// A node as it is now.
 #[derive(Clone, Debug, Serialize)]
-pub struct NodeView {
+pub struct CoordinatorStatus {
     /// Its id.
     pub id: u64,
     /// Its zone.
@@ -59,7 +59,7 @@ pub struct NodeView {
     /// Its process; `None` when it is dead.
     pub pid: Option<u32>,
     /// What the process does.
-    pub life: Life,
+    pub life: ProcessState,
     /// Whether it would take requests: admitted to vote, a leader known, storage well.
     pub ready: bool,
     /// What the node says it is; empty when it does not answer.
@@ -71,7 +71,7 @@ pub struct NodeView {
     /// Entries applied.
     pub applied: u64,
     /// Memory and processor time.
-    pub usage: Option<Usage>,
+    pub usage: Option<ResourceUsage>,
     /// Where its output goes.
     pub log: std::path::PathBuf,
     /// Where its data are.
@@ -88,7 +88,7 @@ impl Connections {
     ///
     /// # Errors
     /// The certificates cannot be used.
-    pub fn new(lab: &Lab, pair: &Pair) -> Result<Self, TlsError> {
+    pub fn new(lab: &Lab, pair: &IdentityFiles) -> Result<Self, TlsError> {
         let tls = Tls::load(TlsFiles {
             cert: pair.cert.clone(),
             key: pair.key.clone(),
@@ -96,7 +96,8 @@ impl Connections {
             revoked: None,
             trust: Some(lab.trust_domain.clone()),
         })?;
-        let options = ChannelOptions { connect_timeout: PATIENCE, ..ChannelOptions::default() };
+        let options =
+            ChannelOptions { connect_timeout: STATUS_TIMEOUT, ..ChannelOptions::default() };
         let channels = lab
             .nodes
             .iter()
@@ -118,31 +119,33 @@ impl Connections {
     /// A node's own view; `None` when it does not answer in time.
     pub async fn status(&self, id: u64) -> Option<StatusResponse> {
         let asked = method::STATUS.call(self.channel(id)?, &StatusRequest {});
-        let answer = tokio::time::timeout(PATIENCE, asked).await;
+        let answer = tokio::time::timeout(STATUS_TIMEOUT, asked).await;
         answer.ok()?.ok().map(tonic::Response::into_inner)
     }
 }
 
 /// Looks at every node and instance at once.
-pub async fn view(lab: &Lab, connections: &Connections) -> View {
-    let (nodes, databases) = tokio::join!(view_nodes(lab, connections), databases::view(lab));
-    View { databases, ..nodes }
+pub async fn inspect_lab(lab: &Lab, connections: &Connections) -> LabStatus {
+    let (nodes, databases) =
+        tokio::join!(inspect_coordinators(lab, connections), databases::view(lab));
+    LabStatus { databases, ..nodes }
 }
 
 /// Looks at every node at once, and at no database.
-pub async fn view_nodes(lab: &Lab, connections: &Connections) -> View {
-    let mut looks = tokio::task::JoinSet::new();
+pub async fn inspect_coordinators(lab: &Lab, connections: &Connections) -> LabStatus {
+    let mut queries = tokio::task::JoinSet::new();
     for node in &lab.nodes {
         let node = node.clone();
-        let alive = node.process.as_ref().is_some_and(|process| process.life() == Life::Running);
+        let alive =
+            node.process.as_ref().is_some_and(|process| process.state() == ProcessState::Running);
         let channel = connections.channel(node.id).filter(|_| alive);
-        looks.spawn(async move { look(node, channel).await });
+        queries.spawn(async move { inspect_coordinator(node, channel).await });
     }
-    let mut nodes = looks.join_all().await;
+    let mut nodes = queries.join_all().await;
     nodes.sort_by_key(|node| node.id);
     let leader =
         nodes.iter().max_by_key(|node| (node.term, node.leader != 0)).map_or(0, |n| n.leader);
-    View {
+    LabStatus {
         dir: lab.dir.clone(),
         nodes,
         leader,
@@ -152,13 +155,13 @@ pub async fn view_nodes(lab: &Lab, connections: &Connections) -> View {
     }
 }
 
-async fn look(node: LabNode, channel: Option<Channel>) -> NodeView {
+async fn inspect_coordinator(node: LabNode, channel: Option<Channel>) -> CoordinatorStatus {
     let (status, ready) = match channel {
         Some(channel) => {
             let mut health = HealthClient::new(channel.clone());
             let status = method::STATUS.call(channel, &StatusRequest {});
             // Both at once: a node that does not answer costs the patience once.
-            let asked = tokio::time::timeout(PATIENCE, async {
+            let asked = tokio::time::timeout(STATUS_TIMEOUT, async {
                 tokio::join!(status, health.check(HealthCheckRequest::default()))
             });
             match asked.await {
@@ -173,12 +176,13 @@ async fn look(node: LabNode, channel: Option<Channel>) -> NodeView {
         None => (None, false),
     };
     // After the question: a node that died meanwhile must not be shown alive and silent.
-    let life = node.process.as_ref().map_or(Life::Dead, |process| process.life());
+    let life = node.process.as_ref().map_or(ProcessState::Dead, |process| process.state());
     let usage = node.process.as_ref().and_then(|process| process.usage());
-    let pid = node.process.as_ref().map(|process| process.pid).filter(|_| life != Life::Dead);
+    let pid =
+        node.process.as_ref().map(|process| process.pid).filter(|_| life != ProcessState::Dead);
     let status = status.unwrap_or_default();
     let own = status.node.unwrap_or_default();
-    NodeView {
+    CoordinatorStatus {
         id: node.id,
         zone: node.zone,
         grpc: node.grpc,

@@ -11,13 +11,13 @@ use rand::RngExt as _;
 
 /// Linux gives outgoing connections 32768-60999 unless told otherwise; 20000-31999 is below that
 /// and above the usual servers.
-const RANGE: std::ops::Range<u16> = 20_000..32_000;
+const PORT_RANGE: std::ops::Range<u16> = 20_000..32_000;
 
 /// Tries before giving up: even with half the range taken, 1,000 misses do not happen.
 const TRIES: usize = 1_000;
 
 /// A process keeps only its newest claims, because each one takes a file descriptor. A lab needs at most 50.
-const MOST_CLAIMS: usize = 128;
+const MAX_CLAIMS: usize = 128;
 
 static CLAIMS: Mutex<VecDeque<UnixDatagram>> = Mutex::new(VecDeque::new());
 
@@ -29,7 +29,7 @@ fn claim(port: u16) -> bool {
     let name = SocketAddr::from_abstract_name(format!("regent-lab-port-{port}"));
     let Ok(socket) = name.and_then(|name| UnixDatagram::bind_addr(&name)) else { return false };
     let mut claims = CLAIMS.lock();
-    if claims.len() == MOST_CLAIMS {
+    if claims.len() == MAX_CLAIMS {
         claims.pop_front();
     }
     claims.push_back(socket);
@@ -38,14 +38,14 @@ fn claim(port: u16) -> bool {
 
 /// Finds `count` ports that have no listener, and that no other lab has claimed. Another program may still
 /// take one first. The caller notices that when its server does not come up, and asks again.
-pub fn free(count: usize) -> Option<Vec<u16>> {
+pub fn find_free(count: usize) -> Option<Vec<u16>> {
     let mut random = rand::rng();
     let mut found = BTreeSet::new();
     for _ in 0..TRIES {
         if found.len() == count {
             break;
         }
-        let port = random.random_range(RANGE);
+        let port = random.random_range(PORT_RANGE);
         if claim(port) && TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
             found.insert(port);
         }
@@ -59,13 +59,13 @@ mod tests {
 
     #[test]
     fn a_port_without_a_listener_cannot_be_claimed_again() {
-        let port = free(1).expect("a machine with free ports")[0];
+        let port = find_free(1).expect("a machine with free ports")[0];
         assert!(!claim(port));
     }
 
     #[test]
     fn ports_are_different_from_each_other_and_can_be_listened_on() {
-        let ports = free(10).expect("a machine with free ports");
+        let ports = find_free(10).expect("a machine with free ports");
         // A child that another test has just forked holds the probe's socket until its exec.
         let listen = |port: &u16| {
             let began = std::time::Instant::now();

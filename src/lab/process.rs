@@ -26,7 +26,7 @@ pub struct Process {
 /// What a process is doing, as far as the lab cares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Life {
+pub enum ProcessState {
     /// It runs or waits.
     Running,
     /// It was stopped by a signal (SIGSTOP) and does nothing.
@@ -37,7 +37,7 @@ pub enum Life {
 
 /// Signals that the lab sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum ProcessSignal {
     /// SIGTERM: drain and end.
     Terminate,
     /// SIGKILL: end at once.
@@ -61,31 +61,31 @@ impl Process {
     }
 
     /// What it is doing.
-    pub fn life(&self) -> Life {
-        let Ok(stat) = read_stat(self.pid) else { return Life::Dead };
+    pub fn state(&self) -> ProcessState {
+        let Ok(stat) = read_stat(self.pid) else { return ProcessState::Dead };
         if stat.start_ticks != self.start_ticks || boot_id().ok().as_ref() != Some(&self.boot_id) {
-            return Life::Dead;
+            return ProcessState::Dead;
         }
         match stat.state {
             // A leader of a thread group is a zombie as soon as it has ended itself. Threads that
             // still end hold its files: its ports and its lock on the data directory.
-            'Z' if stat.threads > 1 => Life::Running,
-            'Z' | 'X' | 'x' => Life::Dead,
-            'T' | 't' => Life::Frozen,
-            _ => Life::Running,
+            'Z' if stat.threads > 1 => ProcessState::Running,
+            'Z' | 'X' | 'x' => ProcessState::Dead,
+            'T' | 't' => ProcessState::Frozen,
+            _ => ProcessState::Running,
         }
     }
 
     /// Whether it is there at all, frozen or not.
     pub fn is_alive(&self) -> bool {
-        self.life() != Life::Dead
+        self.state() != ProcessState::Dead
     }
 
     /// Sends a signal to exactly this process. `Ok(false)`: it was gone already.
     ///
     /// # Errors
     /// The system refused (not our process).
-    pub fn signal(&self, fault: Fault) -> io::Result<bool> {
+    pub fn signal(&self, fault: ProcessSignal) -> io::Result<bool> {
         let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw) else {
             return Ok(false);
         };
@@ -98,11 +98,11 @@ impl Process {
             return Ok(false);
         }
         let signal = match fault {
-            Fault::Terminate => Signal::TERM,
-            Fault::Kill => Signal::KILL,
-            Fault::Freeze => Signal::STOP,
-            Fault::Thaw => Signal::CONT,
-            Fault::Quit => Signal::QUIT,
+            ProcessSignal::Terminate => Signal::TERM,
+            ProcessSignal::Kill => Signal::KILL,
+            ProcessSignal::Freeze => Signal::STOP,
+            ProcessSignal::Thaw => Signal::CONT,
+            ProcessSignal::Quit => Signal::QUIT,
         };
         match pidfd_send_signal(&descriptor, signal) {
             Ok(()) => Ok(true),
@@ -117,15 +117,15 @@ impl Process {
     /// # Errors
     /// The system refused a signal, or the process survived SIGKILL for five seconds (it hangs in
     /// the kernel).
-    pub async fn end(&self, grace: Duration) -> io::Result<()> {
+    pub async fn terminate(&self, grace: Duration) -> io::Result<()> {
         // In this order: a thaw before SIGTERM would let the process act first.
-        self.signal(Fault::Terminate)?;
-        self.signal(Fault::Thaw)?;
-        if self.wait_gone(grace).await {
+        self.signal(ProcessSignal::Terminate)?;
+        self.signal(ProcessSignal::Thaw)?;
+        if self.wait_for_exit(grace).await {
             return Ok(());
         }
-        self.signal(Fault::Kill)?;
-        if self.wait_gone(Duration::from_secs(5)).await {
+        self.signal(ProcessSignal::Kill)?;
+        if self.wait_for_exit(Duration::from_secs(5)).await {
             return Ok(());
         }
         let text = format!("process {} survived SIGKILL: it is stuck in the kernel", self.pid);
@@ -133,7 +133,7 @@ impl Process {
     }
 
     /// Waits until it is gone, at most `within`.
-    pub async fn wait_gone(&self, within: Duration) -> bool {
+    pub async fn wait_for_exit(&self, within: Duration) -> bool {
         let deadline = Instant::now() + within;
         while self.is_alive() {
             if Instant::now() >= deadline {
@@ -145,7 +145,7 @@ impl Process {
     }
 
     /// Memory and processor time used so far; `None` when it is gone.
-    pub fn usage(&self) -> Option<Usage> {
+    pub fn usage(&self) -> Option<ResourceUsage> {
         if !self.is_alive() {
             return None;
         }
@@ -155,13 +155,13 @@ impl Process {
             .lines()
             .find_map(|line| line.strip_prefix("VmRSS:"))
             .and_then(|rest| rest.split_whitespace().next()?.parse().ok())?;
-        Some(Usage { rss_kib, cpu_ms: stat.cpu_ticks * 1_000 / TICKS_PER_SECOND })
+        Some(ResourceUsage { rss_kib, cpu_ms: stat.cpu_ticks * 1_000 / TICKS_PER_SECOND })
     }
 }
 
 /// What a process has used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Usage {
+pub struct ResourceUsage {
     /// Resident memory in KiB.
     pub rss_kib: u64,
     /// User and system time since its start, in milliseconds.
@@ -171,14 +171,14 @@ pub struct Usage {
 /// USER_HZ: 100 on every Linux that Regent runs on; part of the kernel's promise to user space.
 const TICKS_PER_SECOND: u64 = 100;
 
-struct Stat {
+struct ProcStatFields {
     state: char,
     cpu_ticks: u64,
     threads: u64,
     start_ticks: u64,
 }
 
-fn read_stat(pid: u32) -> io::Result<Stat> {
+fn read_stat(pid: u32) -> io::Result<ProcStatFields> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     parse_stat(&text).ok_or_else(|| {
         io::Error::new(io::ErrorKind::InvalidData, "unexpected format of /proc/<pid>/stat")
@@ -186,13 +186,13 @@ fn read_stat(pid: u32) -> io::Result<Stat> {
 }
 
 /// The name (field 2) may hold spaces and brackets; everything after the *last* bracket is numbers.
-fn parse_stat(text: &str) -> Option<Stat> {
+fn parse_stat(text: &str) -> Option<ProcStatFields> {
     let (_, rest) = text.rsplit_once(") ")?;
     let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
     // `fields[0]` is field 3 of proc(5): utime and stime are 14 and 15, num_threads is 20,
     // starttime is 22.
     let number = |field: usize| fields.get(field - 3)?.parse::<u64>().ok();
-    Some(Stat {
+    Some(ProcStatFields {
         state: fields.first()?.chars().next()?,
         cpu_ticks: number(14)? + number(15)?,
         threads: number(20)?,
@@ -225,15 +225,15 @@ mod tests {
     async fn a_frozen_process_is_ended_too() {
         let mut child = sleeper();
         let process = Process::identify(child.id()).expect("it runs");
-        assert_eq!(process.signal(Fault::Freeze).ok(), Some(true));
+        assert_eq!(process.signal(ProcessSignal::Freeze).ok(), Some(true));
         let deadline = Instant::now() + Duration::from_secs(5);
-        while process.life() != Life::Frozen && Instant::now() < deadline {
+        while process.state() != ProcessState::Frozen && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        assert_eq!(process.life(), Life::Frozen);
+        assert_eq!(process.state(), ProcessState::Frozen);
         // The zombie is not collected yet, and must still count as gone.
-        process.end(Duration::from_secs(5)).await.expect("it ends");
-        assert_eq!(process.life(), Life::Dead);
+        process.terminate(Duration::from_secs(5)).await.expect("it ends");
+        assert_eq!(process.state(), ProcessState::Dead);
         child.wait().expect("collected");
     }
 
@@ -257,10 +257,10 @@ mod tests {
             assert!(Instant::now() < deadline, "its first thread does not end");
             std::thread::sleep(Duration::from_millis(5));
         }
-        assert_eq!(process.life(), Life::Running, "its files are open still");
+        assert_eq!(process.state(), ProcessState::Running, "its files are open still");
         child.kill().expect("ours");
         child.wait().expect("collected");
-        assert_eq!(process.life(), Life::Dead);
+        assert_eq!(process.state(), ProcessState::Dead);
     }
 
     #[test]
@@ -270,10 +270,10 @@ mod tests {
         let former = Process { start_ticks: real.start_ticks - 1, ..real.clone() };
         let other_boot = Process { boot_id: "another".into(), ..real.clone() };
         for stranger in [former, other_boot] {
-            assert_eq!(stranger.life(), Life::Dead);
-            assert_eq!(stranger.signal(Fault::Kill).ok(), Some(false));
+            assert_eq!(stranger.state(), ProcessState::Dead);
+            assert_eq!(stranger.signal(ProcessSignal::Kill).ok(), Some(false));
         }
-        assert_eq!(real.life(), Life::Running, "the innocent one lives");
+        assert_eq!(real.state(), ProcessState::Running, "the innocent one lives");
         child.kill().expect("ours");
         child.wait().expect("collected");
     }

@@ -8,31 +8,33 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// The region of a lab that has no other.
-pub const ONLY: &str = "lab";
+pub const DEFAULT_REGION: &str = "lab";
 /// Names of links are made of it.
-const MAX_NAME: usize = 8;
+const MAX_NAME_LEN: usize = 8;
 
 /// So many in each region: `eu:3,us:2`. A number alone means one region.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct RegionCounts {
     /// All of them.
     pub total: u64,
     /// By region; empty: there is one region.
     pub regions: Vec<(String, u64)>,
 }
 
-impl Counts {
+impl RegionCounts {
     /// All in one region.
-    pub const fn in_one(total: u64) -> Self {
+    pub const fn single_region(total: u64) -> Self {
         Self { total, regions: Vec::new() }
     }
 
     /// Region and zone of each of them, in order. Zones are letters, with their region in front where there
     /// are several.
-    pub fn places(&self) -> Vec<(String, String)> {
+    pub fn localities(&self) -> Vec<(String, String)> {
         let letter = |at: u64| char::from(b'a' + u8::try_from(at % 26).unwrap_or(0));
         if self.regions.is_empty() {
-            return (0..self.total).map(|at| (ONLY.to_owned(), letter(at).to_string())).collect();
+            return (0..self.total)
+                .map(|at| (DEFAULT_REGION.to_owned(), letter(at).to_string()))
+                .collect();
         }
         let of = |(region, count): &(String, u64)| {
             let region = region.clone();
@@ -42,18 +44,18 @@ impl Counts {
     }
 }
 
-impl From<u64> for Counts {
+impl From<u64> for RegionCounts {
     fn from(total: u64) -> Self {
-        Self::in_one(total)
+        Self::single_region(total)
     }
 }
 
-impl FromStr for Counts {
+impl FromStr for RegionCounts {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         if let Ok(total) = text.parse() {
-            return Ok(Self::in_one(total));
+            return Ok(Self::single_region(total));
         }
         let mut regions: Vec<(String, u64)> = Vec::new();
         for part in text.split(',') {
@@ -61,8 +63,10 @@ impl FromStr for Counts {
             let (name, count) = part.split_once(':').ok_or_else(shape)?;
             let count = count.parse().ok().filter(|count| *count > 0).ok_or_else(shape)?;
             let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-            if name.is_empty() || name.len() > MAX_NAME || !name.chars().all(is_plain) {
-                return Err(format!("{name:?}: use up to {MAX_NAME} lowercase letters and digits"));
+            if name.is_empty() || name.len() > MAX_NAME_LEN || !name.chars().all(is_plain) {
+                return Err(format!(
+                    "{name:?}: use up to {MAX_NAME_LEN} lowercase letters and digits"
+                ));
             }
             if regions.iter().any(|(known, _)| known == name) {
                 return Err(format!("{name} is listed twice"));
@@ -96,7 +100,7 @@ pub struct Region {
 ///
 /// # Errors
 /// A region that is not there, or distances that no hub has.
-pub fn lay(names: &[String], delays: &[Delay]) -> Result<Vec<Region>, String> {
+pub fn compute_hub_latencies(names: &[String], delays: &[Delay]) -> Result<Vec<Region>, String> {
     let at = |name: &String| {
         let known = names.iter().position(|one| one == name);
         known
@@ -162,7 +166,7 @@ mod tests {
 
     fn lines(delays: &[Delay]) -> Result<Vec<u64>, String> {
         let names = ["eu", "us", "ap"].map(str::to_owned);
-        Ok(lay(&names, delays)?.iter().map(|region| region.to_hub_ms).collect())
+        Ok(compute_hub_latencies(&names, delays)?.iter().map(|region| region.to_hub_ms).collect())
     }
 
     #[test]
@@ -184,14 +188,14 @@ mod tests {
 
     #[test]
     fn counts_are_read_with_and_without_regions() {
-        let counts: Counts = "eu:2,us:1".parse().unwrap();
+        let counts: RegionCounts = "eu:2,us:1".parse().unwrap();
         assert_eq!(counts.total, 3);
-        let zones: Vec<_> = counts.places().into_iter().map(|(_, zone)| zone).collect();
+        let zones: Vec<_> = counts.localities().into_iter().map(|(_, zone)| zone).collect();
         assert_eq!(zones, ["eu-a", "eu-b", "us-a"]);
-        let one: Counts = "2".parse().unwrap();
-        assert_eq!(one.places()[1], ("lab".to_owned(), "b".to_owned()));
+        let one: RegionCounts = "2".parse().unwrap();
+        assert_eq!(one.localities()[1], ("lab".to_owned(), "b".to_owned()));
         for wrong in ["", "eu", "eu:0", "eu:x", "EU:1", "eu:1,eu:2", "eu:1,"] {
-            assert!(wrong.parse::<Counts>().is_err(), "{wrong}");
+            assert!(wrong.parse::<RegionCounts>().is_err(), "{wrong}");
         }
     }
 }

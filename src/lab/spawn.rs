@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use crate::process::Process;
 
 /// How many lines of a log an error message quotes.
-const QUOTED: usize = 5;
+const QUOTED_LINES: usize = 5;
 
 /// Starts `binary`, with its output appended to `log`, and names the process.
 ///
@@ -40,11 +40,11 @@ pub fn detached(binary: &Path, words: &[OsString], home: &Path, log: &Path) -> i
 }
 
 /// The end of a log, for an error message.
-pub fn last_words(log: &Path) -> String {
+pub fn log_tail(log: &Path) -> String {
     let text = fs::read(log).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     let text = text.unwrap_or_default();
     let lines: Vec<&str> =
-        text.lines().rev().filter(|line| !line.trim().is_empty()).take(QUOTED).collect();
+        text.lines().rev().filter(|line| !line.trim().is_empty()).take(QUOTED_LINES).collect();
     if lines.is_empty() {
         return format!("its log is empty ({})", log.display());
     }

@@ -16,48 +16,52 @@ use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-pub use crate::threads::Threads;
+pub use crate::threads::BlockingPool;
 
 /// A name that is used is looked up again after this time.
-const FRESH: Duration = Duration::from_secs(1);
+const REFRESH_AFTER: Duration = Duration::from_secs(1);
 /// The same for a name that may be needed later.
-const KEPT_FRESH: Duration = Duration::from_secs(30);
+const PREFETCH_REFRESH_AFTER: Duration = Duration::from_secs(30);
 /// The caller that begins a lookup waits so long for it, if it could go on with the last addresses.
-const PATIENCE: Duration = Duration::from_millis(50);
+const REFRESH_WAIT: Duration = Duration::from_millis(50);
 
-type Lookup = dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync;
+type LookupFn = dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync;
 /// `None` while the lookup runs.
-type Outcome = Option<io::Result<()>>;
+type LookupOutcome = Option<io::Result<()>>;
 
 #[derive(Default)]
-struct Entry {
+struct CachedHost {
     addresses: Vec<IpAddr>,
     /// When the newest lookup began, and how it ends.
-    newest: Option<(Instant, watch::Receiver<Outcome>)>,
+    latest_lookup: Option<(Instant, watch::Receiver<LookupOutcome>)>,
 }
 
-struct Names {
-    entries: Arc<Mutex<BTreeMap<String, Entry>>>,
-    lookup: Arc<Lookup>,
+struct CachingResolver {
+    entries: Arc<Mutex<BTreeMap<String, CachedHost>>>,
+    lookup: Arc<LookupFn>,
 }
 
-static THREADS: Threads = Threads::new("lookup");
-static NAMES: LazyLock<Names> = LazyLock::new(|| Names {
+static THREADS: BlockingPool = BlockingPool::new("lookup");
+static RESOLVER: LazyLock<CachingResolver> = LazyLock::new(|| CachingResolver {
     entries: Arc::default(),
     lookup: Arc::new(|host| Ok((host, 0).to_socket_addrs()?.map(|it| it.ip()).collect())),
 });
 
-impl Names {
-    fn known(&self, host: &str) -> Vec<IpAddr> {
+impl CachingResolver {
+    fn cached_addresses(&self, host: &str) -> Vec<IpAddr> {
         self.entries.lock().get(host).map(|it| it.addresses.clone()).unwrap_or_default()
     }
 
     /// Begins a lookup, unless one runs or is younger than `age`. Returns the newest one, and whether it is
     /// new.
-    fn refresh(&self, host: &str, age: Duration) -> io::Result<(watch::Receiver<Outcome>, bool)> {
+    fn refresh(
+        &self,
+        host: &str,
+        age: Duration,
+    ) -> io::Result<(watch::Receiver<LookupOutcome>, bool)> {
         let mut entries = self.entries.lock();
         let entry = entries.entry(host.to_owned()).or_default();
-        if let Some((began, outcome)) = &entry.newest
+        if let Some((began, outcome)) = &entry.latest_lookup
             && (outcome.borrow().is_none() || began.elapsed() < age)
         {
             return Ok((outcome.clone(), false));
@@ -70,7 +74,7 @@ impl Names {
             let found = lookup(&name).map(|it| all.lock().entry(name).or_default().addresses = it);
             tell.send_replace(Some(found));
         })?;
-        entry.newest = Some((Instant::now(), outcome.clone()));
+        entry.latest_lookup = Some((Instant::now(), outcome.clone()));
         Ok((outcome, true))
     }
 
@@ -78,17 +82,17 @@ impl Names {
         if let Ok(address) = host.parse() {
             return Ok(vec![address]);
         }
-        if self.known(host).is_empty() {
+        if self.cached_addresses(host).is_empty() {
             let (mut outcome, _) = self.refresh(host, Duration::ZERO)?;
             let ended = outcome.wait_for(Option::is_some).await.map_err(io::Error::other)?;
             if let Some(Err(error)) = &*ended {
                 let same = error.raw_os_error().map(io::Error::from_raw_os_error);
                 return Err(same.unwrap_or_else(|| io::Error::new(error.kind(), error.to_string())));
             }
-        } else if let Ok((mut outcome, true)) = self.refresh(host, FRESH) {
-            let _ = tokio::time::timeout(PATIENCE, outcome.wait_for(Option::is_some)).await;
+        } else if let Ok((mut outcome, true)) = self.refresh(host, REFRESH_AFTER) {
+            let _ = tokio::time::timeout(REFRESH_WAIT, outcome.wait_for(Option::is_some)).await;
         }
-        Ok(self.known(host))
+        Ok(self.cached_addresses(host))
     }
 }
 
@@ -97,24 +101,26 @@ impl Names {
 /// # Errors
 /// The resolver's, if this process has never resolved the name.
 pub async fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
-    NAMES.resolve(host).await
+    RESOLVER.resolve(host).await
 }
 
 /// The last addresses of a host name, without a lookup. Empty for an unknown name, and for an address.
-pub fn known(host: &str) -> Vec<IpAddr> {
-    NAMES.known(host)
+pub fn cached_addresses(host: &str) -> Vec<IpAddr> {
+    RESOLVER.cached_addresses(host)
 }
 
-fn split(address: &str) -> Option<(&str, u16)> {
+fn split_host_port(address: &str) -> Option<(&str, u16)> {
     let (host, port) = address.rsplit_once(':')?;
     Some((host.trim_matches(['[', ']']), port.parse().ok()?))
 }
 
 /// Looks the host of `host:port` up in the background, for a later connection. It is cheap to call often.
-pub fn learn(address: &str) {
-    if let Some((host, _)) = split(address).filter(|(host, _)| host.parse::<IpAddr>().is_err()) {
+pub fn prefetch(address: &str) {
+    if let Some((host, _)) =
+        split_host_port(address).filter(|(host, _)| host.parse::<IpAddr>().is_err())
+    {
         // The connection itself tries again.
-        let _ = NAMES.refresh(host, KEPT_FRESH);
+        let _ = RESOLVER.refresh(host, PREFETCH_REFRESH_AFTER);
     }
 }
 
@@ -128,7 +134,7 @@ pub async fn connect(address: &str) -> io::Result<TcpStream> {
         return TcpStream::connect(address).await;
     }
     let wrong = || io::Error::new(io::ErrorKind::InvalidInput, "the address is not host:port");
-    let (host, port) = split(address).ok_or_else(wrong)?;
+    let (host, port) = split_host_port(address).ok_or_else(wrong)?;
     let all: Vec<_> =
         resolve(host).await?.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
     TcpStream::connect(all.as_slice()).await
@@ -146,7 +152,7 @@ mod tests {
         let (answer, answers) = mpsc::channel();
         let answers = Mutex::new(answers);
         let lookup = Arc::new(move |_: &str| answers.lock().recv().unwrap_or(Ok(Vec::new())));
-        let names = Names { entries: Arc::default(), lookup };
+        let names = CachingResolver { entries: Arc::default(), lookup };
         let ip = |last: u8| vec![IpAddr::from([10, 0, 0, last])];
         let away = || Err(io::Error::other("no answer"));
         assert_eq!(names.resolve("10.0.0.9").await.unwrap(), ip(9));
@@ -161,7 +167,7 @@ mod tests {
             assert_eq!(names.resolve("db").await.unwrap(), ip(1), "the lookup hangs");
             answer.send(outcome).unwrap();
             drop(lookup.wait_for(Option::is_some).await.unwrap());
-            assert_eq!(names.known("db"), ip(then));
+            assert_eq!(names.cached_addresses("db"), ip(then));
         }
     }
 }

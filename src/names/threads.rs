@@ -11,15 +11,15 @@ use parking_lot::Mutex;
 /// More calls than this run at once only while something hangs.
 const MAX_IDLE: usize = 8;
 
-type Call = Box<dyn FnOnce() + Send>;
+type BlockingCall = Box<dyn FnOnce() + Send>;
 
 /// The threads for one kind of call.
-pub struct Threads {
+pub struct BlockingPool {
     name: &'static str,
-    idle: Mutex<Vec<Sender<Call>>>,
+    idle: Mutex<Vec<Sender<BlockingCall>>>,
 }
 
-impl Threads {
+impl BlockingPool {
     /// Each thread gets this name.
     pub const fn new(name: &'static str) -> Self {
         Self { name, idle: Mutex::new(Vec::new()) }
@@ -31,12 +31,12 @@ impl Threads {
     /// No thread is idle, and the system refuses a new one.
     pub fn run(&'static self, call: impl FnOnce() + Send + 'static) -> io::Result<()> {
         let idle = self.idle.lock().pop();
-        let thread = idle.map_or_else(|| self.start(), Ok)?;
+        let thread = idle.map_or_else(|| self.spawn_thread(), Ok)?;
         thread.send(Box::new(call)).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
-    fn start(&'static self) -> io::Result<Sender<Call>> {
-        let (thread, calls) = channel::<Call>();
+    fn spawn_thread(&'static self) -> io::Result<Sender<BlockingCall>> {
+        let (thread, calls) = channel::<BlockingCall>();
         let own = thread.clone();
         std::thread::Builder::new().name(self.name.to_owned()).spawn(move || {
             for call in calls {
@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn a_thread_is_used_again_and_a_call_that_hangs_holds_up_no_other() {
-        static THREADS: Threads = Threads::new("test");
+        static THREADS: BlockingPool = BlockingPool::new("test");
         let thread_of_a_call = || {
             let (tell, told) = channel();
             THREADS.run(move || tell.send(std::thread::current().id()).unwrap()).unwrap();

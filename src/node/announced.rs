@@ -6,8 +6,8 @@
 //! without effect is worse than none.
 
 use regent_core::id;
-use regent_raft::api::Member;
-use regent_rpc::convert::common::locality;
+use regent_raft::api::RaftMember;
+use regent_rpc::convert::common::parse_locality;
 use regent_rpc::pb::raft::Announced;
 use regent_rpc::pb::v1::Locality;
 
@@ -17,20 +17,20 @@ use crate::context::NodeContext;
 /// A setting says one thing, the membership another.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{field} is {own:?} in the coordinator's configuration, but the cluster has recorded {known:?}"
+    "{field} is {configured:?} in the coordinator's configuration, but the cluster has recorded {recorded:?}"
 )]
-pub struct Contradiction {
+pub struct MemberConfigMismatch {
     /// Which setting.
     pub field: &'static str,
     /// What it says.
-    pub own: String,
+    pub configured: String,
     /// What the cluster knows.
-    pub known: String,
+    pub recorded: String,
 }
 
 /// What `config` says about its own node; empty where it says nothing.
-pub fn of(config: &NodeConfig) -> Member {
-    Member {
+pub fn member_from_config(config: &NodeConfig) -> RaftMember {
+    RaftMember {
         address: config.advertise.grpc.clone(),
         http_address: config.advertise.http.clone(),
         locality: config.locality.clone().into(),
@@ -39,7 +39,7 @@ pub fn of(config: &NodeConfig) -> Member {
 }
 
 /// As it goes over the wire.
-pub fn out(own: &Member) -> Announced {
+pub fn member_to_proto(own: &RaftMember) -> Announced {
     Announced {
         address: own.address.clone(),
         http_address: own.http_address.clone(),
@@ -54,25 +54,25 @@ pub fn out(own: &Member) -> Announced {
 ///
 /// # Errors
 /// Says what cannot be.
-pub fn read(told: Announced) -> Result<Member, String> {
-    let Announced { address, http_address, region, zone, host, label } = told;
+pub fn member_from_proto(message: Announced) -> Result<RaftMember, String> {
+    let Announced { address, http_address, region, zone, host, label } = message;
     let place = Some(Locality { region, zone, host });
-    let place = locality("locality", place).map_err(|bad| bad.to_string())?;
-    Ok(Member { address, http_address, locality: place, label })
+    let place = parse_locality("locality", place).map_err(|bad| bad.to_string())?;
+    Ok(RaftMember { address, http_address, locality: place, label })
 }
 
 /// `known`, filled with what only `own` says.
 ///
 /// # Errors
 /// The first thing in which the two contradict each other.
-pub fn merge(known: &Member, own: &Member) -> Result<Member, Contradiction> {
+pub fn merge(known: &RaftMember, own: &RaftMember) -> Result<RaftMember, MemberConfigMismatch> {
     let one = |field, known: &String, own: &String| match (known.is_empty(), own.is_empty()) {
         (true, _) => Ok(own.clone()),
         (_, true) => Ok(known.clone()),
         _ if known == own => Ok(known.clone()),
-        _ => Err(Contradiction { field, own: own.clone(), known: known.clone() }),
+        _ => Err(MemberConfigMismatch { field, configured: own.clone(), recorded: known.clone() }),
     };
-    Ok(Member {
+    Ok(RaftMember {
         address: one("advertise.grpc", &known.address, &own.address)?,
         http_address: one("advertise.http", &known.http_address, &own.http_address)?,
         locality: id::Locality {
@@ -86,12 +86,15 @@ pub fn merge(known: &Member, own: &Member) -> Result<Member, Contradiction> {
 
 /// The first setting of `own` that the cluster does not follow. A field that is empty in `known`
 /// counts, too: it is not filled any more.
-pub fn contradiction(known: &Member, own: &Member) -> Option<Contradiction> {
-    let merged = match merge(known, own) {
+pub fn first_mismatch(
+    recorded: &RaftMember,
+    configured: &RaftMember,
+) -> Option<MemberConfigMismatch> {
+    let merged = match merge(recorded, configured) {
         Ok(merged) => merged,
         Err(contradiction) => return Some(contradiction),
     };
-    let fields = |it: &Member| {
+    let fields = |it: &RaftMember| {
         let id::Locality { region, zone, host } = it.locality.clone();
         [
             ("advertise.grpc", it.address.clone()),
@@ -104,18 +107,22 @@ pub fn contradiction(known: &Member, own: &Member) -> Option<Contradiction> {
     };
     fields(&merged)
         .into_iter()
-        .zip(fields(known))
-        .find(|(own, known)| own != known)
-        .map(|((field, own), (_, known))| Contradiction { field, own, known })
+        .zip(fields(recorded))
+        .find(|(configured, recorded)| configured != recorded)
+        .map(|((field, configured), (_, recorded))| MemberConfigMismatch {
+            field,
+            configured,
+            recorded,
+        })
 }
 
 impl NodeContext {
     /// Why this node's configuration does not fit its row in the membership; `None`: it fits, or
     /// the node is no member yet.
-    pub fn misdescribed(&self) -> Option<String> {
+    pub fn membership_mismatch(&self) -> Option<String> {
         let status = self.leadership.status();
         let (_, known, _) = status.members.iter().find(|(id, _, _)| *id == self.node)?;
-        let found = contradiction(known, &of(&self.config))?;
+        let found = first_mismatch(known, &member_from_config(&self.config))?;
         Some(format!(
             "{found}; remove the setting from the configuration, or add the coordinator again \
              with `regent members add`"
@@ -127,9 +134,9 @@ impl NodeContext {
 mod tests {
     use super::*;
 
-    fn member(zone: &str, label: &str) -> Member {
+    fn member(zone: &str, label: &str) -> RaftMember {
         let locality = id::Locality { zone: zone.into(), ..id::Locality::default() };
-        Member { locality, label: label.into(), ..Member::default() }
+        RaftMember { locality, label: label.into(), ..RaftMember::default() }
     }
 
     #[test]
@@ -138,17 +145,20 @@ mod tests {
         assert_eq!(merge(&known, &member("", "x")), Ok(member("d", "x")));
         assert_eq!(merge(&known, &member("d", "")), Ok(known.clone()));
         let wrong = merge(&known, &member("e", "")).expect_err("another zone");
-        assert_eq!((wrong.field, &*wrong.own, &*wrong.known), ("locality.zone", "e", "d"));
+        assert_eq!(
+            (wrong.field, &*wrong.configured, &*wrong.recorded),
+            ("locality.zone", "e", "d")
+        );
     }
 
     #[test]
     fn what_a_member_is_configured_with_is_what_the_cluster_follows() {
         let known = member("d", "");
         for own in [member("", ""), member("d", "")] {
-            assert_eq!(contradiction(&known, &own), None);
+            assert_eq!(first_mismatch(&known, &own), None);
         }
         for (own, field) in [(member("e", ""), "locality.zone"), (member("d", "x"), "label")] {
-            assert_eq!(contradiction(&known, &own).map(|it| it.field), Some(field));
+            assert_eq!(first_mismatch(&known, &own).map(|it| it.field), Some(field));
         }
     }
 }

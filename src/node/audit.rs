@@ -7,14 +7,14 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use regent_core::state::audit::AuditRecord as Record;
-use regent_rpc::convert::audit::record_out;
+use regent_rpc::convert::audit::record_to_proto;
 use regent_rpc::convert::status;
 use regent_rpc::pb::v1::{AuditHeadResponse, AuditRecord, ListAuditRequest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
 use crate::context::NodeContext;
-use crate::history::{History, Missing, RecordSource};
+use crate::history::{History, RecordRange, RecordSource};
 
 pub mod sources;
 
@@ -25,7 +25,7 @@ const MAX_EXPORTS: usize = 32;
 /// Records read from disk at a time: a blocking thread is taken for one page and given back, never
 /// held while a reader is slow. The same threads copy the state and save snapshots, and `apply`
 /// waits for those.
-const PAGE: usize = 1_000;
+const PAGE_RECORDS: usize = 1_000;
 
 /// Advice when to come back while all places are taken: exports last seconds, not milliseconds.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -50,8 +50,8 @@ impl NodeContext {
             last => ask.from.max(head.saturating_sub(last) + 1),
         };
         let limit = usize::try_from(ask.limit).ok().filter(|l| *l > 0).unwrap_or(usize::MAX);
-        let source = Arc::new(self.sources());
-        self.exports.begin(self.history.clone(), source, window, first, limit)
+        let source = Arc::new(self.audit_record_sources());
+        self.audit_exports.begin(self.audit_history.clone(), source, window, first, limit)
     }
 
     /// The end of the chain.
@@ -66,25 +66,25 @@ impl NodeContext {
             stamp: Some(self.stamp(&state, 0)),
             number: head.number,
             hash: head.hash.to_vec().into(),
-            oldest: self.history.oldest().map_or(window, |oldest| oldest.min(window)),
-            kept_from: self.history.holding().kept_from.min(window),
+            oldest: self.audit_history.oldest().map_or(window, |oldest| oldest.min(window)),
+            kept_from: self.audit_history.inventory().kept_from.min(window),
         })
     }
 }
 
 /// The exports under way on one node; clones share the places.
 #[derive(Clone, Debug)]
-pub struct Exports {
-    places: Arc<Semaphore>,
+pub struct AuditExports {
+    slots: Arc<Semaphore>,
 }
 
-impl Default for Exports {
+impl Default for AuditExports {
     fn default() -> Self {
-        Self { places: Arc::new(Semaphore::new(MAX_EXPORTS)) }
+        Self { slots: Arc::new(Semaphore::new(MAX_EXPORTS)) }
     }
 }
 
-impl Exports {
+impl AuditExports {
     /// The records from `first` on, at most `limit`: older ones from `history`, which gets what it lacks
     /// from `source`, the newest from `window`. Its place is free again when the stream has ended or is
     /// dropped.
@@ -96,39 +96,39 @@ impl Exports {
         first: u64,
         limit: usize,
     ) -> Result<BoxStream<'static, Result<AuditRecord, Status>>, Status> {
-        let place = self.places.clone().try_acquire_owned().map_err(|_| {
+        let place = self.slots.clone().try_acquire_owned().map_err(|_| {
             let text = format!(
                 "this coordinator is already serving {MAX_EXPORTS} exports of the audit log, \
                  which is the limit"
             );
             status::overloaded(text, RETRY_AFTER)
         })?;
-        let begin = window.first().map_or(u64::MAX, |record| record.number);
-        if first < begin {
+        let window_start = window.first().map_or(u64::MAX, |record| record.number);
+        if first < window_start {
             // A client asks the next node only before the stream has begun.
-            must_be_open(&history, begin)?;
+            require_open_history(&history, window_start)?;
         }
-        let export = Export {
+        let export = AuditExport {
             history,
             source,
-            begin,
+            window_start,
             window: window.into_iter(),
             page: Vec::new().into_iter(),
             next: first,
-            left: limit,
+            remaining: limit,
             _place: place,
         };
         // Nothing runs ahead of the reader: a record is looked up when it is asked for.
         let records = stream::try_unfold(export, |mut export| async move {
             let record = export.next().await?;
-            Ok(record.map(|record| (record_out(&record), export)))
+            Ok(record.map(|record| (record_to_proto(&record), export)))
         });
         Ok(records.boxed())
     }
 }
 
 /// A closed history looks empty. An export must not take that for records that no node has.
-fn must_be_open(history: &History, begin: u64) -> Result<(), Status> {
+fn require_open_history(history: &History, begin: u64) -> Result<(), Status> {
     history.problem().map_or(Ok(()), |problem| Err(unreadable(begin, &problem)))
 }
 
@@ -138,69 +138,70 @@ fn unreadable(begin: u64, why: &str) -> Status {
 }
 
 /// One export under way.
-struct Export {
+struct AuditExport {
     history: History,
     source: Arc<dyn RecordSource>,
     /// Number of the first record of the window as it was; all before it are in the history.
-    begin: u64,
+    window_start: u64,
     window: std::vec::IntoIter<Arc<Record>>,
     page: std::vec::IntoIter<Arc<Record>>,
     /// Number to go on from.
     next: u64,
-    left: usize,
+    remaining: usize,
     _place: OwnedSemaphorePermit,
 }
 
-impl Export {
+impl AuditExport {
     async fn next(&mut self) -> Result<Option<Arc<Record>>, Status> {
-        let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
-        self.left = left;
+        let Some(left) = self.remaining.checked_sub(1) else { return Ok(None) };
+        self.remaining = left;
         loop {
             if let Some(record) = self.page.next() {
                 self.next = record.number + 1;
                 return Ok(Some(record));
             }
-            self.next = self.next.max(self.history.wanted().min(self.begin));
-            if self.next >= self.begin {
+            self.next = self.next.max(self.history.retention_start().min(self.window_start));
+            if self.next >= self.window_start {
                 let next = self.next;
                 return Ok(self.window.find(|record| record.number >= next));
             }
-            let (page, missing) = self.older().await?;
+            let (page, missing) = self.next_history_page().await?;
             self.page = page.into_iter();
             // The retention may have passed `next` during the read. The next round skips to its end.
-            if self.page.len() == 0 && self.next >= self.history.wanted() {
+            if self.page.len() == 0 && self.next >= self.history.retention_start() {
                 // No node has these; their numbers tell the reader.
-                self.next = missing.map_or(self.begin, |gap| gap.last + 1);
+                self.next = missing.map_or(self.window_start, |gap| gap.last + 1);
             }
         }
     }
 
     /// The next page of the history; if it is empty, what is missing there.
-    async fn older(&self) -> Result<(Vec<Arc<Record>>, Option<Missing>), Status> {
+    async fn next_history_page(&self) -> Result<(Vec<Arc<Record>>, Option<RecordRange>), Status> {
         loop {
-            let (history, next, begin) = (self.history.clone(), self.next, self.begin);
-            must_be_open(&history, begin)?;
-            let page = regent_tasks::spawn_blocking(move || history.list(next, PAGE)).await;
+            let (history, next, begin) = (self.history.clone(), self.next, self.window_start);
+            require_open_history(&history, begin)?;
+            let page = regent_tasks::spawn_blocking(move || history.list(next, PAGE_RECORDS)).await;
             let mut page =
                 page.map_err(|_| Status::internal("the stored audit log could not be read"))?;
             page.records.retain(|record| record.number < begin);
             if !page.records.is_empty() {
                 return Ok((page.records, None));
             }
-            must_be_open(&self.history, begin)?;
+            require_open_history(&self.history, begin)?;
             let Some(gap) = page.missing else { return Ok((Vec::new(), None)) };
             let fetched = self.history.fill(gap, self.source.as_ref()).await;
-            if !self.history.flushed().await {
+            if !self.history.flush_async().await {
                 return Err(unreadable(
                     begin,
                     "writing the records to this coordinator's disk timed out",
                 ));
             }
-            must_be_open(&self.history, begin)?;
+            require_open_history(&self.history, begin)?;
             // The queue of the history, or a fetch beside this one, may have brought them.
-            let is_still_missing = |it: &Missing| (it.first..=it.last).contains(&next);
+            let is_still_missing = |it: &RecordRange| (it.first..=it.last).contains(&next);
             if fetched == 0
-                && let Some(gap) = self.history.holding().missing.into_iter().find(is_still_missing)
+                && let Some(gap) =
+                    self.history.inventory().missing.into_iter().find(is_still_missing)
             {
                 // The reader will ask whether they were deleted or lost.
                 self.history.learn_of_deletions(self.source.as_ref()).await;

@@ -13,19 +13,19 @@
 use std::io::{self, Read, Write};
 
 use regent_core::limits::MAX_ENTRY_BYTES;
-use regent_core::state::audit::{AuditFault, AuditLog, AuditRecord, Walk};
+use regent_core::state::audit::{AuditChainVerifier, AuditFault, AuditLog, AuditRecord};
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use crate::history::{decode_record, encode_record};
 
 /// The magic of snapshots, and a layout that no snapshot has.
-const TITLE: &[u8; 10] = b"RGNTSNAP\xe8\x03";
+const BACKUP_MAGIC: &[u8; 10] = b"RGNTSNAP\xe8\x03";
 /// A record has the texts of one entry, and their codes.
 const MAX_RECORD_BYTES: usize = 4 * MAX_ENTRY_BYTES;
 
 /// The part of the audit chain that a backup has.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Coverage {
+pub struct AuditCoverage {
     /// A retention has deleted the records before this one; 1 if it has deleted none.
     pub kept_from: u64,
     /// The head of the chain.
@@ -34,7 +34,7 @@ pub struct Coverage {
     pub missing: Vec<(u64, u64)>,
 }
 
-impl Coverage {
+impl AuditCoverage {
     /// The coverage of a bare snapshot.
     pub fn of_window(window: &AuditLog) -> Self {
         let before = window.anchor().number;
@@ -72,41 +72,45 @@ pub enum ChainError {
 }
 
 /// Follows `walk` through the window of the state, which links the older records to the head.
-fn cover(mut walk: Walk, window: &AuditLog, kept_from: u64) -> Result<Coverage, ChainError> {
+fn finish_verification(
+    mut walk: AuditChainVerifier,
+    window: &AuditLog,
+    kept_from: u64,
+) -> Result<AuditCoverage, ChainError> {
     window.records().try_for_each(|record| walk.add(record))?;
-    let kept_from = walk.excuse(kept_from);
-    Ok(Coverage { kept_from, last: window.head().number, missing: walk.missing().to_vec() })
+    let kept_from = walk.ignore_gaps_before(kept_from);
+    Ok(AuditCoverage { kept_from, last: window.head().number, missing: walk.gaps().to_vec() })
 }
 
 /// Writes a backup with older records.
-pub struct Writer<'s, W> {
+pub struct StateBackupWriter<'s, W> {
     to: W,
-    sum: Context,
+    checksum: Context,
     window: &'s AuditLog,
-    walk: Walk,
+    walk: AuditChainVerifier,
 }
 
-impl<'s, W: Write> Writer<'s, W> {
+impl<'s, W: Write> StateBackupWriter<'s, W> {
     /// Writes the header and `snapshot`, whose state has this feature `level` and this `window`.
     ///
     /// # Errors
     /// The error of `to`.
     pub fn new(to: W, level: u32, snapshot: &[u8], window: &'s AuditLog) -> io::Result<Self> {
-        let (sum, walk) = (Context::new(&SHA256), Walk::new(Some(1)));
-        let mut writer = Self { to, sum, window, walk };
+        let (checksum, walk) = (Context::new(&SHA256), AuditChainVerifier::new(Some(1)));
+        let mut writer = Self { to, checksum, window, walk };
         let length = snapshot.len() as u64;
-        writer.write(&[TITLE, &level.to_le_bytes(), &length.to_le_bytes(), snapshot])?;
+        writer.write(&[BACKUP_MAGIC, &level.to_le_bytes(), &length.to_le_bytes(), snapshot])?;
         Ok(writer)
     }
 
     /// The numbers that the backup can still take. The range is empty once the window is reached.
-    pub fn wanted(&self) -> std::ops::RangeInclusive<u64> {
+    pub fn remaining_range(&self) -> std::ops::RangeInclusive<u64> {
         self.walk.end().number + 1..=self.window.anchor().number
     }
 
     /// Whether a record before the window is absent so far.
     pub fn lacks_records(&self) -> bool {
-        !self.wanted().is_empty() || !self.walk.missing().is_empty()
+        !self.remaining_range().is_empty() || !self.walk.gaps().is_empty()
     }
 
     /// Takes the next record, and ignores those of the window.
@@ -129,42 +133,42 @@ impl<'s, W: Write> Writer<'s, W> {
     ///
     /// # Errors
     /// [`BackupError`]; the file is unusable then.
-    pub fn finish(mut self, kept_from: u64) -> Result<Coverage, BackupError> {
-        let coverage = cover(std::mem::take(&mut self.walk), self.window, kept_from)?;
+    pub fn finish(mut self, kept_from: u64) -> Result<AuditCoverage, BackupError> {
+        let coverage = finish_verification(std::mem::take(&mut self.walk), self.window, kept_from)?;
         self.write(&[&0_u32.to_le_bytes(), &coverage.kept_from.to_le_bytes()])?;
-        self.to.write_all(self.sum.finish().as_ref())?;
+        self.to.write_all(self.checksum.finish().as_ref())?;
         self.to.flush()?;
         Ok(coverage)
     }
 
     fn write(&mut self, parts: &[&[u8]]) -> io::Result<()> {
         parts.iter().try_for_each(|bytes| {
-            self.sum.update(bytes);
+            self.checksum.update(bytes);
             self.to.write_all(bytes)
         })
     }
 }
 
 /// Reads a backup of any release.
-pub struct Reader<R> {
+pub struct StateBackupReader<R> {
     from: R,
-    sum: Context,
-    is_bare: bool,
+    checksum: Context,
+    is_bare_snapshot: bool,
 }
 
-impl<R: Read> Reader<R> {
+impl<R: Read> StateBackupReader<R> {
     /// Reads the snapshot, which has a checksum of its own. The reader then stands before the older records.
     ///
     /// # Errors
     /// The error of `from`.
     pub fn open(from: R) -> io::Result<(Vec<u8>, Self)> {
-        let mut reader = Self { from, sum: Context::new(&SHA256), is_bare: false };
-        let header = reader.up_to(TITLE.len() as u64 + 4 + 8)?;
-        let rest = header.strip_prefix(TITLE).filter(|rest| rest.len() == 4 + 8);
+        let mut reader = Self { from, checksum: Context::new(&SHA256), is_bare_snapshot: false };
+        let header = reader.read_up_to(BACKUP_MAGIC.len() as u64 + 4 + 8)?;
+        let rest = header.strip_prefix(BACKUP_MAGIC).filter(|rest| rest.len() == 4 + 8);
         let snapshot = match rest.and_then(<[u8]>::last_chunk) {
-            Some(length) => reader.up_to(u64::from_le_bytes(*length))?,
+            Some(length) => reader.read_up_to(u64::from_le_bytes(*length))?,
             None => {
-                reader.is_bare = true;
+                reader.is_bare_snapshot = true;
                 let mut snapshot = header;
                 reader.from.read_to_end(&mut snapshot)?;
                 snapshot
@@ -182,19 +186,22 @@ impl<R: Read> Reader<R> {
         mut self,
         window: &AuditLog,
         mut each: impl FnMut(AuditRecord) -> Result<(), E>,
-    ) -> Result<Coverage, E> {
-        if self.is_bare {
-            return Ok(Coverage::of_window(window));
+    ) -> Result<AuditCoverage, E> {
+        if self.is_bare_snapshot {
+            return Ok(AuditCoverage::of_window(window));
         }
-        let mut walk = Walk::new(Some(1));
-        while let Some(record) = self.record(&mut walk)? {
+        let mut walk = AuditChainVerifier::new(Some(1));
+        while let Some(record) = self.read_record(&mut walk)? {
             each(record)?;
         }
         Ok(self.finish(walk, window)?)
     }
 
-    fn record(&mut self, walk: &mut Walk) -> Result<Option<AuditRecord>, BackupError> {
-        let length = u32::from_le_bytes(self.exactly()?) as usize;
+    fn read_record(
+        &mut self,
+        walk: &mut AuditChainVerifier,
+    ) -> Result<Option<AuditRecord>, BackupError> {
+        let length = u32::from_le_bytes(self.read_array()?) as usize;
         if length == 0 {
             return Ok(None);
         }
@@ -202,7 +209,7 @@ impl<R: Read> Reader<R> {
         if length > MAX_RECORD_BYTES {
             return Err(malformed.into());
         }
-        let bytes = self.up_to(length as u64)?;
+        let bytes = self.read_up_to(length as u64)?;
         if bytes.len() < length {
             return Err(ChainError::Truncated.into());
         }
@@ -211,24 +218,30 @@ impl<R: Read> Reader<R> {
         Ok(Some(record))
     }
 
-    fn finish(mut self, walk: Walk, window: &AuditLog) -> Result<Coverage, BackupError> {
-        let kept_from = u64::from_le_bytes(self.exactly()?);
-        let sum = self.sum.clone().finish();
-        if self.exactly::<SHA256_OUTPUT_LEN>()? != sum.as_ref() || !self.up_to(1)?.is_empty() {
+    fn finish(
+        mut self,
+        walk: AuditChainVerifier,
+        window: &AuditLog,
+    ) -> Result<AuditCoverage, BackupError> {
+        let kept_from = u64::from_le_bytes(self.read_array()?);
+        let sum = self.checksum.clone().finish();
+        if self.read_array::<SHA256_OUTPUT_LEN>()? != sum.as_ref()
+            || !self.read_up_to(1)?.is_empty()
+        {
             return Err(ChainError::Checksum.into());
         }
-        Ok(cover(walk, window, kept_from)?)
+        Ok(finish_verification(walk, window, kept_from)?)
     }
 
-    fn exactly<const N: usize>(&mut self) -> Result<[u8; N], BackupError> {
-        Ok(self.up_to(N as u64)?.try_into().map_err(|_| ChainError::Truncated)?)
+    fn read_array<const N: usize>(&mut self) -> Result<[u8; N], BackupError> {
+        Ok(self.read_up_to(N as u64)?.try_into().map_err(|_| ChainError::Truncated)?)
     }
 
     /// Allocates for the bytes that come, and not for `count`, which the file may have wrong.
-    fn up_to(&mut self, count: u64) -> io::Result<Vec<u8>> {
+    fn read_up_to(&mut self, count: u64) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         self.from.by_ref().take(count).read_to_end(&mut bytes)?;
-        self.sum.update(&bytes);
+        self.checksum.update(&bytes);
         Ok(bytes)
     }
 }

@@ -14,18 +14,18 @@ use std::time::Duration;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use regent_core::id::{NodeId, Nonce, Revision};
-use regent_core::lease::Skew;
-use regent_core::lease::skew::{Exchange, SkewVerdict};
-use regent_core::state::State;
+use regent_core::lease::SkewDetector;
+use regent_core::lease::skew::{ClockExchange, SkewVerdict};
+use regent_core::state::ReplicatedState;
 use regent_core::state::version::FEATURE_LEVEL;
-use regent_core::time::Reading;
+use regent_core::time::ClockReading;
 use regent_rpc::pb::raft::{CompareRequest, CompareResponse};
 use tonic::Status;
 
-use crate::beat;
+use crate::aligned_sleep;
 use crate::context::NodeContext;
-use crate::disks::Disks;
-use crate::peers::Lane;
+use crate::disks::VoterDisks;
+use crate::peers::ConnectionClass;
 
 /// Time between two comparisons.
 pub const INTERVAL: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ const MAX_HASHES: usize = 32_768;
 
 /// The rolling hash after one entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Hashed {
+pub struct StateHash {
     /// After this entry.
     pub revision: Revision,
     /// The hash.
@@ -47,34 +47,34 @@ pub struct Hashed {
 
 /// What was compared, and what came out.
 #[derive(Default)]
-pub struct Comparison {
-    hashes: Mutex<VecDeque<Hashed>>,
+pub struct PeerComparison {
+    hashes: Mutex<VecDeque<StateHash>>,
     /// The newest hash at the time of the last round: by now the others have applied it, too.
-    candidate: Mutex<Option<Hashed>>,
-    skew: Mutex<Skew>,
+    next_to_compare: Mutex<Option<StateHash>>,
+    skew: Mutex<SkewDetector>,
     levels: Mutex<BTreeMap<NodeId, u32>>,
     /// The nodes whose last answer was late, or did not come.
     missed: Mutex<BTreeSet<NodeId>>,
     is_odd_round: AtomicBool,
     /// Which voters cannot write.
-    pub disks: Arc<Disks>,
+    pub disks: Arc<VoterDisks>,
 }
 
-impl Comparison {
+impl PeerComparison {
     /// An entry was applied.
-    pub fn applied(&self, state: &State) {
+    pub fn on_applied(&self, state: &ReplicatedState) {
         let mut hashes = self.hashes.lock();
         if hashes.len() == MAX_HASHES {
             hashes.pop_front();
         }
-        hashes.push_back(Hashed { revision: state.revision(), hash: state.rolling_hash() });
+        hashes.push_back(StateHash { revision: state.revision(), hash: state.rolling_hash() });
     }
 
     /// The state was replaced; hashes of before may belong to another history.
-    pub fn installed(&self, state: &State) {
+    pub fn on_state_replaced(&self, state: &ReplicatedState) {
         self.hashes.lock().clear();
-        *self.candidate.lock() = None;
-        self.applied(state);
+        *self.next_to_compare.lock() = None;
+        self.on_applied(state);
     }
 
     /// The hash after `revision`, if it is remembered.
@@ -91,7 +91,7 @@ impl Comparison {
 
     /// Largest proven difference of clock rates, in parts per million.
     pub fn worst_ppm(&self) -> u64 {
-        self.skew.lock().worst_ppm()
+        self.skew.lock().max_drift_ppm()
     }
 
     /// The feature level that every one of `members` has reported, this binary's own included;
@@ -104,7 +104,7 @@ impl Comparison {
 
 /// What a round found.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Finding {
+pub enum HashComparison {
     /// Nothing wrong.
     Agree,
     /// A majority has the same state, and this node has another one: it must stop.
@@ -115,7 +115,11 @@ pub enum Finding {
 }
 
 /// Judges the hashes of all voters at one revision. `mine` counts as one of `voters`.
-pub fn judge(mine: Hashed, others: &[(NodeId, [u8; 16])], voters: usize) -> Finding {
+pub fn compare_hashes(
+    mine: StateHash,
+    others: &[(NodeId, [u8; 16])],
+    voters: usize,
+) -> HashComparison {
     let majority = voters / 2 + 1;
     let mut votes: BTreeMap<[u8; 16], usize> = BTreeMap::new();
     *votes.entry(mine.hash).or_default() += 1;
@@ -123,7 +127,7 @@ pub fn judge(mine: Hashed, others: &[(NodeId, [u8; 16])], voters: usize) -> Find
         *votes.entry(*hash).or_default() += 1;
     }
     if votes.len() == 1 {
-        return Finding::Agree;
+        return HashComparison::Agree;
     }
     let differing: Vec<String> = others
         .iter()
@@ -136,12 +140,12 @@ pub fn judge(mine: Hashed, others: &[(NodeId, [u8; 16])], voters: usize) -> Find
         differing.join(", ")
     );
     let outvoted = votes.iter().any(|(hash, count)| *hash != mine.hash && *count >= majority);
-    if outvoted { Finding::Minority(text) } else { Finding::Differ(text) }
+    if outvoted { HashComparison::Minority(text) } else { HashComparison::Differ(text) }
 }
 
 impl NodeContext {
     /// One round with every other node. Learners only tell their feature level.
-    pub async fn compare_round(&self) -> Finding {
+    pub async fn compare_round(&self) -> HashComparison {
         let status = self.leadership.status();
         let others: Vec<_> = status
             .members
@@ -152,16 +156,17 @@ impl NodeContext {
         let voters = || others.iter().filter(|(_, _, voter)| *voter).map(|(id, _, _)| *id);
         self.comparison.skew.lock().set_peers(voters());
         self.comparison.levels.lock().retain(|id, _| others.iter().any(|(o, _, _)| o == id));
-        let mine = *self.comparison.candidate.lock();
+        let mine = *self.comparison.next_to_compare.lock();
         // Two followers use neither lane otherwise, and an election must not wait for a handshake.
         let is_odd = self.comparison.is_odd_round.fetch_not(Ordering::Relaxed);
         let asked = others.iter().map(|(id, address, _)| {
             let is_unused = !status.is_leader && status.leader.is_some_and(|it| it != *id);
-            let lane = if is_odd && is_unused { Lane::Raft } else { Lane::Peer };
-            self.compare_with(*id, address, lane, mine)
+            let connection_class =
+                if is_odd && is_unused { ConnectionClass::Raft } else { ConnectionClass::Peer };
+            self.compare_with(*id, address, connection_class, mine)
         });
         let answers = join_all(asked).await;
-        *self.comparison.candidate.lock() = self.comparison.hashes.lock().back().copied();
+        *self.comparison.next_to_compare.lock() = self.comparison.hashes.lock().back().copied();
         let voices: Vec<(NodeId, CompareResponse)> = others
             .iter()
             .zip(answers)
@@ -169,15 +174,15 @@ impl NodeContext {
             .filter_map(|((id, _, _), answer)| Some((*id, answer?)))
             .collect();
         let own = (self.node, status.storage_problem.clone());
-        let told = voices.iter().map(|(id, answer)| (*id, answer.storage_problem.clone()));
-        let problems = told.chain([own]).filter(|(_, problem)| !problem.is_empty()).collect();
-        self.comparison.disks.heard(voters().count() + 1, &problems);
-        let Some(mine) = mine else { return Finding::Agree };
+        let reported = voices.iter().map(|(id, answer)| (*id, answer.storage_problem.clone()));
+        let problems = reported.chain([own]).filter(|(_, problem)| !problem.is_empty()).collect();
+        self.comparison.disks.record_problems(voters().count() + 1, &problems);
+        let Some(mine) = mine else { return HashComparison::Agree };
         let known = |(id, answer): &(NodeId, CompareResponse)| {
             Some((*id, answer.hash.as_ref().try_into().ok()?))
         };
         let hashes: Vec<_> = voices.iter().filter_map(known).collect();
-        judge(mine, &hashes, voters().count() + 1)
+        compare_hashes(mine, &hashes, voters().count() + 1)
     }
 
     /// One exchange with one node; what it said, if it was heard.
@@ -185,12 +190,12 @@ impl NodeContext {
         &self,
         node: NodeId,
         address: &str,
-        lane: Lane,
-        mine: Option<Hashed>,
+        connection_class: ConnectionClass,
+        mine: Option<StateHash>,
     ) -> Option<CompareResponse> {
-        let mut client = self.peers.peer_on(node, address, lane).ok()?;
+        let mut client = self.peers.peer_on(node, address, connection_class).ok()?;
         let sent = self.clock.now();
-        let held = self.consensus.held();
+        let held = self.consensus.durable_position();
         let message = CompareRequest {
             boottime_us: sent.boottime_us,
             raw_us: sent.raw_us,
@@ -208,14 +213,14 @@ impl NodeContext {
         if matches!(soon, Ok(Ok(Ok(_)))) {
             self.comparison.missed.lock().remove(&node);
         } else if self.comparison.missed.lock().insert(node) {
-            self.keeper.warn_agents();
+            self.renewer.warn_agents();
         }
         let answer = if let Ok(answer) = soon { answer } else { call.await };
         let answer = answer.ok()?.ok()?.into_inner();
         let received = self.clock.now();
-        let peer = Reading { boottime_us: answer.boottime_us, raw_us: answer.raw_us };
-        let exchange = Exchange { sent, received, peer, nonce: Nonce(answer.nonce) };
-        self.comparison.skew.lock().exchanged(node, exchange);
+        let peer = ClockReading { boottime_us: answer.boottime_us, raw_us: answer.raw_us };
+        let exchange = ClockExchange { sent, received, peer, nonce: Nonce(answer.nonce) };
+        self.comparison.skew.lock().record_exchange(node, exchange);
         self.comparison.levels.lock().insert(node, answer.feature_level);
         Some(answer)
     }
@@ -244,11 +249,11 @@ impl NodeContext {
     pub async fn compare_forever(self: Arc<Self>) -> String {
         let mut skewed = false;
         loop {
-            let next = tokio::time::sleep(beat::next_in(INTERVAL));
+            let next = tokio::time::sleep(aligned_sleep::until_next_tick(INTERVAL));
             match self.compare_round().await {
-                Finding::Agree => {}
-                Finding::Minority(text) => return text,
-                Finding::Differ(text) => {
+                HashComparison::Agree => {}
+                HashComparison::Minority(text) => return text,
+                HashComparison::Differ(text) => {
                     tracing::error!(
                         "{text}; no majority of the coordinators has the same state, so Regent \
                          cannot tell which copy is correct. Keep the data directories, and report \
@@ -261,8 +266,8 @@ impl NodeContext {
             if differs != skewed {
                 skewed = differs;
                 match verdict {
-                    SkewVerdict::Differs { against, peers } => tracing::error!(
-                        against,
+                    SkewVerdict::Differs { disagreeing, peers } => tracing::error!(
+                        against = disagreeing,
                         peers,
                         "this coordinator's clock runs faster or slower than the other \
                          coordinators' clocks; it will not expire any lease until the rates agree \
@@ -288,18 +293,27 @@ mod tests {
     const B: [u8; 16] = [2; 16];
     const C: [u8; 16] = [3; 16];
 
-    fn mine(hash: [u8; 16]) -> Hashed {
-        Hashed { revision: Revision(9), hash }
+    fn mine(hash: [u8; 16]) -> StateHash {
+        StateHash { revision: Revision(9), hash }
     }
 
     #[test]
     fn only_the_node_in_the_minority_stops() {
         let (two, three) = (NodeId(2), NodeId(3));
-        assert_eq!(judge(mine(A), &[(two, A), (three, A)], 3), Finding::Agree);
-        assert!(matches!(judge(mine(B), &[(two, A), (three, A)], 3), Finding::Minority(_)));
-        assert!(matches!(judge(mine(A), &[(two, B), (three, A)], 3), Finding::Differ(_)));
-        assert!(matches!(judge(mine(A), &[(two, B), (three, C)], 3), Finding::Differ(_)));
+        assert_eq!(compare_hashes(mine(A), &[(two, A), (three, A)], 3), HashComparison::Agree);
+        assert!(matches!(
+            compare_hashes(mine(B), &[(two, A), (three, A)], 3),
+            HashComparison::Minority(_)
+        ));
+        assert!(matches!(
+            compare_hashes(mine(A), &[(two, B), (three, A)], 3),
+            HashComparison::Differ(_)
+        ));
+        assert!(matches!(
+            compare_hashes(mine(A), &[(two, B), (three, C)], 3),
+            HashComparison::Differ(_)
+        ));
         // One of three is silent: one against one is no majority.
-        assert!(matches!(judge(mine(A), &[(two, B)], 3), Finding::Differ(_)));
+        assert!(matches!(compare_hashes(mine(A), &[(two, B)], 3), HashComparison::Differ(_)));
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use regent_core::decide::roles::verdict::is_fresh;
 use regent_core::reason;
 use regent_core::reason::Reason;
-use regent_rpc::convert::observe::restorable_out;
+use regent_rpc::convert::observe::restorable_to_proto;
 use regent_rpc::pb::v1;
 
 use crate::context::NodeContext;
@@ -18,10 +18,15 @@ impl NodeContext {
     pub fn restorable(&self) -> BTreeMap<String, v1::Restorable> {
         let state = self.state.read();
         let (facts, now) = (self.observations.facts(), self.clock.now());
-        let roles = state.roles().iter().filter(|_| self.leadership.is_here());
+        let roles = state.roles().iter().filter(|_| self.leadership.is_leader());
         let all = roles.filter_map(|(service, role)| {
-            let fact = facts.of(service, role.holder.as_ref()?).filter(|it| is_fresh(it, now))?;
-            Some((service.to_string(), restorable_out(fact.observation.restorable.as_ref()?)))
+            let fact = facts
+                .latest_report(service, role.holder.as_ref()?)
+                .filter(|it| is_fresh(it, now))?;
+            Some((
+                service.to_string(),
+                restorable_to_proto(fact.observation.restore_windows.as_ref()?),
+            ))
         });
         all.collect()
     }
@@ -29,11 +34,11 @@ impl NodeContext {
     /// Every condition that agents report, by service and instance. Facts are the leader's alone: another
     /// node has none.
     pub fn conditions(&self) -> Vec<String> {
-        regent_rpc::convert::reason::sentences(&self.condition_reasons())
+        regent_rpc::convert::reason::render_reasons(&self.condition_reasons())
     }
 
     pub(crate) fn condition_reasons(&self) -> Vec<Reason> {
-        if !self.leadership.is_here() {
+        if !self.leadership.is_leader() {
             return Vec::new();
         }
         // The state is locked before the facts, as everywhere.
@@ -42,7 +47,8 @@ impl NodeContext {
         let mut lines = Vec::new();
         for (service, role) in state.roles() {
             for instance in role.instances.keys() {
-                let fact = facts.of(service, instance).filter(|fact| is_fresh(fact, now));
+                let fact =
+                    facts.latest_report(service, instance).filter(|fact| is_fresh(fact, now));
                 let held = fact.into_iter().flat_map(|fact| &fact.observation.conditions);
                 let is_primary = role.holder.as_ref() == Some(instance);
                 lines.extend(held.map(|it| {

@@ -16,22 +16,22 @@ use crate::error_status;
 
 /// What is known of the disks of all voters.
 #[derive(Debug, Default)]
-pub struct Disks {
+pub struct VoterDisks {
     /// Asked for each proposal.
-    refuses: AtomicBool,
+    is_quorum_unwritable: AtomicBool,
     why: Mutex<String>,
 }
 
-impl Disks {
+impl VoterDisks {
     /// A round is over: these of so many voters cannot write. A voter that did not answer may be
     /// able to write.
-    pub fn heard(&self, voters: usize, problems: &BTreeMap<NodeId, String>) {
+    pub fn record_problems(&self, voters: usize, problems: &BTreeMap<NodeId, String>) {
         let able = voters.saturating_sub(problems.len());
         let refuses = !problems.is_empty() && able <= voters / 2;
         let each: Vec<_> =
             problems.iter().map(|(id, what)| format!("coordinator {id}: {what}")).collect();
         *self.why.lock() = each.join("; ");
-        if self.refuses.swap(refuses, Ordering::Relaxed) != refuses {
+        if self.is_quorum_unwritable.swap(refuses, Ordering::Relaxed) != refuses {
             match refuses {
                 true => tracing::error!(
                     why = each.join("; "),
@@ -51,12 +51,14 @@ impl Disks {
     ///
     /// # Errors
     /// UNAVAILABLE (`storage`): nothing was done, and nothing can be before there is space.
-    pub fn allow(&self) -> Result<(), Status> {
-        if !self.refuses.load(Ordering::Relaxed) {
+    pub fn check_writable(&self) -> Result<(), Status> {
+        if !self.is_quorum_unwritable.load(Ordering::Relaxed) {
             return Ok(());
         }
         let why = self.why.lock().clone();
-        Err(error_status::storage(format!("a majority of the coordinators cannot write: {why}")))
+        Err(error_status::storage_unavailable(format!(
+            "a majority of the coordinators cannot write: {why}"
+        )))
     }
 }
 
@@ -71,7 +73,7 @@ mod tests {
 
     #[test]
     fn what_no_majority_can_write_is_refused_until_one_can() {
-        let disks = Disks::default();
+        let disks = VoterDisks::default();
         for (voters, problems, allowed) in [
             (3, full(&[]), true),
             (3, full(&[2]), true),
@@ -83,11 +85,11 @@ mod tests {
             (1, full(&[]), true),
             (0, full(&[]), true),
         ] {
-            disks.heard(voters, &problems);
-            assert_eq!(disks.allow().is_ok(), allowed, "{problems:?} of {voters}");
+            disks.record_problems(voters, &problems);
+            assert_eq!(disks.check_writable().is_ok(), allowed, "{problems:?} of {voters}");
         }
-        disks.heard(3, &full(&[2, 3]));
-        let status = disks.allow().expect_err("two of three");
+        disks.record_problems(3, &full(&[2, 3]));
+        let status = disks.check_writable().expect_err("two of three");
         assert!(
             status.message().contains("coordinator 2: no space left; coordinator 3"),
             "{status}"

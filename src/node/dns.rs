@@ -14,23 +14,25 @@ use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use regent_core::id::{Locality, ServiceName};
 use regent_core::route::table::Routes;
-use regent_dns::{Bounds, Known, Outcome, Ports, Source, Zone, label_of, serve};
+use regent_dns::{
+    DnsSockets, QueryOutcome, RouteSource, ServiceLookup, TcpLimits, Zone, dns_label, serve,
+};
 use tokio::sync::watch;
 
 use crate::config::NodeConfig;
 use crate::context::NodeContext;
-use crate::http::metrics::Label;
-use crate::routes::{LOOK_FIRST, NewestTable};
+use crate::http::metrics::LabelEnum;
+use crate::routes::{INITIAL_LIVENESS_WAIT, NewestTable};
 use crate::run::RunError;
 
 /// Files that the responder may have open: its connections, and its ports.
-pub const FILES: usize = 130;
+pub const MAX_OPEN_FILES: usize = 130;
 /// How often a node that is not ready yet is looked at.
-const READY_EVERY: Duration = Duration::from_millis(20);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Shortest time between two updates of the names, while services are being declared.
-const NAMES_EVERY: Duration = Duration::from_millis(50);
+const NAME_UPDATE_INTERVAL: Duration = Duration::from_millis(50);
 
-impl Label for Outcome {
+impl LabelEnum for QueryOutcome {
     const ALL: &'static [&'static str] = &[
         "answered",
         "no_data",
@@ -42,14 +44,14 @@ impl Label for Outcome {
         "bad_version",
         "dropped",
     ];
-    fn place(self) -> usize {
+    fn label_index(self) -> usize {
         self as usize
     }
 }
 
 /// The sockets that a node was told to open, and what it answers there.
-pub struct Opened {
-    ports: Ports,
+pub struct DnsListener {
+    ports: DnsSockets,
     zone: Zone,
     /// Where they are.
     pub address: SocketAddr,
@@ -59,21 +61,21 @@ pub struct Opened {
 ///
 /// # Errors
 /// [`RunError::Listen`].
-pub async fn open(config: &NodeConfig) -> Result<Option<Opened>, RunError> {
+pub async fn open(config: &NodeConfig) -> Result<Option<DnsListener>, RunError> {
     let Some(dns) = &config.dns else { return Ok(None) };
     let failed = |source| RunError::Listen { address: format!("{} (DNS)", dns.listen), source };
     // Both were checked with all of the configuration.
     let wrong = || failed(std::io::ErrorKind::InvalidInput.into());
     let at = dns.listen.parse().map_err(|_| wrong())?;
-    let ports = Ports::open(at).await.map_err(failed)?;
+    let ports = DnsSockets::open(at).await.map_err(failed)?;
     let address = ports.address().map_err(failed)?;
     let Some(zone) = dns.zone(address) else { return Err(wrong()) };
-    Ok(Some(Opened { ports, zone, address }))
+    Ok(Some(DnsListener { ports, zone, address }))
 }
 
 /// Answers for as long as the node runs.
-pub fn begin(context: &Arc<NodeContext>, opened: Opened) {
-    let Opened { ports, zone, address } = opened;
+pub fn spawn_server(context: &Arc<NodeContext>, opened: DnsListener) {
+    let DnsListener { ports, zone, address } = opened;
     tracing::info!(%address, "answering DNS");
     let source = Arc::new(DnsSource {
         context: context.clone(),
@@ -81,14 +83,14 @@ pub fn begin(context: &Arc<NodeContext>, opened: Opened) {
         names: ArcSwapOption::empty(),
         followed: Mutex::default(),
     });
-    context.duties.spawn("names of DNS", source.clone().name_forever());
-    context.duties.spawn("DNS", serve(ports, zone, source, Bounds::default()));
+    context.background_tasks.spawn("names of DNS", source.clone().update_names_forever());
+    context.background_tasks.spawn("DNS", serve(ports, zone, source, TcpLimits::default()));
 }
 
 /// The services by their labels, and where this node is.
-struct Names {
+struct DnsNameTable {
     services: HashMap<String, ServiceName>,
-    place: Locality,
+    locality: Locality,
 }
 
 /// The routes of this node, by the labels of services.
@@ -96,24 +98,24 @@ struct DnsSource {
     context: Arc<NodeContext>,
     zone: Zone,
     /// `None`: nothing can be said yet.
-    names: ArcSwapOption<Names>,
+    names: ArcSwapOption<DnsNameTable>,
     /// A service is followed after the first question for it. Its table is then at hand for every
     /// later question.
     followed: Mutex<HashMap<ServiceName, watch::Receiver<NewestTable>>>,
 }
 
-impl Source for DnsSource {
-    fn find(&self, label: &str) -> Known {
+impl RouteSource for DnsSource {
+    fn find(&self, label: &str) -> ServiceLookup {
         let names = self.names.load();
         let Some(names) = names.as_ref().filter(|_| !self.context.is_stopping()) else {
-            return Known::NotHere;
+            return ServiceLookup::NotHere;
         };
-        let Some(service) = names.services.get(label) else { return Known::Nothing };
+        let Some(service) = names.services.get(label) else { return ServiceLookup::Nothing };
         match self.context.routes.current(service).or_else(|| self.follow(service)) {
-            Some(Some(routes)) => Known::Routes(routes),
+            Some(Some(routes)) => ServiceLookup::Routes(routes),
             // The service was removed a moment ago.
-            Some(None) => Known::Nothing,
-            None => Known::NotHere,
+            Some(None) => ServiceLookup::Nothing,
+            None => ServiceLookup::NotHere,
         }
     }
 
@@ -122,11 +124,11 @@ impl Source for DnsSource {
         (self.context.state.read().revision().0 & u64::from(u32::MAX)) as u32
     }
 
-    fn place(&self) -> Locality {
-        self.names.load().as_ref().map(|names| names.place.clone()).unwrap_or_default()
+    fn client_locality(&self) -> Locality {
+        self.names.load().as_ref().map(|names| names.locality.clone()).unwrap_or_default()
     }
 
-    fn noted(&self, outcome: Outcome) {
+    fn record_outcome(&self, outcome: QueryOutcome) {
         self.context.metrics.dns_questions.inc(outcome);
     }
 }
@@ -134,12 +136,12 @@ impl Source for DnsSource {
 impl DnsSource {
     /// The routes of a service that no question named before; `None`: they cannot be followed.
     fn follow(&self, service: &ServiceName) -> Option<NewestTable> {
-        let told = {
+        let table_receiver = {
             let state = self.context.state.read();
-            self.context.routes.follow(&state, service)
+            self.context.routes.subscribe(&state, service)
         };
-        let told = match told {
-            Ok(told) => told,
+        let table_receiver = match table_receiver {
+            Ok(table_receiver) => table_receiver,
             Err(status) => {
                 tracing::warn!(
                     %service,
@@ -150,19 +152,19 @@ impl DnsSource {
                 return None;
             }
         };
-        let routes = told.borrow().clone();
+        let routes = table_receiver.borrow().clone();
         if let Some(routes) = &routes {
-            self.say_who_is_left_out(routes);
+            self.warn_of_omitted_instances(routes);
         }
-        self.followed.lock().insert(service.clone(), told);
+        self.followed.lock().insert(service.clone(), table_receiver);
         Some(routes)
     }
 
-    fn say_who_is_left_out(&self, routes: &Routes) {
+    fn warn_of_omitted_instances(&self, routes: &Routes) {
         let service = &routes.service;
         for one in &routes.all {
             let (instance, address) = (one.instance.as_str(), one.address.as_str());
-            if let Some(why) = self.zone.leaves_out(service.as_str(), instance, address) {
+            if let Some(why) = self.zone.exclusion_reason(service.as_str(), instance, address) {
                 tracing::warn!(
                     %service,
                     instance,
@@ -175,32 +177,32 @@ impl DnsSource {
     }
 
     /// Keeps the names current, once this node can say which instance is primary.
-    async fn name_forever(self: Arc<Self>) {
+    async fn update_names_forever(self: Arc<Self>) {
         while !self.context.health.get().is_ready() {
-            tokio::time::sleep(READY_EVERY).await;
+            tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
         // By then this node has seen renewals of all live sessions: it denies no primary too early.
-        tokio::time::sleep(LOOK_FIRST).await;
-        let mut declared = self.context.routes.declared();
+        tokio::time::sleep(INITIAL_LIVENESS_WAIT).await;
+        let mut declared = self.context.routes.watch_declarations();
         let mut left_out = BTreeSet::new();
         loop {
             declared.mark_unchanged();
-            self.name(&mut left_out);
+            self.update_names(&mut left_out);
             if declared.changed().await.is_err() {
                 // The hub lives as long as the shell, which is held here.
                 return;
             }
-            tokio::time::sleep(NAMES_EVERY).await;
+            tokio::time::sleep(NAME_UPDATE_INTERVAL).await;
         }
     }
 
-    fn name(&self, left_out: &mut BTreeSet<ServiceName>) {
+    fn update_names(&self, left_out: &mut BTreeSet<ServiceName>) {
         let names: Vec<ServiceName> =
             self.context.state.read().services().keys().cloned().collect();
         let node = self.context.node;
         let status = self.context.leadership.status();
         let own = status.members.iter().find(|(id, _, _)| *id == node);
-        let place = own.map(|(_, member, _)| member.locality.clone()).unwrap_or_default();
+        let locality = own.map(|(_, member, _)| member.locality.clone()).unwrap_or_default();
         let (services, left) = by_label(names);
         for (service, why) in &left {
             if !left_out.contains(service) {
@@ -213,9 +215,9 @@ impl DnsSource {
         }
         *left_out = left.into_iter().map(|(service, _)| service).collect();
         self.followed.lock().retain(|service, _| {
-            label_of(service.as_str()).is_some_and(|label| services.get(&label) == Some(service))
+            dns_label(service.as_str()).is_some_and(|label| services.get(&label) == Some(service))
         });
-        self.names.store(Some(Arc::new(Names { services, place })));
+        self.names.store(Some(Arc::new(DnsNameTable { services, locality })));
     }
 }
 
@@ -227,7 +229,7 @@ fn by_label(
     let mut left = Vec::new();
     let mut all: HashMap<String, Vec<ServiceName>> = HashMap::new();
     for name in names {
-        match label_of(name.as_str()) {
+        match dns_label(name.as_str()) {
             Some(label) => all.entry(label).or_default().push(name),
             None => left.push((
                 name,

@@ -12,7 +12,7 @@ pub const RETRY_AFTER: Duration = Duration::from_millis(50);
 const STORAGE_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The status for an error of consensus.
-pub fn consensus(error: ConsensusError) -> Status {
+pub fn from_consensus_error(error: ConsensusError) -> Status {
     match error {
         ConsensusError::NotLeader { leader } => {
             let leader = leader.map(|(node, member)| Leader { node, address: member.address });
@@ -31,7 +31,7 @@ pub fn consensus(error: ConsensusError) -> Status {
             RETRY_AFTER,
         ),
         ConsensusError::Storage(problem) => {
-            storage(format!("this coordinator cannot write its Raft log: {problem}"))
+            storage_unavailable(format!("this coordinator cannot write its Raft log: {problem}"))
         }
         ConsensusError::Membership(problem) => {
             status::refused("membership", problem, "see `regent members list`")
@@ -45,12 +45,12 @@ pub fn consensus(error: ConsensusError) -> Status {
 }
 
 /// The status for what cannot be written anywhere that counts.
-pub fn storage(what: String) -> Status {
+pub fn storage_unavailable(what: String) -> Status {
     status::unavailable(rule::STORAGE, what, STORAGE_RETRY_AFTER)
 }
 
 /// If `status` says that the answering node does not lead: where the leader is, if it knew.
-pub fn not_leader(status: &Status) -> Option<Option<Leader>> {
+pub fn leader_hint(status: &Status) -> Option<Option<Leader>> {
     if status.code() != Code::Unavailable {
         return None;
     }

@@ -7,20 +7,20 @@ use parking_lot::Mutex;
 use regent_core::id::NodeId;
 use regent_core::reply::Reply;
 use regent_rpc::convert::status::Leader;
-use regent_rpc::mux::{Ask, Asked, Mux, MuxLimits};
+use regent_rpc::mux::{Mux, MuxLimits, MuxOutcome, MuxRequest};
 use tokio::time::Instant;
 use tonic::{Response, Status};
 
-use crate::peers::Peers;
+use crate::peers::PeerConnections;
 use crate::telemetry::request;
 
 /// Bytes of entries in one message: far below the largest message among nodes. Entries under way:
 /// below what the leader has of one follower.
-const LIMITS: MuxLimits = MuxLimits { batch_bytes: 1024 * 1024, under_way: 6_144 };
+const LIMITS: MuxLimits = MuxLimits { batch_bytes: 1024 * 1024, max_in_flight: 6_144 };
 
 /// What became of a forwarded entry.
 #[derive(Debug)]
-pub enum Forwarded {
+pub enum ForwardOutcome {
     /// The leader's answer; a status says that it was refused, or what is unknown about it.
     Answer(Result<Reply, Status>),
     /// It may or may not have arrived.
@@ -31,11 +31,11 @@ pub enum Forwarded {
 
 /// Streams to leaders; one at a time, made when first needed.
 pub struct Forwarder {
-    peers: Arc<Peers>,
-    lane: Mutex<Option<Lane>>,
+    peers: Arc<PeerConnections>,
+    current_stream: Mutex<Option<LeaderStream>>,
 }
 
-struct Lane {
+struct LeaderStream {
     to: NodeId,
     address: String,
     stream: Mux,
@@ -43,31 +43,31 @@ struct Lane {
 
 impl Forwarder {
     /// Opens streams through `peers`.
-    pub fn new(peers: Arc<Peers>) -> Self {
-        Self { peers, lane: Mutex::default() }
+    pub fn new(peers: Arc<PeerConnections>) -> Self {
+        Self { peers, current_stream: Mutex::default() }
     }
 
     /// Hands `entry` to `leader` and waits for its answer until `until`. Dropped earlier, the entry
     /// may still take effect.
-    pub async fn hand_over(&self, leader: &Leader, entry: Bytes, until: Instant) -> Forwarded {
+    pub async fn forward(&self, leader: &Leader, entry: Bytes, until: Instant) -> ForwardOutcome {
         let request_id = request::current().map_or_else(String::new, |id| id.to_string());
-        let ask = Ask { request_id, ..Ask::new("", entry, until) };
-        let asked = self.stream(leader).ask(ask);
+        let ask = MuxRequest { request_id, ..MuxRequest::new("", entry, until) };
+        let asked = self.stream(leader).call(ask);
         match tokio::time::timeout_at(until, asked).await {
-            Ok(Asked::Answer(Ok(reply))) => Forwarded::Answer(
+            Ok(MuxOutcome::Answer(Ok(reply))) => ForwardOutcome::Answer(
                 Reply::from_forwarded(&reply)
                     .map_err(|_| Status::internal("the leader's reply cannot be decoded")),
             ),
-            Ok(Asked::Answer(Err(status))) => Forwarded::Answer(Err(status)),
-            Ok(Asked::NotSent(_)) => Forwarded::NotSent,
-            Ok(Asked::Lost(_)) | Err(_) => Forwarded::Lost,
+            Ok(MuxOutcome::Answer(Err(status))) => ForwardOutcome::Answer(Err(status)),
+            Ok(MuxOutcome::NotSent(_)) => ForwardOutcome::NotSent,
+            Ok(MuxOutcome::Lost(_)) | Err(_) => ForwardOutcome::Lost,
         }
     }
 
     /// The stream to `leader`; a new one if the last has ended: it may fare better.
     fn stream(&self, leader: &Leader) -> Mux {
-        let mut lane = self.lane.lock();
-        if let Some(open) = &*lane
+        let mut current_stream = self.current_stream.lock();
+        if let Some(open) = &*current_stream
             && open.to == leader.node
             && open.address == leader.address
             && !open.stream.is_closed()
@@ -80,8 +80,8 @@ impl Forwarder {
             let mut client = client.map_err(|bad| Status::internal(bad.to_string()))?;
             client.forward(peers.stream_request(entries)).await.map(Response::into_inner)
         });
-        let open = Lane { to, address: leader.address.clone(), stream: stream.clone() };
-        *lane = Some(open);
+        let open = LeaderStream { to, address: leader.address.clone(), stream: stream.clone() };
+        *current_stream = Some(open);
         stream
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_core::command::{Command, RoleCommand};
+use regent_core::command::{RoleCommand, StateCommand};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::state::approvals::ApprovalRequest;
 use regent_rpc::hook;
@@ -18,11 +18,11 @@ use tokio::task::{AbortHandle, JoinSet};
 use crate::context::NodeContext;
 
 /// Between two looks for new questions.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// An announcement that failed is tried again after this long, while its question is open.
-const ANNOUNCE_AGAIN: Duration = Duration::from_secs(10);
+const ANNOUNCE_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Announcements at the same time: a region that fails opens a question for each of its services.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_ANNOUNCEMENTS: usize = 8;
 /// The result of a fence hook is proposed this often. After that the leader takes the call for failed.
 const RECORD_TRIES: u32 = 8;
 
@@ -35,13 +35,14 @@ impl NodeContext {
         if self.config.hooks.question.is_empty() {
             return std::future::pending().await;
         }
-        let (mut tasks, places) = (JoinSet::new(), Arc::new(Semaphore::new(AT_ONCE)));
+        let (mut tasks, places) =
+            (JoinSet::new(), Arc::new(Semaphore::new(MAX_CONCURRENT_ANNOUNCEMENTS)));
         let mut known: BTreeMap<RequestKey, AbortHandle> = BTreeMap::new();
         loop {
-            self.pause_between_scans(LOOK).await;
+            self.pause_between_scans(POLL_INTERVAL).await;
             while tasks.try_join_next().is_some() {}
             let mut over = std::mem::take(&mut known);
-            for (id, facts) in self.open_questions() {
+            for (id, facts) in self.open_approval_requests() {
                 let announce = || tasks.spawn(self.clone().announce(facts, places.clone()));
                 let task = over.remove(&id).unwrap_or_else(announce);
                 known.insert(id, task);
@@ -71,19 +72,23 @@ impl NodeContext {
                 ),
             }
             drop(place);
-            tokio::time::sleep(ANNOUNCE_AGAIN).await;
+            tokio::time::sleep(ANNOUNCE_RETRY_DELAY).await;
         }
     }
 
-    fn open_questions(&self) -> Vec<(RequestKey, Value)> {
-        if !self.leadership.is_here() {
+    fn open_approval_requests(&self) -> Vec<(RequestKey, Value)> {
+        if !self.leadership.is_leader() {
             return Vec::new();
         }
         let state = self.state.read();
-        state.approval_requests().filter(|it| it.is_open).map(|it| self.facts_of(&it)).collect()
+        state
+            .approval_requests()
+            .filter(|it| it.is_open)
+            .map(|it| self.announcement_input(&it))
+            .collect()
     }
 
-    fn facts_of(&self, request: &ApprovalRequest<'_>) -> (RequestKey, Value) {
+    fn announcement_input(&self, request: &ApprovalRequest<'_>) -> (RequestKey, Value) {
         let ApprovalRequest { service, kind, from, approval: asked, .. } = request;
         let terms = asked.terms.as_deref();
         let facts = json!({
@@ -102,8 +107,8 @@ impl NodeContext {
     }
 
     /// Runs the fence hook for a call that this node has put into the log, and records its end (D14).
-    pub(crate) async fn switch_off(self: Arc<Self>, service: ServiceName, call: Revision) {
-        let Some((facts, verified)) = self.host_of(&service, call) else { return };
+    pub(crate) async fn run_fence_hook(self: Arc<Self>, service: ServiceName, call: Revision) {
+        let Some((facts, verified)) = self.fence_hook_input(&service, call) else { return };
         let hooks = &self.config.hooks;
         let (is_off, detail) = match hook::run(&hooks.fence, &facts, hooks.timeout()).await {
             Ok(line) if line == verified => (true, line),
@@ -111,17 +116,17 @@ impl NodeContext {
             Err(why) => (false, why),
         };
         tracing::warn!(%service, is_off, detail, "the fence hook has finished");
-        let command = Command::Role(service, RoleCommand::EndHook { call, is_off, detail });
+        let command = StateCommand::Role(service, RoleCommand::EndHook { call, is_off, detail });
         for _ in 0..RECORD_TRIES {
             if self.propose_as_cluster(&command).await.is_some() {
                 return;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// What the fence hook is told, and the line by which it says that the host is off.
-    fn host_of(&self, service: &ServiceName, id: Revision) -> Option<(Value, String)> {
+    fn fence_hook_input(&self, service: &ServiceName, id: Revision) -> Option<(Value, String)> {
         let state = self.state.read();
         let call = state
             .outs()

@@ -11,7 +11,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use regent_core::id::{NodeId, Nonce};
-use regent_raft::store::identity::{self as disk, LogState, open_identity, write_identity};
+use regent_raft::store::identity::{self as disk, LogCreationState, open_identity, write_identity};
 use regent_raft::store::quarantine;
 use regent_raft::store::real_disk::RealDisk;
 use regent_raft::store::vfs::Vfs as _;
@@ -23,14 +23,14 @@ pub const LOCK: &str = "lock";
 
 /// This start of this node.
 #[derive(Debug)]
-pub struct Identity {
+pub struct ProcessIdentity {
     /// Random id of the disk.
     pub disk: u64,
     /// This start's number, 1 for the first.
     pub boot: u64,
     /// Random, new at each start.
     pub nonce: Nonce,
-    record: disk::Identity,
+    record: disk::DiskIdentity,
     dir: PathBuf,
     /// Held for as long as the node lives: two processes on one directory would vote twice.
     _lock: File,
@@ -38,12 +38,12 @@ pub struct Identity {
 
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum IdentityError {
+pub enum ProcessIdentityError {
     /// The lock file could not be used.
-    #[error("cannot {doing} {path}", path = .path.display())]
+    #[error("cannot {action} {path}", path = .path.display())]
     Io {
         /// What was tried.
-        doing: &'static str,
+        action: &'static str,
         /// On which file.
         path: PathBuf,
         /// What the system said.
@@ -66,16 +66,16 @@ pub enum IdentityError {
     },
     /// What lies there is not this node's, or not whole.
     #[error(transparent)]
-    Disk(#[from] disk::IdentityError),
+    Disk(#[from] disk::DiskIdentityError),
 }
 
 /// Takes the lock of `dir`, which outlives the call in the returned file.
 ///
 /// # Errors
 /// [`IdentityError::InUse`] when another process has it.
-pub fn lock(dir: &Path) -> Result<File, IdentityError> {
+pub fn lock(dir: &Path) -> Result<File, ProcessIdentityError> {
     let path = dir.join(LOCK);
-    let error = |doing, source| IdentityError::Io { doing, path: path.clone(), source };
+    let error = |action, source| ProcessIdentityError::Io { action, path: path.clone(), source };
     // Durable with its parents: what is written into it must not vanish with its name.
     RealDisk.create_dir_all(dir).map_err(|source| error("create the directory of", source))?;
     let file = OpenOptions::new()
@@ -87,24 +87,24 @@ pub fn lock(dir: &Path) -> Result<File, IdentityError> {
         .map_err(|source| error("open", source))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(fs::TryLockError::WouldBlock) => Err(IdentityError::InUse(dir.to_owned())),
+        Err(fs::TryLockError::WouldBlock) => Err(ProcessIdentityError::InUse(dir.to_owned())),
         Err(fs::TryLockError::Error(source)) => Err(error("lock", source)),
     }
 }
 
-impl Identity {
+impl ProcessIdentity {
     /// Locks `dir`, the data directory, counts this start and makes it durable.
     ///
     /// # Errors
     /// [`IdentityError`]; nothing may start then.
-    pub fn open(dir: &Path, node: NodeId, cluster: &str) -> Result<Self, IdentityError> {
+    pub fn open(dir: &Path, node: NodeId, cluster: &str) -> Result<Self, ProcessIdentityError> {
         let lock = lock(dir)?;
         let log = dir.join(RAFT_DIR);
-        let record = open_identity(&RealDisk, dir, &log, cluster, node, random())?;
+        let record = open_identity(&RealDisk, dir, &log, cluster, node, random_nonzero())?;
         Ok(Self {
             disk: record.disk,
             boot: record.boots,
-            nonce: Nonce(random()),
+            nonce: Nonce(random_nonzero()),
             record,
             dir: dir.to_owned(),
             _lock: lock,
@@ -115,13 +115,13 @@ impl Identity {
     ///
     /// # Errors
     /// What the disk said; the node must not go on then.
-    pub fn quarantined(&self) -> Result<Option<String>, IdentityError> {
+    pub fn quarantine_reason(&self) -> Result<Option<String>, ProcessIdentityError> {
         Ok(quarantine::read(&RealDisk, &self.dir)?)
     }
 
     /// Whether the log was there at an earlier start.
     pub fn has_log(&self) -> bool {
-        self.record.log == LogState::Made
+        self.record.log == LogCreationState::Made
     }
 
     /// Notes that the log is there, before the node may vote: from now on a start without it is
@@ -129,9 +129,9 @@ impl Identity {
     ///
     /// # Errors
     /// What the disk said; the node must not go on then.
-    pub fn note_log(&mut self) -> Result<(), IdentityError> {
+    pub fn mark_log_created(&mut self) -> Result<(), ProcessIdentityError> {
         if !self.has_log() {
-            self.record.log = LogState::Made;
+            self.record.log = LogCreationState::Made;
             write_identity(&RealDisk, &self.dir, &self.record)?;
         }
         Ok(())
@@ -142,12 +142,12 @@ impl Identity {
 ///
 /// # Errors
 /// What the disk said.
-pub fn mark_quarantined(dir: &Path, why: &str) -> Result<(), IdentityError> {
+pub fn mark_quarantined(dir: &Path, why: &str) -> Result<(), ProcessIdentityError> {
     Ok(quarantine::mark(&RealDisk, dir, why)?)
 }
 
 /// A random number that is not 0 (0 means "none" in the protocol).
-pub fn random() -> u64 {
+pub fn random_nonzero() -> u64 {
     loop {
         let number = rand::random::<u64>();
         if number != 0 {
@@ -165,11 +165,11 @@ mod tests {
     #[test]
     fn each_start_counts_one_more_on_the_same_disk() {
         let dir = TempDir::new("identity");
-        let one = Identity::open(dir.path(), NodeId(3), "c").unwrap();
+        let one = ProcessIdentity::open(dir.path(), NodeId(3), "c").unwrap();
         let (disk, nonce) = (one.disk, one.nonce);
         assert_eq!(one.boot, 1);
         drop(one);
-        let two = Identity::open(dir.path(), NodeId(3), "c").unwrap();
+        let two = ProcessIdentity::open(dir.path(), NodeId(3), "c").unwrap();
         assert_eq!((two.boot, two.disk), (2, disk));
         assert_ne!(two.nonce, nonce);
     }
@@ -177,19 +177,19 @@ mod tests {
     #[test]
     fn a_directory_in_use_or_of_another_node_is_refused() {
         let dir = TempDir::new("identity");
-        let held = Identity::open(dir.path(), NodeId(3), "c").unwrap();
-        let second = Identity::open(dir.path(), NodeId(3), "c");
-        assert!(matches!(second, Err(IdentityError::InUse(_))));
+        let held = ProcessIdentity::open(dir.path(), NodeId(3), "c").unwrap();
+        let second = ProcessIdentity::open(dir.path(), NodeId(3), "c");
+        assert!(matches!(second, Err(ProcessIdentityError::InUse(_))));
         drop(held);
-        let other = Identity::open(dir.path(), NodeId(4), "c").unwrap_err();
+        let other = ProcessIdentity::open(dir.path(), NodeId(4), "c").unwrap_err();
         assert!(other.to_string().contains("belongs to coordinator 3"), "{other}");
     }
 
     #[test]
     fn a_node_that_lost_its_log_is_refused() {
         let dir = TempDir::new("identity");
-        Identity::open(dir.path(), NodeId(3), "c").unwrap().note_log().unwrap();
-        let error = Identity::open(dir.path(), NodeId(3), "c").unwrap_err();
+        ProcessIdentity::open(dir.path(), NodeId(3), "c").unwrap().mark_log_created().unwrap();
+        let error = ProcessIdentity::open(dir.path(), NodeId(3), "c").unwrap_err();
         assert!(error.to_string().contains("the Raft log is missing"), "{error}");
     }
 }

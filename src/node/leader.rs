@@ -11,46 +11,46 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::authz::Principal;
-use regent_core::command::{ClusterCommand, Command, SessionCommand};
-use regent_core::decide::expiry::{REST_MS, View, rests};
+use regent_core::command::{ClusterCommand, SessionCommand, StateCommand};
+use regent_core::decide::expiry::{ExpiryView, IDLE_HORIZON_MS, refresh_and_can_idle};
 use regent_core::id::{Incarnation, NodeId};
 use regent_core::reply::{Rejection, Reply};
 use regent_core::state::version::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL};
 use regent_raft::api::ConsensusStatus;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::beat;
+use crate::aligned_sleep;
 use crate::context::NodeContext;
-use crate::identity::random;
+use crate::identity::random_nonzero;
 use crate::members::ADDITION_INTERVAL;
 use crate::refusals::FLUSH_INTERVAL;
 
 /// How long one entry of a duty may take; what was lost is proposed again at a later tick.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node whose wait has taken longer than this has stood still.
-const STOOD_STILL: Duration = Duration::from_millis(REST_MS + 1_000);
+const STALL_THRESHOLD: Duration = Duration::from_millis(IDLE_HORIZON_MS + 1_000);
 /// If it leads within this time, it waits for renewals before it expires a session. An election often
 /// follows when all nodes have stood still.
-const THAWING: Duration = Duration::from_secs(4);
+const POST_STALL_WINDOW: Duration = Duration::from_secs(4);
 /// That wait outlasts the patience of an agent with slow nodes (Q8).
-const THAW: Duration = Duration::from_millis(1_700);
+const POST_STALL_GRACE: Duration = Duration::from_millis(1_700);
 /// How often the slower duties are looked at.
 const SLOW_INTERVAL: Duration = ADDITION_INTERVAL;
 /// A disk that is full for a moment is no reason to move; one that stays so is.
-const STORAGE_PATIENCE: Duration = Duration::from_secs(1);
+const STORAGE_FAILURE_GRACE: Duration = Duration::from_secs(1);
 /// Between two tries to hand leadership over because of storage.
-const TRANSFER_PAUSE: Duration = Duration::from_secs(5);
+const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// An interrupted membership change is left alone for this long: it may be under way.
-const JOINT_PATIENCE: Duration = Duration::from_secs(2);
+const JOINT_MEMBERSHIP_GRACE: Duration = Duration::from_secs(2);
 
 /// What a leader remembers between slow ticks.
 #[derive(Default)]
-struct Slow {
-    storage_since: Option<Instant>,
-    transferred: Option<Instant>,
+struct SlowLoopState {
+    storage_problem_since: Option<Instant>,
+    last_transfer_at: Option<Instant>,
     joint_since: Option<Instant>,
     /// The announced node that the log has last named as the reason for an old feature level.
-    holds_level: Option<NodeId>,
+    level_blocker: Option<NodeId>,
 }
 
 impl NodeContext {
@@ -59,21 +59,21 @@ impl NodeContext {
         let tick = Duration::from_millis(self.config.timing().commit_tick_ms.max(5));
         let mut ticks = tokio::time::interval(tick);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut caught_up, mut looked) = (None, None::<Instant>);
+        let (mut caught_up, mut wait_started_at) = (None, None::<Instant>);
         // The end of the last standstill, and the term that has waited since.
         let mut thawed = None::<(Instant, Option<u64>)>;
         loop {
             ticks.tick().await;
-            if looked.take().is_some_and(|at| at.elapsed() > STOOD_STILL) {
+            if wait_started_at.take().is_some_and(|at| at.elapsed() > STALL_THRESHOLD) {
                 thawed = Some((Instant::now(), None));
             }
-            let leads = self.leadership.is_here();
+            let leads = self.leadership.is_leader();
             if !leads {
-                (caught_up, looked) = (None, Some(Instant::now()));
+                (caught_up, wait_started_at) = (None, Some(Instant::now()));
                 self.expire(None).await;
                 tokio::select! {
-                    () = beat::pause(Duration::from_millis(REST_MS)) => {}
-                    () = self.leadership.other_than_term(None) => {}
+                    () = aligned_sleep::sleep_aligned(Duration::from_millis(IDLE_HORIZON_MS)) => {}
+                    () = self.leadership.wait_for_term_change(None) => {}
                 }
                 continue;
             }
@@ -82,39 +82,41 @@ impl NodeContext {
                 continue;
             }
             caught_up = Some(status.term);
-            if !self.begin_cluster().await {
+            if !self.ensure_bootstrapped().await {
                 continue;
             }
             if let Some((at, waited)) = &mut thawed
-                && at.elapsed() < THAWING
+                && at.elapsed() < POST_STALL_WINDOW
                 && std::mem::replace(waited, caught_up) != caught_up
             {
                 tracing::warn!(
                     "the leading coordinator's process was stalled; it will process pending lease \
                      renewals before it expires any agent or client session"
                 );
-                tokio::time::sleep(THAW).await;
+                tokio::time::sleep(POST_STALL_GRACE).await;
                 continue;
             }
             self.expire(caught_up).await;
-            looked = Some(Instant::now());
+            wait_started_at = Some(Instant::now());
             tokio::select! {
-                () = self.rest(caught_up) => {}
-                () = self.leadership.other_than_term(caught_up) => {}
+                () = self.skip_idle_ticks(caught_up) => {}
+                () = self.leadership.wait_for_term_change(caught_up) => {}
             }
         }
     }
 
     /// Skips the ticks in which nothing can lapse.
-    async fn rest(&self, term: Option<u64>) {
+    async fn skip_idle_ticks(&self, term: Option<u64>) {
         let mut least_ttl_ms = self.clocks.least_ttl_ms();
         let is_quiet = {
             let (state, skew) = (self.state.read(), self.comparison.skew());
-            self.clocks.with(|clock, now| rests(&View { state: &state, term, skew, now }, clock))
+            self.clocks.with(|clock, now| {
+                refresh_and_can_idle(&ExpiryView { state: &state, term, skew, now }, clock)
+            })
         };
         if is_quiet {
             tokio::select! {
-                () = beat::pause(Duration::from_millis(REST_MS)) => {}
+                () = aligned_sleep::sleep_aligned(Duration::from_millis(IDLE_HORIZON_MS)) => {}
                 _ = least_ttl_ms.changed() => {}
             }
         }
@@ -124,15 +126,15 @@ impl NodeContext {
     /// ticks, because a tick must not wait for another node: a lease that lapsed ends within a tick
     /// or two.
     pub async fn lead_slowly_forever(self: Arc<Self>) {
-        let mut slow = Slow::default();
+        let mut slow = SlowLoopState::default();
         loop {
-            beat::pause(SLOW_INTERVAL).await;
+            aligned_sleep::sleep_aligned(SLOW_INTERVAL).await;
             let status = self.leadership.status();
             if !status.is_leader {
-                slow = Slow::default();
-                self.additions.forget();
+                slow = SlowLoopState::default();
+                self.additions.clear();
             } else if self.state.read().cluster().is_bootstrapped() {
-                self.slow_duties(&status, &mut slow).await;
+                self.run_slow_work(&status, &mut slow).await;
             }
         }
     }
@@ -148,13 +150,14 @@ impl NodeContext {
     }
 
     /// Makes sure that the cluster has its first entry. `false`: not yet.
-    async fn begin_cluster(&self) -> bool {
+    async fn ensure_bootstrapped(&self) -> bool {
         if self.state.read().cluster().is_bootstrapped() {
             return true;
         }
-        let incarnation = Incarnation { counter: 1, id: random() };
+        let incarnation = Incarnation { counter: 1, id: random_nonzero() };
         let (cluster, timing) = (self.config.cluster.clone(), self.config.timing());
-        let command = Command::Cluster(ClusterCommand::Bootstrap { incarnation, cluster, timing });
+        let command =
+            StateCommand::Cluster(ClusterCommand::Bootstrap { incarnation, cluster, timing });
         match self.propose_as_cluster(&command).await {
             Some(Reply::Rejected(why)) => {
                 tracing::warn!(
@@ -182,27 +185,28 @@ impl NodeContext {
             let state = self.state.read();
             let skew = self.comparison.skew();
             let mut expiry = self.expiry.lock();
-            self.clocks
-                .with(|clock, now| expiry.decide(&View { state: &state, term, skew, now }, clock))
+            self.clocks.with(|clock, now| {
+                expiry.decide(&ExpiryView { state: &state, term, skew, now }, clock)
+            })
         };
         for line in &decision.report {
             tracing::info!(acted = line.acted, "{line}");
         }
         for command in decision.commands {
             let kind = match command {
-                Command::Session(SessionCommand::Expire { .. }) => "session",
+                StateCommand::Session(SessionCommand::Expire { .. }) => "session",
                 _ => "grant",
             };
             if let Some(Reply::Expired { count, .. }) = self.propose_as_cluster(&command).await {
                 let counter =
-                    self.metrics.expiries.get_or_create(&crate::http::metrics::Kind { kind });
+                    self.metrics.expiries.get_or_create(&crate::http::metrics::KindLabel { kind });
                 counter.inc_by(u64::from(count));
             }
         }
     }
 
     /// Proposes for the leader itself; `None`: it was not committed, as far as is known.
-    pub(crate) async fn propose_as_cluster(&self, command: &Command) -> Option<Reply> {
+    pub(crate) async fn propose_as_cluster(&self, command: &StateCommand) -> Option<Reply> {
         let until = Instant::now() + PROPOSE_TIMEOUT;
         let reply = self.propose(Principal::cluster(), None, command, until).await;
         match reply {
@@ -218,26 +222,26 @@ impl NodeContext {
         }
     }
 
-    async fn slow_duties(&self, status: &ConsensusStatus, slow: &mut Slow) {
-        self.step_aside(status, slow).await;
+    async fn run_slow_work(&self, status: &ConsensusStatus, slow: &mut SlowLoopState) {
+        self.transfer_on_disk_failure(status, slow).await;
         self.finish_joint(status, slow).await;
         self.continue_additions(status.term).await;
-        self.raise_level(slow).await;
+        self.raise_feature_level(slow).await;
     }
 
     /// Hands leadership over while this node's own disk does not take writes.
-    async fn step_aside(&self, status: &ConsensusStatus, slow: &mut Slow) {
+    async fn transfer_on_disk_failure(&self, status: &ConsensusStatus, slow: &mut SlowLoopState) {
         if status.storage_problem.is_empty() {
-            slow.storage_since = None;
+            slow.storage_problem_since = None;
             return;
         }
-        let since = *slow.storage_since.get_or_insert_with(Instant::now);
-        let rested = slow.transferred.is_none_or(|at| at.elapsed() >= TRANSFER_PAUSE);
+        let since = *slow.storage_problem_since.get_or_insert_with(Instant::now);
+        let rested = slow.last_transfer_at.is_none_or(|at| at.elapsed() >= TRANSFER_RETRY_DELAY);
         let others = status.members.iter().any(|(id, _, voter)| *voter && *id != self.node);
-        if since.elapsed() < STORAGE_PATIENCE || !rested || !others {
+        if since.elapsed() < STORAGE_FAILURE_GRACE || !rested || !others {
             return;
         }
-        slow.transferred = Some(Instant::now());
+        slow.last_transfer_at = Some(Instant::now());
         match self.consensus.transfer_leader(None).await {
             Ok(to) => tracing::warn!(
                 %to, problem = status.storage_problem,
@@ -253,16 +257,16 @@ impl NodeContext {
         }
     }
 
-    async fn finish_joint(&self, status: &ConsensusStatus, slow: &mut Slow) {
-        if !status.joint {
+    async fn finish_joint(&self, status: &ConsensusStatus, slow: &mut SlowLoopState) {
+        if !status.is_joint_config {
             slow.joint_since = None;
             return;
         }
         let since = *slow.joint_since.get_or_insert_with(Instant::now);
-        if since.elapsed() < JOINT_PATIENCE {
+        if since.elapsed() < JOINT_MEMBERSHIP_GRACE {
             return;
         }
-        match self.consensus.finish_joint().await {
+        match self.consensus.finish_joint_config().await {
             Ok(()) => tracing::info!("finished an interrupted change to the list of coordinators"),
             Err(error) => {
                 tracing::warn!(
@@ -278,13 +282,13 @@ impl NodeContext {
     /// Raises the feature level once every member has said that it can read it. A node that waits to
     /// be added holds the level too, because it may run the release before. A new cluster has no such
     /// release to keep, and does not wait.
-    async fn raise_level(&self, slow: &mut Slow) {
+    async fn raise_feature_level(&self, slow: &mut SlowLoopState) {
         let have = self.state.read().cluster().feature_level;
         if have >= FEATURE_LEVEL {
             return;
         }
         let awaited = self.additions.waiting().first().map(|(node, _)| *node);
-        let logged = std::mem::replace(&mut slow.holds_level, awaited);
+        let logged = std::mem::replace(&mut slow.level_blocker, awaited);
         if let Some(node) = awaited.filter(|_| have > FIRST_FEATURE_LEVEL) {
             if logged != awaited {
                 tracing::info!(
@@ -306,7 +310,7 @@ impl NodeContext {
             return;
         }
         match self
-            .propose_as_cluster(&Command::Cluster(ClusterCommand::RaiseFeatureLevel { to }))
+            .propose_as_cluster(&StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to }))
             .await
         {
             Some(Reply::Rejected(why)) => tracing::warn!(
@@ -322,13 +326,13 @@ impl NodeContext {
     /// Puts this start into the log; returns once it is there, or once the log refuses it.
     pub async fn record_boot(&self) {
         let start = self.peers.start();
-        let command = Command::Cluster(ClusterCommand::RecordBoot {
+        let command = StateCommand::Cluster(ClusterCommand::RecordBoot {
             node: self.node,
             disk: start.disk,
             boot: start.boot,
             nonce: start.nonce,
         });
-        let by = Principal::new(regent_core::authz::Role::Node, self.node.to_string());
+        let by = Principal::new(regent_core::authz::AccessRole::Node, self.node.to_string());
         loop {
             let until = Instant::now() + PROPOSE_TIMEOUT;
             let is_begun = self.state.read().cluster().is_bootstrapped();
@@ -360,27 +364,27 @@ impl NodeContext {
 
     /// Puts refused attempts into the log, once a second, on every node.
     pub async fn flush_refusals_forever(self: Arc<Self>) {
-        let by = Principal::new(regent_core::authz::Role::Node, self.node.to_string());
+        let by = Principal::new(regent_core::authz::AccessRole::Node, self.node.to_string());
         loop {
-            beat::pause(FLUSH_INTERVAL).await;
+            aligned_sleep::sleep_aligned(FLUSH_INTERVAL).await;
             self.refusals.flush(&self, &by).await;
         }
     }
 
     /// Keeps the believed-live clocks fed (C3): a round at least every ttl/6 while there are
     /// sessions.
-    pub async fn believe_forever(self: Arc<Self>) {
+    pub async fn refresh_liveness_forever(self: Arc<Self>) {
         const RETRY: Duration = Duration::from_millis(50);
         let mut least_ttl_ms = self.clocks.least_ttl_ms();
         loop {
             let ttl = least_ttl_ms.borrow_and_update().map(Duration::from_millis);
             let Some((ttl, due_in)) = ttl.zip(self.clocks.next_round_in()) else {
-                self.clocks.occupied().await;
+                self.clocks.wait_for_sessions().await;
                 continue;
             };
             if !due_in.is_zero() {
                 tokio::select! {
-                    () = tokio::time::sleep(due_in.min(beat::next_in(ttl / 6))) => {}
+                    () = tokio::time::sleep(due_in.min(aligned_sleep::until_next_tick(ttl / 6))) => {}
                     _ = least_ttl_ms.changed() => continue,
                 }
             }

@@ -18,7 +18,7 @@ pub struct Leadership {
     node: NodeId,
     status: watch::Receiver<ConsensusStatus>,
     /// How long a request waits for an election to end.
-    patience: Duration,
+    election_wait: Duration,
 }
 
 /// The leader in a status, if its address is known.
@@ -30,17 +30,21 @@ pub fn leader_of(status: &ConsensusStatus) -> Option<Leader> {
 
 impl Leadership {
     /// Follows `status` of this node; requests wait up to `patience` for a leader.
-    pub fn new(node: NodeId, status: watch::Receiver<ConsensusStatus>, patience: Duration) -> Self {
-        Self { node, status, patience }
+    pub fn new(
+        node: NodeId,
+        status: watch::Receiver<ConsensusStatus>,
+        election_wait: Duration,
+    ) -> Self {
+        Self { node, status, election_wait }
     }
 
     /// Whether this node believes that it leads.
-    pub fn is_here(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.status.borrow().is_leader
     }
 
     /// The leader now.
-    pub fn now(&self) -> Option<Leader> {
+    pub fn current_leader(&self) -> Option<Leader> {
         leader_of(&self.status.borrow())
     }
 
@@ -55,7 +59,7 @@ impl Leadership {
     }
 
     /// Where this node is, if it is a member.
-    pub fn own_place(&self) -> Option<Locality> {
+    pub fn own_locality(&self) -> Option<Locality> {
         let status = self.status.borrow();
         Some(status.members.iter().find(|(id, ..)| *id == self.node)?.1.locality.clone())
     }
@@ -66,15 +70,19 @@ impl Leadership {
     }
 
     /// The instant at which waiting for a leader is given up, within `until`.
-    pub fn give_up_at(&self, until: Instant) -> Instant {
-        until.min(Instant::now() + self.patience)
+    pub fn leader_wait_deadline(&self, until: Instant) -> Instant {
+        until.min(Instant::now() + self.election_wait)
     }
 
     /// Waits for a leader other than `not`.
     ///
     /// # Errors
     /// UNAVAILABLE when there is none by `until`.
-    pub async fn other_than(&self, not: Option<NodeId>, until: Instant) -> Result<Leader, Status> {
+    pub async fn wait_for_leader(
+        &self,
+        not: Option<NodeId>,
+        until: Instant,
+    ) -> Result<Leader, Status> {
         let mut status = self.status.clone();
         let known = |s: &ConsensusStatus| s.leader.is_some() && s.leader != not;
         let waited = tokio::time::timeout_at(until, async {
@@ -95,7 +103,7 @@ impl Leadership {
 
     /// Returns when this node leads in another term than `term`, or leads or follows otherwise than
     /// that says (`None`: it does not lead).
-    pub async fn other_than_term(&self, term: Option<u64>) {
+    pub async fn wait_for_term_change(&self, term: Option<u64>) {
         let mut status = self.status.clone();
         let leads = |s: &ConsensusStatus| s.is_leader.then_some(s.term);
         if status.wait_for(|s| leads(s) != term).await.is_err() {
@@ -105,7 +113,7 @@ impl Leadership {
     }
 
     /// Returns when a node other than `node` is known to lead.
-    pub async fn moved_from(&self, node: NodeId) {
+    pub async fn wait_for_leader_change(&self, node: NodeId) {
         let mut status = self.status.clone();
         let moved = |s: &ConsensusStatus| s.leader.is_some_and(|leader| leader != node);
         let gone = status.wait_for(moved).await.is_err();

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use regent_core::authz::{Principal, Verb};
-use regent_core::command::{ClusterCommand, Command, Request as RequestId};
+use regent_core::authz::{Permission, Principal};
+use regent_core::command::{ClusterCommand, IdempotencyKey as RequestId, StateCommand};
 use regent_core::id::{NodeId, Revision};
 use regent_core::reply::Reply;
-use regent_raft::api::{ConsensusError, ConsensusStatus, Member};
+use regent_raft::api::{ConsensusError, ConsensusStatus, RaftMember};
 use regent_rpc::backoff::Backoff;
 use regent_rpc::channel::{ChannelOptions, connect_lazy};
 use regent_rpc::pb::raft::HelloResponse;
@@ -26,38 +26,38 @@ use regent_rpc::tls::ExpectPeer;
 use tokio::time::Instant;
 use tonic::Status;
 
+use crate::aligned_sleep;
 use crate::announced;
-use crate::beat;
-use crate::come_up::{HELLO_TIMEOUT, Welcome};
 use crate::context::NodeContext;
 use crate::error_status;
+use crate::startup_admission::{HELLO_TIMEOUT, HelloVerdict};
 
 /// How long an addition waits for the new node: time to issue its certificate and start it.
-const ADDITION_PATIENCE: Duration = Duration::from_secs(30 * 60);
+const ADDITION_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Additions at a time; members change one at a time anyway.
 pub const MAX_ADDITIONS: usize = 16;
 /// How often the new nodes are asked.
 pub const ADDITION_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Subject of readiness under which a removed node says so.
-pub const MEMBERSHIP: &str = "membership";
+pub const MEMBERSHIP_READINESS_KEY: &str = "membership";
 /// How often a node looks whether the cluster goes on without it.
-const REMOVAL_LOOK: Duration = Duration::from_secs(1);
+const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest time between two questions of a node to which nothing new comes: an idle cluster.
-const REMOVAL_PAUSE_MAX: Duration = Duration::from_secs(30);
+const MAX_REMOVAL_QUERY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Nodes with an id that are not members yet. Only the leader that promised an addition may carry
 /// it out, and only while it has led without a pause: another leader may have added the node since,
 /// and removed it, and an id is never used again.
 #[derive(Default)]
-pub struct Additions {
-    waiting: Mutex<BTreeMap<NodeId, Addition>>,
+pub struct PendingAdditions {
+    waiting: Mutex<BTreeMap<NodeId, PendingAddition>>,
     /// Held from the check of the survival goal until the change of the voters is over.
-    changing: tokio::sync::Mutex<()>,
+    voter_change_lock: tokio::sync::Mutex<()>,
 }
 
-struct Addition {
-    member: Member,
+struct PendingAddition {
+    member: RaftMember,
     until: Instant,
     /// The term in which it was promised.
     term: u64,
@@ -65,9 +65,9 @@ struct Addition {
     objection: String,
 }
 
-impl Additions {
+impl PendingAdditions {
     /// This node does not lead: it forgets the additions that it promised.
-    pub fn forget(&self) {
+    pub fn clear(&self) {
         self.waiting.lock().clear();
     }
 
@@ -78,14 +78,14 @@ impl Additions {
     }
 
     /// The leader of `term` will add the node once it answers.
-    pub fn promise(&self, node: NodeId, member: Member, term: u64) {
-        let until = Instant::now() + ADDITION_PATIENCE;
-        let addition = Addition { member, until, term, objection: String::new() };
+    pub fn register(&self, node: NodeId, member: RaftMember, term: u64) {
+        let until = Instant::now() + ADDITION_TIMEOUT;
+        let addition = PendingAddition { member, until, term, objection: String::new() };
         self.waiting.lock().insert(node, addition);
     }
 
     /// Those of `term` that still have time; the others are dropped.
-    pub fn due(&self, term: u64) -> Vec<(NodeId, Member)> {
+    pub fn due(&self, term: u64) -> Vec<(NodeId, RaftMember)> {
         let now = Instant::now();
         let mut waiting = self.waiting.lock();
         waiting.retain(|node, it| {
@@ -103,7 +103,7 @@ impl Additions {
     }
 
     /// Notes why the process that answers at the node's address cannot be added.
-    fn object(&self, node: NodeId, objection: String) {
+    fn record_objection(&self, node: NodeId, objection: String) {
         if let Some(it) = self.waiting.lock().get_mut(&node)
             && it.objection != objection
         {
@@ -124,18 +124,18 @@ impl Additions {
 ///
 /// # Errors
 /// What speaks against it, for people.
-fn as_announced(member: &Member, mut answer: HelloResponse) -> Result<Member, String> {
-    let own = announced::read(answer.announced.take().unwrap_or_default())?;
-    match Welcome::from(answer) {
-        Welcome::Yes => announced::merge(member, &own).map_err(|wrong| wrong.to_string()),
-        Welcome::Objects { why, .. } | Welcome::NotYet(why) => Err(why),
+fn member_from_hello(member: &RaftMember, mut answer: HelloResponse) -> Result<RaftMember, String> {
+    let own = announced::member_from_proto(answer.announced.take().unwrap_or_default())?;
+    match HelloVerdict::from(answer) {
+        HelloVerdict::Yes => announced::merge(member, &own).map_err(|wrong| wrong.to_string()),
+        HelloVerdict::Objects { why, .. } | HelloVerdict::NotYet(why) => Err(why),
     }
 }
 
 /// Whether a list of members, made after a round among a quorum, says that `node` was removed. Only
 /// what is committed counts: a removal under way may come to nothing, and then the node must still
 /// vote.
-fn says_removed(list: &ListMembersResponse, node: NodeId) -> bool {
+fn confirms_removal(list: &ListMembersResponse, node: NodeId) -> bool {
     !list.committed.is_empty()
         && !list.committed.contains(&node.0)
         && list.members.iter().all(|member| member.id != node.0)
@@ -150,10 +150,10 @@ impl NodeContext {
         &self,
         by: &Principal,
         request: Option<RequestId>,
-        member: Member,
+        member: RaftMember,
         until: Instant,
     ) -> Result<NodeId, Status> {
-        self.must_lead()?;
+        self.require_leader()?;
         let known = self.leadership.status();
         if let Some((id, _, _)) = known.members.iter().find(|(_, m, _)| m.address == member.address)
         {
@@ -164,7 +164,7 @@ impl NodeContext {
             ));
         }
         let command =
-            Command::Cluster(ClusterCommand::AllocateNode { label: member.label.clone() });
+            StateCommand::Cluster(ClusterCommand::AllocateNode { label: member.label.clone() });
         let reply = self.propose_accepted(by.clone(), request, &command, until).await?;
         let Reply::NodeAllocated { node, .. } = reply else {
             return Err(Status::internal(format!(
@@ -186,7 +186,7 @@ impl NodeContext {
         }
         drop(waiting);
         // In doubt of an older term: then the next look drops it, and the caller asks again.
-        self.additions.promise(node, member, known.term);
+        self.additions.register(node, member, known.term);
         Ok(node)
     }
 
@@ -197,10 +197,10 @@ impl NodeContext {
         let asked = waiting.iter().map(|(node, member)| self.hello_answer(*node, &member.address));
         let answers = join_all(asked).await;
         for ((node, member), answer) in waiting.into_iter().zip(answers) {
-            let member = match answer.map(|answer| as_announced(&member, answer)) {
+            let member = match answer.map(|answer| member_from_hello(&member, answer)) {
                 Ok(Ok(member)) => member,
                 Ok(Err(objection)) => {
-                    self.additions.object(node, objection);
+                    self.additions.record_objection(node, objection);
                     continue;
                 }
                 Err(why) => {
@@ -213,13 +213,13 @@ impl NodeContext {
                     continue;
                 }
             };
-            let wanted = || self.additions.waiting.lock().contains_key(&node);
-            if self.leadership.status().term != term || !wanted() {
+            let is_still_pending = || self.additions.waiting.lock().contains_key(&node);
+            if self.leadership.status().term != term || !is_still_pending() {
                 continue;
             }
             let outcome = self.consensus.add_learner(node, member.clone()).await;
             if let Err(ConsensusError::NotLeader { .. }) = outcome {
-                self.additions.forget();
+                self.additions.clear();
                 return;
             }
             let resource = format!("node {node} at {}", member.address);
@@ -234,7 +234,7 @@ impl NodeContext {
                 Err(error) => tracing::warn!(%node, %error, "adding a coordinator failed"),
             }
             self.additions.waiting.lock().remove(&node);
-            self.record_act(&Principal::cluster(), "add", &resource, &outcome).await;
+            self.audit_membership_change(&Principal::cluster(), "add", &resource, &outcome).await;
         }
     }
 
@@ -243,10 +243,10 @@ impl NodeContext {
     /// # Errors
     /// FAILED_PRECONDITION says what it lacks.
     pub async fn promote_member(&self, by: &Principal, node: NodeId) -> Result<(), Status> {
-        self.must_lead()?;
+        self.require_leader()?;
         let outcome = self.change_voters(Some(node), None, self.consensus.promote(node)).await;
-        self.record_act(by, "promote", &format!("node {node}"), &outcome).await;
-        outcome.map_err(error_status::consensus)
+        self.audit_membership_change(by, "promote", &format!("node {node}"), &outcome).await;
+        outcome.map_err(error_status::from_consensus_error)
     }
 
     /// Gives the caught-up learner `new` the vote of `old`, and removes `old`.
@@ -260,12 +260,13 @@ impl NodeContext {
         old: NodeId,
         until: Instant,
     ) -> Result<(), Status> {
-        self.must_lead()?;
-        self.keep_audit_records_of(old, until).await?;
+        self.require_leader()?;
+        self.wait_for_audit_handover(old, until).await?;
         let outcome =
             self.change_voters(Some(new), Some(old), self.consensus.replace(new, old)).await;
-        self.record_act(by, "replace", &format!("node {old} by node {new}"), &outcome).await;
-        outcome.map_err(error_status::consensus)
+        self.audit_membership_change(by, "replace", &format!("node {old} by node {new}"), &outcome)
+            .await;
+        outcome.map_err(error_status::from_consensus_error)
     }
 
     async fn change_voters(
@@ -274,8 +275,8 @@ impl NodeContext {
         goes: Option<NodeId>,
         change: impl Future<Output = Result<(), ConsensusError>>,
     ) -> Result<(), ConsensusError> {
-        let _changing = self.additions.changing.lock().await;
-        self.keeps_goal(comes, goes).map_err(ConsensusError::Membership)?;
+        let _changing = self.additions.voter_change_lock.lock().await;
+        self.check_survival_goal(comes, goes).map_err(ConsensusError::Membership)?;
         change.await
     }
 
@@ -290,14 +291,14 @@ impl NodeContext {
         until: Instant,
     ) -> Result<(), Status> {
         if self.additions.waiting.lock().remove(&node).is_some() {
-            self.record_act(by, "remove", &format!("node {node}"), &Ok(())).await;
+            self.audit_membership_change(by, "remove", &format!("node {node}"), &Ok(())).await;
             return Ok(());
         }
-        self.must_lead()?;
-        self.keep_audit_records_of(node, until).await?;
+        self.require_leader()?;
+        self.wait_for_audit_handover(node, until).await?;
         let outcome = self.change_voters(None, Some(node), self.consensus.remove(node)).await;
-        self.record_act(by, "remove", &format!("node {node}"), &outcome).await;
-        outcome.map_err(error_status::consensus)
+        self.audit_membership_change(by, "remove", &format!("node {node}"), &outcome).await;
+        outcome.map_err(error_status::from_consensus_error)
     }
 
     /// Hands leadership over; returns the new leader.
@@ -305,27 +306,27 @@ impl NodeContext {
     /// # Errors
     /// FAILED_PRECONDITION when no member can take the leadership over.
     pub async fn transfer(&self, by: &Principal, to: Option<NodeId>) -> Result<NodeId, Status> {
-        self.must_lead()?;
+        self.require_leader()?;
         let outcome = self.consensus.transfer_leader(to).await;
         let resource = to.map_or("leader".to_owned(), |to| format!("leader to node {to}"));
         let plain = outcome.as_ref().map(|_| ()).map_err(Clone::clone);
-        self.record_act(by, "transfer", &resource, &plain).await;
-        outcome.map_err(error_status::consensus)
+        self.audit_membership_change(by, "transfer", &resource, &plain).await;
+        outcome.map_err(error_status::from_consensus_error)
     }
 
-    fn must_lead(&self) -> Result<(), Status> {
-        if self.leadership.is_here() {
+    fn require_leader(&self) -> Result<(), Status> {
+        if self.leadership.is_leader() {
             return Ok(());
         }
         Err(regent_rpc::convert::status::not_leader(
-            self.leadership.now(),
+            self.leadership.current_leader(),
             error_status::RETRY_AFTER,
         ))
     }
 
     /// Puts what was done, or refused, into the audit chain. A failure to do so is logged: the act
     /// itself is in the log of Raft already.
-    async fn record_act(
+    async fn audit_membership_change(
         &self,
         by: &Principal,
         what: &str,
@@ -339,19 +340,19 @@ impl NodeContext {
             Ok(()) => "done".to_owned(),
             Err(error) => format!("refused: {error}"),
         };
-        self.record(by, Verb::MembersWrite, resource, what, outcome).await;
+        self.audit_action(by, Permission::MembersWrite, resource, what, outcome).await;
     }
 
     /// Puts an act that no table holds into the audit chain.
-    pub async fn record(
+    pub async fn audit_action(
         &self,
         by: &Principal,
-        verb: Verb,
+        verb: Permission,
         resource: &str,
         reason: &str,
         outcome: String,
     ) {
-        let command = Command::Cluster(ClusterCommand::RecordAct {
+        let command = StateCommand::Cluster(ClusterCommand::RecordAct {
             verb,
             resource: resource.to_owned(),
             outcome,
@@ -366,11 +367,11 @@ impl NodeContext {
     /// Finds out that this node was removed, and says so. The cluster does not tell it: the entry
     /// that removes a member is not sent to that member any more. So the node asks while nothing
     /// new comes. It asks ever more rarely, because the cluster may only be idle.
-    pub async fn notice_removal(self: Arc<Self>) {
-        let mut backoff = Backoff::new(REMOVAL_LOOK, REMOVAL_PAUSE_MAX);
+    pub async fn detect_removal(self: Arc<Self>) {
+        let mut backoff = Backoff::new(REMOVAL_CHECK_INTERVAL, MAX_REMOVAL_QUERY_INTERVAL);
         let (mut ask_at, mut applied) = (Instant::now(), Revision(0));
         loop {
-            beat::pause(REMOVAL_LOOK).await;
+            aligned_sleep::sleep_aligned(REMOVAL_CHECK_INTERVAL).await;
             let status = self.leadership.status();
             if status.is_leader || status.applied != applied {
                 backoff.reset();
@@ -383,7 +384,7 @@ impl NodeContext {
             if self.is_removed(&status).await {
                 break;
             }
-            ask_at = Instant::now() + backoff.pause();
+            ask_at = Instant::now() + backoff.next_delay();
         }
         // A removed node would ask for votes for ever, and its id is never used again.
         self.consensus.set_votes_allowed(false);
@@ -393,7 +394,7 @@ impl NodeContext {
             "REMOVED: this coordinator was removed from the cluster; stop it. Its data directory \
              can no longer be used"
         );
-        self.health.set(MEMBERSHIP, Some(&why));
+        self.health.set(MEMBERSHIP_READINESS_KEY, Some(&why));
     }
 
     /// Whether another member says, after a round among a quorum, that this node is no member.
@@ -407,7 +408,7 @@ impl NodeContext {
             let asked =
                 client.list_members(self.peers.request(ListMembersRequest {}, HELLO_TIMEOUT));
             if let Ok(Ok(answer)) = tokio::time::timeout(HELLO_TIMEOUT, asked).await {
-                return says_removed(answer.get_ref(), self.node);
+                return confirms_removal(answer.get_ref(), self.node);
             }
         }
         false
@@ -435,7 +436,7 @@ mod tests {
             (&[1, 2, 3], &[1, 2], false),
             (&[1, 2], &[], false),
         ] {
-            let found = says_removed(&list(members, committed), NodeId(3));
+            let found = confirms_removal(&list(members, committed), NodeId(3));
             assert_eq!(found, removed, "{members:?} {committed:?}");
         }
     }

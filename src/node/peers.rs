@@ -10,7 +10,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use regent_core::id::{Incarnation, NodeId};
-use regent_raft::held::Held;
+use regent_raft::durable_position::DurablePosition;
 use regent_rpc::channel::{BadAddress, ChannelOptions, connect_lazy};
 use regent_rpc::mux::Mux;
 use regent_rpc::pb::raft::peer_service_client::PeerServiceClient;
@@ -22,7 +22,10 @@ use tonic::Request;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::transport::Channel;
 
-use crate::start::{HEADER, HELD_HEADER, LIFE_HEADER, Start, held_header, life_header};
+use crate::start::{
+    CoordinatorStart, DISK_STATE_HEADER, INCARNATION_HEADER, START_HEADER, disk_state_header,
+    incarnation_header,
+};
 
 /// Largest message among nodes.
 pub const MAX_MESSAGE_BYTES: usize = regent_rpc::limits::MAX_PEER_MESSAGE_BYTES;
@@ -31,7 +34,7 @@ pub const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 
 /// What travels on a connection of its own, so that it cannot wait behind something bigger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Lane {
+pub enum ConnectionClass {
     /// Votes, heartbeats, replication.
     Raft,
     /// Forwarded proposals, read indexes, renewals, clocks.
@@ -41,26 +44,27 @@ pub enum Lane {
 }
 
 /// Channels to the other nodes.
-pub struct Peers {
+pub struct PeerConnections {
     tls: Arc<Tls>,
-    start: Start,
+    start: CoordinatorStart,
     header: MetadataValue<Ascii>,
     held: OnceLock<MetadataValue<Ascii>>,
-    life: ArcSwapOption<MetadataValue<Ascii>>,
-    channels: Mutex<HashMap<(NodeId, Lane), (String, Channel)>>,
+    incarnation_header: ArcSwapOption<MetadataValue<Ascii>>,
+    channels: Mutex<HashMap<(NodeId, ConnectionClass), (String, Channel)>>,
     heartbeats: Mutex<HashMap<NodeId, (String, Mux)>>,
 }
 
-impl Peers {
+impl PeerConnections {
     /// No channel yet; `start` is shown in every call.
-    pub fn new(tls: Arc<Tls>, start: Start) -> Self {
-        let (header, held, life) = (start.header(), OnceLock::new(), ArcSwapOption::empty());
+    pub fn new(tls: Arc<Tls>, start: CoordinatorStart) -> Self {
+        let (header, held, incarnation_header) =
+            (start.header(), OnceLock::new(), ArcSwapOption::empty());
         let (channels, heartbeats) = (Mutex::default(), Mutex::default());
-        Self { tls, start, header, held, life, channels, heartbeats }
+        Self { tls, start, header, held, incarnation_header, channels, heartbeats }
     }
 
     /// This process's start.
-    pub fn start(&self) -> Start {
+    pub fn start(&self) -> CoordinatorStart {
         self.start
     }
 
@@ -74,30 +78,31 @@ impl Peers {
     /// A request for a stream, which has no deadline as a whole.
     pub fn stream_request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        self.sign(request.metadata_mut());
+        self.add_identity_headers(request.metadata_mut());
         request
     }
 
     /// What this node's disk held when it started; shown in every call from now on. Set once, before
     /// the first call.
-    pub fn set_held(&self, held: Held) {
-        let _ = self.held.set(held_header(held));
+    pub fn set_held(&self, held: DurablePosition) {
+        let _ = self.held.set(disk_state_header(held));
     }
 
     /// Shows this process's start, what its disk held, and the life of the cluster its state belongs to.
-    pub fn sign(&self, metadata: &mut MetadataMap) {
-        metadata.insert(HEADER, self.header.clone());
+    pub fn add_identity_headers(&self, metadata: &mut MetadataMap) {
+        metadata.insert(START_HEADER, self.header.clone());
         if let Some(held) = self.held.get() {
-            metadata.insert(HELD_HEADER, held.clone());
+            metadata.insert(DISK_STATE_HEADER, held.clone());
         }
-        if let Some(life) = self.life.load().as_deref() {
-            metadata.insert(LIFE_HEADER, life.clone());
+        if let Some(life) = self.incarnation_header.load().as_deref() {
+            metadata.insert(INCARNATION_HEADER, life.clone());
         }
     }
 
     /// The state belongs to this life of the cluster from now on.
-    pub fn set_life(&self, life: Incarnation) {
-        self.life.store((life.counter > 0).then(|| Arc::new(life_header(life))));
+    pub fn set_incarnation(&self, life: Incarnation) {
+        self.incarnation_header
+            .store((life.counter > 0).then(|| Arc::new(incarnation_header(life))));
     }
 
     /// The Raft service of node `to` at `address`.
@@ -108,9 +113,9 @@ impl Peers {
         &self,
         to: NodeId,
         address: &str,
-        lane: Lane,
+        class: ConnectionClass,
     ) -> Result<RaftServiceClient<Channel>, BadAddress> {
-        Ok(RaftServiceClient::new(self.channel(to, address, lane)?)
+        Ok(RaftServiceClient::new(self.channel(to, address, class)?)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES))
     }
@@ -124,7 +129,7 @@ impl Peers {
         to: NodeId,
         address: &str,
     ) -> Result<PeerServiceClient<Channel>, BadAddress> {
-        self.peer_on(to, address, Lane::Peer)
+        self.peer_on(to, address, ConnectionClass::Peer)
     }
 
     /// The same over the connection of a lane.
@@ -132,9 +137,9 @@ impl Peers {
         &self,
         to: NodeId,
         address: &str,
-        lane: Lane,
+        class: ConnectionClass,
     ) -> Result<PeerServiceClient<Channel>, BadAddress> {
-        Ok(PeerServiceClient::new(self.channel(to, address, lane)?)
+        Ok(PeerServiceClient::new(self.channel(to, address, class)?)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES))
     }
@@ -148,7 +153,7 @@ impl Peers {
         to: NodeId,
         address: &str,
     ) -> Result<ClusterServiceClient<Channel>, BadAddress> {
-        Ok(ClusterServiceClient::new(self.channel(to, address, Lane::Peer)?))
+        Ok(ClusterServiceClient::new(self.channel(to, address, ConnectionClass::Peer)?))
     }
 
     /// The service for notifications of node `to` at `address`.
@@ -157,20 +162,25 @@ impl Peers {
         to: NodeId,
         address: &str,
     ) -> Result<NotifyServiceClient<Channel>, BadAddress> {
-        Ok(NotifyServiceClient::new(self.channel(to, address, Lane::Peer)?))
+        Ok(NotifyServiceClient::new(self.channel(to, address, ConnectionClass::Peer)?))
     }
 
     /// The channel for a lane; made anew when the node's address changed.
-    fn channel(&self, to: NodeId, address: &str, lane: Lane) -> Result<Channel, BadAddress> {
+    fn channel(
+        &self,
+        to: NodeId,
+        address: &str,
+        class: ConnectionClass,
+    ) -> Result<Channel, BadAddress> {
         let mut channels = self.channels.lock();
-        if let Some((known, channel)) = channels.get(&(to, lane))
+        if let Some((known, channel)) = channels.get(&(to, class))
             && known == address
         {
             return Ok(channel.clone());
         }
         let options = ChannelOptions { window: Some(WINDOW_BYTES), ..ChannelOptions::default() };
         let channel = connect_lazy(address, self.tls.clone(), ExpectPeer::Node(to), options)?;
-        channels.insert((to, lane), (address.to_owned(), channel.clone()));
+        channels.insert((to, class), (address.to_owned(), channel.clone()));
         Ok(channel)
     }
 
@@ -189,7 +199,7 @@ impl Peers {
     }
 
     /// Forgets nodes that are no longer members, so that their connections end.
-    pub fn keep_only(&self, members: impl Fn(NodeId) -> bool) {
+    pub fn retain_members(&self, members: impl Fn(NodeId) -> bool) {
         self.channels.lock().retain(|(node, _), _| members(*node));
         self.heartbeats.lock().retain(|node, _| members(*node));
     }

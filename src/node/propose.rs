@@ -14,31 +14,31 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use regent_core::authz::Principal;
-use regent_core::command::{Command, Entry, Request};
+use regent_core::command::{CommandEntry, IdempotencyKey, StateCommand};
 use regent_core::limits::MAX_ENTRY_BYTES;
 use regent_core::reply::Reply;
 use regent_core::state::version::FEATURE_LEVEL;
 use regent_raft::Consensus;
 use regent_rpc::clock::Clock;
-use regent_rpc::convert::common::request as request_id;
+use regent_rpc::convert::common::parse_request_id as request_id;
 use regent_rpc::convert::status::{self, Leader};
 use regent_rpc::pb::v1::RequestId;
 use tokio::time::Instant;
 use tonic::Status;
 
 use crate::context::NodeContext;
-use crate::disks::Disks;
+use crate::disks::VoterDisks;
 use crate::error_status;
-use crate::forward::{Forwarded, Forwarder};
-use crate::http::metrics::Proposed;
+use crate::forward::{ForwardOutcome, Forwarder};
+use crate::http::metrics::ProposalOutcomeLabel;
 use crate::leadership::Leadership;
-use crate::peers::Peers;
-use crate::rpc::guard::Caller;
+use crate::peers::PeerConnections;
+use crate::rpc::guard::AdmittedCaller;
 
 /// Leaders tried for one entry: the known one, the one it hints at, the one elected meanwhile.
 const MAX_TRIES: usize = 3;
 /// A node that has just been elected may refuse once more, so it is asked again after this time.
-const ASK_AGAIN: Duration = Duration::from_millis(40);
+const SAME_LEADER_RETRY_DELAY: Duration = Duration::from_millis(40);
 
 /// Proposes entries; clones share everything.
 #[derive(Clone)]
@@ -47,13 +47,13 @@ pub struct Proposer {
     leadership: Leadership,
     forwarder: Arc<Forwarder>,
     clock: Arc<dyn Clock>,
-    disks: Arc<Disks>,
+    disks: Arc<VoterDisks>,
     /// The feature level, as it was read last.
-    level: Arc<AtomicU32>,
+    cached_level: Arc<AtomicU32>,
 }
 
 /// What became of one try.
-enum Try {
+enum ProposalAttempt {
     Answer(Result<Reply, Status>),
     /// The node does not lead; it did not take the entry.
     NotLeader(Option<Leader>),
@@ -66,9 +66,9 @@ impl Proposer {
     pub fn new(
         consensus: Consensus,
         leadership: Leadership,
-        peers: Arc<Peers>,
+        peers: Arc<PeerConnections>,
         clock: Arc<dyn Clock>,
-        disks: Arc<Disks>,
+        disks: Arc<VoterDisks>,
     ) -> Self {
         Self {
             consensus,
@@ -76,18 +76,18 @@ impl Proposer {
             forwarder: Arc::new(Forwarder::new(peers)),
             clock,
             disks,
-            level: Arc::default(),
+            cached_level: Arc::default(),
         }
     }
 
     /// The level never falls. So at the highest level, no write waits for the state's lock.
     fn level(&self) -> u32 {
-        let known = self.level.load(Ordering::Relaxed);
+        let known = self.cached_level.load(Ordering::Relaxed);
         if known >= FEATURE_LEVEL {
             return known;
         }
-        let level = self.consensus.state().read().level();
-        self.level.store(level, Ordering::Relaxed);
+        let level = self.consensus.state().read().feature_level();
+        self.cached_level.store(level, Ordering::Relaxed);
         level
     }
 
@@ -95,14 +95,15 @@ impl Proposer {
     ///
     /// # Errors
     /// Consensus errors as statuses. A rejection by the core is not an error here but a [`Reply`].
-    pub async fn command(
+    pub async fn propose_command(
         &self,
         by: Principal,
-        request: Option<Request>,
-        command: &Command,
+        request: Option<IdempotencyKey>,
+        command: &StateCommand,
         until: Instant,
     ) -> Result<Reply, Status> {
-        let entry = Entry::at_level(self.level(), self.clock.wall(), by, request, command).encode();
+        let entry =
+            CommandEntry::at_level(self.level(), self.clock.wall(), by, request, command).encode();
         if entry.len() > MAX_ENTRY_BYTES {
             return Err(status::quota(
                 "entry_size",
@@ -112,24 +113,29 @@ impl Proposer {
                 ),
             ));
         }
-        self.entry(entry.into(), request.is_some(), until).await
+        self.propose_entry(entry.into(), request.is_some(), until).await
     }
 
     /// Proposes an encoded entry. `again` says that it may be sent twice.
     ///
     /// # Errors
     /// Consensus errors as statuses.
-    pub async fn entry(&self, entry: Bytes, again: bool, until: Instant) -> Result<Reply, Status> {
+    pub async fn propose_entry(
+        &self,
+        entry: Bytes,
+        again: bool,
+        until: Instant,
+    ) -> Result<Reply, Status> {
         // The way of most writes: this node leads, nothing to look up.
-        if self.leadership.is_here() {
-            match self.here(entry.clone(), until).await {
-                Try::Answer(answer) => return answer,
-                Try::Lost(status) => return Err(status),
-                Try::NotLeader(_) => {}
+        if self.leadership.is_leader() {
+            match self.try_locally(entry.clone(), until).await {
+                ProposalAttempt::Answer(answer) => return answer,
+                ProposalAttempt::Lost(status) => return Err(status),
+                ProposalAttempt::NotLeader(_) => {}
             }
         }
-        let give_up = self.leadership.give_up_at(until);
-        let mut leader = self.leadership.other_than(None, give_up).await?;
+        let give_up = self.leadership.leader_wait_deadline(until);
+        let mut leader = self.leadership.wait_for_leader(None, give_up).await?;
         // An earlier try may take effect: no later refusal says that nothing was done.
         let mut lost = None;
         let mut last = None;
@@ -138,25 +144,27 @@ impl Proposer {
             tries += 1;
             let mut waits_until = give_up;
             let tried = if leader.node == self.leadership.node() {
-                self.here(entry.clone(), until).await
+                self.try_locally(entry.clone(), until).await
             } else {
-                self.there(&leader, entry.clone(), again, until).await
+                self.try_forwarding(&leader, entry.clone(), again, until).await
             };
             match tried {
-                Try::Answer(answer) => return answer.map_err(|refused| lost.unwrap_or(refused)),
-                Try::NotLeader(Some(hint)) if hint.node != leader.node => {
+                ProposalAttempt::Answer(answer) => {
+                    return answer.map_err(|refused| lost.unwrap_or(refused));
+                }
+                ProposalAttempt::NotLeader(Some(hint)) if hint.node != leader.node => {
                     leader = hint;
                     continue;
                 }
-                Try::NotLeader(_) => {
+                ProposalAttempt::NotLeader(_) => {
                     last = Some(status::not_leader(None, error_status::RETRY_AFTER));
-                    waits_until = give_up.min(Instant::now() + ASK_AGAIN);
+                    waits_until = give_up.min(Instant::now() + SAME_LEADER_RETRY_DELAY);
                 }
-                Try::Lost(status) if again => lost = Some(status),
-                Try::Lost(status) => return Err(status),
+                ProposalAttempt::Lost(status) if again => lost = Some(status),
+                ProposalAttempt::Lost(status) => return Err(status),
             }
             // No other leader is known yet: wait for the election to end.
-            match self.leadership.other_than(Some(leader.node), waits_until).await {
+            match self.leadership.wait_for_leader(Some(leader.node), waits_until).await {
                 Ok(next) => leader = next,
                 Err(_) if waits_until < give_up => tries -= 1,
                 Err(none) => return Err(lost.or(last).unwrap_or(none)),
@@ -169,46 +177,52 @@ impl Proposer {
     ///
     /// # Errors
     /// Consensus errors as statuses, UNAVAILABLE with a hint when another node leads.
-    pub async fn as_leader(&self, entry: Bytes, until: Instant) -> Result<Reply, Status> {
-        self.disks.allow()?;
+    pub async fn propose_as_leader(&self, entry: Bytes, until: Instant) -> Result<Reply, Status> {
+        self.disks.check_writable()?;
         let left = until.saturating_duration_since(Instant::now());
-        self.consensus.propose(entry, left).await.map_err(error_status::consensus)
+        self.consensus.propose(entry, left).await.map_err(error_status::from_consensus_error)
     }
 
-    async fn here(&self, entry: Bytes, until: Instant) -> Try {
-        match self.as_leader(entry, until).await {
-            Ok(reply) => Try::Answer(Ok(reply)),
-            Err(status) => match error_status::not_leader(&status) {
-                Some(hint) => Try::NotLeader(hint),
-                None => Try::Answer(Err(status)),
+    async fn try_locally(&self, entry: Bytes, until: Instant) -> ProposalAttempt {
+        match self.propose_as_leader(entry, until).await {
+            Ok(reply) => ProposalAttempt::Answer(Ok(reply)),
+            Err(status) => match error_status::leader_hint(&status) {
+                Some(hint) => ProposalAttempt::NotLeader(hint),
+                None => ProposalAttempt::Answer(Err(status)),
             },
         }
     }
 
-    async fn there(&self, leader: &Leader, entry: Bytes, again: bool, until: Instant) -> Try {
-        let call = self.forwarder.hand_over(leader, entry, until);
+    async fn try_forwarding(
+        &self,
+        leader: &Leader,
+        entry: Bytes,
+        again: bool,
+        until: Instant,
+    ) -> ProposalAttempt {
+        let call = self.forwarder.forward(leader, entry, until);
         let outcome = if again {
             tokio::select! {
                 outcome = call => outcome,
-                () = self.leadership.moved_from(leader.node) => {
+                () = self.leadership.wait_for_leader_change(leader.node) => {
                     let what = "the leader changed before it answered; the request may still take \
                                 effect";
-                    return Try::Lost(status::outcome_unknown(what));
+                    return ProposalAttempt::Lost(status::outcome_unknown(what));
                 }
             }
         } else {
             call.await
         };
         match outcome {
-            Forwarded::Answer(Ok(reply)) => Try::Answer(Ok(reply)),
-            Forwarded::Answer(Err(status)) => match error_status::not_leader(&status) {
-                Some(hint) => Try::NotLeader(hint),
-                None => Try::Answer(Err(status)),
+            ForwardOutcome::Answer(Ok(reply)) => ProposalAttempt::Answer(Ok(reply)),
+            ForwardOutcome::Answer(Err(status)) => match error_status::leader_hint(&status) {
+                Some(hint) => ProposalAttempt::NotLeader(hint),
+                None => ProposalAttempt::Answer(Err(status)),
             },
-            Forwarded::NotSent => Try::NotLeader(None),
-            Forwarded::Lost => {
+            ForwardOutcome::NotSent => ProposalAttempt::NotLeader(None),
+            ForwardOutcome::Lost => {
                 let what = "the leader did not answer; the request may still take effect";
-                Try::Lost(status::outcome_unknown(what))
+                ProposalAttempt::Lost(status::outcome_unknown(what))
             }
         }
     }
@@ -222,13 +236,13 @@ impl NodeContext {
     pub async fn propose(
         &self,
         by: Principal,
-        request: Option<Request>,
-        command: &Command,
+        request: Option<IdempotencyKey>,
+        command: &StateCommand,
         until: Instant,
     ) -> Result<Reply, Status> {
         let begun = Instant::now();
-        let outcome = self.proposer.command(by, request, command, until).await;
-        let became = Proposed::of(&outcome);
+        let outcome = self.proposer.propose_command(by, request, command, until).await;
+        let became = ProposalOutcomeLabel::of(&outcome);
         self.metrics.proposals.inc(became);
         if became.is_applied() {
             self.metrics.proposal_seconds.observe(begun.elapsed().as_secs_f64());
@@ -243,8 +257,8 @@ impl NodeContext {
     pub async fn propose_accepted(
         &self,
         by: Principal,
-        request: Option<Request>,
-        command: &Command,
+        request: Option<IdempotencyKey>,
+        command: &StateCommand,
         until: Instant,
     ) -> Result<Reply, Status> {
         match self.propose(by, request, command, until).await? {
@@ -259,9 +273,9 @@ impl NodeContext {
     /// As [`NodeContext::propose_accepted`], and INVALID_ARGUMENT for an id that is none.
     pub async fn write(
         &self,
-        caller: Caller,
+        caller: AdmittedCaller,
         id: Option<RequestId>,
-        command: &Command,
+        command: &StateCommand,
     ) -> Result<Reply, Status> {
         let id = request_id("request", id)?;
         // What stays of `caller` is its place among the requests under way, until the answer is here.

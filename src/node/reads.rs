@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use regent_core::id::Revision;
-use regent_core::lease::node_clock::ConfirmedHold;
+use regent_core::lease::node_clock::FailsafeConfirmation;
 use regent_core::mutant::{Mutant, leaves_out};
-use regent_core::state::State;
-use regent_core::time::Reading;
+use regent_core::state::ReplicatedState;
+use regent_core::time::ClockReading;
 use regent_raft::Consensus;
 use regent_rpc::clock::Clock;
 use regent_rpc::convert::common::Freshness;
@@ -25,12 +25,12 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::agents::ObservationStore;
-use crate::clocks::NodeClocks;
-use crate::duties::Duties;
+use crate::background_tasks::BackgroundTasks;
+use crate::clocks::LeaseClocks;
 use crate::error_status;
 use crate::http::Metrics;
 use crate::leadership::Leadership;
-use crate::peers::Peers;
+use crate::peers::PeerConnections;
 use crate::routes::holds;
 
 /// Reads waiting for the next round; more are refused, as they would only wait longer.
@@ -38,68 +38,68 @@ const MAX_WAITING: usize = 16_384;
 /// Longest time one round may take before it is given up and the next one is sent.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-type Waiter = oneshot::Sender<Result<Revision, Status>>;
+type ReadWaiter = oneshot::Sender<Result<Revision, Status>>;
 
 /// The leader's read index, and the holds that it confirms (K9).
-type Answer = (Revision, Vec<ConfirmedHold>);
+type ReadIndexAnswer = (Revision, Vec<FailsafeConfirmation>);
 
 /// The last round that was answered.
 #[derive(Clone, Copy, Debug)]
-struct Round {
-    sent: Reading,
-    answer: Revision,
+struct CompletedReadRound {
+    sent: ClockReading,
+    read_index: Revision,
 }
 
 /// The read barrier of one node; clones share it.
 #[derive(Clone)]
-pub struct Reads {
-    waiting: mpsc::Sender<Waiter>,
-    last: Arc<Mutex<Option<Round>>>,
+pub struct ReadBarrier {
+    waiting: mpsc::Sender<ReadWaiter>,
+    last_round: Arc<Mutex<Option<CompletedReadRound>>>,
     consensus: Consensus,
-    state: Arc<RwLock<State>>,
+    state: Arc<RwLock<ReplicatedState>>,
     clock: Arc<dyn Clock>,
     leadership: Leadership,
     metrics: Arc<Metrics>,
 }
 
 /// What the round task needs.
-struct Rounds {
+struct ReadIndexTask {
     consensus: Consensus,
     leadership: Leadership,
-    peers: Arc<Peers>,
+    peers: Arc<PeerConnections>,
     clock: Arc<dyn Clock>,
-    clocks: Arc<NodeClocks>,
+    clocks: Arc<LeaseClocks>,
     observations: Arc<ObservationStore>,
-    last: Arc<Mutex<Option<Round>>>,
+    last_round: Arc<Mutex<Option<CompletedReadRound>>>,
     metrics: Arc<Metrics>,
 }
 
-impl Reads {
+impl ReadBarrier {
     /// Starts the round task; it ends when all clones are gone.
     pub fn start(
         consensus: Consensus,
         leadership: Leadership,
-        peers: Arc<Peers>,
+        peers: Arc<PeerConnections>,
         clock: Arc<dyn Clock>,
-        (clocks, observations): (Arc<NodeClocks>, Arc<ObservationStore>),
+        (clocks, observations): (Arc<LeaseClocks>, Arc<ObservationStore>),
         metrics: Arc<Metrics>,
-        duties: &Duties,
+        duties: &BackgroundTasks,
     ) -> Self {
         let (waiting, queue) = mpsc::channel(MAX_WAITING);
-        let last = Arc::new(Mutex::new(None));
-        let rounds = Rounds {
+        let last_round = Arc::new(Mutex::new(None));
+        let rounds = ReadIndexTask {
             consensus: consensus.clone(),
             leadership: leadership.clone(),
             peers,
             clock: clock.clone(),
             clocks,
             observations,
-            last: last.clone(),
+            last_round: last_round.clone(),
             metrics: metrics.clone(),
         };
         duties.spawn("read rounds", rounds.run(queue));
         let state = consensus.state();
-        Self { waiting, last, consensus, state, clock, leadership, metrics }
+        Self { waiting, last_round, consensus, state, clock, leadership, metrics }
     }
 
     /// Waits until the local state is as fresh as asked. Returns the age in milliseconds that this
@@ -107,7 +107,7 @@ impl Reads {
     ///
     /// # Errors
     /// UNAVAILABLE when no leader answers in time.
-    pub async fn fresh(&self, freshness: Freshness, until: Instant) -> Result<u64, Status> {
+    pub async fn wait_fresh(&self, freshness: Freshness, until: Instant) -> Result<u64, Status> {
         if let Freshness::MaxAgeMs(max_age_ms) = freshness
             && let Some(age_ms) = self.age_ms()
             && age_ms <= max_age_ms
@@ -120,8 +120,8 @@ impl Reads {
     /// The age of the local state that this node can prove: since the last answered round was
     /// sent, if what it answered is applied here.
     pub fn age_ms(&self) -> Option<u64> {
-        let round = (*self.last.lock())?;
-        if self.state.read().revision() < round.answer {
+        let round = (*self.last_round.lock())?;
+        if self.state.read().revision() < round.read_index {
             return None;
         }
         Some(self.clock.now().since(round.sent).0.div_ceil(1000))
@@ -133,7 +133,7 @@ impl Reads {
     /// UNAVAILABLE when no leader answers in time.
     pub async fn linearizable(&self, until: Instant) -> Result<Revision, Status> {
         let begun = Instant::now();
-        let give_up = self.leadership.give_up_at(until);
+        let give_up = self.leadership.leader_wait_deadline(until);
         loop {
             let (answer, answered) = oneshot::channel();
             self.waiting.try_send(answer).map_err(|_| {
@@ -142,7 +142,7 @@ impl Reads {
             let outcome = tokio::time::timeout_at(until, answered).await;
             let refused = match outcome {
                 Ok(Ok(Ok(index))) => {
-                    self.applied(index, until).await?;
+                    self.wait_applied(index, until).await?;
                     self.metrics.read_index_reads.inc();
                     self.metrics.read_index_seconds.observe(begun.elapsed().as_secs_f64());
                     return Ok(index);
@@ -168,7 +168,7 @@ impl Reads {
     ///
     /// # Errors
     /// DEADLINE_EXCEEDED when it is not in time.
-    pub async fn applied(&self, index: Revision, until: Instant) -> Result<Revision, Status> {
+    pub async fn wait_applied(&self, index: Revision, until: Instant) -> Result<Revision, Status> {
         if self.state.read().revision() >= index {
             return Ok(index);
         }
@@ -183,22 +183,23 @@ impl Reads {
     }
 }
 
-impl Rounds {
-    async fn run(self, mut queue: mpsc::Receiver<Waiter>) {
+impl ReadIndexTask {
+    async fn run(self, mut queue: mpsc::Receiver<ReadWaiter>) {
         let (mut waiters, mut holds_due) = (Vec::new(), Instant::now());
         while queue.recv_many(&mut waiters, MAX_WAITING).await > 0 {
             let sent = self.clock.now();
             let begun = Instant::now();
             let wants_holds = begun >= holds_due;
-            let outcome = self.round(wants_holds).await.map(|(answer, confirmed)| {
+            let outcome = self.round(wants_holds).await.map(|(read_index, confirmed)| {
                 if wants_holds {
-                    holds_due = begun + holds::ASK_EVERY;
-                    self.clocks.with(|clock, _| clock.holds_confirmed(sent, confirmed));
+                    holds_due = begun + holds::CONFIRMATION_INTERVAL;
+                    self.clocks
+                        .with(|clock, _| clock.record_failsafe_confirmations(sent, confirmed));
                 }
                 self.metrics.read_index_rounds.inc();
-                *self.last.lock() = Some(Round { sent, answer });
-                self.clocks.read_index_answered(sent, answer);
-                answer
+                *self.last_round.lock() = Some(CompletedReadRound { sent, read_index });
+                self.clocks.read_index_answered(sent, read_index);
+                read_index
             });
             for waiter in waiters.drain(..) {
                 // A reader that gave up has dropped its end.
@@ -207,27 +208,35 @@ impl Rounds {
         }
     }
 
-    async fn round_here(&self, wants_holds: bool) -> Result<Answer, Status> {
+    async fn round_as_leader(&self, wants_holds: bool) -> Result<ReadIndexAnswer, Status> {
         let index = self.consensus.read_index(ROUND_TIMEOUT).await;
-        let index = index.map_err(error_status::consensus)?;
+        let index = index.map_err(error_status::from_consensus_error)?;
         let confirmed = match wants_holds {
-            true => holds::confirm(&self.consensus, &self.observations, &*self.clock, index).await,
+            true => {
+                holds::confirm_failsafe_primaries(
+                    &self.consensus,
+                    &self.observations,
+                    &*self.clock,
+                    index,
+                )
+                .await
+            }
             false => Vec::new(),
         };
         Ok((index, confirmed))
     }
 
-    async fn round(&self, wants_holds: bool) -> Result<Answer, Status> {
-        if self.leadership.is_here() {
+    async fn round(&self, wants_holds: bool) -> Result<ReadIndexAnswer, Status> {
+        if self.leadership.is_leader() {
             if leaves_out(Mutant::ReadIndex) {
                 return Ok((self.consensus.state().read().revision(), Vec::new()));
             }
-            return self.round_here(wants_holds).await;
+            return self.round_as_leader(wants_holds).await;
         }
         let until = Instant::now() + ROUND_TIMEOUT;
-        let leader = self.leadership.other_than(None, until).await?;
+        let leader = self.leadership.wait_for_leader(None, until).await?;
         if leader.node == self.leadership.node() {
-            return self.round_here(wants_holds).await;
+            return self.round_as_leader(wants_holds).await;
         }
         let mut client = self
             .peers
@@ -237,11 +246,11 @@ impl Rounds {
         tokio::select! {
             answer = client.read_index(request) => {
                 let answer = answer?.into_inner();
-                let confirmed = answer.holds.into_iter().filter_map(holds::hold_in).collect();
+                let confirmed = answer.holds.into_iter().filter_map(holds::confirmation_from_proto).collect();
                 Ok((Revision(answer.index), confirmed))
             }
-            () = self.leadership.moved_from(leader.node) => {
-                Err(status::not_leader(self.leadership.now(), error_status::RETRY_AFTER))
+            () = self.leadership.wait_for_leader_change(leader.node) => {
+                Err(status::not_leader(self.leadership.current_leader(), error_status::RETRY_AFTER))
             }
             () = tokio::time::sleep_until(until) => {
                 Err(status::not_leader(None, error_status::RETRY_AFTER))

@@ -4,40 +4,42 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::admission::Standing;
-use crate::beat;
+use crate::admission::AdmissionState;
+use crate::aligned_sleep;
 use crate::context::NodeContext;
 
 /// How often the node proves that it reaches a majority.
-const PROVE_EVERY: Duration = Duration::from_secs(1);
+const MAJORITY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A proof that takes longer has failed.
-const PROVE_WITHIN: Duration = Duration::from_secs(2);
+const MAJORITY_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Failed proofs in a row that make the node unready. An election is over sooner.
-const MOST_FAILED: u32 = 3;
+const MAX_FAILED_CHECKS: u32 = 3;
 
 /// What stands against readiness then.
-const MAJORITY: &str = "majority";
+const MAJORITY_REASON_KEY: &str = "majority";
 
 impl NodeContext {
     /// Whether no majority has answered for some seconds. A leader that is still named then may be dead.
-    pub(crate) fn is_alone(&self) -> bool {
-        self.health.get().against.contains_key(MAJORITY)
+    pub(crate) fn has_lost_majority(&self) -> bool {
+        self.health.get().unready_reasons.contains_key(MAJORITY_REASON_KEY)
     }
 
     /// Keeps the node unready while it reaches no majority. Knowing a leader is not enough: a follower goes
     /// on naming one that died until another is elected.
-    pub(crate) async fn prove_majority(&self) {
+    pub(crate) async fn monitor_majority(&self) {
         let mut failed = 0_u32;
         loop {
-            let proven = self.reads.linearizable(Instant::now() + PROVE_WITHIN).await;
+            let proven = self.reads.linearizable(Instant::now() + MAJORITY_CHECK_TIMEOUT).await;
             failed = if proven.is_ok() { 0 } else { failed.saturating_add(1) };
-            let is_lost = failed >= MOST_FAILED;
-            self.health
-                .set(MAJORITY, is_lost.then_some("a majority of the coordinators is unreachable"));
+            let is_lost = failed >= MAX_FAILED_CHECKS;
+            self.health.set(
+                MAJORITY_REASON_KEY,
+                is_lost.then_some("a majority of the coordinators is unreachable"),
+            );
             match proven {
-                Ok(_) => beat::pause(PROVE_EVERY).await,
+                Ok(_) => aligned_sleep::sleep_aligned(MAJORITY_CHECK_INTERVAL).await,
                 // Whole pauses, so that one election cannot fail all proofs.
-                Err(_) => tokio::time::sleep(PROVE_EVERY).await,
+                Err(_) => tokio::time::sleep(MAJORITY_CHECK_INTERVAL).await,
             }
         }
     }
@@ -56,11 +58,11 @@ impl NodeContext {
             }
             let reason = (!problem.is_empty()).then_some(problem);
             self.health.set("storage", reason.as_deref());
-            if let Some(why) = self.too_slow().or_else(|| self.misdescribed()) {
+            if let Some(why) = self.timing_violation().or_else(|| self.membership_mismatch()) {
                 self.consensus.set_votes_allowed(false);
                 return why;
             }
-            if let Some(barrier) = self.state.read().barrier() {
+            if let Some(barrier) = self.state.read().version_barrier() {
                 return barrier.to_string();
             }
             if status.changed().await.is_err() {
@@ -71,17 +73,17 @@ impl NodeContext {
 
     /// Keeps readiness and grpc.health.v1 current.
     pub(crate) async fn report_health(&self, reporter: tonic_health::server::HealthReporter) {
-        let mut standing = self.admission.standing();
+        let mut standing = self.admission.watch_state();
         let mut status = self.leadership.watch();
         let mut health = self.health.watch();
         let mut served = None;
         loop {
             let against = match &*standing.borrow_and_update() {
-                Standing::Admitted => None,
-                Standing::Asking => {
+                AdmissionState::Admitted => None,
+                AdmissionState::Asking => {
                     Some("waiting for a majority of the coordinators to accept this one".to_owned())
                 }
-                Standing::Quarantined { why, .. } => Some(format!("quarantined: {why}")),
+                AdmissionState::Quarantined { why, .. } => Some(format!("quarantined: {why}")),
             };
             self.metrics.quarantined.set(i64::from(against.is_some()));
             self.health.set("admission", against.as_deref());
@@ -94,7 +96,7 @@ impl NodeContext {
                     true => tonic_health::ServingStatus::Serving,
                     false => tonic_health::ServingStatus::NotServing,
                 };
-                for service in crate::server::SERVICES {
+                for service in crate::server::HEALTH_SERVICE_NAMES {
                     reporter.set_service_status(service, serving).await;
                 }
             }

@@ -11,16 +11,16 @@ use std::time::Duration;
 
 use regent_core::authz::Principal;
 use regent_core::id::{Incarnation, NodeId, Revision};
-use regent_raft::offline::{self, Holding};
-use regent_raft::store::identity::{NAME, belongs, read_identity};
+use regent_raft::offline::{self, OfflineState};
+use regent_raft::store::identity::{IDENTITY_FILE, check_owner, read_identity};
 use regent_raft::store::quarantine;
 use regent_raft::store::real_disk::RealDisk;
 use regent_raft::{ConsensusConfig, StartError};
 use regent_rpc::tls::{ExpectPeer, Tls};
 
 use crate::config::{NodeConfig, RAFT_DIR};
-use crate::identity::{self, IdentityError, random};
-use crate::restore::{hold_ms, new_life, owed_ms};
+use crate::identity::{self, ProcessIdentityError, random_nonzero};
+use crate::restore::{grant_delay_ms, new_incarnation, outstanding_ttl_ms};
 use crate::run::{RunError, load_tls};
 
 /// How long an old voter has to answer its port.
@@ -72,14 +72,14 @@ pub struct RecoverReport {
     pub grants_held_ms: u64,
     /// The longest ttl that a holder of the old incarnation may have, as far as is known, in
     /// milliseconds. A shorter wait is a risk.
-    pub owed_ms: u64,
+    pub outstanding_ttl_ms: u64,
     /// Why the survivor was in quarantine. A recovery ends the quarantine: no node is left that the
     /// survivor could contradict, and nothing is left of what it forgot.
     pub quarantined: Option<String>,
     /// Services that become unadopted.
     pub services: Vec<String>,
     /// Where the old log was put; empty in a dry run.
-    pub kept_in: PathBuf,
+    pub old_log_dir: PathBuf,
     /// Whether anything was written.
     pub written: bool,
 }
@@ -92,7 +92,7 @@ pub enum RecoverError {
     Config(#[from] RunError),
     /// The data directory is in use or not this node's.
     #[error("cannot use the data directory")]
-    Identity(#[from] IdentityError),
+    Identity(#[from] ProcessIdentityError),
     /// There is nothing to recover.
     #[error("{dir} contains no cluster data", dir = .0.display())]
     Nothing(PathBuf),
@@ -145,10 +145,10 @@ pub async fn recover(options: &RecoverOptions) -> Result<RecoverReport, RecoverE
         return Err(RecoverError::Nothing(dir));
     }
     let _lock = identity::lock(&dir)?;
-    let found = read_identity(&RealDisk, &dir).map_err(IdentityError::from)?;
+    let found = read_identity(&RealDisk, &dir).map_err(ProcessIdentityError::from)?;
     let record = found.ok_or_else(|| RecoverError::Nothing(dir.clone()))?;
-    belongs(&record, &dir.join(NAME), &config.cluster, config.node_id)
-        .map_err(IdentityError::from)?;
+    check_owner(&record, &dir.join(IDENTITY_FILE), &config.cluster, config.node_id)
+        .map_err(ProcessIdentityError::from)?;
     let (old, fresh) = (config.raft_dir(), dir.join(format!("{RAFT_DIR}.new")));
     if !old.exists() && fresh.exists() {
         return Err(RecoverError::Interrupted { old, fresh });
@@ -161,8 +161,8 @@ pub async fn recover(options: &RecoverOptions) -> Result<RecoverReport, RecoverE
     if !held.members.iter().any(|(id, _, voter)| *id == config.node_id && *voter) {
         return Err(RecoverError::NotVoter(config.node_id));
     }
-    let mut report = look(options, &held, &tls).await;
-    report.quarantined = quarantine::read(&RealDisk, &dir).map_err(IdentityError::from)?;
+    let mut report = plan_recovery(options, &held, &tls).await;
+    report.quarantined = quarantine::read(&RealDisk, &dir).map_err(ProcessIdentityError::from)?;
     let unnamed: Vec<NodeId> = report
         .reachable
         .iter()
@@ -183,21 +183,25 @@ pub async fn recover(options: &RecoverOptions) -> Result<RecoverReport, RecoverE
     if fresh.exists() {
         std::fs::remove_dir_all(&fresh).map_err(moved(&fresh))?;
     }
-    let life = new_life(config, report.to, options.hold, &options.reason, &options.by);
+    let life = new_incarnation(config, report.to, options.hold, &options.reason, &options.by);
     let settings = ConsensusConfig { dir: fresh.clone(), ..settings };
-    held.begin(&life, &settings, Arc::new(RealDisk)).await?;
+    held.write_new_incarnation(&life, &settings, Arc::new(RealDisk)).await?;
     let kept = dir.join(format!("{RAFT_DIR}.before-incarnation-{}", report.to));
     std::fs::rename(&old, &kept).map_err(moved(&old))?;
     std::fs::rename(&fresh, &old).map_err(moved(&fresh))?;
     let folder = std::fs::File::open(&dir).map_err(moved(&dir))?;
     folder.sync_all().map_err(moved(&dir))?;
-    quarantine::lift(&RealDisk, &dir).map_err(IdentityError::from)?;
-    report.kept_in = kept;
+    quarantine::lift(&RealDisk, &dir).map_err(ProcessIdentityError::from)?;
+    report.old_log_dir = kept;
     report.written = true;
     Ok(report)
 }
 
-async fn look(options: &RecoverOptions, held: &Holding, tls: &Arc<Tls>) -> RecoverReport {
+async fn plan_recovery(
+    options: &RecoverOptions,
+    held: &OfflineState,
+    tls: &Arc<Tls>,
+) -> RecoverReport {
     let node = options.config.node_id;
     let row = held.state.cluster();
     let others: Vec<_> = held.members.iter().filter(|(id, _, _)| *id != node).collect();
@@ -215,14 +219,17 @@ async fn look(options: &RecoverOptions, held: &Holding, tls: &Arc<Tls>) -> Recov
         dropped: others.iter().map(|(id, m, voter)| (*id, m.address.clone(), *voter)).collect(),
         reachable,
         from: row.incarnation,
-        to: Incarnation { counter: row.incarnation.counter.max(options.above) + 1, id: random() },
+        to: Incarnation {
+            counter: row.incarnation.counter.max(options.above) + 1,
+            id: random_nonzero(),
+        },
         sessions: held.state.sessions().len(),
         longest_ttl_ms: held.state.longest_ttl_ms(),
-        grants_held_ms: hold_ms(&held.state, options.hold),
-        owed_ms: owed_ms(&held.state),
+        grants_held_ms: grant_delay_ms(&held.state, options.hold),
+        outstanding_ttl_ms: outstanding_ttl_ms(&held.state),
         quarantined: None,
         services: held.state.services().keys().map(ToString::to_string).collect(),
-        kept_in: PathBuf::new(),
+        old_log_dir: PathBuf::new(),
         written: false,
     }
 }

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use regent_core::authz::{Principal, Role, Verb};
-use regent_core::command::{ClusterCommand, Command, Refusal};
+use regent_core::authz::{AccessRole, Permission, Principal};
+use regent_core::command::{ClusterCommand, RefusedAttempt, StateCommand};
 use regent_core::limits::MAX_REFUSALS_PER_ENTRY;
 use tokio::time::Instant;
 
@@ -18,41 +18,51 @@ use crate::context::NodeContext;
 /// How often what was collected is put into the log.
 pub const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest text of a stranger that is kept.
-const MAX_WORDS_BYTES: usize = 200;
+const MAX_CALLER_TEXT_BYTES: usize = 200;
 /// How long one record may take; it is kept and tried again after that.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A node without a quorum delays its stop by this much, if it has refusals to record.
 const LAST_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Kind {
+struct RefusalKey {
     by: String,
-    verb: Verb,
+    verb: Permission,
     resource: String,
     reason: String,
 }
 
 /// Refused attempts not yet in the log.
 #[derive(Default)]
-pub struct Refusals {
-    kinds: Mutex<BTreeMap<Kind, u32>>,
+pub struct RefusalBuffer {
+    counts: Mutex<BTreeMap<RefusalKey, u32>>,
     /// Held during a flush, so that the last flush of a node waits for the one before it.
     flushing: tokio::sync::Mutex<()>,
 }
 
-impl Refusals {
+impl RefusalBuffer {
     /// Notes one attempt.
-    pub fn note(&self, by: &str, verb: Verb, resource: &str, reason: &str) {
-        let kind = Kind { by: plain(by), verb, resource: plain(resource), reason: plain(reason) };
+    pub fn note(&self, by: &str, verb: Permission, resource: &str, reason: &str) {
+        let kind = RefusalKey {
+            by: sanitize(by),
+            verb,
+            resource: sanitize(resource),
+            reason: sanitize(reason),
+        };
         self.add(kind, 1);
     }
 
-    fn add(&self, kind: Kind, count: u32) {
-        let mut kinds = self.kinds.lock();
+    fn add(&self, kind: RefusalKey, count: u32) {
+        let mut kinds = self.counts.lock();
         // One place is kept for "others", so that no attempt goes uncounted.
         let full = kinds.len() >= MAX_REFUSALS_PER_ENTRY - 1;
         let kind = if full && !kinds.contains_key(&kind) {
-            Kind { by: "(others)".into(), resource: String::new(), reason: "many".into(), ..kind }
+            RefusalKey {
+                by: "(others)".into(),
+                resource: String::new(),
+                reason: "many".into(),
+                ..kind
+            }
         } else {
             kind
         };
@@ -70,11 +80,11 @@ impl Refusals {
     }
 
     /// Everything noted since the last call.
-    fn take(&self) -> Vec<Refusal> {
-        let kinds = std::mem::take(&mut *self.kinds.lock());
+    fn take(&self) -> Vec<RefusedAttempt> {
+        let kinds = std::mem::take(&mut *self.counts.lock());
         kinds
             .into_iter()
-            .map(|(k, count)| Refusal {
+            .map(|(k, count)| RefusedAttempt {
                 by: k.by,
                 verb: k.verb,
                 resource: k.resource,
@@ -84,9 +94,10 @@ impl Refusals {
             .collect()
     }
 
-    fn put_back(&self, refusals: Vec<Refusal>) {
+    fn put_back(&self, refusals: Vec<RefusedAttempt>) {
         for r in refusals {
-            let kind = Kind { by: r.by, verb: r.verb, resource: r.resource, reason: r.reason };
+            let kind =
+                RefusalKey { by: r.by, verb: r.verb, resource: r.resource, reason: r.reason };
             self.add(kind, r.count);
         }
     }
@@ -100,7 +111,7 @@ impl Refusals {
         }
         let until = Instant::now() + PROPOSE_TIMEOUT;
         let command =
-            Command::Cluster(ClusterCommand::RecordRefusals { refusals: refusals.clone() });
+            StateCommand::Cluster(ClusterCommand::RecordRefusals { refusals: refusals.clone() });
         if let Err(error) = context.propose(by.clone(), None, &command, until).await {
             tracing::debug!(
                 %error,
@@ -113,9 +124,9 @@ impl Refusals {
 
     /// The last flush of a node that stops in order.
     pub(crate) async fn flush_last(&self, context: &NodeContext) {
-        let by = Principal::new(Role::Node, context.node.to_string());
+        let by = Principal::new(AccessRole::Node, context.node.to_string());
         let flushed = tokio::time::timeout(LAST_FLUSH_TIMEOUT, self.flush(context, &by)).await;
-        if flushed.is_err() || !self.kinds.lock().is_empty() {
+        if flushed.is_err() || !self.counts.lock().is_empty() {
             tracing::warn!(
                 "this coordinator is stopping before it could record the requests that it refused \
                  most recently, so they may be missing from the audit log"
@@ -125,11 +136,11 @@ impl Refusals {
 }
 
 /// At most [`MAX_WORDS_BYTES`] of a stranger's text, without anything that could forge a line.
-fn plain(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     let clean = text.chars().map(|c| if c.is_control() { '?' } else { c });
     let mut out = String::new();
     for c in clean {
-        if out.len() + c.len_utf8() > MAX_WORDS_BYTES {
+        if out.len() + c.len_utf8() > MAX_CALLER_TEXT_BYTES {
             break;
         }
         out.push(c);
@@ -143,9 +154,9 @@ mod tests {
 
     #[test]
     fn a_thousand_attempts_of_one_kind_are_one_record_with_a_count() {
-        let it = Refusals::default();
+        let it = RefusalBuffer::default();
         for _ in 0..1000 {
-            it.note("observer/eve", Verb::Backup, "cluster", "not allowed");
+            it.note("observer/eve", Permission::Backup, "cluster", "not allowed");
         }
         let got = it.take();
         assert_eq!(got.len(), 1);
@@ -155,9 +166,9 @@ mod tests {
 
     #[test]
     fn strangers_with_many_names_cannot_make_an_entry_longer_than_its_bound() {
-        let it = Refusals::default();
+        let it = RefusalBuffer::default();
         for number in 0..10_000u32 {
-            let verb = Verb::ALL[number as usize % Verb::ALL.len()];
+            let verb = Permission::ALL[number as usize % Permission::ALL.len()];
             it.note(&format!("client/{number}"), verb, "x", "not allowed");
         }
         let got = it.take();
@@ -167,10 +178,10 @@ mod tests {
 
     #[test]
     fn hostile_text_is_cut_and_cleaned() {
-        let it = Refusals::default();
-        it.note(&"é".repeat(5000), Verb::Backup, "a\nb\u{1b}[2J", "");
+        let it = RefusalBuffer::default();
+        it.note(&"é".repeat(5000), Permission::Backup, "a\nb\u{1b}[2J", "");
         let got = it.take();
-        assert!(got[0].by.len() <= MAX_WORDS_BYTES);
+        assert!(got[0].by.len() <= MAX_CALLER_TEXT_BYTES);
         assert_eq!(got[0].resource, "a?b?[2J");
     }
 }

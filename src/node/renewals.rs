@@ -7,9 +7,9 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use regent_core::authz::Principal;
-use regent_core::command::{Command, Entry, FullRenewal};
+use regent_core::command::{CommandEntry, RenewalWithReport, StateCommand};
 use regent_core::reply::{RenewalOutcome, Reply};
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 use regent_raft::api::ConsensusError;
 use regent_rpc::clock::Clock;
 use regent_rpc::pb::raft::RenewRequest;
@@ -17,29 +17,30 @@ use tonic::Code;
 
 use crate::error_status;
 use crate::leadership::Leadership;
-use crate::peers::Peers;
-use crate::sessions::{EntryProposer, Merger, RenewError, RenewalSink};
+use crate::peers::PeerConnections;
+use crate::sessions::{EntryProposer, RenewError, RenewalMerger, RenewalSink};
 
 /// Proposes merged renewals on this node.
-pub struct RenewalEntries {
+pub struct RenewalProposer {
     /// Raft.
     pub consensus: regent_raft::Consensus,
     /// For the entry's wall time.
     pub clock: Arc<dyn Clock>,
     /// For what every member can read.
-    pub state: Arc<RwLock<State>>,
+    pub state: Arc<RwLock<ReplicatedState>>,
 }
 
-impl EntryProposer for RenewalEntries {
+impl EntryProposer for RenewalProposer {
     fn propose_renewals(
         &self,
-        renewals: Vec<FullRenewal>,
+        renewals: Vec<RenewalWithReport>,
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Vec<RenewalOutcome>, RenewError>> {
         let level = self.state.read().cluster().feature_level;
-        let command = Command::renew(&renewals, level);
-        let entry = Entry::at_level(level, self.clock.wall(), Principal::cluster(), None, &command)
-            .encode();
+        let command = StateCommand::renew(&renewals, level);
+        let entry =
+            CommandEntry::at_level(level, self.clock.wall(), Principal::cluster(), None, &command)
+                .encode();
         let consensus = self.consensus.clone();
         async move {
             match consensus.propose(entry.into(), deadline).await {
@@ -59,30 +60,30 @@ impl EntryProposer for RenewalEntries {
 }
 
 /// Takes a node's batch to the leader.
-pub struct RenewalRoute {
+pub struct RenewalForwarder {
     /// Where the leader is.
     pub leadership: Leadership,
     /// Channels to it.
-    pub peers: Arc<Peers>,
+    pub peers: Arc<PeerConnections>,
     /// For when it is this node.
-    pub merger: Merger,
+    pub merger: RenewalMerger,
 }
 
 /// An empty list takes no bytes.
-fn encoded(list: &[impl serde::Serialize]) -> Vec<u8> {
+fn encode_list(list: &[impl serde::Serialize]) -> Vec<u8> {
     match list.is_empty() {
         true => Vec::new(),
         false => postcard::to_stdvec(list).expect("reports are numbers and names"),
     }
 }
 
-impl RenewalSink for RenewalRoute {
+impl RenewalSink for RenewalForwarder {
     fn renew_batch(
         &self,
-        renewals: Vec<FullRenewal>,
+        renewals: Vec<RenewalWithReport>,
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Vec<RenewalOutcome>, RenewError>> {
-        let leader = match self.leadership.now() {
+        let leader = match self.leadership.current_leader() {
             Some(leader) => leader,
             None => {
                 return async { Err(RenewError::NotProposed("there is no leader".into())) }.boxed();
@@ -94,12 +95,12 @@ impl RenewalSink for RenewalRoute {
         }
         let client = self.peers.peer(leader.node, &leader.address);
         let count = renewals.len();
-        let promises = encoded(&FullRenewal::promises(&renewals));
-        let (renewals, reports) = FullRenewal::split(&renewals);
+        let promises = encode_list(&RenewalWithReport::promises(&renewals));
+        let (renewals, reports) = RenewalWithReport::split(&renewals);
         let bytes = postcard::to_stdvec(&renewals).expect("renewals are plain numbers");
         let request = RenewRequest {
             renewals: bytes.into(),
-            reports: encoded(&reports).into(),
+            reports: encode_list(&reports).into(),
             promises: promises.into(),
         };
         let request = self.peers.request(request, deadline);
@@ -107,7 +108,7 @@ impl RenewalSink for RenewalRoute {
             let mut client = client.map_err(|bad| RenewError::NotProposed(bad.to_string()))?;
             let answer = match client.renew(request).await {
                 Ok(answer) => answer.into_inner(),
-                Err(status) if error_status::not_leader(&status).is_some() => {
+                Err(status) if error_status::leader_hint(&status).is_some() => {
                     return Err(RenewError::NotProposed(status.message().to_owned()));
                 }
                 Err(status) if status.code() == Code::ResourceExhausted => {

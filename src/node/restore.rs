@@ -14,20 +14,20 @@ use std::time::Duration;
 
 use regent_core::authz::Principal;
 use regent_core::id::{Incarnation, NodeId, Revision};
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 use regent_core::state::audit::AuditLog;
 use regent_core::state::snapshot::SnapshotError;
 use regent_raft::ConsensusConfig;
-use regent_raft::api::Member;
-use regent_raft::offline::{FoundError, Holding, NewLife};
+use regent_raft::api::RaftMember;
+use regent_raft::offline::{BootstrapError, NewIncarnation, OfflineState};
 use regent_raft::store::identity as disk;
 use regent_raft::store::real_disk::RealDisk;
 use regent_rpc::clock::{Clock as _, SystemClock};
 
-use crate::backup::{BackupError, ChainError, Coverage, Reader};
+use crate::backup::{AuditCoverage, BackupError, ChainError, StateBackupReader};
 use crate::config::NodeConfig;
-use crate::history::Import;
-use crate::identity::{self, IdentityError, random};
+use crate::history::HistoryImport;
+use crate::identity::{self, ProcessIdentityError, random_nonzero};
 
 /// What to restore, and as what.
 #[derive(Clone, Debug)]
@@ -51,7 +51,7 @@ pub struct RestoreOptions {
 
 /// The parts of a backup that a restore takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Parts {
+pub enum RestoreScope {
     /// The state and all audit records.
     All,
     /// The state, with the newest audit records. The older ones are not read.
@@ -82,11 +82,11 @@ pub struct RestoreReport {
     pub grants_held_ms: u64,
     /// How long a ttl a holder of before may have, as far as is known, in milliseconds: a shorter wait
     /// is a risk.
-    pub owed_ms: u64,
+    pub outstanding_ttl_ms: u64,
     /// Elections whose holder is void.
     pub held_elections: usize,
     /// The audit records that the new cluster has.
-    pub audit: Coverage,
+    pub audit: AuditCoverage,
     /// Whether anything was written.
     pub written: bool,
 }
@@ -125,16 +125,18 @@ pub enum RestoreError {
     #[error("cannot write the audit log")]
     History(#[source] io::Error),
     /// The backup is of another cluster.
-    #[error("the backup is of cluster {found:?}, but the configuration is for cluster {wanted:?}")]
+    #[error(
+        "the backup is of cluster {found:?}, but the configuration is for cluster {configured:?}"
+    )]
     OtherCluster {
         /// Whose it is.
         found: String,
         /// What was configured.
-        wanted: String,
+        configured: String,
     },
     /// The node id was given out before.
     #[error(
-        "coordinator id {node} was already used in the old cluster; set node_id to {least} or \
+        "coordinator id {node} was already used in the old cluster; set node_id to {lowest_unused} or \
          higher and issue a certificate for that id, so that old coordinators cannot mistake the \
          new one for one of their own"
     )]
@@ -142,7 +144,7 @@ pub enum RestoreError {
         /// What was configured.
         node: NodeId,
         /// What would do.
-        least: u64,
+        lowest_unused: u64,
     },
     /// The directory is in use or holds something.
     #[error(
@@ -153,10 +155,10 @@ pub enum RestoreError {
     NotEmpty(PathBuf),
     /// The directory could not be locked.
     #[error("cannot use the data directory")]
-    Identity(#[from] IdentityError),
+    Identity(#[from] ProcessIdentityError),
     /// Identity, snapshot or log could not be written.
     #[error("writing the restored state failed")]
-    Write(#[from] FoundError),
+    Write(#[from] BootstrapError),
 }
 
 /// Checks the backup and, unless `dry_run`, writes the first node of the new cluster.
@@ -166,7 +168,7 @@ pub enum RestoreError {
 pub async fn restore(options: &RestoreOptions) -> Result<RestoreReport, RestoreError> {
     let path = options.backup.clone();
     let file = File::open(&path).map_err(|source| RestoreError::Read { path, source })?;
-    restore_from(options, file, Parts::All).await
+    restore_from(options, file, RestoreScope::All).await
 }
 
 /// The same for a backup that the caller has read, and perhaps decrypted.
@@ -177,7 +179,7 @@ pub async fn restore_bytes(
     options: &RestoreOptions,
     bytes: &[u8],
 ) -> Result<RestoreReport, RestoreError> {
-    restore_from(options, bytes, Parts::All).await
+    restore_from(options, bytes, RestoreScope::All).await
 }
 
 /// The same for a stream, which is read once. Reads and writes block the calling thread.
@@ -187,14 +189,14 @@ pub async fn restore_bytes(
 pub async fn restore_from(
     options: &RestoreOptions,
     backup: impl Read,
-    parts: Parts,
+    parts: RestoreScope,
 ) -> Result<RestoreReport, RestoreError> {
-    let unusable = |error| unusable(&options.backup, error);
+    let unusable = |error| to_restore_error(&options.backup, error);
     let (snapshot, reader) =
-        Reader::open(BufReader::new(backup)).map_err(|it| unusable(it.into()))?;
-    let state = State::decode_snapshot(&snapshot)
+        StateBackupReader::open(BufReader::new(backup)).map_err(|it| unusable(it.into()))?;
+    let state = ReplicatedState::decode_snapshot(&snapshot)
         .map_err(|source| RestoreError::Damaged { path: options.backup.clone(), source })?;
-    let older = (parts == Parts::All).then_some(reader);
+    let older = (parts == RestoreScope::All).then_some(reader);
     let mut report = plan(options, &state)?;
     if options.dry_run {
         if let Some(older) = older {
@@ -205,28 +207,30 @@ pub async fn restore_from(
     let (config, dir) = (&options.config, &options.config.data_dir);
     let _lock = identity::lock(dir)?;
     // Another restore may have finished between the check and the lock. Its files must stay.
-    if dir.join(disk::NAME).exists() {
+    if dir.join(disk::IDENTITY_FILE).exists() {
         return Err(RestoreError::NotEmpty(dir.clone()));
     }
-    let own = disk::Identity::new(&config.cluster, config.node_id, random());
+    let own = disk::DiskIdentity::new(&config.cluster, config.node_id, random_nonzero());
     // No node starts on this identity, so none starts on the history of an interrupted restore.
-    let making = disk::Identity { log: disk::LogState::Making, ..own.clone() };
-    disk::write_identity(&RealDisk, dir, &making).map_err(FoundError::from)?;
+    let making = disk::DiskIdentity { log: disk::LogCreationState::Making, ..own.clone() };
+    disk::write_identity(&RealDisk, dir, &making).map_err(BootstrapError::from)?;
     report.audit = write_history(config, state.audit(), older).map_err(|error| {
-        empty_again(config);
+        remove_partial_restore(config);
         match error {
             ImportError::Backup(error) => unusable(error),
             ImportError::Store(error) => RestoreError::History(error),
         }
     })?;
-    let life = new_life(config, report.to, options.hold, &options.reason, &options.by);
+    let life = new_incarnation(config, report.to, options.hold, &options.reason, &options.by);
     let settings = ConsensusConfig::new(config.node_id, config.raft_dir(), state.cluster().timing);
-    Holding::of_backup(state).found(&life, dir, own, &settings, Arc::new(RealDisk)).await?;
+    OfflineState::from_backup(state)
+        .bootstrap(&life, dir, own, &settings, Arc::new(RealDisk))
+        .await?;
     report.written = true;
     Ok(report)
 }
 
-fn unusable(path: &Path, error: BackupError) -> RestoreError {
+fn to_restore_error(path: &Path, error: BackupError) -> RestoreError {
     let path = path.to_owned();
     match error {
         BackupError::Io(source) => RestoreError::Read { path, source },
@@ -246,13 +250,13 @@ enum ImportError {
 fn write_history(
     config: &NodeConfig,
     window: &AuditLog,
-    older: Option<Reader<impl Read>>,
-) -> Result<Coverage, ImportError> {
-    let mut import = Import::new(&config.history_dir())?;
+    older: Option<StateBackupReader<impl Read>>,
+) -> Result<AuditCoverage, ImportError> {
+    let mut import = HistoryImport::new(&config.history_dir())?;
     let mut store = |record| import.add(record).map_err(ImportError::Store);
     let coverage = match older {
         Some(older) => older.read_chain(window, &mut store)?,
-        None => Coverage::of_window(window),
+        None => AuditCoverage::of_window(window),
     };
     window.records().try_for_each(|record| store((**record).clone()))?;
     import.finish(coverage.kept_from)?;
@@ -260,32 +264,35 @@ fn write_history(
 }
 
 /// Removes the files of a refused restore, so that the next one finds an empty directory.
-fn empty_again(config: &NodeConfig) {
+fn remove_partial_restore(config: &NodeConfig) {
     // Errors are ignored: the next restore refuses a directory that is not empty.
     let _ = fs::remove_dir_all(config.history_dir());
-    for name in [disk::NAME, identity::LOCK] {
+    for name in [disk::IDENTITY_FILE, identity::LOCK] {
         let _ = fs::remove_file(config.data_dir.join(name));
     }
 }
 
 /// Checks that the node of `options` may begin a new cluster from `state`.
-fn plan(options: &RestoreOptions, state: &State) -> Result<RestoreReport, RestoreError> {
+fn plan(options: &RestoreOptions, state: &ReplicatedState) -> Result<RestoreReport, RestoreError> {
     let config = &options.config;
     let row = state.cluster();
     if row.name != config.cluster {
         return Err(RestoreError::OtherCluster {
             found: row.name.clone(),
-            wanted: config.cluster.clone(),
+            configured: config.cluster.clone(),
         });
     }
     if config.node_id <= row.highest_node {
-        let least = row.highest_node.0 + 1;
-        return Err(RestoreError::UsedId { node: config.node_id, least });
+        let lowest_unused = row.highest_node.0 + 1;
+        return Err(RestoreError::UsedId { node: config.node_id, lowest_unused });
     }
     if !is_empty(&config.data_dir) {
         return Err(RestoreError::NotEmpty(config.data_dir.clone()));
     }
-    let to = Incarnation { counter: row.incarnation.counter.max(options.above) + 1, id: random() };
+    let to = Incarnation {
+        counter: row.incarnation.counter.max(options.above) + 1,
+        id: random_nonzero(),
+    };
     Ok(RestoreReport {
         cluster: row.name.clone(),
         revision: state.revision(),
@@ -295,46 +302,46 @@ fn plan(options: &RestoreOptions, state: &State) -> Result<RestoreReport, Restor
         services: state.services().keys().map(ToString::to_string).collect(),
         sessions: state.sessions().len(),
         longest_ttl_ms: state.longest_ttl_ms(),
-        grants_held_ms: hold_ms(state, options.hold),
-        owed_ms: owed_ms(state),
+        grants_held_ms: grant_delay_ms(state, options.hold),
+        outstanding_ttl_ms: outstanding_ttl_ms(state),
         held_elections: state.elections().values().filter(|e| e.holder.is_some()).count(),
-        audit: Coverage::of_window(state.audit()),
+        audit: AuditCoverage::of_window(state.audit()),
         written: false,
     })
 }
 
 /// How `config`'s node goes on alone.
-pub(crate) fn new_life(
+pub(crate) fn new_incarnation(
     config: &NodeConfig,
     incarnation: Incarnation,
     hold: Option<Duration>,
     reason: &str,
     by: &Principal,
-) -> NewLife {
+) -> NewIncarnation {
     let or = |advertised: &String, listened: &String| match advertised.is_empty() {
         true => listened.clone(),
         false => advertised.clone(),
     };
     let own = config.initial_members.iter().find(|m| m.id == config.node_id);
     let member = match own {
-        Some(m) => Member {
+        Some(m) => RaftMember {
             address: m.address.clone(),
             http_address: m.http_address.clone(),
             locality: m.locality.clone().into(),
             label: m.label.clone(),
         },
-        None => Member {
+        None => RaftMember {
             address: or(&config.advertise.grpc, &config.listen.grpc),
             http_address: or(&config.advertise.http, &config.listen.http),
             locality: config.locality.clone().into(),
             label: config.label.clone(),
         },
     };
-    NewLife {
+    NewIncarnation {
         node: config.node_id,
         member,
         incarnation,
-        hold_ms: hold.map(millis),
+        old_lease_ttl_ms: hold.map(millis),
         reason: reason.to_owned(),
         by: by.clone(),
         at: SystemClock.wall(),
@@ -346,14 +353,14 @@ fn millis(duration: Duration) -> u64 {
 }
 
 /// How long a ttl the new life waits out: what the operator says, else what the state knows.
-pub(crate) fn hold_ms(state: &State, said: Option<Duration>) -> u64 {
-    said.map_or_else(|| state.hold_for_next_life_ms(), millis)
+pub(crate) fn grant_delay_ms(state: &ReplicatedState, requested: Option<Duration>) -> u64 {
+    requested.map_or_else(|| state.restore_grant_delay_ms(), millis)
 }
 
 /// How long a ttl a holder of before may have, as far as the state knows: of its own life, or of the
 /// one before that it was still waiting for.
-pub(crate) fn owed_ms(state: &State) -> u64 {
-    state.longest_ttl_ms().max(state.grants_held_ms())
+pub(crate) fn outstanding_ttl_ms(state: &ReplicatedState) -> u64 {
+    state.longest_ttl_ms().max(state.grant_delay_ms())
 }
 
 /// Whether nothing of a node is in `dir`.

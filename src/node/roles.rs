@@ -11,9 +11,9 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use regent_core::command::{Command, RoleCommand, Scope};
-use regent_core::decide::Roles;
-use regent_core::decide::roles::{Touched, View};
+use regent_core::command::{EntryScope, RoleCommand, StateCommand};
+use regent_core::decide::RoleDecider;
+use regent_core::decide::roles::{ChangedServices, LeaderView};
 use regent_core::id::ServiceName;
 use regent_core::reply::Reply;
 use tokio::time::{Instant, timeout_at};
@@ -21,44 +21,44 @@ use tokio::time::{Instant, timeout_at};
 use crate::context::NodeContext;
 
 /// Between two looks unless all services rest: time alone decides some things (a silence, a deadline).
-const LOOK: Duration = Duration::from_millis(20);
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(20);
 /// A service whose proposal was rejected or lost rests for this long: the same one again would fare
 /// no better, and must not fill the log.
-const REST: Duration = Duration::from_millis(100);
+const PROPOSAL_BACKOFF: Duration = Duration::from_millis(100);
 /// With more services than this, the leader pauses after each look.
-const MANY: usize = 50;
+const LARGE_FLEET_SERVICES: usize = 50;
 /// How often a leader that has not caught up tries again.
-const CATCH_UP_AGAIN: Duration = Duration::from_millis(20);
+const CATCH_UP_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Proposals under way, by service.
 #[derive(Default)]
-struct UnderWay {
+struct PendingProposals {
     work: FuturesUnordered<BoxFuture<'static, (ServiceName, bool)>>,
     busy: BTreeSet<ServiceName>,
-    resting: BTreeMap<ServiceName, Instant>,
+    backoff_until: BTreeMap<ServiceName, Instant>,
 }
 
-impl UnderWay {
+impl PendingProposals {
     fn is_free(&mut self, service: &ServiceName) -> bool {
         let now = Instant::now();
-        self.resting.retain(|_, until| *until > now);
-        !self.busy.contains(service) && !self.resting.contains_key(service)
+        self.backoff_until.retain(|_, until| *until > now);
+        !self.busy.contains(service) && !self.backoff_until.contains_key(service)
     }
 
     /// Drives the proposals for this long.
-    async fn go_on(&mut self, time: Duration) {
+    async fn poll_for(&mut self, time: Duration) {
         let until = Instant::now() + time;
-        while let Ok(Some((service, well))) = timeout_at(until, self.work.next()).await {
-            self.done(service, well);
+        while let Ok(Some((service, succeeded))) = timeout_at(until, self.work.next()).await {
+            self.record_finished(service, succeeded);
         }
         tokio::time::sleep_until(until).await;
     }
 
     /// A service's proposals are done; whether all took effect.
-    fn done(&mut self, service: ServiceName, well: bool) {
+    fn record_finished(&mut self, service: ServiceName, succeeded: bool) {
         self.busy.remove(&service);
-        if !well {
-            self.resting.insert(service, Instant::now() + REST);
+        if !succeeded {
+            self.backoff_until.insert(service, Instant::now() + PROPOSAL_BACKOFF);
         }
     }
 }
@@ -67,22 +67,23 @@ impl NodeContext {
     /// Runs the duty until the node stops.
     pub async fn lead_roles_forever(self: Arc<Self>) {
         let hooks = &self.config.hooks;
-        let mut roles = Roles::with_hook((!hooks.fence.is_empty()).then_some(hooks.timeout_ms));
+        let mut roles =
+            RoleDecider::with_fence_hook((!hooks.fence.is_empty()).then_some(hooks.timeout_ms));
         loop {
             self.observations.close();
-            self.reports.clear();
+            self.role_reports.clear();
             // Told that it does not lead, the decider forgets what it remembered.
-            self.look(&mut roles, None);
-            self.leadership.other_than_term(None).await;
+            self.reconcile_roles(&mut roles, None);
+            self.leadership.wait_for_term_change(None).await;
             let term = self.leadership.status().term;
             if !self.may_lead_roles(term).await {
-                tokio::time::sleep(CATCH_UP_AGAIN).await;
+                tokio::time::sleep(CATCH_UP_RETRY_INTERVAL).await;
                 continue;
             }
             self.observations.open();
             tokio::select! {
                 () = self.clone().lead_roles(term, &mut roles) => {}
-                () = self.leadership.other_than_term(Some(term)) => {}
+                () = self.leadership.wait_for_term_change(Some(term)) => {}
             }
         }
     }
@@ -91,34 +92,34 @@ impl NodeContext {
         self.catch_up(term).await && self.state.read().cluster().is_bootstrapped()
     }
 
-    async fn lead_roles(self: Arc<Self>, term: u64, roles: &mut Roles) {
-        let (mut under_way, mut was_idle) = (UnderWay::default(), false);
+    async fn lead_roles(self: Arc<Self>, term: u64, roles: &mut RoleDecider) {
+        let (mut pending, mut was_idle) = (PendingProposals::default(), false);
         loop {
             // No agent of any service was ever started: nothing can be due.
             let count = self.state.read().roles().len();
-            let idle = count == 0 && under_way.busy.is_empty();
+            let idle = count == 0 && pending.busy.is_empty();
             // The last service may have gone since the last look.
             if !std::mem::replace(&mut was_idle, idle) || !idle {
                 let began = Instant::now();
-                let commands = self.look(roles, Some(term));
-                self.begin(&mut under_way, commands);
+                let commands = self.reconcile_roles(roles, Some(term));
+                self.start_proposals(&mut pending, commands);
                 // When hundreds of services change, each look must serve many of their events.
-                if count > MANY {
-                    under_way.go_on(LOOK.min(4 * began.elapsed())).await;
+                if count > LARGE_FLEET_SERVICES {
+                    pending.poll_for(RECONCILE_INTERVAL.min(4 * began.elapsed())).await;
                 }
             }
-            let rest = Duration::from_micros(roles.next_look(self.clock.now()).0);
+            let rest = Duration::from_micros(roles.time_to_next_pass(self.clock.now()).0);
             tokio::select! {
                 () = self.service_rows.roles_changed() => {}
                 () = self.observations.changed(), if !idle => {}
-                Some((service, well)) = under_way.work.next() => under_way.done(service, well),
-                () = tokio::time::sleep(rest.max(LOOK)), if !idle => {}
+                Some((service, succeeded)) = pending.work.next() => pending.record_finished(service, succeeded),
+                () = tokio::time::sleep(rest.max(RECONCILE_INTERVAL)), if !idle => {}
             }
         }
     }
 
     /// One look. What the decider says is logged once, and kept for `regent explain`.
-    fn look(&self, roles: &mut Roles, term: Option<u64>) -> Vec<Command> {
+    fn reconcile_roles(&self, roles: &mut RoleDecider, term: Option<u64>) -> Vec<StateCommand> {
         let wall = self.clock.wall();
         let decision = {
             // The state is locked before the facts, as everywhere.
@@ -127,28 +128,32 @@ impl NodeContext {
             let (skew, now) = (self.comparison.skew(), self.clock.now());
             let (touched, exists) = (self.service_rows.take_touched(), state.services());
             let is_gone = |name| !exists.contains_key::<ServiceName>(name);
-            if !matches!(&touched, Touched::Only(names) if !names.iter().any(is_gone)) {
-                self.reports.keep_only(|service| exists.contains_key(service));
+            if !matches!(&touched, ChangedServices::Only(names) if !names.iter().any(is_gone)) {
+                self.role_reports.keep_only(|service| exists.contains_key(service));
             }
-            roles.decide_after(
-                &View { state: &state, facts: &facts, term, skew, now, wall },
+            roles.decide_incrementally(
+                &LeaderView { state: &state, facts: &facts, term, skew, now, wall },
                 touched,
             )
         };
-        if !decision.calls.is_empty() {
-            self.call_agents(&decision.calls);
+        if !decision.services_to_wake.is_empty() {
+            self.wake_agents(&decision.services_to_wake);
         }
-        self.reports.set_verdicts(roles.verdict_counts().collect());
-        for line in self.reports.take(decision.report, wall) {
+        self.role_reports.set_verdicts(roles.verdict_counts().collect());
+        for line in self.role_reports.record_lines(decision.report, wall) {
             tracing::info!(acted = line.acted, "{line}");
         }
         decision.commands
     }
 
-    fn begin(self: &Arc<Self>, under_way: &mut UnderWay, commands: Vec<Command>) {
-        let mut by_service: BTreeMap<ServiceName, Vec<Command>> = BTreeMap::new();
+    fn start_proposals(
+        self: &Arc<Self>,
+        pending: &mut PendingProposals,
+        commands: Vec<StateCommand>,
+    ) {
+        let mut by_service: BTreeMap<ServiceName, Vec<StateCommand>> = BTreeMap::new();
         for command in commands {
-            let Scope::Service(service) = command.scope() else {
+            let EntryScope::Service(service) = command.scope() else {
                 tracing::error!(
                     "internal error: a step of a failover or switchover specifies no service, and \
                      was skipped; report this as a bug"
@@ -159,28 +164,32 @@ impl NodeContext {
         }
         for (service, commands) in by_service {
             // What is left out is decided again once this service's turn has come.
-            if !under_way.is_free(&service) {
+            if !pending.is_free(&service) {
                 continue;
             }
-            under_way.busy.insert(service.clone());
+            pending.busy.insert(service.clone());
             let context = self.clone();
-            under_way.work.push(Box::pin(async move {
-                let well = context.propose_role(&service, commands).await;
-                (service, well)
+            pending.work.push(Box::pin(async move {
+                let succeeded = context.propose_role(&service, commands).await;
+                (service, succeeded)
             }));
         }
     }
 
     /// Proposes one after the other; stops at the first that does not take effect, because what
     /// follows was decided in the belief that it does.
-    async fn propose_role(self: &Arc<Self>, service: &ServiceName, commands: Vec<Command>) -> bool {
+    async fn propose_role(
+        self: &Arc<Self>,
+        service: &ServiceName,
+        commands: Vec<StateCommand>,
+    ) -> bool {
         for command in commands {
             regent_faults::reach("before", &command);
             let reply = self.propose_as_cluster(&command).await;
             regent_faults::reach("after", &command);
             match reply {
                 Some(Reply::Rejected(why)) => {
-                    if self.reports.refuse(service, Some(why.to_string())) {
+                    if self.role_reports.set_rejection(service, Some(why.to_string())) {
                         tracing::info!(
                             %service,
                             %why,
@@ -188,7 +197,7 @@ impl NodeContext {
                              for this service"
                         );
                     }
-                    self.summaries.lock().refused(
+                    self.summaries.lock().record_refusal(
                         service,
                         why.to_string().into(),
                         self.clock.now(),
@@ -196,15 +205,15 @@ impl NodeContext {
                     return false;
                 }
                 Some(Reply::Done { revision })
-                    if matches!(command, Command::Role(_, RoleCommand::BeginHook { .. })) =>
+                    if matches!(command, StateCommand::Role(_, RoleCommand::BeginHook { .. })) =>
                 {
-                    regent_tasks::spawn(self.clone().switch_off(service.clone(), revision));
+                    regent_tasks::spawn(self.clone().run_fence_hook(service.clone(), revision));
                 }
                 Some(_) => {}
                 None => return false,
             }
         }
-        self.reports.refuse(service, None);
+        self.role_reports.set_rejection(service, None);
         true
     }
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use regent_core::decide::Expiry;
+use regent_core::decide::ExpiryDecider;
 use regent_core::id::NodeId;
 use regent_raft::store::real_disk::RealDisk;
 use regent_raft::{Consensus, ConsensusConfig, StartError};
@@ -29,41 +29,45 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::admission::Admission;
-use crate::agents::{ObservationStore, Relay, Reports, ServiceRows};
-use crate::audit::Exports;
-use crate::clocks::{NodeBelief, NodeClocks};
-use crate::compare::Comparison;
+use crate::agents::{DecisionReports, ObservationStore, Relay, ServiceRows};
+use crate::audit::AuditExports;
+use crate::background_tasks::BackgroundTasks;
+use crate::clocks::{LeaseClocks, WatchLiveness};
+use crate::compare::PeerComparison;
 use crate::config::{ConfigError, NodeConfig};
 use crate::context::NodeContext;
-use crate::duties::Duties;
 use crate::files;
 use crate::history::{History, HistoryConfig};
 use crate::http::process::watch_process;
-use crate::http::server::{Plaintext, PlaintextExposed, Verified, refuse_plaintext, serve_within};
-use crate::http::{Health, Metrics, monitor};
-use crate::identity::{Identity, IdentityError};
+use crate::http::server::{
+    MutualTls, Plaintext, PlaintextExposed, refuse_plaintext, serve_with_limit,
+};
+use crate::http::{CoordinatorHealth, Metrics, monitor};
+use crate::identity::{ProcessIdentity, ProcessIdentityError};
 use crate::leadership::Leadership;
-use crate::members::Additions;
-use crate::peers::Peers;
+use crate::members::PendingAdditions;
+use crate::peers::PeerConnections;
 use crate::propose::Proposer;
-use crate::reads::Reads;
-use crate::refusals::Refusals;
-use crate::renewals::{RenewalEntries, RenewalRoute};
+use crate::reads::ReadBarrier;
+use crate::refusals::RefusalBuffer;
+use crate::renewals::{RenewalForwarder, RenewalProposer};
 use crate::routes::RouteHub;
-use crate::rpc::guard::Inflight;
-use crate::sessions::{Keeper, KeeperConfig, KeeperParts, Merger, half_tick};
-use crate::sink::FanOut;
-use crate::start::Start;
+use crate::rpc::guard::InflightRequests;
+use crate::sessions::{
+    CollectorConfig, CollectorDependencies, RenewalCollector, RenewalMerger, half_tick,
+};
+use crate::sink::AppliedEntryFanOut;
+use crate::start::CoordinatorStart;
 use crate::transport::GrpcTransport;
 use crate::volume;
-use crate::watch::{Hub, HubConfig};
+use crate::watch::{WatchHub, WatchHubConfig};
 
 /// Longest time for handing leadership over when stopping.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest time for requests under way to finish when stopping.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connections that stay open after that (streams of nodes and watchers) are cut.
-const CUT_AFTER: Duration = Duration::from_millis(200);
+const CONNECTION_CLOSE_GRACE: Duration = Duration::from_millis(200);
 
 /// Why a node did not start, or stopped by itself.
 #[derive(Debug, thiserror::Error)]
@@ -89,7 +93,7 @@ pub enum RunError {
     },
     /// The data directory.
     #[error("cannot use the data directory")]
-    Identity(#[from] IdentityError),
+    Identity(#[from] ProcessIdentityError),
     /// A port.
     #[error("cannot listen on {address}")]
     Listen {
@@ -111,7 +115,7 @@ pub enum RunError {
 }
 
 /// A running node.
-pub struct Node {
+pub struct RunningCoordinator {
     context: Arc<NodeContext>,
     grpc: SocketAddr,
     http: SocketAddr,
@@ -120,7 +124,7 @@ pub struct Node {
     fatal: watch::Receiver<Option<String>>,
     server: JoinHandle<()>,
     http_server: JoinHandle<()>,
-    _identity: Identity,
+    _identity: ProcessIdentity,
 }
 
 /// Runs a node until `shutdown` completes, then drains it.
@@ -128,7 +132,7 @@ pub struct Node {
 /// # Errors
 /// [`RunError`] when it could not start, or had to stop by itself.
 pub async fn run(config: NodeConfig, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
-    let mut node = Node::start(config).await?;
+    let mut node = RunningCoordinator::start(config).await?;
     regent_rpc::notify::ready();
     tokio::select! {
         why = node.failed() => {
@@ -142,7 +146,7 @@ pub async fn run(config: NodeConfig, shutdown: impl Future<Output = ()>) -> Resu
     }
 }
 
-impl Node {
+impl RunningCoordinator {
     /// Starts a node on the ports of its configuration. Returns once it serves; it may still be
     /// without a leader ([`Node::ready`] waits for that).
     ///
@@ -173,43 +177,43 @@ impl Node {
         grpc: TcpListener,
         http: TcpListener,
     ) -> Result<Self, RunError> {
-        refuse_plaintext(local(&http)?, config.listen.http_plaintext)?;
+        refuse_plaintext(local_address(&http)?, config.listen.http_plaintext)?;
         let dns = crate::dns::open(&config).await?;
         let sentinel = open_sentinel(&config).await?;
         let probed = monitor::open(&config).await?;
         let tls = load_tls(&config)?;
-        let open = || Identity::open(&config.data_dir, config.node_id, &config.cluster);
+        let open = || ProcessIdentity::open(&config.data_dir, config.node_id, &config.cluster);
         let mut identity = volume::bind(&config.data_dir, config.volume_id.as_deref(), open)?;
         tracing::info!(
             node = %config.node_id, cluster = config.cluster, boot = identity.boot,
             disk = format!("{:016x}", identity.disk), version = regent_rpc::release::version(), "starting"
         );
-        let quarantined = identity.quarantined()?;
+        let quarantined = identity.quarantine_reason()?;
         let context = assemble(config, &identity, tls).await?;
         if let Some(why) = quarantined {
             context.admission.quarantine_self(why);
         }
         // Votes are not allowed yet; see `come_up`.
-        identity.note_log()?;
-        let (grpc_addr, http_addr) = (local(&grpc)?, local(&http)?);
+        identity.mark_log_created()?;
+        let (grpc_addr, http_addr) = (local_address(&grpc)?, local_address(&http)?);
         let (stop, stopped) = watch::channel(false);
-        begin(&context);
-        monitor::begin(&context, probed, stopped.clone());
-        crate::routes::sentinel::begin(&context, sentinel);
+        spawn_background_tasks(&context);
+        monitor::spawn_server(&context, probed, stopped.clone());
+        crate::routes::sentinel::spawn_server(&context, sentinel);
         let dns_addr = dns.as_ref().map(|dns| dns.address);
         if let Some(dns) = dns {
-            crate::dns::begin(&context, dns);
+            crate::dns::spawn_server(&context, dns);
         }
         let (metrics, health) = (context.metrics.clone(), context.health.clone());
         let http_stop = stopped.clone();
         let plaintext = context.config.listen.http_plaintext;
-        let verified = Verified(context.tls.clone());
-        let most = context.budget.http;
+        let verified = MutualTls(context.tls.clone());
+        let most = context.connection_budget.http;
         let http = regent_tasks::spawn(async move {
             let served = if plaintext {
-                serve_within(most, http, Plaintext, metrics, health, http_stop).await
+                serve_with_limit(most, http, Plaintext, metrics, health, http_stop).await
             } else {
-                serve_within(most, http, verified, metrics, health, http_stop).await
+                serve_with_limit(most, http, verified, metrics, health, http_stop).await
             };
             if let Err(error) = served {
                 tracing::error!(
@@ -219,19 +223,19 @@ impl Node {
             }
         });
         let (reporter, grpc_health) = tonic_health::server::health_reporter();
-        let duties = context.duties.clone();
+        let duties = context.background_tasks.clone();
         let watched = context.clone();
         duties.spawn("health", async move { watched.report_health(reporter).await });
         let proving = context.clone();
-        duties.spawn("majority", async move { proving.prove_majority().await });
+        duties.spawn("majority", async move { proving.monitor_majority().await });
         let served = crate::server::serve(context.clone(), grpc_health, grpc, stopped);
         let lost = duties.clone();
-        let server = regent_tasks::spawn(duties.guarded("gRPC port", async move {
+        let server = regent_tasks::spawn(duties.supervised("gRPC port", async move {
             if let Err(error) = served.await {
                 lost.fail(format!("the gRPC server failed: {error}"));
             }
         }));
-        duties.spawn_once("coming up", crate::come_up::come_up(context.clone()));
+        duties.spawn_once("coming up", crate::startup_admission::become_ready(context.clone()));
         Ok(Self {
             context,
             grpc: grpc_addr,
@@ -239,7 +243,7 @@ impl Node {
             dns: dns_addr,
             http_server: http,
             stop,
-            fatal: duties.fatal(),
+            fatal: duties.watch_fatal_error(),
             server,
             _identity: identity,
         })
@@ -298,7 +302,7 @@ impl Node {
             "stopping: transferring Raft leadership if held, then finishing open requests"
         );
         let others = context.leadership.status().members.iter().filter(|(_, _, v)| *v).count() > 1;
-        if context.leadership.is_here() && others {
+        if context.leadership.is_leader() && others {
             let handed = context.consensus.transfer_leader(context.successor());
             match tokio::time::timeout(TRANSFER_TIMEOUT, handed).await {
                 Ok(Ok(to)) => tracing::info!(%to, "transferred Raft leadership"),
@@ -310,7 +314,7 @@ impl Node {
         }
         context.stopping.store(true, Ordering::Relaxed);
         context.health.set("stopping", Some("the coordinator is stopping"));
-        context.hub.close();
+        context.watch_hub.close();
         context.service_rows.close();
         context.routes.close();
         let until = Instant::now() + FINISH_TIMEOUT;
@@ -318,27 +322,27 @@ impl Node {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         context.refusals.flush_last(&context).await;
-        self.end(CUT_AFTER).await;
+        self.stop_tasks(CONNECTION_CLOSE_GRACE).await;
         tracing::info!("stopped");
     }
 
     /// Stops at once, as far as the log allows; nothing is handed over.
     pub async fn kill(self) {
-        self.end(Duration::ZERO).await;
+        self.stop_tasks(Duration::ZERO).await;
     }
 
-    async fn end(mut self, grace: Duration) {
-        self.context.duties.stop();
+    async fn stop_tasks(mut self, grace: Duration) {
+        self.context.background_tasks.mark_stopping();
         self.stop.send_replace(true);
         // Streams of nodes and watchers never end by themselves.
         let _ = tokio::time::timeout(grace, &mut self.server).await;
         self.server.abort();
         // It closes its port itself; cut off, it would leave the listener to a task of its own.
-        let _ = tokio::time::timeout(CUT_AFTER, &mut self.http_server).await;
+        let _ = tokio::time::timeout(CONNECTION_CLOSE_GRACE, &mut self.http_server).await;
         self.http_server.abort();
-        self.context.duties.abort();
+        self.context.background_tasks.abort();
         self.context.consensus.shutdown().await;
-        self.context.peers.keep_only(|_| false);
+        self.context.peers.retain_members(|_| false);
     }
 }
 
@@ -348,7 +352,7 @@ pub(crate) async fn listen(address: &str) -> Result<TcpListener, RunError> {
         .map_err(|source| RunError::Listen { address: address.to_owned(), source })
 }
 
-fn local(listener: &TcpListener) -> Result<SocketAddr, RunError> {
+fn local_address(listener: &TcpListener) -> Result<SocketAddr, RunError> {
     listener
         .local_addr()
         .map_err(|source| RunError::Listen { address: "an open port".into(), source })
@@ -385,32 +389,38 @@ pub fn load_tls(config: &NodeConfig) -> Result<Arc<Tls>, RunError> {
 /// Builds the parts and starts consensus, votes not allowed.
 async fn assemble(
     config: NodeConfig,
-    identity: &Identity,
+    identity: &ProcessIdentity,
     tls: Arc<Tls>,
 ) -> Result<Arc<NodeContext>, RunError> {
     let node = config.node_id;
     let timing = config.timing();
-    let duties = Duties::default();
+    let background_tasks = BackgroundTasks::default();
     let clock: Arc<dyn Clock> = Arc::new(SystemClock);
-    let start = Start { disk: identity.disk, boot: identity.boot, nonce: identity.nonce };
+    let start =
+        CoordinatorStart { disk: identity.disk, boot: identity.boot, nonce: identity.nonce };
     let metrics = Arc::new(Metrics::new());
     watch_process(&metrics);
-    let health = Health::starting();
-    let clocks = Arc::new(NodeClocks::new(clock.clone()));
-    let belief = Arc::new(NodeBelief { clocks: clocks.clone(), age: Default::default() });
-    let hub = Hub::start(HubConfig::for_node(node), belief.clone(), metrics.clone(), &duties);
-    let history = History::open(
+    let health = CoordinatorHealth::starting();
+    let clocks = Arc::new(LeaseClocks::new(clock.clone()));
+    let belief = Arc::new(WatchLiveness { clocks: clocks.clone(), age: Default::default() });
+    let watch_hub = WatchHub::start(
+        WatchHubConfig::for_node(node),
+        belief.clone(),
+        metrics.clone(),
+        &background_tasks,
+    );
+    let audit_history = History::open(
         HistoryConfig { dir: config.history_dir(), keep_records: config.audit.keep_records },
         metrics.clone(),
     );
-    let comparison = Arc::new(Comparison::default());
-    let expiry = Arc::new(Mutex::new(Expiry::new()));
-    let peers = Arc::new(Peers::new(tls.clone(), start));
+    let comparison = Arc::new(PeerComparison::default());
+    let expiry = Arc::new(Mutex::new(ExpiryDecider::new()));
+    let peers = Arc::new(PeerConnections::new(tls.clone(), start));
     let admission = Arc::new(Admission::new(node, start));
     let (service_rows, observations) =
         (Arc::new(ServiceRows::default()), Arc::new(ObservationStore::default()));
     let routes = Arc::new(RouteHub::new(belief.clone()));
-    let sink = FanOut {
+    let sink = AppliedEntryFanOut {
         routes: routes.clone(),
         service_rows: service_rows.clone(),
         observations: observations.clone(),
@@ -418,12 +428,12 @@ async fn assemble(
         clocks: clocks.clone(),
         expiry: expiry.clone(),
         comparison: comparison.clone(),
-        hub: hub.clone(),
-        history: history.clone(),
+        hub: watch_hub.clone(),
+        history: audit_history.clone(),
         peers: peers.clone(),
         admission: admission.clone(),
     };
-    if let Err(error) = RealDisk.keep_private(&config.raft_dir())
+    if let Err(error) = RealDisk.restrict_to_owner(&config.raft_dir())
         && error.kind() != std::io::ErrorKind::NotFound
     {
         tracing::warn!(
@@ -437,10 +447,10 @@ async fn assemble(
     let transport = GrpcTransport::new(peers.clone(), admission.clone());
     let consensus =
         Consensus::start(settings, Arc::new(transport), Arc::new(RealDisk), Arc::new(sink)).await?;
-    peers.set_held(consensus.held_at_start());
+    peers.set_held(consensus.position_at_start());
     let state = consensus.state();
 
-    let patience = Duration::from_millis(timing.elect_ms());
+    let patience = Duration::from_millis(timing.max_leaderless_ms());
     let leadership = Leadership::new(node, consensus.status(), patience);
     let proposer = Proposer::new(
         consensus.clone(),
@@ -449,61 +459,65 @@ async fn assemble(
         clock.clone(),
         comparison.disks.clone(),
     );
-    let reads = Reads::start(
+    let reads = ReadBarrier::start(
         consensus.clone(),
         leadership.clone(),
         peers.clone(),
         clock.clone(),
         (clocks.clone(), observations.clone()),
         metrics.clone(),
-        &duties,
+        &background_tasks,
     );
     let aged = reads.clone();
     // Set once, here.
     let _ = belief.age.set(Box::new(move || aged.age_ms()));
-    let entries =
-        RenewalEntries { consensus: consensus.clone(), clock: clock.clone(), state: state.clone() };
+    let entries = RenewalProposer {
+        consensus: consensus.clone(),
+        clock: clock.clone(),
+        state: state.clone(),
+    };
     let window = half_tick(timing.commit_tick_ms);
-    let merger = Merger::start(window, Arc::new(entries), metrics.clone(), &duties);
-    let route = RenewalRoute {
+    let renewal_merger =
+        RenewalMerger::start(window, Arc::new(entries), metrics.clone(), &background_tasks);
+    let route = RenewalForwarder {
         leadership: leadership.clone(),
         peers: peers.clone(),
-        merger: merger.clone(),
+        merger: renewal_merger.clone(),
     };
-    let refusals = Arc::new(Refusals::default());
+    let refusals = Arc::new(RefusalBuffer::default());
     let refused = refusals.clone();
-    let (told, start) = (leadership.clone(), peers.start().nonce.0);
+    let (leadership_view, start) = (leadership.clone(), peers.start().nonce.0);
     let face = move || {
-        let members = told.status().members;
+        let members = leadership_view.status().members;
         let voters = members.iter().filter(|(_, _, voter)| *voter).map(|(id, _, _)| id.0).collect();
         let node = node.0;
         NodeClock { node, nonce: start, voters, ..NodeClock::default() }
     };
-    let keeper = Keeper::start(
-        KeeperConfig::for_tick(timing.commit_tick_ms),
-        KeeperParts {
+    let renewer = RenewalCollector::start(
+        CollectorConfig::for_commit_tick(timing.commit_tick_ms),
+        CollectorDependencies {
             state: state.clone(),
             sink: Arc::new(route),
             clock: clock.clone(),
-            refused: Arc::new(move |who, session| {
-                let verb = regent_core::authz::Verb::Sessions;
+            on_refused: Arc::new(move |who, session| {
+                let verb = regent_core::authz::Permission::Sessions;
                 let resource = format!("session {session}");
                 refused.note(&who.to_string(), verb, &resource, "it belongs to another client");
             }),
-            face: Arc::new(face),
+            clock_reply_template: Arc::new(face),
             metrics: metrics.clone(),
         },
-        &duties,
+        &background_tasks,
     );
-    let limit = regent_rpc::files::raise_limit(files::ENOUGH);
-    let wanted = config.limits.max_connections as usize;
-    let others = config.dns.as_ref().map_or(0, |_| crate::dns::FILES)
-        + config.sentinel.as_ref().map_or(0, |_| crate::routes::sentinel::FILES)
-        + monitor::files(&config);
-    let budget = files::budget(limit, wanted, others);
-    files::warn_if_low(limit, wanted, budget);
+    let limit = regent_rpc::files::raise_limit(files::AMPLE_FILE_LIMIT);
+    let desired_connections = config.limits.max_connections as usize;
+    let others = config.dns.as_ref().map_or(0, |_| crate::dns::MAX_OPEN_FILES)
+        + config.sentinel.as_ref().map_or(0, |_| crate::routes::sentinel::FILE_BUDGET)
+        + monitor::file_budget(&config);
+    let connection_budget = files::connection_budget(limit, desired_connections, others);
+    files::warn_if_low(limit, desired_connections, connection_budget);
     let context = NodeContext {
-        budget,
+        connection_budget,
         node,
         boot: identity.boot,
         started: Instant::now(),
@@ -518,40 +532,40 @@ async fn assemble(
         admission,
         tls,
         refusals,
-        inflight: Arc::new(Inflight::new(config.limits.max_inflight as usize)),
+        inflight: Arc::new(InflightRequests::new(config.limits.max_inflight as usize)),
         comparison,
-        additions: Arc::new(Additions::default()),
-        keeper,
-        merger,
-        hub,
+        additions: Arc::new(PendingAdditions::default()),
+        renewer,
+        renewal_merger,
+        watch_hub,
         service_rows,
-        relay: Arc::new(Relay::default()),
+        observation_relay: Arc::new(Relay::default()),
         arrivals: Default::default(),
         settings_checks: Arc::default(),
         observations,
         routes,
         routers: Arc::default(),
-        reports: Reports::default(),
+        role_reports: DecisionReports::default(),
         summaries: Default::default(),
         doctor: Default::default(),
         delivery_problems: Default::default(),
-        history,
-        exports: Exports::default(),
+        audit_history,
+        audit_exports: AuditExports::default(),
         expiry,
         metrics,
         health,
-        duties,
+        background_tasks,
         stopping: AtomicBool::new(false),
         config,
     };
     let context = Arc::new(context);
-    crate::figures::show(&context);
+    crate::gauges::register_scrape_hook(&context);
     Ok(context)
 }
 
 /// Starts everything that runs for as long as the node does.
-fn begin(context: &Arc<NodeContext>) {
-    let duties = &context.duties;
+fn spawn_background_tasks(context: &Arc<NodeContext>) {
+    let duties = &context.background_tasks;
     duties.spawn("leader's work", context.clone().lead_forever());
     duties.spawn("leader's slow work", context.clone().lead_slowly_forever());
     duties.spawn("leader's work on roles", context.clone().lead_roles_forever());
@@ -562,16 +576,19 @@ fn begin(context: &Arc<NodeContext>) {
     duties.spawn("facts", context.clone().relay_forever());
     duties.spawn("routers awaited", context.clone().await_routers_forever());
     duties.spawn("routes", context.routes.clone().sweep_forever());
-    duties.spawn("fitness", context.clone().hear_fitness_forever());
-    duties.spawn("promises", context.clone().remember_promises());
-    duties.spawn("belief", context.clone().believe_forever());
+    duties.spawn("fitness", context.clone().receive_fitness_forever());
+    duties.spawn("promises", context.clone().track_acknowledgements());
+    duties.spawn("belief", context.clone().refresh_liveness_forever());
     duties.spawn("refusals", context.clone().flush_refusals_forever());
     // A node that was removed has nothing more to notice.
-    duties.spawn_once("removal", context.clone().notice_removal());
-    duties.spawn("leaders seen", crate::figures::watch_leaders(context.clone()));
-    duties.spawn("elections held", crate::figures::count_held(context.clone()));
+    duties.spawn_once("removal", context.clone().detect_removal());
+    duties.spawn("leaders seen", crate::gauges::count_leader_changes(context.clone()));
+    duties.spawn("elections held", crate::gauges::count_held_elections(context.clone()));
     duties.spawn("certificates", context.tls.clone().watch_files(WATCH_INTERVAL));
-    duties.spawn("history", context.history.clone().fill_forever(Arc::new(context.sources())));
+    duties.spawn(
+        "history",
+        context.audit_history.clone().fill_forever(Arc::new(context.audit_record_sources())),
+    );
     let compared = context.clone();
     duties.spawn("comparison", async move {
         let why = compared.clone().compare_forever().await;
@@ -583,16 +600,16 @@ fn begin(context: &Arc<NodeContext>) {
         compared.consensus.set_votes_allowed(false);
         compared.metrics.state_hash_mismatch.set(1);
         compared.health.set_dead(&why);
-        compared.duties.fail(why);
+        compared.background_tasks.fail(why);
     });
     let watched = context.clone();
     duties.spawn("consensus", async move {
         let why = watched.watch_consensus().await;
-        watched.duties.fail(why);
+        watched.background_tasks.fail(why);
     });
     let quarantined = context.clone();
     duties.spawn("quarantine", async move {
-        let why = quarantined.keep_quarantine().await;
-        quarantined.duties.fail(why);
+        let why = quarantined.enforce_quarantine().await;
+        quarantined.background_tasks.fail(why);
     });
 }

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use regent_rpc::limits::{
     AGENT_KEEPALIVE_INTERVAL, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MAX_AGENT_MESSAGE_BYTES,
-    MAX_ANSWER_BYTES, MAX_CARRIED_BYTES, MAX_HEADER_BYTES,
+    MAX_CALL_BATCH_BYTES, MAX_HEADER_BYTES, MAX_RESPONSE_BYTES,
 };
 use regent_rpc::method;
 use regent_rpc::pb::FILE_DESCRIPTOR_SET;
@@ -43,15 +43,15 @@ use crate::rpc::access::AccessHandler;
 use crate::rpc::ads::AdsSource;
 use crate::rpc::agent::AgentHandler;
 use crate::rpc::audit::AuditHandler;
-use crate::rpc::calls::Calls;
-use crate::rpc::carried::CallHandler;
+use crate::rpc::calls::InstrumentedService;
 use crate::rpc::cluster::ClusterHandler;
 use crate::rpc::cutovers::CutoverHandler;
 use crate::rpc::details::DetailsLayer;
 use crate::rpc::drills::DrillHandler;
 use crate::rpc::election::ElectionHandler;
-use crate::rpc::gate::GateLayer;
+use crate::rpc::gate::BodyLimitLayer;
 use crate::rpc::moves::MoveHandler;
+use crate::rpc::multiplexed::CallHandler;
 use crate::rpc::notify::NotifyHandler;
 use crate::rpc::operation::OperationHandler;
 use crate::rpc::pairs::PairHandler;
@@ -63,7 +63,7 @@ use crate::rpc::topology::TopologyHandler;
 use crate::rpc::verify::VerifyHandler;
 use crate::rpc::watches::{ObserveCall, WatchServicesCall};
 use crate::rpc::windows::WindowHandler;
-use crate::telemetry::request::Pace;
+use crate::telemetry::request::CallFrequency;
 use crate::watch::serve::Preencoded;
 
 /// Handshakes computed at a time: two cores are busy with four of them.
@@ -72,7 +72,7 @@ const MAX_HANDSHAKES: usize = 32;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What clients ask the health of: everything public, and the node as a whole.
-pub const SERVICES: [&str; 17] = [
+pub const HEALTH_SERVICE_NAMES: [&str; 17] = [
     "",
     call_service_server::SERVICE_NAME,
     election_service_server::SERVICE_NAME,
@@ -103,7 +103,7 @@ pub async fn serve(
     stop: watch::Receiver<bool>,
 ) -> Result<(), tonic::transport::Error> {
     let limits = context.config.limits;
-    let connections = context.budget.connections;
+    let connections = context.connection_budget.connections;
     let accept =
         AcceptLimits { connections, handshakes: MAX_HANDSHAKES, deadline: HANDSHAKE_TIMEOUT };
     let mut shares = Shares::of(connections);
@@ -111,7 +111,7 @@ pub async fn serve(
         shares.one_client = limits.max_connections_per_client as usize;
     }
     let mut incoming = std::pin::pin!(context.tls.incoming_shared(listener, accept, shares));
-    let (routes, gate) = (routes(&context, health), GateLayer::new(context.clone()));
+    let (routes, gate) = (routes(&context, health), BodyLimitLayer::new(context.clone()));
     // A tonic server pings all its connections at one interval, so agents get a server of their own.
     let server = |keepalive| {
         // The places of the port bound this queue.
@@ -140,7 +140,7 @@ pub async fn serve(
             served = &mut serving => return served.map(drop),
             Some(accepted) = incoming.next() => {
                 let peer = accepted.as_ref().ok().and_then(|it| it.peer().principal.as_ref().ok());
-                let is_agent = peer.is_some_and(|peer| peer.role == Role::Agent);
+                let is_agent = peer.is_some_and(|peer| peer.role == AccessRole::Agent);
                 // A server that has stopped takes no more connections.
                 let _ = if is_agent { &to_agents } else { &to_others }.send(accepted);
             }
@@ -166,7 +166,7 @@ fn routes(context: &Arc<NodeContext>, health: HealthServer<impl Health>) -> Rout
                 .max_encoding_message_size($answered)
         };
         ($server:ident, $handler:expr) => {
-            bounded!($server, $handler, most, MAX_ANSWER_BYTES)
+            bounded!($server, $handler, most, MAX_RESPONSE_BYTES)
         };
     }
     let election = bounded!(ElectionServiceServer, ElectionHandler);
@@ -176,34 +176,46 @@ fn routes(context: &Arc<NodeContext>, health: HealthServer<impl Health>) -> Rout
         Preencoded::new(topology, method::WATCH_SERVICES.path, WatchServicesCall(context.clone()));
     let routing = bounded!(RoutingServiceServer, RoutingHandler);
     let routing = Preencoded::new(routing, method::WATCH.path, WatchRoutesCall(context.clone()));
-    let carried = bounded!(CallServiceServer, CallHandler, MAX_CARRIED_BYTES, MAX_ANSWER_BYTES);
+    let carried =
+        bounded!(CallServiceServer, CallHandler, MAX_CALL_BATCH_BYTES, MAX_RESPONSE_BYTES);
     let agent =
-        bounded!(AgentServiceServer, AgentHandler, MAX_AGENT_MESSAGE_BYTES, MAX_ANSWER_BYTES);
+        bounded!(AgentServiceServer, AgentHandler, MAX_AGENT_MESSAGE_BYTES, MAX_RESPONSE_BYTES);
     let peer = bounded!(PeerServiceServer, PeerHandler, MAX_MESSAGE_BYTES, MAX_MESSAGE_BYTES);
     Routes::new(bounded!(RaftServiceServer, RaftHandler, MAX_MESSAGE_BYTES, MAX_MESSAGE_BYTES))
         .add_service(peer)
-        .add_service(Calls::of(election, Pace::Frequent, context.metrics.clone()))
-        .add_service(Calls::of(carried, Pace::Frequent, context.metrics.clone()))
-        .add_service(rare(context, topology))
-        .add_service(rare(context, routing))
-        .add_service(rare(context, agent))
-        .add_service(rare(context, bounded!(ClusterServiceServer, ClusterHandler)))
-        .add_service(rare(context, bounded!(AuditServiceServer, AuditHandler)))
-        .add_service(rare(context, bounded!(OperationServiceServer, OperationHandler)))
-        .add_service(rare(context, bounded!(WindowServiceServer, WindowHandler)))
-        .add_service(rare(context, bounded!(PartitionServiceServer, PairHandler)))
-        .add_service(rare(context, bounded!(CutoverServiceServer, CutoverHandler)))
-        .add_service(rare(context, bounded!(VerifyServiceServer, VerifyHandler)))
-        .add_service(rare(context, bounded!(NotifyServiceServer, NotifyHandler)))
-        .add_service(rare(context, bounded!(AccessServiceServer, AccessHandler)))
-        .add_service(rare(context, bounded!(DrillServiceServer, DrillHandler::new)))
-        .add_service(rare(context, bounded!(MoveServiceServer, MoveHandler)))
-        .add_service(rare(context, regent_xds::serve::service(AdsSource(context.clone()))))
+        .add_service(InstrumentedService::of(
+            election,
+            CallFrequency::Frequent,
+            context.metrics.clone(),
+        ))
+        .add_service(InstrumentedService::of(
+            carried,
+            CallFrequency::Frequent,
+            context.metrics.clone(),
+        ))
+        .add_service(wrap_low_traffic(context, topology))
+        .add_service(wrap_low_traffic(context, routing))
+        .add_service(wrap_low_traffic(context, agent))
+        .add_service(wrap_low_traffic(context, bounded!(ClusterServiceServer, ClusterHandler)))
+        .add_service(wrap_low_traffic(context, bounded!(AuditServiceServer, AuditHandler)))
+        .add_service(wrap_low_traffic(context, bounded!(OperationServiceServer, OperationHandler)))
+        .add_service(wrap_low_traffic(context, bounded!(WindowServiceServer, WindowHandler)))
+        .add_service(wrap_low_traffic(context, bounded!(PartitionServiceServer, PairHandler)))
+        .add_service(wrap_low_traffic(context, bounded!(CutoverServiceServer, CutoverHandler)))
+        .add_service(wrap_low_traffic(context, bounded!(VerifyServiceServer, VerifyHandler)))
+        .add_service(wrap_low_traffic(context, bounded!(NotifyServiceServer, NotifyHandler)))
+        .add_service(wrap_low_traffic(context, bounded!(AccessServiceServer, AccessHandler)))
+        .add_service(wrap_low_traffic(context, bounded!(DrillServiceServer, DrillHandler::new)))
+        .add_service(wrap_low_traffic(context, bounded!(MoveServiceServer, MoveHandler)))
+        .add_service(wrap_low_traffic(
+            context,
+            regent_xds::serve::service(AdsSource(context.clone())),
+        ))
         .add_service(health)
         .add_service(reflection)
         .add_service(old_reflection)
 }
 
-fn rare<S>(context: &NodeContext, service: S) -> Calls<S> {
-    Calls::of(service, Pace::Rare, context.metrics.clone())
+fn wrap_low_traffic<S>(context: &NodeContext, service: S) -> InstrumentedService<S> {
+    InstrumentedService::of(service, CallFrequency::Rare, context.metrics.clone())
 }

@@ -4,46 +4,46 @@ use std::fmt;
 
 use regent_core::id::{Incarnation, NodeId, Nonce, Revision};
 use regent_core::state::cluster::NodeBoot;
-use regent_raft::held::Held;
+use regent_raft::durable_position::DurablePosition;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
 /// Metadata key, in requests and in answers.
-pub const HEADER: &str = "regent-start";
+pub const START_HEADER: &str = "regent-start";
 
 /// Metadata key of the life of the cluster that a node belongs to.
-pub const LIFE_HEADER: &str = "regent-life";
+pub const INCARNATION_HEADER: &str = "regent-life";
 
 /// Metadata key of what the node's disk held when its process started.
-pub const HELD_HEADER: &str = "regent-held";
+pub const DISK_STATE_HEADER: &str = "regent-held";
 
 /// What a disk held as it goes into metadata.
-pub fn held_header(held: Held) -> MetadataValue<Ascii> {
+pub fn disk_state_header(held: DurablePosition) -> MetadataValue<Ascii> {
     let text = format!("{}.{}.{}", held.term, held.leader, held.last);
     text.parse().expect("digits and dots are ASCII")
 }
 
 /// Reads it; `None` when it is missing or malformed.
-pub fn held_from_metadata(metadata: &MetadataMap) -> Option<Held> {
-    let mut parts = metadata.get(HELD_HEADER)?.to_str().ok()?.split('.').map(str::parse);
+pub fn disk_state_from_metadata(metadata: &MetadataMap) -> Option<DurablePosition> {
+    let mut parts = metadata.get(DISK_STATE_HEADER)?.to_str().ok()?.split('.').map(str::parse);
     let mut next = || parts.next()?.ok();
-    let held = Held { term: next()?, leader: NodeId(next()?), last: Revision(next()?) };
+    let held = DurablePosition { term: next()?, leader: NodeId(next()?), last: Revision(next()?) };
     parts.next().is_none().then_some(held)
 }
 
 /// An incarnation as it goes into metadata.
-pub fn life_header(life: Incarnation) -> MetadataValue<Ascii> {
+pub fn incarnation_header(life: Incarnation) -> MetadataValue<Ascii> {
     format!("{}.{:016x}", life.counter, life.id).parse().expect("digits and dots are ASCII")
 }
 
 /// Reads it; `None` when it is missing or malformed.
-pub fn life_from_metadata(metadata: &MetadataMap) -> Option<Incarnation> {
-    let (counter, id) = metadata.get(LIFE_HEADER)?.to_str().ok()?.split_once('.')?;
+pub fn incarnation_from_metadata(metadata: &MetadataMap) -> Option<Incarnation> {
+    let (counter, id) = metadata.get(INCARNATION_HEADER)?.to_str().ok()?.split_once('.')?;
     Some(Incarnation { counter: counter.parse().ok()?, id: u64::from_str_radix(id, 16).ok()? })
 }
 
 /// Disk, boot counter and nonce of a node's process (protocol.md B).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Start {
+pub struct CoordinatorStart {
     /// Random id of the data directory.
     pub disk: u64,
     /// Starts so far.
@@ -52,19 +52,19 @@ pub struct Start {
     pub nonce: Nonce,
 }
 
-impl fmt::Display for Start {
+impl fmt::Display for CoordinatorStart {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}.{}.{:016x}", self.disk, self.boot, self.nonce.0)
     }
 }
 
-impl From<&NodeBoot> for Start {
+impl From<&NodeBoot> for CoordinatorStart {
     fn from(boot: &NodeBoot) -> Self {
         Self { disk: boot.disk, boot: boot.boot, nonce: boot.nonce }
     }
 }
 
-impl Start {
+impl CoordinatorStart {
     /// As it goes into metadata.
     pub fn header(&self) -> MetadataValue<Ascii> {
         self.to_string().parse().expect("hex digits and dots are ASCII")
@@ -72,7 +72,7 @@ impl Start {
 
     /// Reads it from metadata; `None` when it is missing or malformed.
     pub fn from_metadata(metadata: &MetadataMap) -> Option<Self> {
-        let text = metadata.get(HEADER)?.to_str().ok()?;
+        let text = metadata.get(START_HEADER)?.to_str().ok()?;
         let mut parts = text.split('.');
         let start = Self {
             disk: u64::from_str_radix(parts.next()?, 16).ok()?,
@@ -84,7 +84,7 @@ impl Start {
 
     /// Why a process with this start must not speak for its node, given the newest start of that
     /// node that is known. `None`: nothing speaks against it.
-    pub fn objection(&self, newest: &Self) -> Option<String> {
+    pub fn rejection_reason(&self, newest: &Self) -> Option<String> {
         if self.disk != newest.disk {
             return Some(format!(
                 "its disk id is {:016x}, but this coordinator id is registered with disk {:016x}; \
@@ -114,29 +114,29 @@ impl Start {
 mod tests {
     use super::*;
 
-    fn start(disk: u64, boot: u64, nonce: u64) -> Start {
-        Start { disk, boot, nonce: Nonce(nonce) }
+    fn start(disk: u64, boot: u64, nonce: u64) -> CoordinatorStart {
+        CoordinatorStart { disk, boot, nonce: Nonce(nonce) }
     }
 
     #[test]
     fn only_the_same_process_or_a_later_boot_of_the_same_disk_is_welcome() {
         let newest = start(7, 5, 1);
-        assert_eq!(start(7, 5, 1).objection(&newest), None);
-        assert_eq!(start(7, 6, 2).objection(&newest), None);
+        assert_eq!(start(7, 5, 1).rejection_reason(&newest), None);
+        assert_eq!(start(7, 6, 2).rejection_reason(&newest), None);
         for bad in [start(7, 5, 2), start(7, 4, 1), start(7, 4, 9), start(8, 9, 9)] {
-            assert!(bad.objection(&newest).is_some(), "{bad}");
+            assert!(bad.rejection_reason(&newest).is_some(), "{bad}");
         }
     }
 
     #[test]
     fn what_a_disk_held_survives_a_round_trip_and_nonsense_is_none() {
         let mut metadata = MetadataMap::new();
-        let it = Held { term: 7, leader: NodeId(u64::MAX), last: Revision(3) };
-        metadata.insert(HELD_HEADER, held_header(it));
-        assert_eq!(held_from_metadata(&metadata), Some(it));
+        let it = DurablePosition { term: 7, leader: NodeId(u64::MAX), last: Revision(3) };
+        metadata.insert(DISK_STATE_HEADER, disk_state_header(it));
+        assert_eq!(disk_state_from_metadata(&metadata), Some(it));
         for bad in ["", "1.2", "x.1.1", "1.2.3.4", "1.-2.3"] {
-            metadata.insert(HELD_HEADER, bad.parse().expect("ascii"));
-            assert_eq!(held_from_metadata(&metadata), None, "{bad}");
+            metadata.insert(DISK_STATE_HEADER, bad.parse().expect("ascii"));
+            assert_eq!(disk_state_from_metadata(&metadata), None, "{bad}");
         }
     }
 
@@ -144,11 +144,11 @@ mod tests {
     fn the_header_survives_a_round_trip_and_nonsense_is_none() {
         let mut metadata = MetadataMap::new();
         let it = start(u64::MAX, 3, 1);
-        metadata.insert(HEADER, it.header());
-        assert_eq!(Start::from_metadata(&metadata), Some(it));
+        metadata.insert(START_HEADER, it.header());
+        assert_eq!(CoordinatorStart::from_metadata(&metadata), Some(it));
         for bad in ["", "1.2", "x.1.1", "1.2.3.4", "1.-2.3"] {
-            metadata.insert(HEADER, bad.parse().expect("ascii"));
-            assert_eq!(Start::from_metadata(&metadata), None, "{bad}");
+            metadata.insert(START_HEADER, bad.parse().expect("ascii"));
+            assert_eq!(CoordinatorStart::from_metadata(&metadata), None, "{bad}");
         }
     }
 }

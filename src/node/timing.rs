@@ -7,23 +7,23 @@
 //! silence is a refusal.
 
 use futures::future::join_all;
-use regent_core::authz::Verb;
-use regent_core::command::{ClusterCommand, Command};
+use regent_core::authz::Permission;
+use regent_core::command::{ClusterCommand, StateCommand};
 use regent_core::reply::Reply;
 use regent_core::timing::Timing;
-use regent_rpc::convert::cluster::timing_in;
+use regent_rpc::convert::cluster::timing_from_proto;
 use regent_rpc::convert::status;
 use regent_rpc::pb::v1::{RequestId, StatusRequest};
 use tonic::Status;
 
-use crate::come_up::HELLO_TIMEOUT;
 use crate::context::NodeContext;
-use crate::rpc::guard::Caller;
+use crate::rpc::guard::AdmittedCaller;
+use crate::startup_admission::HELLO_TIMEOUT;
 
 impl NodeContext {
     /// Why this node must not run in this cluster; `None`: it keeps what was promised, or there is
     /// no promise yet.
-    pub fn too_slow(&self) -> Option<String> {
+    pub fn timing_violation(&self) -> Option<String> {
         let promised = {
             let state = self.state.read();
             let cluster = state.cluster();
@@ -44,20 +44,27 @@ impl NodeContext {
     /// FAILED_PRECONDITION names the member; else as [`NodeContext::write`].
     pub async fn set_timing(
         &self,
-        caller: Caller,
+        caller: AdmittedCaller,
         id: Option<RequestId>,
         timing: Timing,
     ) -> Result<Reply, Status> {
         if let Some(why) = self.member_slower_than(&timing).await {
             let outcome = format!("refused: {why}");
-            self.record(&caller.principal, Verb::MembersWrite, "timing", "set", outcome).await;
+            self.audit_action(
+                &caller.principal,
+                Permission::MembersWrite,
+                "timing",
+                "set",
+                outcome,
+            )
+            .await;
             return Err(status::refused(
                 "member_too_slow",
                 why,
                 "restart every coordinator with the faster profile first, then change the timing",
             ));
         }
-        self.write(caller, id, &Command::Cluster(ClusterCommand::SetTiming { timing })).await
+        self.write(caller, id, &StateCommand::Cluster(ClusterCommand::SetTiming { timing })).await
     }
 
     /// Which member is slower than `timing`, or did not say. No member is asked when no figure gets
@@ -79,7 +86,7 @@ impl NodeContext {
                 return Some(silent());
             };
             let theirs = answer.into_inner().node.and_then(|node| node.timing);
-            match theirs.and_then(|theirs| timing_in(theirs).ok()) {
+            match theirs.and_then(|theirs| timing_from_proto(theirs).ok()) {
                 Some(theirs) => {
                     theirs.slower_than(timing).map(|slow| format!("coordinator {id}: {slow}"))
                 }

@@ -15,34 +15,34 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use regent_core::id::NodeId;
-use regent_raft::api::{Member, RpcKind, Transport, TransportError};
-use regent_raft::held::promised;
+use regent_raft::api::{RaftMember, RpcKind, Transport, TransportError};
+use regent_raft::durable_position::promised_position;
 use regent_rpc::limits::CHUNK_BYTES;
-use regent_rpc::mux::{Ask, Asked, Mux, MuxLimits};
+use regent_rpc::mux::{Mux, MuxLimits, MuxOutcome, MuxRequest};
 use regent_rpc::pb::raft::{RaftAnswer, RaftCall, SnapshotChunk};
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use crate::admission::Admission;
-use crate::peers::{Lane, Peers};
+use crate::peers::{ConnectionClass, PeerConnections};
 
 /// A failure is never reported sooner than this after the call began; well below any heartbeat.
-const FASTEST_FAILURE: Duration = Duration::from_millis(10);
+const MIN_FAILURE_DELAY: Duration = Duration::from_millis(10);
 /// Longest wait for a replication stream to open, dialling included.
 const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Heartbeats that wait together leave together; each has a few dozen bytes.
-const HEARTBEATS: MuxLimits = MuxLimits { batch_bytes: 64 * 1024, under_way: 48 };
+const HEARTBEAT_LIMITS: MuxLimits = MuxLimits { batch_bytes: 64 * 1024, max_in_flight: 48 };
 
 /// Raft's calls over mTLS channels.
 pub struct GrpcTransport {
-    peers: Arc<Peers>,
+    peers: Arc<PeerConnections>,
     admission: Arc<Admission>,
 }
 
 impl GrpcTransport {
     /// Calls go through `peers`; `admission` judges the node that answered.
-    pub fn new(peers: Arc<Peers>, admission: Arc<Admission>) -> Self {
+    pub fn new(peers: Arc<PeerConnections>, admission: Arc<Admission>) -> Self {
         Self { peers, admission }
     }
 }
@@ -52,7 +52,7 @@ impl GrpcTransport {
     fn heartbeat(
         &self,
         to: NodeId,
-        member: &Member,
+        member: &RaftMember,
         body: Bytes,
         ttl: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
@@ -60,19 +60,21 @@ impl GrpcTransport {
         let stream = self
             .peers
             .heartbeats(to, &member.address, || self.open_heartbeats(to, member.address.clone()));
-        let asked = stream.ask(Ask::new("", body, began + ttl));
+        let asked = stream.call(MuxRequest::new("", body, began + ttl));
         let admission = self.admission.clone();
         async move {
             // A frozen peer does not keep the deadline that the call carries.
             let body = match tokio::time::timeout(ttl, asked).await {
-                Ok(Asked::Answer(Ok(body))) => body,
-                Ok(Asked::Answer(Err(why)) | Asked::Lost(why) | Asked::NotSent(why)) => {
-                    return Err(failed(began, to, why.message().to_owned()).await);
+                Ok(MuxOutcome::Answer(Ok(body))) => body,
+                Ok(
+                    MuxOutcome::Answer(Err(why)) | MuxOutcome::Lost(why) | MuxOutcome::NotSent(why),
+                ) => {
+                    return Err(delayed_error(began, to, why.message().to_owned()).await);
                 }
-                Err(_) => return Err(failed(began, to, "no answer in time".into()).await),
+                Err(_) => return Err(delayed_error(began, to, "no answer in time".into()).await),
             };
-            if let Some(held) = promised(RpcKind::Append, &body) {
-                admission.heard_promise(to, held);
+            if let Some(held) = promised_position(RpcKind::Append, &body) {
+                admission.record_acknowledged(to, held);
             }
             Ok(body)
         }
@@ -81,14 +83,15 @@ impl GrpcTransport {
 
     fn open_heartbeats(&self, to: NodeId, address: String) -> Mux {
         let (peers, admission) = (self.peers.clone(), self.admission.clone());
-        Mux::start(HEARTBEATS, move |beats| async move {
-            let client = peers.raft(to, &address, Lane::Raft);
+        Mux::start(HEARTBEAT_LIMITS, move |requests| async move {
+            let client = peers.raft(to, &address, ConnectionClass::Raft);
             let mut client = client.map_err(|bad| Status::internal(bad.to_string()))?;
-            let answers = client.heartbeat(peers.stream_request(beats)).await?;
-            let mut pass =
-                admission.pass(to, answers.metadata()).map_err(Status::failed_precondition)?;
+            let answers = client.heartbeat(peers.stream_request(requests)).await?;
+            let mut pass = admission
+                .admit_stream(to, answers.metadata())
+                .map_err(Status::failed_precondition)?;
             // An acknowledgement of a start that may not speak for its node any more is none.
-            let judged = move |batch| match pass.still_good() {
+            let judged = move |batch| match pass.revalidate() {
                 Ok(()) => batch,
                 Err(why) => Err(Status::failed_precondition(why)),
             };
@@ -98,16 +101,16 @@ impl GrpcTransport {
 }
 
 /// Waits until `began` is [`FASTEST_FAILURE`] ago, then reports.
-async fn failed(began: Instant, to: NodeId, problem: String) -> TransportError {
-    tokio::time::sleep_until(began + FASTEST_FAILURE).await;
+async fn delayed_error(began: Instant, to: NodeId, problem: String) -> TransportError {
+    tokio::time::sleep_until(began + MIN_FAILURE_DELAY).await;
     TransportError(format!("coordinator {to}: {problem}"))
 }
 
 /// The requests of a replication stream. A type of its own, because the compiler cannot prove a
 /// boxed stream inside an async block to be `'static`.
-struct Outgoing(BoxStream<'static, Bytes>);
+struct AppendRequestStream(BoxStream<'static, Bytes>);
 
-impl Stream for Outgoing {
+impl Stream for AppendRequestStream {
     type Item = RaftAnswer;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<RaftAnswer>> {
@@ -119,15 +122,19 @@ fn body(answer: Result<RaftAnswer, Status>) -> Result<Bytes, TransportError> {
     answer.map(|answer| answer.body).map_err(|status| TransportError(status.message().to_owned()))
 }
 
-fn check(admission: &Admission, to: NodeId, metadata: &MetadataMap) -> Result<(), String> {
-    admission.judge_metadata(to, metadata)
+fn check_responder(
+    admission: &Admission,
+    to: NodeId,
+    metadata: &MetadataMap,
+) -> Result<(), String> {
+    admission.validate_metadata(to, metadata)
 }
 
 impl Transport for GrpcTransport {
     fn call(
         &self,
         to: NodeId,
-        member: &Member,
+        member: &RaftMember,
         kind: RpcKind,
         body: Bytes,
         ttl: Duration,
@@ -135,27 +142,29 @@ impl Transport for GrpcTransport {
         if kind == RpcKind::Append {
             return self.heartbeat(to, member, body, ttl);
         }
-        let client = self.peers.raft(to, &member.address, Lane::Raft);
+        let client = self.peers.raft(to, &member.address, ConnectionClass::Raft);
         let request = self.peers.request(RaftCall { kind: kind as u32, body }, ttl);
         let admission = self.admission.clone();
         async move {
             let began = Instant::now();
             let mut client = match client {
                 Ok(client) => client,
-                Err(bad) => return Err(failed(began, to, bad.to_string()).await),
+                Err(bad) => return Err(delayed_error(began, to, bad.to_string()).await),
             };
             // The deadline is kept here too: a frozen peer does not keep the one in the header.
             let answer = match tokio::time::timeout(ttl, client.call(request)).await {
                 Ok(Ok(answer)) => answer,
-                Ok(Err(status)) => return Err(failed(began, to, status.message().to_owned()).await),
-                Err(_) => return Err(failed(began, to, "no answer in time".into()).await),
+                Ok(Err(status)) => {
+                    return Err(delayed_error(began, to, status.message().to_owned()).await);
+                }
+                Err(_) => return Err(delayed_error(began, to, "no answer in time".into()).await),
             };
-            if let Err(problem) = check(&admission, to, answer.metadata()) {
-                return Err(failed(began, to, problem).await);
+            if let Err(problem) = check_responder(&admission, to, answer.metadata()) {
+                return Err(delayed_error(began, to, problem).await);
             }
             let body = answer.into_inner().body;
-            if let Some(held) = promised(kind, &body) {
-                admission.heard_promise(to, held);
+            if let Some(held) = promised_position(kind, &body) {
+                admission.record_acknowledged(to, held);
             }
             Ok(body)
         }
@@ -165,7 +174,7 @@ impl Transport for GrpcTransport {
     fn stream_append(
         &self,
         to: NodeId,
-        member: &Member,
+        member: &RaftMember,
         input: BoxStream<'static, Bytes>,
     ) -> Option<
         BoxFuture<
@@ -173,32 +182,34 @@ impl Transport for GrpcTransport {
             Result<BoxStream<'static, Result<Bytes, TransportError>>, TransportError>,
         >,
     > {
-        let client = self.peers.raft(to, &member.address, Lane::Raft);
-        let request = self.peers.stream_request(Outgoing(input));
+        let client = self.peers.raft(to, &member.address, ConnectionClass::Raft);
+        let request = self.peers.stream_request(AppendRequestStream(input));
         let admission = self.admission.clone();
         Some(
             async move {
                 let began = Instant::now();
                 let mut client = match client {
                     Ok(client) => client,
-                    Err(bad) => return Err(failed(began, to, bad.to_string()).await),
+                    Err(bad) => return Err(delayed_error(began, to, bad.to_string()).await),
                 };
                 let open = tokio::time::timeout(STREAM_OPEN_TIMEOUT, client.stream_append(request));
                 let answers = match open.await {
                     Ok(Ok(answers)) => answers,
                     Ok(Err(status)) => {
-                        return Err(failed(began, to, status.message().to_owned()).await);
+                        return Err(delayed_error(began, to, status.message().to_owned()).await);
                     }
                     Err(_) => {
-                        return Err(failed(began, to, "timed out opening a stream".into()).await);
+                        return Err(
+                            delayed_error(began, to, "timed out opening a stream".into()).await
+                        );
                     }
                 };
-                let mut pass = match admission.pass(to, answers.metadata()) {
+                let mut pass = match admission.admit_stream(to, answers.metadata()) {
                     Ok(pass) => pass,
-                    Err(problem) => return Err(failed(began, to, problem).await),
+                    Err(problem) => return Err(delayed_error(began, to, problem).await),
                 };
                 // An acknowledgement of a start that may not speak for its node any more is none.
-                let judged = move |answer| match pass.still_good() {
+                let judged = move |answer| match pass.revalidate() {
                     Ok(()) => body(answer),
                     Err(why) => Err(TransportError(format!("coordinator {to}: {why}"))),
                 };
@@ -211,32 +222,37 @@ impl Transport for GrpcTransport {
     fn snapshot(
         &self,
         to: NodeId,
-        member: &Member,
+        member: &RaftMember,
         head: Bytes,
         data: Arc<Vec<u8>>,
         ttl: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let client = self.peers.raft(to, &member.address, Lane::Bulk);
+        let client = self.peers.raft(to, &member.address, ConnectionClass::Bulk);
         let request = self.peers.request(chunks(head, data), ttl);
         let admission = self.admission.clone();
         async move {
             let began = Instant::now();
             let mut client = match client {
                 Ok(client) => client,
-                Err(bad) => return Err(failed(began, to, bad.to_string()).await),
+                Err(bad) => return Err(delayed_error(began, to, bad.to_string()).await),
             };
             let answer = match tokio::time::timeout(ttl, client.install_snapshot(request)).await {
                 Ok(Ok(answer)) => answer,
-                Ok(Err(status)) => return Err(failed(began, to, status.message().to_owned()).await),
+                Ok(Err(status)) => {
+                    return Err(delayed_error(began, to, status.message().to_owned()).await);
+                }
                 Err(_) => {
-                    return Err(
-                        failed(began, to, "timed out sending the Raft snapshot".into()).await
-                    );
+                    return Err(delayed_error(
+                        began,
+                        to,
+                        "timed out sending the Raft snapshot".into(),
+                    )
+                    .await);
                 }
             };
-            match check(&admission, to, answer.metadata()) {
+            match check_responder(&admission, to, answer.metadata()) {
                 Ok(()) => Ok(answer.into_inner().body),
-                Err(problem) => Err(failed(began, to, problem).await),
+                Err(problem) => Err(delayed_error(began, to, problem).await),
             }
         }
         .boxed()

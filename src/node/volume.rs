@@ -7,22 +7,25 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::path::Path;
 
-use crate::identity::IdentityError;
+use crate::identity::ProcessIdentityError;
 
 /// In the data directory: one line with the id.
-const FILE: &str = "volume";
+const VOLUME_FILE: &str = "volume";
 
 /// Refuses a copy, and leaves it unchanged. Otherwise runs `open`, and records the volume.
 pub(crate) fn bind<T>(
     dir: &Path,
     id: Option<&str>,
-    open: impl FnOnce() -> Result<T, IdentityError>,
-) -> Result<T, IdentityError> {
+    open: impl FnOnce() -> Result<T, ProcessIdentityError>,
+) -> Result<T, ProcessIdentityError> {
     let Some(id) = id else { return open() };
-    let failed = |doing, source| IdentityError::Io { doing, path: dir.join(FILE), source };
-    match fs::read_to_string(dir.join(FILE)) {
+    let failed =
+        |action, source| ProcessIdentityError::Io { action, path: dir.join(VOLUME_FILE), source };
+    match fs::read_to_string(dir.join(VOLUME_FILE)) {
         Ok(text) if text.trim() == id => open(),
-        Ok(text) => Err(IdentityError::Copy { volume: id.into(), original: text.trim().into() }),
+        Ok(text) => {
+            Err(ProcessIdentityError::Copy { volume: id.into(), original: text.trim().into() })
+        }
         Err(error) if error.kind() == ErrorKind::NotFound => {
             let opened = open()?;
             record(dir, id).map_err(|source| failed("write", source))?;
@@ -33,11 +36,11 @@ pub(crate) fn bind<T>(
 }
 
 fn record(dir: &Path, id: &str) -> io::Result<()> {
-    let new = dir.join(FILE).with_extension("new");
+    let new = dir.join(VOLUME_FILE).with_extension("new");
     let mut file = File::create(&new)?;
     writeln!(file, "{id}")?;
     file.sync_all()?;
-    fs::rename(new, dir.join(FILE))?;
+    fs::rename(new, dir.join(VOLUME_FILE))?;
     File::open(dir)?.sync_all()
 }
 
@@ -47,16 +50,17 @@ mod tests {
     use regent_core::id::NodeId;
 
     use super::*;
-    use crate::identity::Identity;
+    use crate::identity::ProcessIdentity;
 
     #[test]
     fn a_copy_is_refused_before_its_boot_counter_moves() {
         let dir = std::env::temp_dir().join(format!("regent-volume-{}", rand::random::<u64>()));
-        let start =
-            |id| bind(&dir, id, || Identity::open(&dir, NodeId(1), "test")).map(|it| it.boot);
+        let start = |id| {
+            bind(&dir, id, || ProcessIdentity::open(&dir, NodeId(1), "test")).map(|it| it.boot)
+        };
         assert_eq!([start(None).unwrap(), start(Some("first")).unwrap()], [1, 2]);
         let golden = include_bytes!("testdata/formats/2026-12-31/volume");
-        assert_eq!(fs::read(dir.join(FILE)).unwrap(), golden);
+        assert_eq!(fs::read(dir.join(VOLUME_FILE)).unwrap(), golden);
         let refused = start(Some("second")).unwrap_err().to_string();
         assert!(refused.contains("volume second is a copy of volume first"), "{refused}");
         assert_eq!(start(Some("first")).unwrap(), 3);

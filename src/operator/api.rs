@@ -22,39 +22,43 @@ use crate::object::{self, MANAGED_BY, OPERATOR, name, uid};
 
 /// A connection to a lost API server must not stall a reconciliation.
 const TIMEOUT: Duration = Duration::from_secs(10);
-const RECENT: Duration = Duration::from_secs(5);
+const UNWATCHED_MAX_AGE: Duration = Duration::from_secs(5);
 /// The digest of the manifest that was applied last. It tells when a field was dropped.
-const APPLIED: &str = "regent.example.org/applied";
+const APPLIED_DIGEST: &str = "regent.example.org/applied";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Kind {
+pub struct ResourceKind {
     pub api_version: &'static str,
     pub kind: &'static str,
     pub plural: &'static str,
 }
 
-pub const POD: Kind = Kind::new("v1", "Pod", "pods");
-pub const SERVICE: Kind = Kind::new("v1", "Service", "services");
-pub const SECRET: Kind = Kind::new("v1", "Secret", "secrets");
-pub const CONFIG_MAP: Kind = Kind::new("v1", "ConfigMap", "configmaps");
-pub const CLAIM: Kind = Kind::new("v1", "PersistentVolumeClaim", "persistentvolumeclaims");
+pub const POD: ResourceKind = ResourceKind::new("v1", "Pod", "pods");
+pub const SERVICE: ResourceKind = ResourceKind::new("v1", "Service", "services");
+pub const SECRET: ResourceKind = ResourceKind::new("v1", "Secret", "secrets");
+pub const CONFIG_MAP: ResourceKind = ResourceKind::new("v1", "ConfigMap", "configmaps");
+pub const CLAIM: ResourceKind =
+    ResourceKind::new("v1", "PersistentVolumeClaim", "persistentvolumeclaims");
 /// A Node of Kubernetes. In Regent, a node is a member of the Raft cluster.
-pub const WORKER: Kind = Kind::new("v1", "Node", "nodes");
-pub const NAMESPACE: Kind = Kind::new("v1", "Namespace", "namespaces");
-pub const ENDPOINTS: Kind = Kind::new("v1", "Endpoints", "endpoints");
-const EVENT: Kind = Kind::new("v1", "Event", "events");
-pub const STATEFUL_SET: Kind = Kind::new("apps/v1", "StatefulSet", "statefulsets");
-pub const DEPLOYMENT: Kind = Kind::new("apps/v1", "Deployment", "deployments");
-pub const BUDGET: Kind = Kind::new("policy/v1", "PodDisruptionBudget", "poddisruptionbudgets");
-pub const ENDPOINT_SLICE: Kind =
-    Kind::new("discovery.k8s.io/v1", "EndpointSlice", "endpointslices");
-pub const BINDING: Kind = Kind::new("rbac.authorization.k8s.io/v1", "RoleBinding", "rolebindings");
-pub const LEASE: Kind = Kind::new("coordination.k8s.io/v1", "Lease", "leases");
-pub const POSTGRES: Kind = Kind::new("regent.example.org/v1alpha1", "Postgres", "postgreses");
-pub const COORDINATOR: Kind =
-    Kind::new("regent.example.org/v1alpha1", "Coordinator", "coordinators");
+pub const WORKER: ResourceKind = ResourceKind::new("v1", "Node", "nodes");
+pub const NAMESPACE: ResourceKind = ResourceKind::new("v1", "Namespace", "namespaces");
+pub const ENDPOINTS: ResourceKind = ResourceKind::new("v1", "Endpoints", "endpoints");
+const EVENT: ResourceKind = ResourceKind::new("v1", "Event", "events");
+pub const STATEFUL_SET: ResourceKind = ResourceKind::new("apps/v1", "StatefulSet", "statefulsets");
+pub const DEPLOYMENT: ResourceKind = ResourceKind::new("apps/v1", "Deployment", "deployments");
+pub const DISRUPTION_BUDGET: ResourceKind =
+    ResourceKind::new("policy/v1", "PodDisruptionBudget", "poddisruptionbudgets");
+pub const ENDPOINT_SLICE: ResourceKind =
+    ResourceKind::new("discovery.k8s.io/v1", "EndpointSlice", "endpointslices");
+pub const ROLE_BINDING: ResourceKind =
+    ResourceKind::new("rbac.authorization.k8s.io/v1", "RoleBinding", "rolebindings");
+pub const LEASE: ResourceKind = ResourceKind::new("coordination.k8s.io/v1", "Lease", "leases");
+pub const POSTGRES: ResourceKind =
+    ResourceKind::new("regent.example.org/v1alpha1", "Postgres", "postgreses");
+pub const COORDINATOR: ResourceKind =
+    ResourceKind::new("regent.example.org/v1alpha1", "Coordinator", "coordinators");
 
-impl Kind {
+impl ResourceKind {
     pub const fn new(api_version: &'static str, kind: &'static str, plural: &'static str) -> Self {
         Self { api_version, kind, plural }
     }
@@ -70,7 +74,7 @@ impl Kind {
         }
     }
 
-    fn typed(self, mut object: Value) -> Value {
+    fn with_type_meta(self, mut object: Value) -> Value {
         object["apiVersion"] = self.api_version.into();
         object["kind"] = self.kind.into();
         object
@@ -97,11 +101,11 @@ impl Kube {
     }
 
     /// With another limit for each request.
-    pub fn waiting(self, timeout: Duration) -> Self {
+    pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
 
-    pub fn within(&self, namespace: &str) -> Self {
+    pub fn in_namespace(&self, namespace: &str) -> Self {
         Self { namespace: namespace.to_owned(), ..self.clone() }
     }
 
@@ -109,19 +113,19 @@ impl Kube {
         &self.namespace
     }
 
-    fn scope(&self, kind: Kind) -> Option<&str> {
+    fn scope(&self, kind: ResourceKind) -> Option<&str> {
         Some(self.namespace()).filter(|it| ![WORKER, NAMESPACE].contains(&kind) && !it.is_empty())
     }
 
-    fn key(&self, kind: Kind) -> cache::Key {
+    fn cache_key(&self, kind: ResourceKind) -> cache::CacheKey {
         (kind.plural, self.scope(kind).unwrap_or_default().to_owned())
     }
 
-    fn path(&self, kind: Kind) -> Request {
+    fn path(&self, kind: ResourceKind) -> Request {
         Request::new(DynamicObject::url_path(&kind.resource(), self.scope(kind)))
     }
 
-    pub fn api(&self, kind: Kind) -> Api<DynamicObject> {
+    pub fn api(&self, kind: ResourceKind) -> Api<DynamicObject> {
         match self.scope(kind) {
             Some(namespace) => {
                 Api::namespaced_with(self.client.clone(), namespace, &kind.resource())
@@ -136,17 +140,21 @@ impl Kube {
         Ok(answer.map_err(|_| Error::other("the API server does not answer"))??)
     }
 
-    async fn write(&self, kind: Kind, request: axum::http::Request<Vec<u8>>) -> Result<Value> {
+    async fn write(
+        &self,
+        kind: ResourceKind,
+        request: axum::http::Request<Vec<u8>>,
+    ) -> Result<Value> {
         let answer = self.send(request).await;
-        self.cache.invalidate(&self.key(kind));
+        self.cache.invalidate(&self.cache_key(kind));
         answer
     }
 
-    pub async fn get(&self, kind: Kind, name: &str) -> Result<Option<Value>> {
-        found(self.send(self.path(kind).get(name, &GetParams::default())?).await)
+    pub async fn get(&self, kind: ResourceKind, name: &str) -> Result<Option<Value>> {
+        none_if_not_found(self.send(self.path(kind).get(name, &GetParams::default())?).await)
     }
 
-    pub async fn list(&self, kind: Kind, selector: &str) -> Result<Vec<Value>> {
+    pub async fn list(&self, kind: ResourceKind, selector: &str) -> Result<Vec<Value>> {
         let request = self.path(kind).list(&ListParams::default().labels(selector))?;
         let Value::Array(mut items) = self.send(request).await?["items"].take() else {
             return Ok(Vec::new());
@@ -154,24 +162,24 @@ impl Kube {
         for metadata in items.iter_mut().filter_map(|it| it["metadata"].as_object_mut()) {
             metadata.remove("managedFields");
         }
-        Ok(items.into_iter().map(|item| kind.typed(item)).collect())
+        Ok(items.into_iter().map(|item| kind.with_type_meta(item)).collect())
     }
 
     /// The operator's objects of a kind, or all workers. The answer may come from the [cache](crate::cache).
-    pub async fn cached(&self, kind: Kind) -> Result<Arc<[Value]>> {
-        let ticket = match self.cache.read(&self.key(kind)) {
+    pub async fn list_cached(&self, kind: ResourceKind) -> Result<Arc<[Value]>> {
+        let ticket = match self.cache.read(&self.cache_key(kind)) {
             Ok(list) => return Ok(list),
             Err(ticket) => ticket,
         };
         let list: Arc<[Value]> = self.list(kind, &kind.managed_selector()).await?.into();
-        self.cache.fill(&self.key(kind), ticket, list.clone());
+        self.cache.fill(&self.cache_key(kind), ticket, list.clone());
         Ok(list)
     }
 
     /// An object that the operator does not watch, as it was at most [`RECENT`] ago.
-    pub async fn recent(&self, kind: Kind, name: &str) -> Result<Option<Value>> {
+    pub async fn get_recent(&self, kind: ResourceKind, name: &str) -> Result<Option<Value>> {
         let key = (kind.plural, format!("{}/{name}", self.namespace));
-        let ticket = match self.cache.read_younger(&key, RECENT) {
+        let ticket = match self.cache.read_with_max_age(&key, UNWATCHED_MAX_AGE) {
             Ok(found) => return Ok(found.first().cloned()),
             Err(ticket) => ticket,
         };
@@ -181,7 +189,7 @@ impl Kube {
     }
 
     /// Drops cached lists of a kind when their objects change. It never returns.
-    pub async fn follow(self, kind: Kind) {
+    pub async fn invalidate_on_change(self, kind: ResourceKind) {
         use watcher::Event::{Apply, Delete, InitApply};
         let mut events = self.watch(kind, &kind.managed_selector());
         while let Some(event) = events.next().await {
@@ -200,52 +208,53 @@ impl Kube {
 
     /// Server-side apply. It sends nothing if the object is as wanted, and refuses an object of another
     /// owner.
-    pub async fn apply(&self, kind: Kind, wanted: Value) -> Result<Value> {
-        let mut wanted = kind.typed(object::without_nulls(wanted));
-        wanted["metadata"]["labels"][MANAGED_BY] = OPERATOR.into();
-        wanted["metadata"]["annotations"][APPLIED] = object::digest(&wanted).into();
-        let cached = self.cached(kind).await?.iter().find(|it| name(it) == name(&wanted)).cloned();
-        let forms = |of: &Value| [object::digest(&wanted), object::content_digest(of)];
+    pub async fn apply(&self, kind: ResourceKind, desired: Value) -> Result<Value> {
+        let mut desired = kind.with_type_meta(object::without_nulls(desired));
+        desired["metadata"]["labels"][MANAGED_BY] = OPERATOR.into();
+        desired["metadata"]["annotations"][APPLIED_DIGEST] = object::digest(&desired).into();
+        let cached =
+            self.list_cached(kind).await?.iter().find(|it| name(it) == name(&desired)).cloned();
+        let forms = |of: &Value| [object::digest(&desired), object::content_digest(of)];
         let present = match cached {
-            Some(present) if object::contains(&present, &wanted) => return Ok(present),
+            Some(present) if object::contains(&present, &desired) => return Ok(present),
             Some(present) if self.cache.is_rewritten(uid(&present), &forms(&present)) => {
                 return Ok(present);
             }
             Some(present) => Some(present),
-            None => self.get(kind, name(&wanted)).await?,
+            None => self.get(kind, name(&desired)).await?,
         };
-        refuse_foreign(present, &wanted)?;
+        check_same_owner(present, &desired)?;
         let options = PatchParams::apply(OPERATOR).force();
-        let request = self.path(kind).patch(name(&wanted), &options, &Patch::Apply(&wanted))?;
+        let request = self.path(kind).patch(name(&desired), &options, &Patch::Apply(&desired))?;
         let stored = self.write(kind, request).await?;
-        if !object::contains(&stored, &wanted) {
-            self.cache.note_rewritten(uid(&stored), forms(&stored));
+        if !object::contains(&stored, &desired) {
+            self.cache.record_rewritten(uid(&stored), forms(&stored));
         }
         Ok(stored)
     }
 
     /// A conflict with an object of another owner is an error that names the fix.
-    pub async fn create(&self, kind: Kind, object: Value) -> Result<Value> {
-        let object = kind.typed(object);
+    pub async fn create(&self, kind: ResourceKind, object: Value) -> Result<Value> {
+        let object = kind.with_type_meta(object);
         let request =
             self.path(kind).create(&PostParams::default(), object.to_string().into_bytes())?;
         let answer = self.write(kind, request).await;
         if answer.as_ref().is_err_and(Error::is_conflict) && !name(&object).is_empty() {
-            refuse_foreign(self.get(kind, name(&object)).await?, &object)?;
+            check_same_owner(self.get(kind, name(&object)).await?, &object)?;
         }
         answer
     }
 
     /// Fails with a conflict if the object's `resourceVersion` is old.
-    pub async fn replace(&self, kind: Kind, object: Value) -> Result<Value> {
-        let object = kind.typed(object);
+    pub async fn replace(&self, kind: ResourceKind, object: Value) -> Result<Value> {
+        let object = kind.with_type_meta(object);
         let body = object.to_string().into_bytes();
         self.write(kind, self.path(kind).replace(name(&object), &PostParams::default(), body)?)
             .await
     }
 
     /// A JSON merge patch.
-    pub async fn patch(&self, kind: Kind, name: &str, patch: Value) -> Result<Value> {
+    pub async fn patch(&self, kind: ResourceKind, name: &str, patch: Value) -> Result<Value> {
         self.write(
             kind,
             self.path(kind).patch(name, &PatchParams::default(), &Patch::Merge(&patch))?,
@@ -256,23 +265,23 @@ impl Kube {
     /// Returns whether the object has changed.
     pub async fn set_finalizer(
         &self,
-        (kind, object): (Kind, &Value),
+        (kind, object): (ResourceKind, &Value),
         finalizer: &str,
-        is_wanted: bool,
+        should_have: bool,
     ) -> Result<bool> {
-        if object::has_finalizer(object, finalizer) == is_wanted {
+        if object::has_finalizer(object, finalizer) == should_have {
             return Ok(false);
         }
         let mut all = object::items(object, "/metadata/finalizers").to_vec();
         all.retain(|it| it != finalizer);
-        all.extend(is_wanted.then(|| finalizer.into()));
+        all.extend(should_have.then(|| finalizer.into()));
         let metadata =
             json!({ "resourceVersion": object["metadata"]["resourceVersion"], "finalizers": all });
         self.patch(kind, name(object), json!({ "metadata": metadata })).await.map(|_| true)
     }
 
     /// Annotates a pod with a Secret's version. A change makes the kubelet update the files at once.
-    pub async fn hasten(&self, pod: &Value, annotation: &str, secret: &Value) {
+    pub async fn refresh_mounted_secret(&self, pod: &Value, annotation: &str, secret: &Value) {
         self.annotate(pod, annotation, object::text(secret, "/metadata/resourceVersion")).await;
     }
 
@@ -291,16 +300,17 @@ impl Kube {
     }
 
     /// Deletes this object, and no later one of the same name.
-    pub async fn delete(&self, kind: Kind, object: &Value) -> Result<()> {
+    pub async fn delete(&self, kind: ResourceKind, object: &Value) -> Result<()> {
         let same = Preconditions { uid: Some(uid(object).to_owned()), resource_version: None };
         let options = DeleteParams::background().preconditions(same);
-        found(self.write(kind, self.path(kind).delete(name(object), &options)?).await).map(drop)
+        none_if_not_found(self.write(kind, self.path(kind).delete(name(object), &options)?).await)
+            .map(drop)
     }
 
     /// The stream reconnects by itself.
     pub fn watch(
         &self,
-        kind: Kind,
+        kind: ResourceKind,
         selector: &str,
     ) -> BoxStream<'static, watcher::Event<DynamicObject>> {
         let events = watcher(self.api(kind), watcher::Config::default().labels(selector));
@@ -318,7 +328,7 @@ impl Kube {
     }
 
     /// Logs a message, and records it as an event of the object.
-    pub async fn event(
+    pub async fn record_event(
         &self,
         about: &Value,
         is_warning: bool,
@@ -343,20 +353,21 @@ impl Kube {
     /// Writes the whole status if it differs, and an event for each condition that has changed.
     pub async fn set_status(
         &self,
-        kind: Kind,
+        kind: ResourceKind,
         of: &Value,
         status: Value,
         conditions: &[Condition],
     ) -> Result<()> {
         let mut status = object::without_nulls(status);
-        let (stamped, changed) = condition::stamp(of, conditions, &condition::now());
+        let (stamped, changed) =
+            condition::with_transition_times(of, conditions, &condition::now());
         status["observedGeneration"] = of["metadata"]["generation"].clone();
         status["conditions"] = json!(stamped);
         if of["status"] == status {
             return Ok(());
         }
         let metadata = json!({ "resourceVersion": of["metadata"]["resourceVersion"] });
-        let body = kind.typed(json!({ "metadata": metadata, "status": status }));
+        let body = kind.with_type_meta(json!({ "metadata": metadata, "status": status }));
         let options = PatchParams::apply(OPERATOR).force();
         let request = self.path(kind).patch_subresource(
             "status",
@@ -367,26 +378,31 @@ impl Kube {
         self.write(kind, request).await?;
         for it in changed {
             let message = format!("{} is {}: {}", it.kind, it.status, it.message);
-            self.event(of, it.is_warning(), &it.reason, message.trim_end_matches([':', ' ']))
-                .await?;
+            self.record_event(
+                of,
+                it.is_warning(),
+                &it.reason,
+                message.trim_end_matches([':', ' ']),
+            )
+            .await?;
         }
         Ok(())
     }
 }
 
-fn refuse_foreign(present: Option<Value>, wanted: &Value) -> Result<()> {
-    if present.is_none_or(|it| object::have_same_owner(&it, wanted)) {
+fn check_same_owner(present: Option<Value>, desired: &Value) -> Result<()> {
+    if present.is_none_or(|it| object::have_same_owner(&it, desired)) {
         return Ok(());
     }
     Err(Error::other(format!(
         "metadata.name: the {} {} already exists and belongs to another resource; delete it, or \
          use a different name",
-        object::text(wanted, "/kind"),
-        name(wanted)
+        object::text(desired, "/kind"),
+        name(desired)
     )))
 }
 
-fn found(answer: Result<Value>) -> Result<Option<Value>> {
+fn none_if_not_found(answer: Result<Value>) -> Result<Option<Value>> {
     match answer {
         Err(error) if error.code() == Some(404) => Ok(None),
         other => other.map(Some),

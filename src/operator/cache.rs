@@ -16,45 +16,49 @@ const MAX_AGE: Duration = Duration::from_secs(30);
 const MAX_REWRITTEN: usize = 10_000;
 
 /// The plural of a kind, and a namespace.
-pub type Key = (&'static str, String);
+pub type CacheKey = (&'static str, String);
 
 #[derive(Default)]
-pub struct Cache(Mutex<BTreeMap<Key, Entry>>, Mutex<BTreeMap<String, Rewritten>>);
+pub struct Cache(Mutex<BTreeMap<CacheKey, CachedList>>, Mutex<BTreeMap<String, RewriteDigests>>);
 
 /// An object that the API server has stored in another form than it was applied in, such as `1Gi` for
 /// `1024Mi`: the digests of the manifest and of the result.
-pub type Rewritten = [String; 2];
+pub type RewriteDigests = [String; 2];
 
 #[derive(Default)]
-struct Entry {
+struct CachedList {
     change_count: u64,
     list: Option<(Instant, Arc<[Value]>)>,
 }
 
 /// Permits [`Cache::fill`] until the next change.
-pub struct Ticket(u64);
+pub struct FillTicket(u64);
 
 impl Cache {
-    pub fn read(&self, key: &Key) -> Result<Arc<[Value]>, Ticket> {
-        self.read_younger(key, MAX_AGE)
+    pub fn read(&self, key: &CacheKey) -> Result<Arc<[Value]>, FillTicket> {
+        self.read_with_max_age(key, MAX_AGE)
     }
 
-    pub fn read_younger(&self, key: &Key, max_age: Duration) -> Result<Arc<[Value]>, Ticket> {
+    pub fn read_with_max_age(
+        &self,
+        key: &CacheKey,
+        max_age: Duration,
+    ) -> Result<Arc<[Value]>, FillTicket> {
         let mut entries = self.0.lock();
         let entry = entries.entry(key.clone()).or_default();
         match &entry.list {
             Some((read_at, list)) if read_at.elapsed() < max_age => Ok(list.clone()),
-            _ => Err(Ticket(entry.change_count)),
+            _ => Err(FillTicket(entry.change_count)),
         }
     }
 
-    pub fn fill(&self, key: &Key, ticket: Ticket, list: Arc<[Value]>) {
+    pub fn fill(&self, key: &CacheKey, ticket: FillTicket, list: Arc<[Value]>) {
         if let Some(entry) = self.0.lock().get_mut(key).filter(|it| it.change_count == ticket.0) {
             entry.list = Some((Instant::now(), list));
         }
     }
 
-    pub fn note_rewritten(&self, uid: &str, forms: Rewritten) {
+    pub fn record_rewritten(&self, uid: &str, forms: RewriteDigests) {
         let mut all = self.1.lock();
         if all.len() >= MAX_REWRITTEN {
             all.clear();
@@ -62,13 +66,13 @@ impl Cache {
         all.insert(uid.to_owned(), forms);
     }
 
-    pub fn is_rewritten(&self, uid: &str, forms: &Rewritten) -> bool {
+    pub fn is_rewritten(&self, uid: &str, forms: &RewriteDigests) -> bool {
         self.1.lock().get(uid) == Some(forms)
     }
 
-    pub fn invalidate(&self, key: &Key) {
+    pub fn invalidate(&self, key: &CacheKey) {
         if let Some(entry) = self.0.lock().get_mut(key) {
-            *entry = Entry { change_count: entry.change_count + 1, list: None };
+            *entry = CachedList { change_count: entry.change_count + 1, list: None };
         }
     }
 }

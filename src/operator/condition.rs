@@ -58,7 +58,11 @@ pub fn now() -> String {
 }
 
 /// The conditions with their times and generations, and those of them that deserve an event.
-pub fn stamp(of: &Value, conditions: &[Condition], now: &str) -> (Vec<Condition>, Vec<Condition>) {
+pub fn with_transition_times(
+    of: &Value,
+    conditions: &[Condition],
+    now: &str,
+) -> (Vec<Condition>, Vec<Condition>) {
     let (mut all, mut changed) = (conditions.to_vec(), Vec::new());
     for new in &mut all {
         let old = items(of, "/status/conditions").iter().find(|old| old["type"] == new.kind);
@@ -91,14 +95,14 @@ mod tests {
     #[test]
     fn only_a_new_status_moves_the_time_and_makes_an_event() {
         let ready = |holds, message| [Condition::new("Ready", holds, "Writes", message)];
-        let (first, _) = stamp(&json!({}), &ready(Some(true), "a"), "noon");
+        let (first, _) = with_transition_times(&json!({}), &ready(Some(true), "a"), "noon");
         let object = json!({ "metadata": { "generation": 2 }, "status": { "conditions": first } });
-        let (same, events) = stamp(&object, &ready(Some(true), "b"), "night");
+        let (same, events) = with_transition_times(&object, &ready(Some(true), "b"), "night");
         assert_eq!(
             (&*same[0].last_transition_time, same[0].observed_generation, events.len()),
             ("noon", 2, 0)
         );
-        let (unknown, events) = stamp(&object, &ready(None, "b"), "night");
+        let (unknown, events) = with_transition_times(&object, &ready(None, "b"), "night");
         assert_eq!((&*unknown[0].last_transition_time, &*unknown[0].status), ("night", "Unknown"));
         assert!(events[0].is_warning());
     }

@@ -12,19 +12,19 @@ use kube::runtime::controller::{self, Action, Controller};
 use kube::runtime::watcher;
 use serde_json::{Value, json};
 
-use crate::api::{self, Kind, Kube};
+use crate::api::{self, Kube, ResourceKind};
 use crate::defaults::Defaults;
 use crate::election::Election;
 use crate::error::{Error, Result};
-use crate::guards::{self, Guards};
+use crate::guards::{self, InUseFinalizers};
 use crate::metrics::Metrics;
 use crate::{coordinator, health, object, postgres};
 
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// A write of the status triggers a reconciliation, so this bounds their rate.
 const DEBOUNCE: Duration = Duration::from_millis(200);
 /// The kinds of a namespace whose changes reach the cache at once.
-const FOLLOWED: [Kind; 11] = [
+const WATCHED_KINDS: [ResourceKind; 11] = [
     api::POD,
     api::SERVICE,
     api::SECRET,
@@ -32,7 +32,7 @@ const FOLLOWED: [Kind; 11] = [
     api::CLAIM,
     api::STATEFUL_SET,
     api::DEPLOYMENT,
-    api::BUDGET,
+    api::DISRUPTION_BUDGET,
     api::ENDPOINT_SLICE,
     api::COORDINATOR,
     api::POSTGRES,
@@ -64,11 +64,11 @@ pub struct Args {
 
 /// What reconciliations share. A restart of the operator may lose all of it.
 #[derive(Default)]
-pub struct Context {
+pub struct OperatorContext {
     pub image: String,
-    pub memories: postgres::Memories,
-    pub links: coordinator::Links,
-    pub guards: Guards,
+    pub memories: postgres::ReconcileStates,
+    pub clients: coordinator::ClientCache,
+    pub guards: InUseFinalizers,
     defaults: Defaults,
     metrics: Arc<Metrics>,
 }
@@ -81,13 +81,13 @@ pub async fn run(args: Args) -> Result<()> {
     let kube = Kube::new(client, &home);
     let identity = args.identity.unwrap_or_else(|| format!("{:016x}", rand::random::<u64>()));
     let mut election = Election::new(kube.clone(), identity);
-    let guards = Guards::new(args.role_binding);
-    let context = Arc::new(Context {
+    let guards = InUseFinalizers::new(args.role_binding);
+    let context = Arc::new(OperatorContext {
         image: args.image,
         guards,
         defaults: args.defaults,
         metrics,
-        ..Context::default()
+        ..OperatorContext::default()
     });
     let mut namespaces = args.namespaces;
     namespaces.retain(|it| !it.is_empty());
@@ -105,10 +105,10 @@ pub async fn run(args: Args) -> Result<()> {
             context.metrics.is_leader.store(true, Relaxed);
             tracing::info!("acquired the leader election Lease; starting to reconcile");
             tokio::select! {
-                () = election.hold(since) => tracing::warn!(
+                () = election.keep_renewing(since) => tracing::warn!(
                     "cannot renew the leader election Lease; stopping all work"
                 ),
-                _ = join_all(duties(&kube, &namespaces, &context)) => {}
+                _ = join_all(leader_tasks(&kube, &namespaces, &context)) => {}
             }
         }
     };
@@ -119,37 +119,46 @@ pub async fn run(args: Args) -> Result<()> {
     election.release().await
 }
 
-fn duties(
+fn leader_tasks(
     kube: &Kube,
     namespaces: &[String],
-    context: &Arc<Context>,
+    context: &Arc<OperatorContext>,
 ) -> Vec<BoxFuture<'static, ()>> {
-    let mut duties = vec![kube.clone().follow(api::WORKER).boxed()];
+    let mut duties = vec![kube.clone().invalidate_on_change(api::WORKER).boxed()];
     for namespace in namespaces {
-        duties.extend(FOLLOWED.map(|kind| kube.within(namespace).follow(kind).boxed()));
+        duties.extend(
+            WATCHED_KINDS
+                .map(|kind| kube.in_namespace(namespace).invalidate_on_change(kind).boxed()),
+        );
         if !namespace.is_empty() {
-            duties.push(release_rights(kube.within(namespace), context.clone()).boxed());
+            duties.push(
+                release_stale_finalizers(kube.in_namespace(namespace), context.clone()).boxed(),
+            );
         }
         for kind in [api::COORDINATOR, api::POSTGRES] {
-            duties.push(control(kube.within(namespace), kind, context.clone()));
+            duties.push(run_controller(kube.in_namespace(namespace), kind, context.clone()));
         }
     }
     duties
 }
 
 /// The last resource of a namespace may have gone just before the operator ended.
-async fn release_rights(kube: Kube, context: Arc<Context>) {
+async fn release_stale_finalizers(kube: Kube, context: Arc<OperatorContext>) {
     if let Err(error) = context.guards.update(&kube).await {
         tracing::warn!(namespace = kube.namespace(), %error, "cannot check the finalizers");
     }
 }
 
-fn control(kube: Kube, kind: Kind, context: Arc<Context>) -> BoxFuture<'static, ()> {
+fn run_controller(
+    kube: Kube,
+    kind: ResourceKind,
+    context: Arc<OperatorContext>,
+) -> BoxFuture<'static, ()> {
     let retry = |_, error: &Error, _| {
         if !error.is_conflict() {
             tracing::warn!(%error, "a reconciliation failed; retrying");
         }
-        Action::requeue(RETRY)
+        Action::requeue(RETRY_DELAY)
     };
     Controller::new_with(kube.api(kind), watcher::Config::default(), kind.resource())
         .with_config(controller::Config::default().debounce(DEBOUNCE))
@@ -160,23 +169,23 @@ fn control(kube: Kube, kind: Kind, context: Arc<Context>) -> BoxFuture<'static, 
 
 async fn reconcile(
     kube: Kube,
-    kind: Kind,
+    kind: ResourceKind,
     resource: Arc<DynamicObject>,
-    context: Arc<Context>,
+    context: Arc<OperatorContext>,
 ) -> Result<Action> {
     let (mut resource, began) = (json!(*resource), Instant::now());
-    let kube = kube.within(object::text(&resource, "/metadata/namespace"));
-    let outcome = one_pass(&kube, kind, &mut resource, &context).await;
+    let kube = kube.in_namespace(object::text(&resource, "/metadata/namespace"));
+    let outcome = reconcile_once(&kube, kind, &mut resource, &context).await;
     let is_ok = outcome.as_ref().err().is_none_or(Error::is_conflict);
-    context.metrics.note(&resource, began.elapsed(), is_ok);
+    context.metrics.record_reconciliation(&resource, began.elapsed(), is_ok);
     outcome
 }
 
-async fn one_pass(
+async fn reconcile_once(
     kube: &Kube,
-    kind: Kind,
+    kind: ResourceKind,
     resource: &mut Value,
-    context: &Context,
+    context: &OperatorContext,
 ) -> Result<Action> {
     context.guards.update(kube).await?;
     if kind == api::COORDINATOR && guards::is_gone(resource) {

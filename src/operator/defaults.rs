@@ -29,7 +29,7 @@ impl Defaults {
             }
         }
         if self.openshift && resource["spec"]["podTemplate"]["runAsUser"].is_null() {
-            let namespace = kube.recent(NAMESPACE, kube.namespace()).await?.unwrap_or_default();
+            let namespace = kube.get_recent(NAMESPACE, kube.namespace()).await?.unwrap_or_default();
             let first = annotation(&namespace, UID_RANGE).split(['/', '-']).next();
             if let Some(id) = first.and_then(|it| it.parse::<i64>().ok()) {
                 resource["spec"]["podTemplate"]["runAsUser"] = id.into();

@@ -12,31 +12,31 @@ use crate::error::Result;
 use crate::object::{OPERATOR, text};
 
 /// The three times are those of the controllers of Kubernetes.
-const DURATION: Duration = Duration::from_secs(15);
+const LEASE_DURATION: Duration = Duration::from_secs(15);
 const RENEW_WITHIN: Duration = Duration::from_secs(10);
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
 pub struct Election {
     kube: Kube,
     identity: String,
     /// The Lease as it was read last, and since when it has been so.
-    seen: (Value, Instant),
+    observed_lease: (Value, Instant),
 }
 
-fn may_take(holder: &str, identity: &str, unchanged_for: Duration) -> bool {
-    holder.is_empty() || holder == identity || unchanged_for >= DURATION
+fn can_acquire(holder: &str, identity: &str, unchanged_for: Duration) -> bool {
+    holder.is_empty() || holder == identity || unchanged_for >= LEASE_DURATION
 }
 
 impl Election {
     pub fn new(kube: Kube, identity: String) -> Self {
-        Self { kube, identity, seen: (Value::Null, Instant::now()) }
+        Self { kube, identity, observed_lease: (Value::Null, Instant::now()) }
     }
 
     /// Waits for the Lease, and returns the instant from which it counts.
     pub async fn acquire(&mut self) -> Instant {
         loop {
             let asked_at = Instant::now();
-            match self.take().await {
+            match self.try_acquire().await {
                 Ok(true) => return asked_at,
                 Ok(false) => {}
                 Err(error) => tracing::warn!(
@@ -44,14 +44,14 @@ impl Election {
                     "cannot write the leader election Lease; retrying"
                 ),
             }
-            sleep(RETRY).await;
+            sleep(RETRY_PERIOD).await;
         }
     }
 
     /// Renews the Lease, and returns before another operator can take it.
-    pub async fn hold(&mut self, mut renewed_at: Instant) {
+    pub async fn keep_renewing(&mut self, mut renewed_at: Instant) {
         loop {
-            sleep(RETRY).await;
+            sleep(RETRY_PERIOD).await;
             let Ok(at) = timeout_at(renewed_at + RENEW_WITHIN, self.acquire()).await else {
                 return;
             };
@@ -69,10 +69,10 @@ impl Election {
         Ok(())
     }
 
-    async fn take(&mut self) -> Result<bool> {
+    async fn try_acquire(&mut self) -> Result<bool> {
         let spec = json!({
             "holderIdentity": self.identity,
-            "leaseDurationSeconds": DURATION.as_secs(),
+            "leaseDurationSeconds": LEASE_DURATION.as_secs(),
             "renewTime": format!("{:.6}", jiff::Timestamp::now()),
         });
         let Some(mut lease) = self.kube.get(LEASE, OPERATOR).await? else {
@@ -81,10 +81,14 @@ impl Election {
                 .await?;
             return Ok(true);
         };
-        if lease != self.seen.0 {
-            self.seen = (lease.clone(), Instant::now());
+        if lease != self.observed_lease.0 {
+            self.observed_lease = (lease.clone(), Instant::now());
         }
-        if !may_take(text(&lease, "/spec/holderIdentity"), &self.identity, self.seen.1.elapsed()) {
+        if !can_acquire(
+            text(&lease, "/spec/holderIdentity"),
+            &self.identity,
+            self.observed_lease.1.elapsed(),
+        ) {
             return Ok(false);
         }
         lease["spec"] = spec;
@@ -98,8 +102,8 @@ mod tests {
 
     #[test]
     fn a_lease_is_taken_only_after_its_holder_has_stopped() {
-        assert!(!may_take("a", "b", RENEW_WITHIN + RETRY));
-        assert!(may_take("a", "b", DURATION));
-        assert!(may_take("", "b", Duration::ZERO) && may_take("b", "b", Duration::ZERO));
+        assert!(!can_acquire("a", "b", RENEW_WITHIN + RETRY_PERIOD));
+        assert!(can_acquire("a", "b", LEASE_DURATION));
+        assert!(can_acquire("", "b", Duration::ZERO) && can_acquire("b", "b", Duration::ZERO));
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::api::{BINDING, COORDINATOR, Kube, POSTGRES};
+use crate::api::{COORDINATOR, Kube, POSTGRES, ROLE_BINDING};
 use crate::error::Result;
 use crate::object::{has_finalizer, is_deleted, name, text};
 
@@ -18,27 +18,28 @@ pub const VOLUMES: &str = "regent.example.org/volumes";
 pub const IN_USE: &str = "regent.example.org/in-use";
 
 #[derive(Default)]
-pub struct Guards {
+pub struct InUseFinalizers {
     /// The RoleBinding of the operator in each watched namespace. `None`: its rights are cluster-wide.
     binding: Option<String>,
     /// Whether it has the finalizer, by namespace.
-    is_held: Mutex<BTreeMap<String, bool>>,
+    binding_has_finalizer: Mutex<BTreeMap<String, bool>>,
 }
 
-fn counts(database: &Value) -> bool {
+fn needs_operator(database: &Value) -> bool {
     !is_deleted(database) || has_finalizer(database, VOLUMES)
 }
 
 /// The names of the databases that use a Coordinator.
-pub fn users<'a>(databases: &'a [Value], coordinator: &Value) -> Vec<&'a str> {
-    let uses = |it: &&Value| counts(it) && text(it, "/spec/coordinator") == name(coordinator);
+pub fn dependent_databases<'a>(databases: &'a [Value], coordinator: &Value) -> Vec<&'a str> {
+    let uses =
+        |it: &&Value| needs_operator(it) && text(it, "/spec/coordinator") == name(coordinator);
     databases.iter().filter(uses).map(name).collect()
 }
 
 /// `paused` is the way to delete a Coordinator on purpose. An object that is being deleted takes no new
 /// finalizer.
 fn is_guarded(databases: &[Value], coordinator: &Value) -> bool {
-    !users(databases, coordinator).is_empty()
+    !dependent_databases(databases, coordinator).is_empty()
         && coordinator["spec"]["paused"] != true
         && (!is_deleted(coordinator) || has_finalizer(coordinator, IN_USE))
 }
@@ -48,32 +49,32 @@ pub fn is_gone(coordinator: &Value) -> bool {
     is_deleted(coordinator) && !has_finalizer(coordinator, IN_USE)
 }
 
-impl Guards {
+impl InUseFinalizers {
     pub fn new(binding: Option<String>) -> Self {
         Self { binding, ..Self::default() }
     }
 
     /// At rest it sends no request. The rights come first and go last.
     pub async fn update(&self, kube: &Kube) -> Result<()> {
-        let databases = kube.cached(POSTGRES).await?;
-        let is_needed = databases.iter().any(counts);
+        let databases = kube.list_cached(POSTGRES).await?;
+        let is_needed = databases.iter().any(needs_operator);
         if is_needed {
-            self.hold_rights(kube, true).await?;
+            self.set_binding_finalizer(kube, true).await?;
         }
-        for it in kube.cached(COORDINATOR).await?.iter() {
+        for it in kube.list_cached(COORDINATOR).await?.iter() {
             kube.set_finalizer((COORDINATOR, it), IN_USE, is_guarded(&databases, it)).await?;
         }
-        if is_needed { Ok(()) } else { self.hold_rights(kube, false).await }
+        if is_needed { Ok(()) } else { self.set_binding_finalizer(kube, false).await }
     }
 
-    async fn hold_rights(&self, kube: &Kube, is_wanted: bool) -> Result<()> {
-        let is_done = self.is_held.lock().get(kube.namespace()) == Some(&is_wanted);
+    async fn set_binding_finalizer(&self, kube: &Kube, should_have: bool) -> Result<()> {
+        let is_done = self.binding_has_finalizer.lock().get(kube.namespace()) == Some(&should_have);
         let Some(binding) = self.binding.as_ref().filter(|_| !is_done) else { return Ok(()) };
-        let found = kube.get(BINDING, binding).await?;
-        if let Some(found) = found.filter(|it| !(is_wanted && is_deleted(it))) {
-            kube.set_finalizer((BINDING, &found), IN_USE, is_wanted).await?;
+        let found = kube.get(ROLE_BINDING, binding).await?;
+        if let Some(found) = found.filter(|it| !(should_have && is_deleted(it))) {
+            kube.set_finalizer((ROLE_BINDING, &found), IN_USE, should_have).await?;
         }
-        self.is_held.lock().insert(kube.namespace().to_owned(), is_wanted);
+        self.binding_has_finalizer.lock().insert(kube.namespace().to_owned(), should_have);
         Ok(())
     }
 }

@@ -17,7 +17,7 @@ pub async fn serve(address: SocketAddr, metrics: Arc<Metrics>) -> Result<()> {
         .map_err(|error| Error::other(format!("cannot listen at {address}: {error}")))?;
     let ok = get(|| async { "ok\n" });
     let routes = axum::Router::new().route("/healthz", ok.clone()).route("/readyz", ok);
-    let routes = routes.route("/metrics", get(move || std::future::ready(metrics.page())));
+    let routes = routes.route("/metrics", get(move || std::future::ready(metrics.render())));
     tokio::spawn(axum::serve(listener, routes).into_future());
     Ok(())
 }

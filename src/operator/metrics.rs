@@ -17,15 +17,15 @@ const FORGET_AFTER: Duration = Duration::from_secs(60);
 pub struct Metrics {
     pub is_leader: AtomicBool,
     /// The count and the time of reconciliations, by their labels.
-    passes: Mutex<BTreeMap<String, (u64, Duration)>>,
+    reconciliations: Mutex<BTreeMap<String, (u64, Duration)>>,
     /// The conditions that are true and those that are not, by the labels of their resource.
     conditions: Mutex<BTreeMap<String, (Instant, Value)>>,
 }
 
 impl Metrics {
-    pub fn note(&self, resource: &Value, took: Duration, is_ok: bool) {
+    pub fn record_reconciliation(&self, resource: &Value, took: Duration, is_ok: bool) {
         let (kind, result) = (text(resource, "/kind"), if is_ok { "ok" } else { "error" });
-        let mut passes = self.passes.lock();
+        let mut passes = self.reconciliations.lock();
         let (count, time) =
             passes.entry(format!(r#"kind="{kind}",result="{result}""#)).or_default();
         (*count, *time) = (*count + 1, *time + took);
@@ -36,7 +36,7 @@ impl Metrics {
         all.insert(labels, (Instant::now(), resource["status"]["conditions"].clone()));
     }
 
-    pub fn page(&self) -> String {
+    pub fn render(&self) -> String {
         let mut page = String::new();
         let mut family = |name: &str, kind: &str, help: &str, samples: Vec<(String, f64)>| {
             let _ = writeln!(
@@ -54,7 +54,7 @@ impl Metrics {
             "1 while this process holds the leader election Lease",
             leads,
         );
-        let passes = self.passes.lock().clone();
+        let passes = self.reconciliations.lock().clone();
         let counts = passes.iter().map(|(labels, it)| (labels.clone(), it.0 as f64)).collect();
         family("reconciliations_total", "counter", "Number of finished reconciliations", counts);
         let times =

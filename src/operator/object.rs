@@ -100,13 +100,13 @@ pub fn locality(worker: &Value) -> Locality {
 }
 
 /// Whether a drain is announced. `NotReady` is no such sign: it only says that the API server hears nothing.
-pub fn is_leaving(worker: &Value) -> bool {
+pub fn is_draining(worker: &Value) -> bool {
     worker["spec"]["unschedulable"] == true
         || items(worker, "/spec/taints").iter().any(|it| DRAIN_TAINTS.contains(&text(it, "/key")))
 }
 
 /// The bytes of a quantity such as `10Gi` or `1.5T`.
-pub fn bytes(quantity: &str) -> Option<u64> {
+pub fn quantity_bytes(quantity: &str) -> Option<u64> {
     let number = quantity.trim_end_matches(char::is_alphabetic);
     let unit = &quantity[number.len()..];
     let power = |units: [&str; 6]| units.iter().zip(0..).find(|it| *it.0 == unit).map(|it| it.1);
@@ -131,14 +131,14 @@ pub fn without_nulls(value: Value) -> Value {
 }
 
 /// Whether `present` has all of `wanted`. The API server adds defaults, and omits empty values.
-pub fn contains(present: &Value, wanted: &Value) -> bool {
-    match wanted {
+pub fn contains(present: &Value, desired: &Value) -> bool {
+    match desired {
         Value::Object(fields) => fields.iter().all(|(key, it)| contains(&present[key], it)),
         Value::Array(list) => {
             let present = items(present, "");
             present.len() == list.len() && present.iter().zip(list).all(|(a, b)| contains(a, b))
         }
-        _ => present == wanted,
+        _ => present == desired,
     }
 }
 
@@ -148,24 +148,24 @@ mod tests {
 
     #[test]
     fn quantities_compare_across_units() {
-        assert_eq!(bytes("1.5Gi"), bytes("1536Mi"));
+        assert_eq!(quantity_bytes("1.5Gi"), quantity_bytes("1536Mi"));
         assert_eq!(
-            [bytes("2G"), bytes("7"), bytes("2GB"), bytes("")],
+            [quantity_bytes("2G"), quantity_bytes("7"), quantity_bytes("2GB"), quantity_bytes("")],
             [Some(2_000_000_000), Some(7), None, None]
         );
     }
 
     #[test]
     fn defaults_are_no_drift_and_edits_are() {
-        let wanted = json!({ "ports": [{ "port": 1 }], "volumes": [] });
-        assert!(contains(&json!({ "ports": [{ "port": 1, "protocol": "TCP" }] }), &wanted));
-        assert!(!contains(&json!({ "ports": [{ "port": 2 }] }), &wanted));
-        assert!(!contains(&json!({}), &wanted));
+        let desired = json!({ "ports": [{ "port": 1 }], "volumes": [] });
+        assert!(contains(&json!({ "ports": [{ "port": 1, "protocol": "TCP" }] }), &desired));
+        assert!(!contains(&json!({ "ports": [{ "port": 2 }] }), &desired));
+        assert!(!contains(&json!({}), &desired));
     }
 
     #[test]
     fn an_unreachable_worker_is_not_leaving() {
-        let tainted = |key| is_leaving(&json!({ "spec": { "taints": [{ "key": key }] } }));
+        let tainted = |key| is_draining(&json!({ "spec": { "taints": [{ "key": key }] } }));
         assert!(tainted("karpenter.sh/disrupted") && !tainted("node.kubernetes.io/unreachable"));
     }
 }

@@ -9,28 +9,28 @@ use tokio::net::TcpStream;
 
 use crate::object::{items, text};
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Enough for the metrics of a node with a thousand services.
 const MAX_PAGE_BYTES: u64 = 16 << 20;
 
-pub fn port(pod: &Value) -> Option<u16> {
+pub fn metrics_port(pod: &Value) -> Option<u16> {
     let mut ports = items(pod, "/spec/containers").iter().flat_map(|it| items(it, "/ports"));
     let port = ports.find(|it| it["name"] == "monitor" || it["name"] == "agent")?;
     port["containerPort"].as_u64()?.try_into().ok()
 }
 
 pub async fn metrics(pod: &Value) -> Option<String> {
-    let address = SocketAddr::new(text(pod, "/status/podIP").parse().ok()?, port(pod)?);
+    let address = SocketAddr::new(text(pod, "/status/podIP").parse().ok()?, metrics_port(pod)?);
     let ask = async {
         let (mut stream, mut page) = (TcpStream::connect(address).await.ok()?, String::new());
         stream.write_all(b"GET /metrics HTTP/1.0\r\nConnection: close\r\n\r\n").await.ok()?;
         stream.take(MAX_PAGE_BYTES).read_to_string(&mut page).await.ok()?;
         Some(page)
     };
-    tokio::time::timeout(ANSWER_WITHIN, ask).await.ok()?
+    tokio::time::timeout(SCRAPE_TIMEOUT, ask).await.ok()?
 }
 
 /// The value of the first label of a metric.
-pub fn label<'a>(page: &'a str, metric: &str) -> Option<&'a str> {
+pub fn first_label_value<'a>(page: &'a str, metric: &str) -> Option<&'a str> {
     page.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix('{')?.split('"').nth(1))
 }

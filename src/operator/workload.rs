@@ -118,7 +118,7 @@ impl PodTemplate {
 }
 
 /// The annotation of a claim with [`Storage::digest`]. It also tells when a field was removed.
-pub const MADE_FROM: &str = "regent.example.org/storage";
+pub const STORAGE_DIGEST: &str = "regent.example.org/storage";
 
 impl Storage {
     pub fn digest(&self) -> String {
@@ -127,7 +127,7 @@ impl Storage {
 }
 
 pub fn claim(mut metadata: Value, storage: &Storage) -> Value {
-    metadata["annotations"][MADE_FROM] = storage.digest().into();
+    metadata["annotations"][STORAGE_DIGEST] = storage.digest().into();
     json!({ "metadata": metadata, "spec": {
         "accessModes": [storage.access_mode.as_deref().unwrap_or("ReadWriteOncePod")],
         "storageClassName": storage.storage_class_name,
@@ -149,7 +149,7 @@ pub fn stateful_set(metadata: Value, selector: Value, template: Value) -> Value 
 }
 
 /// Why the API server refuses the pods of a Deployment, such as for a quota.
-pub fn refusal(deployment: &Value) -> Option<String> {
+pub fn pod_creation_failure(deployment: &Value) -> Option<String> {
     let is_failure = |it: &&Value| it["type"] == "ReplicaFailure" && it["status"] == "True";
     let failure = items(deployment, "/status/conditions").iter().find(is_failure)?;
     let (name, why) = (name(deployment), text(failure, "/message"));
@@ -185,7 +185,7 @@ pub fn tolerations() -> Value {
 }
 
 /// The `affinity` of pods with these labels: never two on one worker, and in different zones if possible.
-pub fn spread(selector: Value) -> Value {
+pub fn anti_affinity(selector: Value) -> Value {
     let apart = |key| json!({ "labelSelector": { "matchLabels": selector }, "topologyKey": key });
     json!({ "podAntiAffinity": {
         "requiredDuringSchedulingIgnoredDuringExecution": [apart("kubernetes.io/hostname")],

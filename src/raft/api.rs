@@ -6,9 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use regent_core::effect::Applied;
+use regent_core::effect::AppliedEntry;
 use regent_core::id::{Locality, NodeId, Revision};
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 use serde::{Deserialize, Serialize};
 
 /// A unary Raft call. The numbers go over the wire.
@@ -47,7 +47,7 @@ impl std::fmt::Display for RpcKind {
 
 /// What the membership says about a node; replicated by Raft itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+pub struct RaftMember {
     /// `host:port` of its gRPC port.
     pub address: String,
     /// `host:port` of its HTTP port (metrics, health).
@@ -71,7 +71,7 @@ pub trait Transport: Send + Sync + 'static {
     fn call(
         &self,
         to: NodeId,
-        member: &Member,
+        member: &RaftMember,
         kind: RpcKind,
         body: Bytes,
         ttl: Duration,
@@ -83,7 +83,7 @@ pub trait Transport: Send + Sync + 'static {
     fn stream_append(
         &self,
         to: NodeId,
-        member: &Member,
+        member: &RaftMember,
         input: BoxStream<'static, Bytes>,
     ) -> Option<
         BoxFuture<
@@ -97,7 +97,7 @@ pub trait Transport: Send + Sync + 'static {
     fn snapshot(
         &self,
         to: NodeId,
-        member: &Member,
+        member: &RaftMember,
         head: Bytes,
         data: Arc<Vec<u8>>,
         ttl: Duration,
@@ -106,11 +106,11 @@ pub trait Transport: Send + Sync + 'static {
 
 /// Hears what was applied, in order. Called with the state locked for writing: an implementation
 /// only hands things on.
-pub trait Sink: Send + Sync + 'static {
+pub trait ApplyListener: Send + Sync + 'static {
     /// An entry was applied; `state` is the state after it.
-    fn applied(&self, state: &State, applied: &Applied);
+    fn applied(&self, state: &ReplicatedState, applied: &AppliedEntry);
     /// The whole state was replaced (snapshot installed, or read at start).
-    fn installed(&self, state: &State);
+    fn installed(&self, state: &ReplicatedState);
 }
 
 /// Why a proposal, read or membership change was not done.
@@ -120,7 +120,7 @@ pub enum ConsensusError {
     #[error("this coordinator is not the leader")]
     NotLeader {
         /// The leader, as far as this node knows.
-        leader: Option<(NodeId, Member)>,
+        leader: Option<(NodeId, RaftMember)>,
     },
     /// The leader has not heard from a quorum lately: it may be deposed.
     #[error("no quorum answers")]
@@ -164,21 +164,21 @@ pub struct ConsensusStatus {
     /// Last entry in the newest snapshot.
     pub snapshot: Revision,
     /// Members with their data; `true` for voters.
-    pub members: Vec<(NodeId, Member, bool)>,
+    pub members: Vec<(NodeId, RaftMember, bool)>,
     /// On the leader: the last entry each other member is known to hold.
     pub matched: Vec<(NodeId, Revision)>,
     /// What is wrong with storage; empty when it is well.
     pub storage_problem: String,
     /// What is wrong and stops nothing, for people: nothing may be refused, and no leadership given
     /// up, because of it.
-    pub trouble: String,
+    pub warning: String,
     /// Whether a joint configuration is in force (a change was interrupted).
-    pub joint: bool,
+    pub is_joint_config: bool,
 }
 
 impl ConsensusStatus {
     /// What people should hear about: what stops this node's storage, or else what does not.
-    pub fn notice(&self) -> &str {
-        if self.storage_problem.is_empty() { &self.trouble } else { &self.storage_problem }
+    pub fn operator_message(&self) -> &str {
+        if self.storage_problem.is_empty() { &self.warning } else { &self.storage_problem }
     }
 }

@@ -8,52 +8,52 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::Instant;
 
 use crate::api::ConsensusError;
-use crate::consensus::{Consensus, Inner, stopped};
-use crate::runtime::next_multiple;
+use crate::consensus::{Consensus, ConsensusInner, from_fatal_error};
+use crate::runtime::next_aligned_instant;
 
 /// How often it looks. A snapshot that is due may wait this long.
-const ROUND: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// An interrupted membership change is finished after this long; one that is under way takes a
 /// few rounds of the network only.
-const JOINT_PATIENCE: Duration = Duration::from_secs(2);
+const JOINT_CONFIG_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A snapshot is asked for again when nothing came of it for this long.
-const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(30);
+const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
-struct Memory {
+struct CompactionState {
     joint_since: Option<Instant>,
     /// When a snapshot was asked for, and what the newest one covered then.
-    snapshot_asked: Option<(Instant, Option<u64>)>,
-    had_problem: bool,
-    purged: Option<u64>,
+    snapshot_requested: Option<(Instant, Option<u64>)>,
+    had_disk_problem: bool,
+    purged_index: Option<u64>,
 }
 
 /// Looks after the node until it stops.
-pub(crate) async fn run(inner: Weak<Inner>, origin: Instant) {
-    let mut memory = Memory::default();
+pub(crate) async fn run(inner: Weak<ConsensusInner>, origin: Instant) {
+    let mut memory = CompactionState::default();
     loop {
-        tokio::time::sleep_until(next_multiple(origin, ROUND)).await;
+        tokio::time::sleep_until(next_aligned_instant(origin, CHECK_INTERVAL)).await;
         let Some(inner) = inner.upgrade() else { return };
-        if failed(&inner).await {
+        if stop_if_log_failed(&inner).await {
             return;
         }
-        disk(&inner, &mut memory).await;
+        check_disk(&inner, &mut memory).await;
         compact(&inner, &mut memory).await;
-        joint(&inner, &mut memory).await;
+        finish_interrupted_change(&inner, &mut memory).await;
     }
 }
 
 /// A node whose log has failed stops for good: what is on its disk is in doubt until it is read
 /// again from the start. The engine learns of it by itself only when it next waits for a write.
-async fn failed(inner: &Inner) -> bool {
-    let failed = inner.log.failed();
+async fn stop_if_log_failed(inner: &ConsensusInner) -> bool {
+    let failed = inner.log.fatal_error();
     if failed.is_empty() || inner.raft.metrics().borrow_watched().running_state.is_err() {
         return false;
     }
     tracing::error!("the Raft log has failed; stopping this coordinator: {failed}");
-    *inner.machine.stopped.lock() = failed;
+    *inner.machine.stop_reason.lock() = failed;
     if let Err(error) = inner.raft.shutdown().await {
         tracing::warn!("Raft did not shut down cleanly: {error}");
     }
@@ -61,17 +61,17 @@ async fn failed(inner: &Inner) -> bool {
 }
 
 /// A node that cannot write must not campaign; one that leads hands leadership to one that can.
-async fn disk(inner: &Inner, memory: &mut Memory) {
-    let problem = inner.log.problem();
-    inner.apply_election_switch();
+async fn check_disk(inner: &ConsensusInner, memory: &mut CompactionState) {
+    let problem = inner.log.storage_problem();
+    inner.update_campaigning();
     if problem.is_empty() {
-        if std::mem::take(&mut memory.had_problem) {
+        if std::mem::take(&mut memory.had_disk_problem) {
             tracing::info!("the Raft log can be written again");
         }
         return;
     }
-    if !memory.had_problem {
-        memory.had_problem = true;
+    if !memory.had_disk_problem {
+        memory.had_disk_problem = true;
         tracing::error!(
             "cannot write the Raft log, so this coordinator cannot acknowledge new entries: \
              {problem}"
@@ -93,16 +93,16 @@ async fn disk(inner: &Inner, memory: &mut Memory) {
 /// Takes a snapshot when enough has been logged since the last one, and drops the log before it,
 /// as far as the snapshot before that reaches: should the newest file be damaged, that one and the
 /// log behind it are the whole state. So the log holds one interval of snapshots more.
-async fn compact(inner: &Inner, memory: &mut Memory) {
+async fn compact(inner: &ConsensusInner, memory: &mut CompactionState) {
     let snapshot = inner.raft.metrics().borrow_watched().snapshot.map(|id| id.index());
     let (entries, bytes) = inner.log.size_above(snapshot);
     let config = &inner.config;
     let due = entries >= config.snapshot_after_entries || bytes >= config.snapshot_after_bytes;
     let asked = memory
-        .snapshot_asked
-        .is_some_and(|(at, was)| was == snapshot && at.elapsed() < SNAPSHOT_PATIENCE);
+        .snapshot_requested
+        .is_some_and(|(at, was)| was == snapshot && at.elapsed() < SNAPSHOT_RETRY_INTERVAL);
     if due && !asked {
-        memory.snapshot_asked = Some((Instant::now(), snapshot));
+        memory.snapshot_requested = Some((Instant::now(), snapshot));
         if let Err(error) = inner.raft.trigger().snapshot().await {
             tracing::warn!(
                 "cannot start a Raft snapshot, which is needed to remove old Raft log entries \
@@ -110,7 +110,7 @@ async fn compact(inner: &Inner, memory: &mut Memory) {
             );
         }
     } else if !due {
-        memory.snapshot_asked = None;
+        memory.snapshot_requested = None;
     }
     let Some(snapshot) = snapshot else { return };
     // The lock is held while a snapshot is written, and this task must not wait for the disk.
@@ -121,8 +121,8 @@ async fn compact(inner: &Inner, memory: &mut Memory) {
         .log
         .purge_target(snapshot, config.keep_entries, config.keep_bytes)
         .map(|target| target.min(fallback.index()));
-    if target.is_some() && target > memory.purged {
-        memory.purged = target;
+    if target.is_some() && target > memory.purged_index {
+        memory.purged_index = target;
         if let Err(error) = inner.raft.trigger().purge_log(target.unwrap_or(0)).await {
             tracing::warn!(
                 "cannot remove old entries from the Raft log to free disk space: {error}"
@@ -132,7 +132,7 @@ async fn compact(inner: &Inner, memory: &mut Memory) {
 }
 
 /// Finishes a membership change that its proposer left half-way.
-async fn joint(inner: &Inner, memory: &mut Memory) {
+async fn finish_interrupted_change(inner: &ConsensusInner, memory: &mut CompactionState) {
     let (leads, joint) = {
         let metrics = inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -144,11 +144,11 @@ async fn joint(inner: &Inner, memory: &mut Memory) {
         return;
     }
     let since = *memory.joint_since.get_or_insert_with(Instant::now);
-    if since.elapsed() < JOINT_PATIENCE {
+    if since.elapsed() < JOINT_CONFIG_TIMEOUT {
         return;
     }
     // Held by a change that is under way: then it is not interrupted.
-    let Ok(_guard) = inner.membership.try_lock() else { return };
+    let Ok(_guard) = inner.membership_lock.try_lock() else { return };
     memory.joint_since = None;
     match inner.finish_joint_locked().await {
         Ok(()) => tracing::info!("finished an interrupted change to the list of coordinators"),
@@ -167,7 +167,7 @@ impl Consensus {
         let inner = &self.inner;
         let mut metrics = inner.raft.metrics();
         let due = metrics.borrow_watched().last_applied;
-        inner.raft.trigger().snapshot().await.map_err(stopped)?;
+        inner.raft.trigger().snapshot().await.map_err(from_fatal_error)?;
         let saved = async {
             while metrics.borrow_watched().snapshot < due {
                 if metrics.changed().await.is_err() {

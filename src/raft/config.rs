@@ -98,7 +98,7 @@ impl ConsensusConfig {
     /// Longest time that a snapshot of `bytes` may take to another node. It grows with the size,
     /// because every try begins anew: under a fixed limit a snapshot that is too large for it would
     /// be sent again and again, and never arrive.
-    pub(crate) fn snapshot_travel(timeout: Duration, bytes: usize) -> Duration {
+    pub(crate) fn snapshot_transfer_timeout(timeout: Duration, bytes: usize) -> Duration {
         timeout + Duration::from_millis(bytes as u64 * 1000 / SLOWEST_BYTES_PER_SECOND)
     }
 }
@@ -129,7 +129,8 @@ mod tests {
 
     #[test]
     fn a_large_snapshot_has_the_time_that_a_slow_way_takes() {
-        let travel = |bytes| ConsensusConfig::snapshot_travel(Duration::from_secs(60), bytes);
+        let travel =
+            |bytes| ConsensusConfig::snapshot_transfer_timeout(Duration::from_secs(60), bytes);
         assert_eq!(travel(0), Duration::from_secs(60));
         assert_eq!(travel(4 * 1024 * 1024 * 1024), Duration::from_secs(60 + 4096));
     }

@@ -5,7 +5,7 @@
 //! stops a node, proposes and waits. `serve` answers other nodes, `members` changes the membership,
 //! and `reads` makes rounds for linearizable reads.
 
-mod beats;
+mod heartbeats;
 
 use std::io;
 use std::sync::Arc;
@@ -22,56 +22,56 @@ use parking_lot::{Mutex, RwLock};
 use rand::Rng as _;
 use regent_core::id::{NodeId, Revision};
 use regent_core::reply::Reply;
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
 
-use crate::api::{ConsensusError, ConsensusStatus, Sink, Transport};
+use crate::api::{ApplyListener, ConsensusError, ConsensusStatus, Transport};
 use crate::config::{ConsensusConfig, RunMode, StartError};
-use crate::elections::{self, Elections};
-use crate::followers::Followers;
-use crate::held::Held;
+use crate::durable_position::DurablePosition;
+use crate::elections::{self, ElectionBackoff};
+use crate::followers::FollowerTracker;
 use crate::log_store::LogStore;
-use crate::machine::{Machine, Shared, Snapshots};
-use crate::network::Links;
-use crate::reads::{self, Reader};
-use crate::runtime::Rt;
-use crate::store::figures::LogFigures;
+use crate::machine::{StateMachine, StateMachineShared, StoredSnapshots};
+use crate::network::RaftLinkFactory;
+use crate::reads::{self, ReadIndexWaiter};
+use crate::runtime::RaftRuntime;
 use crate::store::snapshot::SnapshotDir;
+use crate::store::stats::LogStats;
 use crate::store::vfs::Vfs;
-use crate::store::wal::{Presence, Wal, WalOptions};
-use crate::store::writer::{Pause, RETRY_PAUSE, Writer};
+use crate::store::wal::{LogPresence, Wal, WalOptions};
+use crate::store::writer::{RETRY_PAUSE, WalWriter, WriterPause};
 use crate::store::{LOG_DIR, SNAPSHOT_DIR};
-use crate::types::{Membership, Payload, Raft, SnapshotMeta, Types};
+use crate::types::{EntryBytes, Membership, Raft, SnapshotMeta, Types};
 use crate::{compaction, status, wire};
 
 /// A running consensus node; clones share it.
 #[derive(Clone)]
 pub struct Consensus {
-    pub(crate) inner: Arc<Inner>,
+    pub(crate) inner: Arc<ConsensusInner>,
 }
 
-pub(crate) struct Inner {
+pub(crate) struct ConsensusInner {
     pub config: ConsensusConfig,
     pub raft: Raft,
     pub log: LogStore,
-    pub followers: Arc<Followers>,
-    pub machine: Arc<Shared>,
+    pub followers: Arc<FollowerTracker>,
+    pub machine: Arc<StateMachineShared>,
     pub status: watch::Receiver<ConsensusStatus>,
     pub votes_allowed: AtomicBool,
     /// Whether the engine was last told that it may campaign.
-    pub campaigns: Mutex<bool>,
+    pub campaigning_enabled: Mutex<bool>,
     /// What the disk held when this node started.
-    pub held_at_start: Held,
+    pub position_at_start: DurablePosition,
     /// Held while a membership change is under way, so that two do not interleave.
-    pub membership: tokio::sync::Mutex<()>,
-    proposals: Semaphore,
-    reads: mpsc::Sender<Reader>,
+    pub membership_lock: tokio::sync::Mutex<()>,
+    proposal_permits: Semaphore,
+    reads: mpsc::Sender<ReadIndexWaiter>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
 /// openraft's settings for ours. Refused when they contradict each other.
-fn engine_config(config: &ConsensusConfig) -> Result<openraft::Config, StartError> {
+fn openraft_config(config: &ConsensusConfig) -> Result<openraft::Config, StartError> {
     config.timing.check()?;
     let timing = &config.timing;
     openraft::Config {
@@ -111,7 +111,7 @@ fn engine_config(config: &ConsensusConfig) -> Result<openraft::Config, StartErro
 
 /// The instant from which all timers count, so that they share their wake-ups. Outside a simulation it is a
 /// whole second of the wall clock, as for the node's own duties and for the other nodes.
-fn origin(mode: RunMode) -> tokio::time::Instant {
+fn timer_origin(mode: RunMode) -> tokio::time::Instant {
     let now = tokio::time::Instant::now();
     let wall = std::time::UNIX_EPOCH.elapsed().ok().filter(|_| mode == RunMode::Threads);
     let passed = Duration::from_nanos(wall.map_or(0, |wall| wall.subsec_nanos().into()));
@@ -122,34 +122,36 @@ fn origin(mode: RunMode) -> tokio::time::Instant {
 pub(crate) fn open_log(
     config: &ConsensusConfig,
     vfs: &Arc<dyn Vfs>,
-    presence: Presence,
+    presence: LogPresence,
 ) -> Result<LogStore, StartError> {
     let storage = |e: String| StartError::Storage(e);
-    let options =
-        WalOptions { segment_bytes: config.segment_bytes, salt: Rt::thread_rng().next_u64() };
+    let options = WalOptions {
+        segment_bytes: config.segment_bytes,
+        salt: RaftRuntime::thread_rng().next_u64(),
+    };
     let (wal, recovered) = Wal::open_as(vfs.clone(), &config.dir.join(LOG_DIR), options, presence)
-        .map_err(|e| storage(status::chain(&e)))?;
-    if recovered.has_cut_a_write() {
+        .map_err(|e| storage(status::format_error_chain(&e)))?;
+    if recovered.discarded_torn_write() {
         tracing::warn!(
-            bytes = recovered.cut_bytes,
+            bytes = recovered.discarded_bytes,
             "discarded an incomplete write at the end of the Raft log"
         );
     }
     let writer = match config.mode {
-        RunMode::Threads => Writer::spawn_thread(wal).map_err(|e| storage(e.to_string()))?,
+        RunMode::Threads => WalWriter::spawn_thread(wal).map_err(|e| storage(e.to_string()))?,
         RunMode::Inline { flush_min_us, flush_max_us } => {
-            let (writer, driver) = Writer::task(wal, move |pause| async move {
+            let (writer, driver) = WalWriter::task(wal, move |pause| async move {
                 match pause {
-                    Pause::Sync if flush_max_us == 0 => {}
-                    Pause::Sync => {
+                    WriterPause::Sync if flush_max_us == 0 => {}
+                    WriterPause::Sync => {
                         let spread = flush_max_us - flush_min_us + 1;
-                        let us = flush_min_us + Rt::thread_rng().next_u64() % spread;
-                        Rt::sleep(Duration::from_micros(us)).await;
+                        let us = flush_min_us + RaftRuntime::thread_rng().next_u64() % spread;
+                        RaftRuntime::sleep(Duration::from_micros(us)).await;
                     }
-                    Pause::Retry => Rt::sleep(RETRY_PAUSE).await,
+                    WriterPause::Retry => RaftRuntime::sleep(RETRY_PAUSE).await,
                 }
             });
-            drop(Rt::spawn(driver));
+            drop(RaftRuntime::spawn(driver));
             writer
         }
     };
@@ -160,22 +162,23 @@ pub(crate) fn open_log(
 fn open_machine(
     config: &ConsensusConfig,
     vfs: &Arc<dyn Vfs>,
-    sink: Arc<dyn Sink>,
-) -> Result<Machine, StartError> {
+    sink: Arc<dyn ApplyListener>,
+) -> Result<StateMachine, StartError> {
     let storage = |e: io::Error| StartError::Storage(e.to_string());
     let mut snapshots =
         SnapshotDir::open(vfs.clone(), &config.dir.join(SNAPSHOT_DIR)).map_err(storage)?;
-    let loaded = snapshots.load_kept().map_err(storage)?;
-    for message in &loaded.refused {
+    let loaded = snapshots.load_with_fallback().map_err(storage)?;
+    for message in &loaded.damage_warnings {
         tracing::warn!("{message}");
     }
-    let (mut last, mut membership, mut state) = (None, Membership::default(), State::default());
+    let (mut last_applied, mut membership, mut state) =
+        (None, Membership::default(), ReplicatedState::default());
     if let Some(stored) = loaded.newest {
         let meta: SnapshotMeta =
             wire::decode(&stored.meta).map_err(|e| StartError::Snapshot(e.to_string()))?;
-        state = State::decode_snapshot(&stored.data)
-            .map_err(|e| StartError::Snapshot(status::chain(&e)))?;
-        (last, membership) = (meta.last_log_id, meta.last_membership);
+        state = ReplicatedState::decode_snapshot(&stored.data)
+            .map_err(|e| StartError::Snapshot(status::format_error_chain(&e)))?;
+        (last_applied, membership) = (meta.last_log_id, meta.last_membership);
     }
     let fallback = match loaded.fallback {
         Some(meta) => {
@@ -187,15 +190,15 @@ fn open_machine(
     };
     let applied = watch::Sender::new(state.revision());
     sink.installed(&state);
-    let shared = Shared {
+    let shared = StateMachineShared {
         state: Arc::new(RwLock::new(state)),
         sink,
         applied,
-        snapshots: Mutex::new(Snapshots { dir: snapshots, newest: last, fallback }),
-        stopped: Mutex::default(),
-        problem: Mutex::default(),
+        snapshots: Mutex::new(StoredSnapshots { dir: snapshots, newest: last_applied, fallback }),
+        stop_reason: Mutex::default(),
+        snapshot_problem: Mutex::default(),
     };
-    Ok(Machine { shared: Arc::new(shared), last, membership })
+    Ok(StateMachine { shared: Arc::new(shared), last_applied, membership })
 }
 
 impl Consensus {
@@ -208,8 +211,8 @@ impl Consensus {
         config: ConsensusConfig,
         transport: Arc<dyn Transport>,
         vfs: Arc<dyn Vfs>,
-        sink: Arc<dyn Sink>,
-    ) -> regent_tasks::Task<Result<Self, StartError>> {
+        sink: Arc<dyn ApplyListener>,
+    ) -> regent_tasks::ErasedTask<Result<Self, StartError>> {
         // Without the box, each crate that calls this would compile openraft again.
         Box::pin(Self::open(config, transport, vfs, sink))
     }
@@ -218,24 +221,24 @@ impl Consensus {
         config: ConsensusConfig,
         transport: Arc<dyn Transport>,
         vfs: Arc<dyn Vfs>,
-        sink: Arc<dyn Sink>,
+        sink: Arc<dyn ApplyListener>,
     ) -> Result<Self, StartError> {
-        let engine = engine_config(&config)?;
-        let presence = if config.has_log { Presence::Required } else { Presence::Optional };
+        let engine = openraft_config(&config)?;
+        let presence = if config.has_log { LogPresence::Required } else { LogPresence::Optional };
         let log = open_log(&config, &vfs, presence)?;
         let machine = open_machine(&config, &vfs, sink)?;
-        log.check_covered(machine.last).map_err(|e| StartError::Storage(e.to_string()))?;
+        log.check_no_gap(machine.last_applied).map_err(|e| StartError::Storage(e.to_string()))?;
         // The snapshot may be ahead of the log that it replaces.
-        let held_at_start = log.opened_with(machine.last);
+        let position_at_start = log.position_at_open(machine.last_applied);
         let shared = machine.shared.clone();
-        let followers = Arc::new(Followers::default());
+        let followers = Arc::new(FollowerTracker::default());
         let elections =
-            Arc::new(Elections::new(Duration::from_millis(config.timing.election_max_ms)));
-        let links = Links {
+            Arc::new(ElectionBackoff::new(Duration::from_millis(config.timing.election_max_ms)));
+        let links = RaftLinkFactory {
             transport,
             elections: elections.clone(),
             followers: followers.clone(),
-            stall: Duration::from_millis(2 * config.timing.election_max_ms),
+            stall_timeout: Duration::from_millis(2 * config.timing.election_max_ms),
             heartbeat_timeout: Duration::from_millis(config.timing.election_max_ms),
             snapshot_timeout: config.snapshot_timeout,
         };
@@ -245,12 +248,12 @@ impl Consensus {
 
         let (status_tx, status) = watch::channel(ConsensusStatus::default());
         let (reads, waiting) = mpsc::channel(config.max_proposals);
-        let inner = Arc::new(Inner {
+        let inner = Arc::new(ConsensusInner {
             votes_allowed: AtomicBool::new(config.votes_allowed),
-            campaigns: Mutex::new(config.votes_allowed),
-            held_at_start,
-            membership: tokio::sync::Mutex::default(),
-            proposals: Semaphore::new(config.max_proposals),
+            campaigning_enabled: Mutex::new(config.votes_allowed),
+            position_at_start,
+            membership_lock: tokio::sync::Mutex::default(),
+            proposal_permits: Semaphore::new(config.max_proposals),
             tasks: Mutex::default(),
             config,
             raft,
@@ -261,23 +264,23 @@ impl Consensus {
             reads,
         });
         status::publish(&inner, &status_tx);
-        let origin = origin(inner.config.mode);
-        let upkeep = futures::future::join3(
+        let origin = timer_origin(inner.config.mode);
+        let maintenance = futures::future::join3(
             status::run(Arc::downgrade(&inner), status_tx, origin),
             compaction::run(Arc::downgrade(&inner), origin),
-            elections::follow(elections, &inner.raft),
+            elections::track_terms(elections, &inner.raft),
         );
         let tasks = vec![
-            Rt::spawn(upkeep.map(drop)),
-            Rt::spawn(beats::run(Arc::downgrade(&inner), origin)),
-            Rt::spawn(reads::run(Arc::downgrade(&inner), waiting)),
+            RaftRuntime::spawn(maintenance.map(drop)),
+            RaftRuntime::spawn(heartbeats::run(Arc::downgrade(&inner), origin)),
+            RaftRuntime::spawn(reads::run(Arc::downgrade(&inner), waiting)),
         ];
         *inner.tasks.lock() = tasks;
         Ok(Self { inner })
     }
 
     /// The replicated state. Hold the lock briefly: applying waits for it.
-    pub fn state(&self) -> Arc<RwLock<State>> {
+    pub fn state(&self) -> Arc<RwLock<ReplicatedState>> {
         self.inner.machine.state.clone()
     }
 
@@ -293,8 +296,8 @@ impl Consensus {
     }
 
     /// What the log has done since the node started.
-    pub fn log_figures(&self) -> LogFigures {
-        self.inner.log.figures()
+    pub fn log_stats(&self) -> LogStats {
+        self.inner.log.stats()
     }
 
     /// The last applied revision, current at once.
@@ -310,14 +313,17 @@ impl Consensus {
     /// not and will not.
     pub async fn propose(&self, entry: Bytes, deadline: Duration) -> Result<Reply, ConsensusError> {
         self.inner.check_storage()?;
-        let _permit = self.inner.proposals.try_acquire().map_err(|_| ConsensusError::Overloaded)?;
+        let _permit =
+            self.inner.proposal_permits.try_acquire().map_err(|_| ConsensusError::Overloaded)?;
         let (responder, answer) = ProgressResponder::complete_only();
         let raft = &self.inner.raft;
         let work = async {
-            raft.client_write_ff(Payload(entry), Some(responder)).await.map_err(stopped)?;
+            raft.client_write_ff(EntryBytes(entry), Some(responder))
+                .await
+                .map_err(from_fatal_error)?;
             match answer.await {
                 Ok(Ok(written)) => Ok(written.data.0),
-                Ok(Err(error)) => Err(refused(self.inner.config.id, error)),
+                Ok(Err(error)) => Err(from_write_error(self.inner.config.id, error)),
                 // The engine dropped the request unanswered: it is stopping.
                 Err(_) => Err(ConsensusError::Unknown),
             }
@@ -332,7 +338,7 @@ impl Consensus {
     /// [`ConsensusError::NotLeader`] with a hint, or [`ConsensusError::NoQuorum`].
     pub async fn read_index(&self, deadline: Duration) -> Result<Revision, ConsensusError> {
         self.inner.check_storage()?;
-        reads::ask(&self.inner.reads, deadline).await
+        reads::request_read_index(&self.inner.reads, deadline).await
     }
 
     /// On the leader: time since a quorum last acknowledged it, in milliseconds.
@@ -376,22 +382,22 @@ impl Consensus {
             tracing::warn!("Raft did not shut down cleanly: {error}");
         }
         let log = self.inner.log.clone();
-        if let Err(error) = Rt::spawn_blocking(move || log.close()).await {
+        if let Err(error) = RaftRuntime::spawn_blocking(move || log.close()).await {
             tracing::warn!("the Raft log did not close cleanly: {error}");
         }
     }
 }
 
-impl Inner {
+impl ConsensusInner {
     /// What is wrong with storage; empty when it is well.
-    pub(crate) fn problem(&self) -> String {
-        let log = self.log.problem();
-        if log.is_empty() { self.machine.problem.lock().clone() } else { log }
+    pub(crate) fn storage_problem(&self) -> String {
+        let log = self.log.storage_problem();
+        if log.is_empty() { self.machine.snapshot_problem.lock().clone() } else { log }
     }
 
     /// What is wrong and stops nothing; empty when all is well.
-    pub(crate) fn trouble(&self) -> String {
-        let (log, followers) = (self.log.trouble(), self.followers.trouble());
+    pub(crate) fn warning(&self) -> String {
+        let (log, followers) = (self.log.warning(), self.followers.warning());
         if log.is_empty() || followers.is_empty() {
             return log + &followers;
         }
@@ -400,18 +406,18 @@ impl Inner {
 
     /// Refuses what would have to be written while the log cannot.
     pub(crate) fn check_storage(&self) -> Result<(), ConsensusError> {
-        let problem = self.log.problem();
+        let problem = self.log.storage_problem();
         if problem.is_empty() { Ok(()) } else { Err(ConsensusError::Storage(problem)) }
     }
 }
 
 /// The engine has stopped for good.
-pub(crate) fn stopped(error: Fatal<Types>) -> ConsensusError {
+pub(crate) fn from_fatal_error(error: Fatal<Types>) -> ConsensusError {
     ConsensusError::Stopped(error.to_string())
 }
 
 /// Why this node cannot do it: another node leads, or no node does, or the quorum is lost.
-pub(crate) fn forwarded(me: NodeId, to: ForwardToLeader<Types>) -> ConsensusError {
+pub(crate) fn from_forward_error(me: NodeId, to: ForwardToLeader<Types>) -> ConsensusError {
     if to.reason == ForwardReason::LeaseExpired {
         return ConsensusError::NoQuorum;
     }
@@ -420,9 +426,9 @@ pub(crate) fn forwarded(me: NodeId, to: ForwardToLeader<Types>) -> ConsensusErro
 }
 
 /// Why a write was not done.
-pub(crate) fn refused(me: NodeId, error: ClientWriteError<Types>) -> ConsensusError {
+pub(crate) fn from_write_error(me: NodeId, error: ClientWriteError<Types>) -> ConsensusError {
     match error {
-        ClientWriteError::ForwardToLeader(to) => forwarded(me, to),
+        ClientWriteError::ForwardToLeader(to) => from_forward_error(me, to),
         // It was in this node's log, which another leader cut; it may have committed elsewhere.
         ClientWriteError::LogEntryDiscarded(_) => ConsensusError::Unknown,
         ClientWriteError::ChangeMembershipError(e) => ConsensusError::Membership(e.to_string()),
@@ -431,12 +437,12 @@ pub(crate) fn refused(me: NodeId, error: ClientWriteError<Types>) -> ConsensusEr
 }
 
 /// [`refused`], or the engine has stopped.
-pub(crate) fn failed(
+pub(crate) fn from_raft_error(
     me: NodeId,
     error: RaftError<Types, ClientWriteError<Types>>,
 ) -> ConsensusError {
     match error {
-        RaftError::APIError(e) => refused(me, e),
-        RaftError::Fatal(e) => stopped(e),
+        RaftError::APIError(e) => from_write_error(me, e),
+        RaftError::Fatal(e) => from_fatal_error(e),
     }
 }

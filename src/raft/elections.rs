@@ -20,24 +20,24 @@ const MAX_TERM_DOUBLINGS: u32 = 4;
 const MAX_VOTE_DOUBLINGS: u32 = 5;
 
 /// What this node knows of the recent elections.
-pub(crate) struct Elections {
+pub(crate) struct ElectionBackoff {
     /// The longest election timeout.
     timeout: Duration,
-    leaderless: Mutex<Option<Leaderless>>,
+    leaderless: Mutex<Option<LeaderlessTerm>>,
     /// How often the wait for each member's vote has been doubled.
     doublings: Mutex<BTreeMap<NodeId, u32>>,
 }
 
 /// The present term, which has no leader so far.
 #[derive(Clone, Copy)]
-struct Leaderless {
+struct LeaderlessTerm {
     term: u64,
     began: Instant,
     /// The terms directly before it that ended without a leader.
     failed_count: u32,
 }
 
-impl Elections {
+impl ElectionBackoff {
     pub fn new(timeout: Duration) -> Self {
         Self { timeout, leaderless: Mutex::default(), doublings: Mutex::default() }
     }
@@ -49,7 +49,7 @@ impl Elections {
             Some(same) if same.term == term => Some(same),
             last => {
                 let failed_count = last.map_or(0, |it| it.failed_count.saturating_add(1));
-                Some(Leaderless { term, began: Instant::now(), failed_count })
+                Some(LeaderlessTerm { term, began: Instant::now(), failed_count })
             }
         };
     }
@@ -69,7 +69,7 @@ impl Elections {
     }
 
     /// A request for a vote has ended after `took`, with or without an answer.
-    pub fn vote_ended(&self, member: NodeId, usual: Duration, took: Duration) {
+    pub fn record_vote_duration(&self, member: NodeId, usual: Duration, took: Duration) {
         let is_timeout = took >= self.vote_timeout(member, usual);
         let mut all = self.doublings.lock();
         if took < usual {
@@ -82,7 +82,10 @@ impl Elections {
 }
 
 /// Follows the votes of this node until its Raft stops.
-pub(crate) fn follow(elections: Arc<Elections>, raft: &Raft) -> impl Future<Output = ()> + use<> {
+pub(crate) fn track_terms(
+    elections: Arc<ElectionBackoff>,
+    raft: &Raft,
+) -> impl Future<Output = ()> + use<> {
     let mut metrics = raft.server_metrics();
     async move {
         loop {

@@ -12,91 +12,92 @@ use openraft::raft::{StreamAppendError, StreamAppendResult};
 use parking_lot::Mutex;
 use regent_core::id::NodeId;
 
-use crate::types::{LogId, Types, Vote};
+use crate::types::{LogId, RaftVote, Types};
 
 /// What was known when a request was sent, to judge its answer by: a conflict that crossed with
 /// another answer on the way is none.
 #[derive(Clone, Copy)]
-pub(crate) struct Sent {
-    vote: Vote,
+pub(crate) struct ProgressAtSend {
+    vote: RaftVote,
     acknowledged: Option<LogId>,
 }
 
-struct Follower {
+struct FollowerProgress {
     /// The leadership that it answered; a later one begins anew.
-    vote: Vote,
+    vote: RaftVote,
     acknowledged: Option<LogId>,
-    lost: bool,
+    has_lost_entries: bool,
 }
 
 #[derive(Default)]
-struct Book {
-    followers: BTreeMap<NodeId, Follower>,
+struct FollowerTable {
+    followers: BTreeMap<NodeId, FollowerProgress>,
     /// Kept until this node restarts, because an operator has to look at that disk.
-    reports: BTreeMap<NodeId, String>,
+    loss_reports: BTreeMap<NodeId, String>,
 }
 
 /// The book of all followers; one for all links of a node.
 #[derive(Default)]
-pub(crate) struct Followers(Mutex<Book>);
+pub(crate) struct FollowerTracker(Mutex<FollowerTable>);
 
-impl Book {
+impl FollowerTable {
     /// The page of `id` in the leadership of `vote`; `None` when a later one has begun.
-    fn page(&mut self, id: NodeId, vote: &Vote) -> Option<&mut Follower> {
-        let fresh = || Follower { vote: *vote, acknowledged: None, lost: false };
-        let page = self.followers.entry(id).or_insert_with(fresh);
-        if page.vote.leader_id() < vote.leader_id() {
-            *page = fresh();
+    fn progress_mut(&mut self, id: NodeId, vote: &RaftVote) -> Option<&mut FollowerProgress> {
+        let fresh =
+            || FollowerProgress { vote: *vote, acknowledged: None, has_lost_entries: false };
+        let progress = self.followers.entry(id).or_insert_with(fresh);
+        if progress.vote.leader_id() < vote.leader_id() {
+            *progress = fresh();
         }
-        (page.vote.leader_id() == vote.leader_id()).then_some(page)
+        (progress.vote.leader_id() == vote.leader_id()).then_some(progress)
     }
 }
 
-impl Followers {
+impl FollowerTracker {
     /// A request of the leadership of `vote` goes out to `id`.
-    pub fn sent(&self, id: NodeId, vote: &Vote) -> Sent {
-        let mut book = self.0.lock();
-        let acknowledged = book.page(id, vote).and_then(|page| page.acknowledged);
-        Sent { vote: *vote, acknowledged }
+    pub fn before_send(&self, id: NodeId, vote: &RaftVote) -> ProgressAtSend {
+        let mut table = self.0.lock();
+        let acknowledged = table.progress_mut(id, vote).and_then(|progress| progress.acknowledged);
+        ProgressAtSend { vote: *vote, acknowledged }
     }
 
     /// Judges an answer of `id`; the error says why it must not be counted.
-    pub fn judge(
+    pub fn validate_response(
         &self,
         id: NodeId,
-        sent: &Sent,
+        sent: &ProgressAtSend,
         answer: &StreamAppendResult<Types>,
     ) -> Result<(), String> {
-        let mut book = self.0.lock();
-        let Some(page) = book.page(id, &sent.vote) else { return Ok(()) };
+        let mut table = self.0.lock();
+        let Some(progress) = table.progress_mut(id, &sent.vote) else { return Ok(()) };
         match answer {
-            Ok(upto) if !page.lost => {
-                page.acknowledged = page.acknowledged.max(*upto);
+            Ok(upto) if !progress.has_lost_entries => {
+                progress.acknowledged = progress.acknowledged.max(*upto);
                 return Ok(());
             }
             Err(StreamAppendError::Conflict(at)) if Some(*at) <= sent.acknowledged => {
-                page.lost = true;
+                progress.has_lost_entries = true;
             }
-            Err(_) if !page.lost => return Ok(()),
+            Err(_) if !progress.has_lost_entries => return Ok(()),
             Ok(_) | Err(_) => {}
         }
-        let upto = page.acknowledged.map_or(0, |last| last.index());
+        let upto = progress.acknowledged.map_or(0, |last| last.index());
         let what = format!(
             "coordinator {id} lost Raft log entries that it had acknowledged (up to index \
              {upto}): its disk ignores fsync or was restored from an older copy. It no longer \
              counts toward the quorum; remove it and add an empty one under a new coordinator id"
         );
-        if book.reports.insert(id, what.clone()).is_none() {
+        if table.loss_reports.insert(id, what.clone()).is_none() {
             tracing::error!(node = %id, "{what}");
         }
         Err(what)
     }
 
     /// Refuses to count on `id` at all, if it has lost something.
-    pub fn check(&self, id: NodeId, vote: &Vote) -> Result<(), String> {
-        let mut book = self.0.lock();
-        match book.page(id, vote) {
-            Some(page) if page.lost => {
+    pub fn check_no_loss(&self, id: NodeId, vote: &RaftVote) -> Result<(), String> {
+        let mut table = self.0.lock();
+        match table.progress_mut(id, vote) {
+            Some(progress) if progress.has_lost_entries => {
                 Err(format!("coordinator {id} lost Raft log entries that it had acknowledged"))
             }
             _ => Ok(()),
@@ -104,7 +105,7 @@ impl Followers {
     }
 
     /// For people: which nodes lost something; empty when none did.
-    pub fn trouble(&self) -> String {
-        self.0.lock().reports.values().cloned().collect::<Vec<_>>().join("; ")
+    pub fn warning(&self) -> String {
+        self.0.lock().loss_reports.values().cloned().collect::<Vec<_>>().join("; ")
     }
 }

@@ -16,13 +16,13 @@ use regent_formats::Format;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::store::identity::{Identity, LogState, read_identity, write_identity};
-use crate::store::record::Record;
+use crate::store::identity::{DiskIdentity, LogCreationState, read_identity, write_identity};
+use crate::store::record::RaftLogRecord;
 use crate::store::sim_disk::SimDisk;
 use crate::store::snapshot::{SnapshotDir, StoredSnapshot};
 use crate::store::vfs::Vfs;
-use crate::store::wal::{Recovered, Wal, WalOptions};
-use crate::types::{Entry, LogId, Types, Vote};
+use crate::store::wal::{RecoveredLog, Wal, WalOptions};
+use crate::types::{LogId, RaftLogEntry, RaftVote, Types};
 use crate::{log_store, wire};
 
 #[path = "formats_unchecked_tests.rs"]
@@ -64,7 +64,7 @@ fn raft_calls_are_read_and_written_as_each_release_did() {
     body::<StreamAppendResult<Types>>("raft-stream-answer");
     body::<TransferLeaderRequest<Types>>("raft-transfer");
     body::<TransferLeaderResponse<Types>>("raft-transfer-answer");
-    body_with_members::<wire::SnapshotHead, (Vote, unchecked::SnapshotMeta)>("raft-snapshot");
+    body_with_members::<wire::SnapshotHead, (RaftVote, unchecked::SnapshotMeta)>("raft-snapshot");
     body::<SnapshotResponse<Types>>("raft-snapshot-answer");
 }
 
@@ -78,7 +78,8 @@ fn payloads_of_the_log_are_read_and_written_as_each_release_did() {
     let decode = |bytes: &[u8]| {
         let read = || log_store::decode("entry", bytes).map_err(|why| why.to_string());
         let valid = log_store::encode(&unchecked::Entry::repaired(read()?));
-        let real: Entry = log_store::decode("entry", &valid).map_err(|why| why.to_string())?;
+        let real: RaftLogEntry =
+            log_store::decode("entry", &valid).map_err(|why| why.to_string())?;
         assert_eq!(format!("{real:?}"), format!("{:?}", unchecked::Entry::repaired(read()?)));
         assert_eq!(log_store::encode(&real), valid);
         read()
@@ -90,20 +91,21 @@ fn payloads_of_the_log_are_read_and_written_as_each_release_did() {
         &decode,
     )
     .check();
-    payload::<Vote>("log-vote");
+    payload::<RaftVote>("log-vote");
     payload::<LogId>("log-mark");
 }
 
 /// All records there are, in two segments.
 fn write_log(disk: &SimDisk) {
-    let entry = |index: u64, fill: &'static [u8]| Record::Entry { index, bytes: Bytes::from(fill) };
+    let entry =
+        |index: u64, fill: &'static [u8]| RaftLogRecord::Entry { index, bytes: Bytes::from(fill) };
     let groups = [
-        vec![Record::Vote(Bytes::from("vote 1")), entry(0, b"zero"), entry(1, b"one")],
-        vec![Record::TruncateAfter { index: None }, entry(0, b"nil"), entry(1, b"eins")],
-        vec![Record::TruncateAfter { index: Some(0) }, entry(1, &[b'x'; 900])],
-        vec![Record::Committed(Bytes::from("committed 1")), entry(2, &[b'y'; 900])],
-        vec![Record::Purge { index: 0, bytes: Bytes::from("purged 0") }, entry(3, b"")],
-        vec![Record::Vote(Bytes::from("vote 2"))],
+        vec![RaftLogRecord::Vote(Bytes::from("vote 1")), entry(0, b"zero"), entry(1, b"one")],
+        vec![RaftLogRecord::TruncateAfter { index: None }, entry(0, b"nil"), entry(1, b"eins")],
+        vec![RaftLogRecord::TruncateAfter { index: Some(0) }, entry(1, &[b'x'; 900])],
+        vec![RaftLogRecord::Committed(Bytes::from("committed 1")), entry(2, &[b'y'; 900])],
+        vec![RaftLogRecord::Purge { index: 0, bytes: Bytes::from("purged 0") }, entry(3, b"")],
+        vec![RaftLogRecord::Vote(Bytes::from("vote 2"))],
     ];
     let options = WalOptions { segment_bytes: SEGMENT_BYTES as u64, salt: 0x5eed };
     let (mut wal, _) = Wal::open(Arc::new(disk.clone()), Path::new("/log"), options).unwrap();
@@ -116,7 +118,7 @@ fn write_log(disk: &SimDisk) {
 const SEGMENT_BYTES: usize = 2048;
 const SEGMENTS: [&str; 2] = ["/log/wal-0000000000000001.log", "/log/wal-0000000000000002.log"];
 
-fn read_log(bytes: &[u8]) -> Result<Recovered, String> {
+fn read_log(bytes: &[u8]) -> Result<RecoveredLog, String> {
     let disk = SimDisk::new();
     disk.create_dir_all(Path::new("/log")).unwrap();
     for (name, segment) in SEGMENTS.iter().zip(bytes.chunks(SEGMENT_BYTES)) {
@@ -127,7 +129,7 @@ fn read_log(bytes: &[u8]) -> Result<Recovered, String> {
 }
 
 /// The files of the same work: a log is written from records, not from what it holds in the end.
-fn log_files(_: &Recovered) -> Vec<u8> {
+fn log_files(_: &RecoveredLog) -> Vec<u8> {
     let disk = SimDisk::new();
     write_log(&disk);
     assert_eq!(disk.list(Path::new("/log")).unwrap().len(), SEGMENTS.len());
@@ -136,7 +138,7 @@ fn log_files(_: &Recovered) -> Vec<u8> {
 
 #[test]
 fn segments_of_format_2_are_read_and_written_as_each_release_did() {
-    let found = read_log(&log_files(&Recovered::default())).unwrap();
+    let found = read_log(&log_files(&RecoveredLog::default())).unwrap();
     Format::new(HOME, "wal-2", &log_files, &read_log).check_cases(vec![("log", found)]);
 }
 
@@ -156,7 +158,7 @@ fn snapshot_files_are_read_and_written_as_each_release_did() {
         disk.overwrite(&file, bytes);
         let mut snapshots = SnapshotDir::open(Arc::new(disk), dir).unwrap();
         let loaded = snapshots.load_newest().unwrap();
-        loaded.newest.ok_or_else(|| loaded.refused.join("; "))
+        loaded.newest.ok_or_else(|| loaded.damage_warnings.join("; "))
     };
     let snapshot = StoredSnapshot { meta: Bytes::from("meta"), data: Bytes::from("the data") };
     Format::new(HOME, "snapshot-file", &encode, &decode).check_cases(vec![("file", snapshot)]);
@@ -165,7 +167,7 @@ fn snapshot_files_are_read_and_written_as_each_release_did() {
 #[test]
 fn identities_are_read_and_written_as_each_release_did() {
     let (dir, file) = (Path::new("/data"), Path::new("/data/identity"));
-    let encode = |identity: &Identity| {
+    let encode = |identity: &DiskIdentity| {
         let disk = SimDisk::new();
         disk.create_dir_all(dir).unwrap();
         write_identity(&disk, dir, identity).unwrap();
@@ -179,11 +181,11 @@ fn identities_are_read_and_written_as_each_release_did() {
         read.ok_or_else(|| "there is none".to_owned())
     };
     let identity =
-        |log| Identity { cluster: "prod".into(), node: NodeId(3), disk: 4, boots: 5, log };
+        |log| DiskIdentity { cluster: "prod".into(), node: NodeId(3), disk: 4, boots: 5, log };
     let cases = vec![
-        ("none", identity(LogState::None)),
-        ("making", identity(LogState::Making)),
-        ("made", identity(LogState::Made)),
+        ("none", identity(LogCreationState::None)),
+        ("making", identity(LogCreationState::Making)),
+        ("made", identity(LogCreationState::Made)),
     ];
     Format::new(HOME, "identity", &encode, &decode).check_cases(cases);
 }

@@ -8,8 +8,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::Member;
-use crate::types::{LogId, Payload, Vote};
+use crate::api::RaftMember;
+use crate::types::{EntryBytes, LogId, RaftVote};
 
 pub trait Unchecked {
     /// The same value, with an address for each voter.
@@ -19,7 +19,7 @@ pub trait Unchecked {
 #[derive(Debug, Serialize, Deserialize)]
 struct Membership {
     configs: Vec<BTreeSet<u64>>,
-    nodes: BTreeMap<u64, Member>,
+    nodes: BTreeMap<u64, RaftMember>,
 }
 
 impl Membership {
@@ -33,7 +33,7 @@ impl Membership {
 #[derive(Serialize, Deserialize)]
 enum EntryPayload {
     Blank,
-    Normal(Payload),
+    Normal(EntryBytes),
     Membership(Membership),
 }
 
@@ -64,7 +64,7 @@ impl Unchecked for Entry {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct AppendEntriesRequest {
-    vote: Vote,
+    vote: RaftVote,
     prev_log_id: Option<LogId>,
     entries: Vec<Entry>,
     leader_commit: Option<LogId>,
@@ -101,7 +101,7 @@ impl fmt::Debug for SnapshotMeta {
     }
 }
 
-impl Unchecked for (Vote, SnapshotMeta) {
+impl Unchecked for (RaftVote, SnapshotMeta) {
     fn repaired(mut self) -> Self {
         self.1.last_membership.membership.repair();
         self.1.snapshot_id.clear();

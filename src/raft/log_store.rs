@@ -19,15 +19,15 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 
-use crate::held::Held;
-use crate::store::figures::LogFigures;
-use crate::store::record::Record;
-use crate::store::wal::Recovered;
-use crate::store::writer::Writer;
-use crate::types::{Entry, LogId, Types, Vote};
+use crate::durable_position::DurablePosition;
+use crate::store::record::RaftLogRecord;
+use crate::store::stats::LogStats;
+use crate::store::wal::RecoveredLog;
+use crate::store::writer::WalWriter;
+use crate::types::{LogId, RaftLogEntry, RaftVote, Types};
 
 /// First byte of everything this module writes; a later format gets another one.
-const FORMAT: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 
 /// Entries of one replication message, at most this many bytes (and at least one entry): stays
 /// well below what a gRPC message may have.
@@ -37,39 +37,39 @@ const BATCH_BYTES: u64 = 1024 * 1024;
 const ENTRY_OVERHEAD: u64 = 64;
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Bytes {
-    let bytes = postcard::to_extend(value, vec![FORMAT]);
+    let bytes = postcard::to_extend(value, vec![FORMAT_VERSION]);
     Bytes::from(bytes.expect("log records have no type postcard refuses"))
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> io::Result<T> {
     let bad = |why: String| io::Error::new(io::ErrorKind::InvalidData, format!("{what}: {why}"));
     match bytes.split_first() {
-        Some((&FORMAT, body)) => postcard::from_bytes(body).map_err(|e| bad(e.to_string())),
-        Some((format, _)) => {
-            Err(bad(format!("it has format {format}, but this release reads format {FORMAT}")))
-        }
+        Some((&FORMAT_VERSION, body)) => postcard::from_bytes(body).map_err(|e| bad(e.to_string())),
+        Some((format, _)) => Err(bad(format!(
+            "it has format {format}, but this release reads format {FORMAT_VERSION}"
+        ))),
         None => Err(bad("it is empty".into())),
     }
 }
 
 /// The log store; clones share it.
 #[derive(Clone)]
-pub(crate) struct LogStore(Arc<Shared>);
+pub(crate) struct LogStore(Arc<LogStoreShared>);
 
-struct Shared {
-    log: RwLock<Log>,
-    writer: Writer,
+struct LogStoreShared {
+    log: RwLock<InMemoryLog>,
+    writer: WalWriter,
     /// Why nothing will ever be written again; empty while the log works or may heal.
-    failed: Mutex<String>,
+    fatal_error: Mutex<String>,
     /// What was promised and is on disk.
-    held: Mutex<Held>,
+    durable_position: Mutex<DurablePosition>,
 }
 
-impl Shared {
+impl LogStoreShared {
     /// Notes a failure. A full disk is none: the writer holds on to what it has and tries again.
-    fn note<T>(&self, result: io::Result<T>) -> io::Result<T> {
+    fn record_failure<T>(&self, result: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &result {
-            let mut failed = self.failed.lock();
+            let mut failed = self.fatal_error.lock();
             if failed.is_empty() {
                 *failed = error.to_string();
             }
@@ -78,55 +78,55 @@ impl Shared {
     }
 
     /// Something promised is on disk now.
-    fn hold(&self, held: Held) {
-        let mut known = self.held.lock();
+    fn advance_durable_position(&self, held: DurablePosition) {
+        let mut known = self.durable_position.lock();
         *known = held.max(*known);
     }
 }
 
-struct Slot {
-    entry: Entry,
+struct CachedEntry {
+    entry: RaftLogEntry,
     /// Bytes on disk and in memory, roughly.
-    cost: u64,
+    size_bytes: u64,
     /// The running sum of the costs before this slot. Only differences between slots have a meaning.
     offset: u64,
 }
 
 #[derive(Default)]
-struct Log {
+struct InMemoryLog {
     /// Entries in order, without holes; the first is one above `purged`.
-    slots: VecDeque<Slot>,
-    vote: Option<Vote>,
+    entries: VecDeque<CachedEntry>,
+    vote: Option<RaftVote>,
     committed: Option<LogId>,
     /// `committed` is newer than what was last written.
     committed_dirty: bool,
     purged: Option<LogId>,
 }
 
-impl Log {
+impl InMemoryLog {
     /// Index of the first slot.
-    fn first(&self) -> u64 {
-        match self.slots.front() {
+    fn first_index(&self) -> u64 {
+        match self.entries.front() {
             Some(slot) => slot.entry.index(),
             None => self.purged.map_or(0, |id| id.index() + 1),
         }
     }
 
-    fn last(&self) -> Option<LogId> {
-        self.slots.back().map(|slot| slot.entry.log_id()).or(self.purged)
+    fn last_log_id(&self) -> Option<LogId> {
+        self.entries.back().map(|slot| slot.entry.log_id()).or(self.purged)
     }
 
     /// The slots of `start..end`, as positions.
     fn positions(&self, start: u64, end: u64) -> std::ops::Range<usize> {
-        let first = self.first();
-        let at = |index: u64| (index.saturating_sub(first)).min(self.slots.len() as u64) as usize;
+        let first = self.first_index();
+        let at = |index: u64| (index.saturating_sub(first)).min(self.entries.len() as u64) as usize;
         let from = at(start);
         from..at(end).max(from)
     }
 
-    fn push(&mut self, entry: Entry, cost: u64) {
-        let offset = self.slots.back().map_or(0, |last| last.offset + last.cost);
-        self.slots.push_back(Slot { entry, cost, offset });
+    fn push(&mut self, entry: RaftLogEntry, size_bytes: u64) {
+        let offset = self.entries.back().map_or(0, |last| last.offset + last.size_bytes);
+        self.entries.push_back(CachedEntry { entry, size_bytes, offset });
     }
 }
 
@@ -135,42 +135,47 @@ impl LogStore {
     ///
     /// # Errors
     /// A record that this version cannot read; the text names it.
-    pub(crate) fn new(writer: Writer, recovered: Recovered) -> io::Result<Self> {
+    pub(crate) fn new(writer: WalWriter, recovered: RecoveredLog) -> io::Result<Self> {
         let committed = recovered.committed.map(|b| decode("the committed mark", &b));
         let purged = recovered.purged.map(|(_, b)| decode("the purge mark", &b));
-        let mut log = Log {
+        let mut log = InMemoryLog {
             vote: recovered.vote.map(|b| decode("the vote", &b)).transpose()?,
             committed: committed.transpose()?,
             purged: purged.transpose()?,
-            ..Log::default()
+            ..InMemoryLog::default()
         };
         for (index, bytes) in recovered.entries {
-            let entry: Entry = decode(&format!("entry {index}"), &bytes)?;
+            let entry: RaftLogEntry = decode(&format!("entry {index}"), &bytes)?;
             log.push(entry, bytes.len() as u64 + ENTRY_OVERHEAD);
         }
-        let failed = Mutex::default();
+        let fatal_error = Mutex::default();
         // The log's tail may be cut by the leader that this node voted for, so it is no promise.
-        let held = Mutex::new(Held::of(log.vote, None));
-        Ok(Self(Arc::new(Shared { log: RwLock::new(log), writer, failed, held })))
+        let durable_position = Mutex::new(DurablePosition::from_vote_and_log(log.vote, None));
+        Ok(Self(Arc::new(LogStoreShared {
+            log: RwLock::new(log),
+            writer,
+            fatal_error,
+            durable_position,
+        })))
     }
 
     /// What the disk holds, given the last entry of the newest snapshot; asked before anything else
     /// is written.
-    pub(crate) fn opened_with(&self, snapshot: Option<LogId>) -> Held {
+    pub(crate) fn position_at_open(&self, snapshot: Option<LogId>) -> DurablePosition {
         let log = self.0.log.read();
-        Held::of(log.vote, log.last().max(snapshot))
+        DurablePosition::from_vote_and_log(log.vote, log.last_log_id().max(snapshot))
     }
 
     /// What was promised and is on disk.
-    pub(crate) fn held(&self) -> Held {
-        *self.0.held.lock()
+    pub(crate) fn durable_position(&self) -> DurablePosition {
+        *self.0.durable_position.lock()
     }
 
     /// Checks that no entry is missing between the snapshot's last one and the log's first one.
     ///
     /// # Errors
     /// Says what is missing, and what to do.
-    pub(crate) fn check_covered(&self, snapshot: Option<LogId>) -> io::Result<()> {
+    pub(crate) fn check_no_gap(&self, snapshot: Option<LogId>) -> io::Result<()> {
         let purged = self.0.log.read().purged;
         if purged > snapshot {
             let index =
@@ -188,31 +193,35 @@ impl LogStore {
     }
 
     /// What is wrong with the disk; empty when it is well.
-    pub(crate) fn problem(&self) -> String {
-        self.0.writer.problem()
+    pub(crate) fn storage_problem(&self) -> String {
+        self.0.writer.storage_problem()
     }
 
     /// What is wrong with the disk and stops nothing.
-    pub(crate) fn trouble(&self) -> String {
-        self.0.writer.trouble()
+    pub(crate) fn warning(&self) -> String {
+        self.0.writer.warning()
     }
 
     /// What the log has done since it was opened.
-    pub(crate) fn figures(&self) -> LogFigures {
-        self.0.writer.figures()
+    pub(crate) fn stats(&self) -> LogStats {
+        self.0.writer.stats()
     }
 
     /// Why nothing will ever be written again; empty while the log works or may heal.
-    pub(crate) fn failed(&self) -> String {
-        self.0.failed.lock().clone()
+    pub(crate) fn fatal_error(&self) -> String {
+        self.0.fatal_error.lock().clone()
     }
 
     /// Submits records; `done` hears when they are durable. Failures are noted even if no caller
     /// waits for the records. Otherwise a node whose log has failed would go on as if it were only
     /// slow.
-    fn submit(&self, records: Vec<Record>, done: impl FnOnce(io::Result<()>) + Send + 'static) {
+    fn submit(
+        &self,
+        records: Vec<RaftLogRecord>,
+        done: impl FnOnce(io::Result<()>) + Send + 'static,
+    ) {
         let shared = self.0.clone();
-        self.0.writer.submit(records, Box::new(move |result| done(shared.note(result))));
+        self.0.writer.submit(records, Box::new(move |result| done(shared.record_failure(result))));
     }
 
     /// Finishes what is queued and ends the driver. Blocks.
@@ -234,24 +243,24 @@ impl LogStore {
     ) -> Option<u64> {
         let log = self.0.log.read();
         let end = log.positions(0, snapshot + 1).end;
-        let last = &log.slots[end.checked_sub(1)?];
-        let kept_from = (last.offset + last.cost).saturating_sub(keep_bytes);
-        let by_bytes = log.slots.partition_point(|slot| slot.offset < kept_from);
+        let last = &log.entries[end.checked_sub(1)?];
+        let kept_from = (last.offset + last.size_bytes).saturating_sub(keep_bytes);
+        let by_bytes = log.entries.partition_point(|slot| slot.offset < kept_from);
         let by_count = (end as u64).saturating_sub(keep_entries) as usize;
-        Some(log.slots[by_bytes.max(by_count).checked_sub(1)?].entry.index())
+        Some(log.entries[by_bytes.max(by_count).checked_sub(1)?].entry.index())
     }
 
     /// Entries and bytes above `index`.
     pub(crate) fn size_above(&self, index: Option<u64>) -> (u64, u64) {
         let log = self.0.log.read();
         let from = log.positions(index.map_or(0, |i| i + 1), u64::MAX).start;
-        let entries = (log.slots.len() - from) as u64;
-        let ends = log.slots.get(from).zip(log.slots.back());
-        (entries, ends.map_or(0, |(first, last)| last.offset + last.cost - first.offset))
+        let entries = (log.entries.len() - from) as u64;
+        let ends = log.entries.get(from).zip(log.entries.back());
+        (entries, ends.map_or(0, |(first, last)| last.offset + last.size_bytes - first.offset))
     }
 
     /// Submits one record and waits until it is durable.
-    async fn write_durably(&self, record: Record) -> io::Result<()> {
+    async fn write_durably(&self, record: RaftLogRecord) -> io::Result<()> {
         let (done, flushed) = oneshot::channel();
         self.submit(vec![record], move |result| {
             // The receiver is gone only when the node stops.
@@ -261,11 +270,11 @@ impl LogStore {
     }
 }
 
-impl Log {
+impl InMemoryLog {
     /// The committed mark, if it was not written yet.
-    fn take_committed(&mut self) -> Option<Record> {
+    fn take_committed(&mut self) -> Option<RaftLogRecord> {
         let dirty = std::mem::take(&mut self.committed_dirty);
-        self.committed.filter(|_| dirty).map(|id| Record::Committed(encode(&id)))
+        self.committed.filter(|_| dirty).map(|id| RaftLogRecord::Committed(encode(&id)))
     }
 }
 
@@ -273,7 +282,7 @@ impl RaftLogReader<Types> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, io::Error> {
+    ) -> Result<Vec<RaftLogEntry>, io::Error> {
         let start = match range.start_bound() {
             Bound::Included(i) => *i,
             Bound::Excluded(i) => i.saturating_add(1),
@@ -285,10 +294,10 @@ impl RaftLogReader<Types> for LogStore {
             Bound::Unbounded => u64::MAX,
         };
         let log = self.0.log.read();
-        Ok(log.slots.range(log.positions(start, end)).map(|slot| slot.entry.clone()).collect())
+        Ok(log.entries.range(log.positions(start, end)).map(|slot| slot.entry.clone()).collect())
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
+    async fn read_vote(&mut self) -> Result<Option<RaftVote>, io::Error> {
         Ok(self.0.log.read().vote)
     }
 
@@ -296,15 +305,15 @@ impl RaftLogReader<Types> for LogStore {
         &mut self,
         start: u64,
         end: u64,
-    ) -> Result<Vec<Entry>, io::Error> {
+    ) -> Result<Vec<RaftLogEntry>, io::Error> {
         let log = self.0.log.read();
         let mut bytes = 0;
-        let within = |slot: &&Slot| {
+        let within = |slot: &&CachedEntry| {
             let first = bytes == 0;
-            bytes += slot.cost;
+            bytes += slot.size_bytes;
             first || bytes <= BATCH_BYTES
         };
-        let slots = log.slots.range(log.positions(start, end)).take_while(within);
+        let slots = log.entries.range(log.positions(start, end)).take_while(within);
         Ok(slots.map(|slot| slot.entry.clone()).collect())
     }
 }
@@ -314,17 +323,17 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
         let log = self.0.log.read();
-        Ok(LogState { last_purged_log_id: log.purged, last_log_id: log.last() })
+        Ok(LogState { last_purged_log_id: log.purged, last_log_id: log.last_log_id() })
     }
 
     async fn get_log_reader(&mut self) -> Self {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        self.write_durably(Record::Vote(encode(vote))).await?;
+    async fn save_vote(&mut self, vote: &RaftVote) -> Result<(), io::Error> {
+        self.write_durably(RaftLogRecord::Vote(encode(vote))).await?;
         self.0.log.write().vote = Some(*vote);
-        self.0.hold(Held::of(Some(*vote), None));
+        self.0.advance_durable_position(DurablePosition::from_vote_and_log(Some(*vote), None));
         Ok(())
     }
 
@@ -343,7 +352,7 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> Result<(), io::Error>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
+        I: IntoIterator<Item = RaftLogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let mut records = Vec::new();
@@ -353,22 +362,22 @@ impl RaftLogStorage<Types> for LogStore {
             for entry in entries {
                 let index = entry.index();
                 // An empty log may begin anywhere; openraft has checked what comes before it.
-                let due = log.last().map_or(index, |id| id.index() + 1);
+                let due = log.last_log_id().map_or(index, |id| id.index() + 1);
                 if index != due {
                     let text = format!("found entry {index} where entry {due} was expected");
                     return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
                 }
                 let bytes = encode(&entry);
                 log.push(entry, bytes.len() as u64 + ENTRY_OVERHEAD);
-                records.push(Record::Entry { index, bytes });
+                records.push(RaftLogRecord::Entry { index, bytes });
             }
             // What is appended under a vote agrees with its leader's log.
-            Held::of(log.vote, log.last())
+            DurablePosition::from_vote_and_log(log.vote, log.last_log_id())
         };
         let shared = self.0.clone();
         self.submit(records, move |result| {
             if result.is_ok() {
-                shared.hold(held);
+                shared.advance_durable_position(held);
             }
             callback.io_completed(result);
         });
@@ -379,9 +388,9 @@ impl RaftLogStorage<Types> for LogStore {
         {
             let mut log = self.0.log.write();
             let keep = log.positions(0, last.map_or(0, |id| id.index() + 1)).end;
-            log.slots.truncate(keep);
+            log.entries.truncate(keep);
         }
-        self.write_durably(Record::TruncateAfter { index: last.map(|id| id.index()) }).await
+        self.write_durably(RaftLogRecord::TruncateAfter { index: last.map(|id| id.index()) }).await
     }
 
     /// Not waited for: if the mark is lost in a power cut, entries that a durable snapshot covers
@@ -393,10 +402,10 @@ impl RaftLogStorage<Types> for LogStore {
                 return Ok(());
             }
             let gone = log.positions(0, upto.index() + 1).end;
-            log.slots.drain(..gone);
+            log.entries.drain(..gone);
             log.purged = Some(upto);
         }
-        let record = Record::Purge { index: upto.index(), bytes: encode(&upto) };
+        let record = RaftLogRecord::Purge { index: upto.index(), bytes: encode(&upto) };
         self.submit(vec![record], drop);
         Ok(())
     }

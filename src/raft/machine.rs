@@ -14,36 +14,38 @@ use openraft::entry::RaftEntry as _;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{AsyncRuntime as _, EntryPayload, OptionalSend};
 use parking_lot::{Mutex, RwLock};
-use regent_core::effect::Applied;
+use regent_core::effect::AppliedEntry;
 use regent_core::id::{NodeId, Revision};
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 use tokio::sync::watch;
 
-use crate::api::Sink;
-use crate::runtime::Rt;
+use crate::api::ApplyListener;
+use crate::runtime::RaftRuntime;
 use crate::store::snapshot::SnapshotDir;
-use crate::store::vfs::is_exhausted;
-use crate::types::{Answer, Entry, LogId, Membership, Snapshot, SnapshotMeta, Types, revision};
+use crate::store::vfs::is_resource_exhausted;
+use crate::types::{
+    ApplyResponse, LogId, Membership, RaftLogEntry, Snapshot, SnapshotMeta, Types, revision,
+};
 use crate::wire;
 
 /// Entries applied under one lock: readers get in between, and a batch is answered together.
-const APPLY_BATCH: usize = 256;
+const MAX_APPLY_BATCH: usize = 256;
 
 /// A snapshot on its way: its bytes, and the state in them where they were decoded already.
 pub(crate) struct SnapshotData {
     pub bytes: Arc<Vec<u8>>,
-    pub state: Option<State>,
+    pub state: Option<ReplicatedState>,
 }
 
 /// The snapshots on disk, and what the intact ones of them cover.
-pub(crate) struct Snapshots {
+pub(crate) struct StoredSnapshots {
     pub dir: SnapshotDir,
     pub newest: Option<LogId>,
     /// What the one to fall back on covers: the log is not purged beyond it.
     pub fallback: Option<LogId>,
 }
 
-impl Snapshots {
+impl StoredSnapshots {
     /// Saves a snapshot unless a newer one is there. One that is built here and one that another
     /// node sends can be under way together; the log is purged by the newer one as soon as that is
     /// saved, so the older one must not take its place as the newest file.
@@ -61,32 +63,37 @@ impl Snapshots {
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// What the state machine shares with the handle.
-pub(crate) struct Shared {
-    pub state: Arc<RwLock<State>>,
-    pub sink: Arc<dyn Sink>,
+pub(crate) struct StateMachineShared {
+    pub state: Arc<RwLock<ReplicatedState>>,
+    pub sink: Arc<dyn ApplyListener>,
     pub applied: watch::Sender<Revision>,
-    pub snapshots: Mutex<Snapshots>,
+    pub snapshots: Mutex<StoredSnapshots>,
     /// Why applying stopped for good; empty while it goes on.
-    pub stopped: Mutex<String>,
+    pub stop_reason: Mutex<String>,
     /// What is wrong with the snapshot directory; empty when all is well.
-    pub problem: Mutex<String>,
+    pub snapshot_problem: Mutex<String>,
 }
 
-impl Shared {
+impl StateMachineShared {
     /// Saves a snapshot durably. Waits while the disk is full or no file can be opened: an error here
     /// would stop consensus for good, though nothing is damaged.
-    pub async fn save(self: &Arc<Self>, meta: &SnapshotMeta, data: Arc<Vec<u8>>) -> io::Result<()> {
+    pub async fn save_snapshot(
+        self: &Arc<Self>,
+        meta: &SnapshotMeta,
+        data: Arc<Vec<u8>>,
+    ) -> io::Result<()> {
         loop {
             let (shared, meta, data) = (self.clone(), meta.clone(), data.clone());
             let saved =
-                Rt::spawn_blocking(move || shared.snapshots.lock().save(&meta, &data)).await?;
+                RaftRuntime::spawn_blocking(move || shared.snapshots.lock().save(&meta, &data))
+                    .await?;
             match saved {
-                Err(error) if is_exhausted(&error) => {
-                    *self.problem.lock() = format!("cannot save a Raft snapshot: {error}");
-                    Rt::sleep(RETRY_PAUSE).await;
+                Err(error) if is_resource_exhausted(&error) => {
+                    *self.snapshot_problem.lock() = format!("cannot save a Raft snapshot: {error}");
+                    RaftRuntime::sleep(RETRY_PAUSE).await;
                 }
                 done => {
-                    self.problem.lock().clear();
+                    self.snapshot_problem.lock().clear();
                     return done;
                 }
             }
@@ -95,26 +102,30 @@ impl Shared {
 }
 
 /// The state machine.
-pub(crate) struct Machine {
-    pub shared: Arc<Shared>,
-    pub last: Option<LogId>,
+pub(crate) struct StateMachine {
+    pub shared: Arc<StateMachineShared>,
+    pub last_applied: Option<LogId>,
     pub membership: Membership,
 }
 
 /// Members of a configuration as the core records them: voters (of both halves of a joint one) and
 /// learners.
-fn members(membership: &Membership) -> (Vec<NodeId>, Vec<NodeId>) {
+fn voters_and_learners(membership: &Membership) -> (Vec<NodeId>, Vec<NodeId>) {
     let voters: BTreeSet<NodeId> = membership.voter_ids().map(NodeId).collect();
     let learners = membership.nodes().map(|(id, _)| NodeId(*id)).filter(|id| !voters.contains(id));
     let learners = learners.collect();
     (voters.into_iter().collect(), learners)
 }
 
-impl Machine {
-    fn apply_one(&mut self, state: &mut State, entry: Entry) -> io::Result<Applied> {
-        if let Some(barrier) = state.barrier() {
+impl StateMachine {
+    fn apply_one(
+        &mut self,
+        state: &mut ReplicatedState,
+        entry: RaftLogEntry,
+    ) -> io::Result<AppliedEntry> {
+        if let Some(barrier) = state.version_barrier() {
             let why = barrier.to_string();
-            *self.shared.stopped.lock() = why.clone();
+            *self.shared.stop_reason.lock() = why.clone();
             return Err(io::Error::other(why));
         }
         let id = entry.log_id();
@@ -124,11 +135,11 @@ impl Machine {
             EntryPayload::Normal(payload) => state.apply(at, &payload.0),
             EntryPayload::Membership(membership) => {
                 self.membership = Membership::new(Some(id), membership);
-                let (voters, learners) = members(&self.membership);
+                let (voters, learners) = voters_and_learners(&self.membership);
                 state.apply_membership(at, &voters, &learners)
             }
         };
-        self.last = Some(id);
+        self.last_applied = Some(id);
         Ok(applied)
     }
 
@@ -142,7 +153,7 @@ impl Machine {
                 match self.apply_one(&mut state, entry) {
                     Ok(applied) => {
                         shared.sink.applied(&state, &applied);
-                        answers.extend(responder.map(|r| (r, Answer(applied.reply))));
+                        answers.extend(responder.map(|r| (r, ApplyResponse(applied.reply))));
                     }
                     Err(error) => {
                         result = Err(error);
@@ -151,7 +162,7 @@ impl Machine {
                 }
             }
         }
-        if let Some(last) = self.last {
+        if let Some(last) = self.last_applied {
             shared.applied.send_replace(revision(last.index()));
         }
         for (responder, answer) in answers {
@@ -161,12 +172,12 @@ impl Machine {
     }
 }
 
-impl RaftStateMachine<Types> for Machine {
+impl RaftStateMachine<Types> for StateMachine {
     type SnapshotData = SnapshotData;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = SnapshotWriter;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), io::Error> {
-        Ok((self.last, self.membership.clone()))
+        Ok((self.last_applied, self.membership.clone()))
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
@@ -175,7 +186,7 @@ impl RaftStateMachine<Types> for Machine {
     {
         while let Some(first) = entries.next().await {
             let mut batch = vec![first?];
-            while batch.len() < APPLY_BATCH {
+            while batch.len() < MAX_APPLY_BATCH {
                 match entries.next().now_or_never() {
                     Some(Some(next)) => batch.push(next?),
                     Some(None) | None => break,
@@ -186,14 +197,17 @@ impl RaftStateMachine<Types> for Machine {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
+    async fn get_snapshot_builder(&mut self) -> SnapshotWriter {
         // Nothing is applied while this waits, so the copy belongs to `last`.
         let shared = self.shared.clone();
-        let copy = Rt::spawn_blocking(move || shared.state.read().clone()).await;
-        Builder {
+        let copy = RaftRuntime::spawn_blocking(move || shared.state.read().clone()).await;
+        SnapshotWriter {
             shared: self.shared.clone(),
             state: copy,
-            meta: SnapshotMeta { last_log_id: self.last, last_membership: self.membership.clone() },
+            meta: SnapshotMeta {
+                last_log_id: self.last_applied,
+                last_membership: self.membership.clone(),
+            },
         }
     }
 
@@ -205,12 +219,14 @@ impl RaftStateMachine<Types> for Machine {
         let bytes = snapshot.bytes.clone();
         let state = match snapshot.state {
             Some(state) => state,
-            None => Rt::spawn_blocking(move || State::decode_snapshot(&snapshot.bytes))
-                .await?
-                .map_err(io::Error::other)?,
+            None => RaftRuntime::spawn_blocking(move || {
+                ReplicatedState::decode_snapshot(&snapshot.bytes)
+            })
+            .await?
+            .map_err(io::Error::other)?,
         };
-        self.shared.save(meta, bytes).await?;
-        self.last = meta.last_log_id;
+        self.shared.save_snapshot(meta, bytes).await?;
+        self.last_applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         let mut current = self.shared.state.write();
         *current = state;
@@ -221,16 +237,16 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         let shared = self.shared.clone();
-        let loaded =
-            Rt::spawn_blocking(move || shared.snapshots.lock().dir.load_newest()).await??;
-        for message in &loaded.refused {
+        let loaded = RaftRuntime::spawn_blocking(move || shared.snapshots.lock().dir.load_newest())
+            .await??;
+        for message in &loaded.damage_warnings {
             tracing::warn!("{message}");
         }
         let meta = match &loaded.newest {
             Some(stored) => Some(wire::decode(&stored.meta).map_err(io::Error::other)?),
             None => None,
         };
-        if !loaded.refused.is_empty() {
+        if !loaded.damage_warnings.is_empty() {
             // The fallback is what is left, and it is enough for some followers. A new snapshot
             // replaces the damaged one: the state has everything that was in it.
             {
@@ -248,20 +264,20 @@ impl RaftStateMachine<Types> for Machine {
 }
 
 /// Encodes and saves a copy of the state.
-pub(crate) struct Builder {
-    shared: Arc<Shared>,
-    state: io::Result<State>,
+pub(crate) struct SnapshotWriter {
+    shared: Arc<StateMachineShared>,
+    state: io::Result<ReplicatedState>,
     meta: SnapshotMeta,
 }
 
-impl RaftSnapshotBuilder<Types> for Builder {
+impl RaftSnapshotBuilder<Types> for SnapshotWriter {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let gone = io::Error::other("this snapshot was already built");
         let state = std::mem::replace(&mut self.state, Err(gone))?;
-        let bytes = Arc::new(Rt::spawn_blocking(move || state.encode_snapshot()).await?);
-        self.shared.save(&self.meta, bytes.clone()).await?;
+        let bytes = Arc::new(RaftRuntime::spawn_blocking(move || state.encode_snapshot()).await?);
+        self.shared.save_snapshot(&self.meta, bytes.clone()).await?;
         Ok(Snapshot { meta: self.meta.clone(), snapshot: SnapshotData { bytes, state: None } })
     }
 }

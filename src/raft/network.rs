@@ -26,27 +26,27 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
-use crate::api::{Member, RpcKind, Transport, TransportError};
+use crate::api::{RaftMember, RpcKind, Transport, TransportError};
 use crate::config::ConsensusConfig;
-use crate::elections::Elections;
-use crate::followers::{Followers, Sent};
+use crate::elections::ElectionBackoff;
+use crate::followers::{FollowerTracker, ProgressAtSend};
 use crate::machine::SnapshotData;
-use crate::types::{Snapshot, Types, Vote};
+use crate::types::{RaftVote, Snapshot, Types};
 use crate::wire::{self, AppendEntriesResponse};
 
 /// A commit that no entries carry waits this long for some. Under load the next entries come sooner
 /// and carry it. Without this wait, every write costs each member a second request and answer. A
 /// member learns of the last commit of a burst this much later. A caller that needs it sooner asks
 /// by ReadIndex.
-const COMMIT_HOLD: Duration = Duration::from_millis(1);
+const COMMIT_COALESCE_DELAY: Duration = Duration::from_millis(1);
 
 /// Makes a [`Link`] per member.
-pub(crate) struct Links {
+pub(crate) struct RaftLinkFactory {
     pub transport: Arc<dyn Transport>,
-    pub followers: Arc<Followers>,
-    pub elections: Arc<Elections>,
+    pub followers: Arc<FollowerTracker>,
+    pub elections: Arc<ElectionBackoff>,
     /// A stream on which a request is unanswered for this long is given up.
-    pub stall: Duration,
+    pub stall_timeout: Duration,
     /// How long the answer to a heartbeat may take. openraft suggests one interval, but it counts later
     /// answers too. A leader without answers assumes that it has lost its quorum, and lets the others elect
     /// a successor, so a short timeout would change the leader whenever the hosts are slow.
@@ -54,64 +54,64 @@ pub(crate) struct Links {
     pub snapshot_timeout: Duration,
 }
 
-impl Links {
-    fn link(&self, target: u64, member: &Member, streams: bool) -> Link {
-        Link {
+impl RaftLinkFactory {
+    fn link(&self, target: u64, member: &RaftMember, uses_streaming: bool) -> RaftLink {
+        RaftLink {
             transport: self.transport.clone(),
             followers: self.followers.clone(),
             elections: self.elections.clone(),
             to: NodeId(target),
             member: member.clone(),
-            streams,
-            stall: self.stall,
+            uses_streaming,
+            stall_timeout: self.stall_timeout,
             heartbeat_timeout: self.heartbeat_timeout,
             snapshot_timeout: self.snapshot_timeout,
         }
     }
 }
 
-impl RaftNetworkFactory<Types> for Links {
-    type Network = Link;
+impl RaftNetworkFactory<Types> for RaftLinkFactory {
+    type Network = RaftLink;
 
-    async fn new_client(&mut self, target: u64, node: &Member) -> Link {
+    async fn new_client(&mut self, target: u64, node: &RaftMember) -> RaftLink {
         self.link(target, node, true)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, node: &Member) -> Link {
+    async fn new_heartbeat_client(&mut self, target: u64, node: &RaftMember) -> RaftLink {
         self.link(target, node, false)
     }
 }
 
 /// The way to one member.
-pub(crate) struct Link {
+pub(crate) struct RaftLink {
     transport: Arc<dyn Transport>,
-    followers: Arc<Followers>,
-    elections: Arc<Elections>,
+    followers: Arc<FollowerTracker>,
+    elections: Arc<ElectionBackoff>,
     to: NodeId,
-    member: Member,
+    member: RaftMember,
     /// Whether appends go over a stream; heartbeats do not.
-    streams: bool,
-    stall: Duration,
+    uses_streaming: bool,
+    stall_timeout: Duration,
     heartbeat_timeout: Duration,
     snapshot_timeout: Duration,
 }
 
-type Rpc<T> = Result<T, RPCError<Types>>;
+type RpcResult<T> = Result<T, RPCError<Types>>;
 type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
-type Answers<'a> = Pin<Box<dyn Stream<Item = Rpc<AppendResult<Types>>> + Send + 'a>>;
+type AppendResponses<'a> = Pin<Box<dyn Stream<Item = RpcResult<AppendResult<Types>>> + Send + 'a>>;
 
 fn unreachable(error: impl std::fmt::Display) -> RPCError<Types> {
     RPCError::Unreachable(Unreachable::from_string(error))
 }
 
-impl Link {
+impl RaftLink {
     /// One call; the transport is trusted to keep `ttl`, and checked.
     async fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
         kind: RpcKind,
         request: &Q,
         ttl: Duration,
-    ) -> Rpc<A> {
+    ) -> RpcResult<A> {
         let body = wire::encode(request);
         let call = self.transport.call(self.to, &self.member, kind, body, ttl);
         let answer = tokio::time::timeout(ttl, call)
@@ -122,22 +122,22 @@ impl Link {
     }
 
     /// Asks for a vote or a pre-vote. openraft counts an answer that comes after `usual` too.
-    async fn ask_for_vote(
+    async fn request_vote(
         &self,
         kind: RpcKind,
         request: VoteRequest<Types>,
         usual: Duration,
-    ) -> Rpc<VoteResponse<Types>> {
+    ) -> RpcResult<VoteResponse<Types>> {
         let (began, ttl) = (Instant::now(), self.elections.vote_timeout(self.to, usual));
         let answer = self.call(kind, &wire::VoteRequest::from(request), ttl).await;
-        self.elections.vote_ended(self.to, usual, began.elapsed());
+        self.elections.record_vote_duration(self.to, usual, began.elapsed());
         answer
     }
 }
 
 /// Leaves out requests without entries that the next one makes superfluous: it is of the same term
 /// and carries the same commit or a higher one. To Raft it is as if the request had been lost.
-fn coalesced<S>(input: S) -> impl Stream<Item = AppendEntriesRequest<Types>> + Send
+fn coalesce_commit_updates<S>(input: S) -> impl Stream<Item = AppendEntriesRequest<Types>> + Send
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin,
 {
@@ -146,7 +146,7 @@ where
             Some(request) => request,
             None => input.next().await?,
         };
-        let until = Instant::now() + COMMIT_HOLD;
+        let until = Instant::now() + COMMIT_COALESCE_DELAY;
         while request.entries.is_empty() {
             match tokio::time::timeout_at(until, input.next()).await {
                 Ok(Some(next)) if next.vote == request.vote => request = next,
@@ -161,23 +161,23 @@ where
 
 /// When each request that is not answered yet was sent, and by what its answer is judged; oldest
 /// first.
-type Waiting = Arc<Mutex<VecDeque<(Instant, Sent)>>>;
+type InFlightRequests = Arc<Mutex<VecDeque<(Instant, ProgressAtSend)>>>;
 
 /// How long the answer of a follower that is not counted any more is held back: openraft asks again
 /// at once.
-const UNCOUNTED_PAUSE: Duration = Duration::from_millis(500);
+const REJECTED_FOLLOWER_DELAY: Duration = Duration::from_millis(500);
 
 /// The answer as openraft takes it, if it may be counted.
-async fn counted(
-    followers: &Followers,
+async fn validate_append_response(
+    followers: &FollowerTracker,
     from: NodeId,
-    sent: &Sent,
+    sent: &ProgressAtSend,
     answer: StreamAppendResult<Types>,
-) -> Rpc<AppendResult<Types>> {
-    match followers.judge(from, sent, &answer) {
+) -> RpcResult<AppendResult<Types>> {
+    match followers.validate_response(from, sent, &answer) {
         Ok(()) => Ok(answer.map_err(Into::into)),
         Err(why) => {
-            tokio::time::sleep(UNCOUNTED_PAUSE).await;
+            tokio::time::sleep(REJECTED_FOLLOWER_DELAY).await;
             Err(unreachable(why))
         }
     }
@@ -187,13 +187,13 @@ async fn counted(
 /// `stall`, or when the stream ended with requests unanswered. A quiet end would not do: openraft
 /// then resumes by itself with the command it had last, though it has meanwhile given that up,
 /// purged the log and begun to send a snapshot; it would send entries with a hole before them.
-fn watched(
+fn monitor_responses(
     answers: BoxStream<'static, Result<bytes::Bytes, TransportError>>,
-    waiting: Waiting,
+    waiting: InFlightRequests,
     stall: Duration,
-    followers: Arc<Followers>,
+    followers: Arc<FollowerTracker>,
     from: NodeId,
-) -> Answers<'static> {
+) -> AppendResponses<'static> {
     stream::unfold(Some((answers, waiting, followers)), move |state| async move {
         let (mut answers, waiting, followers) = state?;
         loop {
@@ -210,7 +210,7 @@ fn watched(
                     let answer = answer.and_then(|bytes| wire::decode(&bytes));
                     let answer = match (answer, sent) {
                         (Ok(answer), Some((_, sent))) => {
-                            counted(&followers, from, &sent, answer).await
+                            validate_append_response(&followers, from, &sent, answer).await
                         }
                         (Ok(_), None) => Err(unreachable(
                             "replication: received a reply that matches no request",
@@ -233,17 +233,17 @@ fn watched(
     .boxed()
 }
 
-impl RaftNetworkV2<Types> for Link {
+impl RaftNetworkV2<Types> for RaftLink {
     type SnapshotData = SnapshotData;
 
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Rpc<AppendResult<Types>> {
+    ) -> RpcResult<AppendResult<Types>> {
         // With entries, the answer also waits for the other node's disk.
-        let ttl = if rpc.entries.is_empty() { self.heartbeat_timeout } else { self.stall };
-        let sent = self.followers.sent(self.to, &rpc.vote);
+        let ttl = if rpc.entries.is_empty() { self.heartbeat_timeout } else { self.stall_timeout };
+        let sent = self.followers.before_send(self.to, &rpc.vote);
         let answer: AppendEntriesResponse = self.call(RpcKind::Append, &rpc, ttl).await?;
         let last = rpc.entries.last().map(|entry| entry.log_id()).or(rpc.prev_log_id);
         let meaning = match (&answer, rpc.prev_log_id) {
@@ -259,30 +259,30 @@ impl RaftNetworkV2<Types> for Link {
                 Err(StreamAppendError::HigherVote(*vote))
             }
         };
-        counted(&self.followers, self.to, &sent, meaning).await
+        validate_append_response(&self.followers, self.to, &sent, meaning).await
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Rpc<Answers<'s>>>
+    ) -> BoxFuture<'s, RpcResult<AppendResponses<'s>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        if !self.streams {
+        if !self.uses_streaming {
             return stream_append_sequential(self, input, option);
         }
-        let waiting = Waiting::default();
+        let waiting = InFlightRequests::default();
         let sent = waiting.clone();
         let (followers, to) = (self.followers.clone(), self.to);
         // The transport may not want the input after all; it then comes back by this slot.
         let slot = Arc::new(Mutex::new(Some(input)));
         let source = slot.clone();
         let requests = stream::once(async move { source.lock().take() })
-            .flat_map(|input| stream::iter(input.map(coalesced)).flatten())
+            .flat_map(|input| stream::iter(input.map(coalesce_commit_updates)).flatten())
             .map(move |request| {
-                let known = followers.sent(to, &request.vote);
+                let known = followers.before_send(to, &request.vote);
                 sent.lock().push_back((Instant::now(), known));
                 wire::encode(&request)
             })
@@ -296,7 +296,7 @@ impl RaftNetworkV2<Types> for Link {
                 }
             };
         };
-        let stall = self.stall;
+        let stall = self.stall_timeout;
         let followers = self.followers.clone();
         Box::pin(async move {
             let answers = tokio::time::timeout(stall, open)
@@ -305,7 +305,7 @@ impl RaftNetworkV2<Types> for Link {
                     unreachable(format!("replication: could not open a stream within {stall:?}"))
                 })?
                 .map_err(unreachable)?;
-            Ok(watched(answers, waiting, stall, followers, to))
+            Ok(monitor_responses(answers, waiting, stall, followers, to))
         })
     }
 
@@ -313,37 +313,37 @@ impl RaftNetworkV2<Types> for Link {
         &mut self,
         rpc: VoteRequest<Types>,
         option: RPCOption,
-    ) -> Rpc<VoteResponse<Types>> {
-        self.ask_for_vote(RpcKind::Vote, rpc, option.hard_ttl()).await
+    ) -> RpcResult<VoteResponse<Types>> {
+        self.request_vote(RpcKind::Vote, rpc, option.hard_ttl()).await
     }
 
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<Types>,
         option: RPCOption,
-    ) -> Rpc<VoteResponse<Types>> {
+    ) -> RpcResult<VoteResponse<Types>> {
         if !self.elections.may_campaign() {
             return Err(unreachable(
                 "the last Raft elections failed, so the next attempt is delayed",
             ));
         }
-        self.ask_for_vote(RpcKind::PreVote, rpc, option.hard_ttl()).await
+        self.request_vote(RpcKind::PreVote, rpc, option.hard_ttl()).await
     }
 
     async fn full_snapshot(
         &mut self,
-        vote: Vote,
+        vote: RaftVote,
         snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let head = wire::encode(&(vote, snapshot.meta));
         let data = snapshot.snapshot.bytes;
-        let ttl = ConsensusConfig::snapshot_travel(self.snapshot_timeout, data.len());
+        let ttl = ConsensusConfig::snapshot_transfer_timeout(self.snapshot_timeout, data.len());
         let send = self.transport.snapshot(self.to, &self.member, head, data, ttl);
         let fail = |e: String| StreamingError::Unreachable(Unreachable::from_string(e));
-        if let Err(why) = self.followers.check(self.to, &vote) {
-            tokio::time::sleep(UNCOUNTED_PAUSE).await;
+        if let Err(why) = self.followers.check_no_loss(self.to, &vote) {
+            tokio::time::sleep(REJECTED_FOLLOWER_DELAY).await;
             return Err(fail(why));
         }
         let answer = tokio::select! {
@@ -360,7 +360,7 @@ impl RaftNetworkV2<Types> for Link {
         &mut self,
         rpc: TransferLeaderRequest<Types>,
         option: RPCOption,
-    ) -> Rpc<TransferLeaderResponse<Types>> {
+    ) -> RpcResult<TransferLeaderResponse<Types>> {
         self.call(RpcKind::TransferLeader, &rpc, option.hard_ttl()).await
     }
 }

@@ -13,49 +13,49 @@ use openraft::EntryPayload;
 use openraft::entry::RaftEntry as _;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
 use regent_core::authz::Principal;
-use regent_core::command::{ClusterCommand, Command, Entry};
+use regent_core::command::{ClusterCommand, CommandEntry, StateCommand};
 use regent_core::id::{Incarnation, NodeId, Revision};
 use regent_core::reply::Reply;
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 use regent_core::time::WallMs;
 
-use crate::api::Member;
+use crate::api::RaftMember;
 use crate::config::{ConsensusConfig, StartError};
 use crate::consensus::open_log;
-use crate::status::chain;
-use crate::store::identity::{Identity, IdentityError, LogState, write_identity};
+use crate::status::format_error_chain;
+use crate::store::identity::{DiskIdentity, DiskIdentityError, LogCreationState, write_identity};
 use crate::store::snapshot::SnapshotDir;
 use crate::store::vfs::Vfs;
-use crate::store::wal::Presence;
+use crate::store::wal::LogPresence;
 use crate::store::{LOG_DIR, SNAPSHOT_DIR};
-use crate::types::{LogId, Membership, SnapshotMeta, Vote, revision};
+use crate::types::{LogId, Membership, RaftVote, SnapshotMeta, revision};
 use crate::wire;
 
 /// What a data directory holds.
-pub struct Holding {
+pub struct OfflineState {
     /// The state after every entry of the log, committed or not: what a majority acknowledged is
     /// among it as far as this disk ever heard of it, and leaving out the rest could leave out that.
-    pub state: State,
+    pub state: ReplicatedState,
     /// Last entry that is known to be committed; those after it may or may not have been
     /// acknowledged.
     pub committed: Revision,
     /// Members as of the newest membership entry; `true` for voters.
-    pub members: Vec<(NodeId, Member, bool)>,
-    vote: Option<Vote>,
+    pub members: Vec<(NodeId, RaftMember, bool)>,
+    vote: Option<RaftVote>,
 }
 
 /// How the state goes on.
 #[derive(Clone, Debug)]
-pub struct NewLife {
+pub struct NewIncarnation {
     /// The only voter it begins with.
     pub node: NodeId,
     /// Where that node is.
-    pub member: Member,
+    pub member: RaftMember,
     /// Above every one before.
     pub incarnation: Incarnation,
     /// Nothing is granted while a lease of before with a ttl of so many milliseconds may be believed in;
     /// `None`: as long as the longest ttl that the state knows, and a little at least.
-    pub hold_ms: Option<u64>,
+    pub old_lease_ttl_ms: Option<u64>,
     /// For the audit chain.
     pub reason: String,
     /// For the audit chain.
@@ -66,16 +66,16 @@ pub struct NewLife {
 
 /// Why a data directory was not founded. It must be emptied then; a node refuses to start on it.
 #[derive(Debug, thiserror::Error)]
-pub enum FoundError {
+pub enum BootstrapError {
     /// The identity could not be written.
     #[error("cannot write the coordinator's identity file")]
-    Identity(#[from] IdentityError),
+    Identity(#[from] DiskIdentityError),
     /// Snapshot or log could not be written.
     #[error("cannot write the Raft log and its snapshot")]
     Begin(#[from] StartError),
 }
 
-fn storage(error: std::io::Error) -> StartError {
+fn storage_error(error: std::io::Error) -> StartError {
     StartError::Storage(error.to_string())
 }
 
@@ -83,34 +83,34 @@ fn storage(error: std::io::Error) -> StartError {
 ///
 /// # Errors
 /// [`StartError`] as for a node that had a log and starts on it: where there is none, none is made.
-pub async fn read(config: &ConsensusConfig, vfs: Arc<dyn Vfs>) -> Result<Holding, StartError> {
-    let mut log = open_log(config, &vfs, Presence::Required)?;
-    let held = assemble(config, &vfs, &mut log).await;
+pub async fn read(config: &ConsensusConfig, vfs: Arc<dyn Vfs>) -> Result<OfflineState, StartError> {
+    let mut log = open_log(config, &vfs, LogPresence::Required)?;
+    let held = replay_log(config, &vfs, &mut log).await;
     log.close();
     held
 }
 
-async fn assemble(
+async fn replay_log(
     config: &ConsensusConfig,
     vfs: &Arc<dyn Vfs>,
     log: &mut crate::log_store::LogStore,
-) -> Result<Holding, StartError> {
+) -> Result<OfflineState, StartError> {
     let mut snapshots =
-        SnapshotDir::open(vfs.clone(), &config.dir.join(SNAPSHOT_DIR)).map_err(storage)?;
+        SnapshotDir::open(vfs.clone(), &config.dir.join(SNAPSHOT_DIR)).map_err(storage_error)?;
     let (mut last, mut membership, mut state): (Option<LogId>, _, _) =
-        (None, Membership::default(), State::default());
-    if let Some(stored) = snapshots.load_newest().map_err(storage)?.newest {
+        (None, Membership::default(), ReplicatedState::default());
+    if let Some(stored) = snapshots.load_newest().map_err(storage_error)?.newest {
         let meta: SnapshotMeta =
             wire::decode(&stored.meta).map_err(|e| StartError::Snapshot(e.to_string()))?;
-        state =
-            State::decode_snapshot(&stored.data).map_err(|e| StartError::Snapshot(chain(&e)))?;
+        state = ReplicatedState::decode_snapshot(&stored.data)
+            .map_err(|e| StartError::Snapshot(format_error_chain(&e)))?;
         (last, membership) = (meta.last_log_id, meta.last_membership);
     }
-    log.check_covered(last).map_err(storage)?;
-    let committed = log.read_committed().await.map_err(storage)?.max(last);
+    log.check_no_gap(last).map_err(storage_error)?;
+    let committed = log.read_committed().await.map_err(storage_error)?.max(last);
     let from = last.map_or(0, |id| id.index() + 1);
-    for entry in log.try_get_log_entries(from..).await.map_err(storage)? {
-        if let Some(barrier) = state.barrier() {
+    for entry in log.try_get_log_entries(from..).await.map_err(storage_error)? {
+        if let Some(barrier) = state.version_barrier() {
             return Err(StartError::Engine(barrier.to_string()));
         }
         let id = entry.log_id();
@@ -129,17 +129,17 @@ async fn assemble(
     }
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
     let nodes = membership.nodes();
-    Ok(Holding {
+    Ok(OfflineState {
         state,
         committed: committed.map_or(Revision(0), |id| revision(id.index())),
         members: nodes.map(|(id, m)| (NodeId(*id), m.clone(), voters.contains(id))).collect(),
-        vote: log.read_vote().await.map_err(storage)?,
+        vote: log.read_vote().await.map_err(storage_error)?,
     })
 }
 
-impl Holding {
+impl OfflineState {
     /// A state from a backup, which has neither log nor members.
-    pub fn of_backup(state: State) -> Self {
+    pub fn from_backup(state: ReplicatedState) -> Self {
         let committed = state.revision();
         Self { state, committed, members: Vec::new(), vote: None }
     }
@@ -151,18 +151,18 @@ impl Holding {
     ///
     /// # Errors
     /// [`FoundError`]; the directory must be emptied then.
-    pub async fn found(
+    pub async fn bootstrap(
         self,
-        life: &NewLife,
+        new_incarnation: &NewIncarnation,
         data_dir: &Path,
-        own: Identity,
+        own: DiskIdentity,
         config: &ConsensusConfig,
         vfs: Arc<dyn Vfs>,
-    ) -> Result<Revision, FoundError> {
-        let making = Identity { log: LogState::Making, ..own };
+    ) -> Result<Revision, BootstrapError> {
+        let making = DiskIdentity { log: LogCreationState::Making, ..own };
         write_identity(&*vfs, data_dir, &making)?;
-        let end = self.begin(life, config, vfs.clone()).await?;
-        write_identity(&*vfs, data_dir, &Identity { log: LogState::Made, ..making })?;
+        let end = self.write_new_incarnation(new_incarnation, config, vfs.clone()).await?;
+        write_identity(&*vfs, data_dir, &DiskIdentity { log: LogCreationState::Made, ..making })?;
         Ok(end)
     }
 
@@ -172,9 +172,9 @@ impl Holding {
     /// # Errors
     /// [`StartError`] when the directory is not empty, the incarnation is not above the present one,
     /// or the disk says no. The directory must be thrown away then.
-    pub async fn begin(
+    pub async fn write_new_incarnation(
         mut self,
-        life: &NewLife,
+        new_incarnation: &NewIncarnation,
         config: &ConsensusConfig,
         vfs: Arc<dyn Vfs>,
     ) -> Result<Revision, StartError> {
@@ -184,12 +184,14 @@ impl Holding {
                 return Err(StartError::Storage(format!("{} is not empty", path.display())));
             }
         }
-        let command = Command::Cluster(ClusterCommand::BeginIncarnation {
-            incarnation: life.incarnation,
-            reason: life.reason.clone().into(),
-            hold_ms: life.hold_ms,
+        let command = StateCommand::Cluster(ClusterCommand::BeginIncarnation {
+            incarnation: new_incarnation.incarnation,
+            reason: new_incarnation.reason.clone().into(),
+            hold_ms: new_incarnation.old_lease_ttl_ms,
         });
-        let entry = Entry::new(life.at, life.by.clone(), None, &command).encode();
+        let entry =
+            CommandEntry::new(new_incarnation.at, new_incarnation.by.clone(), None, &command)
+                .encode();
         let begun = self.state.revision().next();
         if let Reply::Rejected(why) = self.state.apply(begun, &entry).reply {
             return Err(StartError::Engine(format!(
@@ -197,27 +199,29 @@ impl Holding {
             )));
         }
         let end = begun.next();
-        self.state.apply_membership(end, &[life.node], &[]);
+        self.state.apply_membership(end, &[new_incarnation.node], &[]);
         // A vote on the survivor's disk stays in force: the node that got it may still exist.
-        let own = Vote::new(1, life.node.0);
+        let own = RaftVote::new(1, new_incarnation.node.0);
         let vote = self.vote.filter(|vote| vote.leader_id.term >= 1).unwrap_or(own);
         // Revision n is the entry at index n - 1.
         let id = LogId::new(vote.leader_id, end.0 - 1);
-        let voters = BTreeSet::from([life.node.0]);
-        let nodes = BTreeMap::from([(life.node.0, life.member.clone())]);
+        let voters = BTreeSet::from([new_incarnation.node.0]);
+        let nodes = BTreeMap::from([(new_incarnation.node.0, new_incarnation.member.clone())]);
         let members = openraft::Membership::new(vec![voters], nodes)
             .map_err(|e| StartError::Engine(e.to_string()))?;
         let meta = SnapshotMeta {
             last_log_id: Some(id),
             last_membership: Membership::new(Some(id), members),
         };
-        let mut snapshots =
-            SnapshotDir::open(vfs.clone(), &config.dir.join(SNAPSHOT_DIR)).map_err(storage)?;
-        snapshots.save(&wire::encode(&meta), &self.state.encode_snapshot()).map_err(storage)?;
-        let mut log = open_log(config, &vfs, Presence::Optional)?;
+        let mut snapshots = SnapshotDir::open(vfs.clone(), &config.dir.join(SNAPSHOT_DIR))
+            .map_err(storage_error)?;
+        snapshots
+            .save(&wire::encode(&meta), &self.state.encode_snapshot())
+            .map_err(storage_error)?;
+        let mut log = open_log(config, &vfs, LogPresence::Optional)?;
         let saved = log.save_vote(&vote).await;
         log.close();
-        saved.map_err(storage)?;
+        saved.map_err(storage_error)?;
         Ok(end)
     }
 }

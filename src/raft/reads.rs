@@ -14,18 +14,18 @@ use regent_core::id::Revision;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::api::ConsensusError;
-use crate::consensus::{Inner, forwarded, stopped};
+use crate::consensus::{ConsensusInner, from_fatal_error, from_forward_error};
 use crate::types::revision;
 
 /// A caller that waits for a round.
-pub(crate) type Reader = oneshot::Sender<Result<Revision, ConsensusError>>;
+pub(crate) type ReadIndexWaiter = oneshot::Sender<Result<Revision, ConsensusError>>;
 
 /// Callers that one round answers at most.
 const READERS_PER_ROUND: usize = 4_096;
 
 /// Waits for the next round.
-pub(crate) async fn ask(
-    rounds: &mpsc::Sender<Reader>,
+pub(crate) async fn request_read_index(
+    rounds: &mpsc::Sender<ReadIndexWaiter>,
     deadline: Duration,
 ) -> Result<Revision, ConsensusError> {
     let (reader, answer) = oneshot::channel();
@@ -41,7 +41,7 @@ pub(crate) async fn ask(
 }
 
 /// Makes rounds until the node stops.
-pub(crate) async fn run(inner: Weak<Inner>, mut waiting: mpsc::Receiver<Reader>) {
+pub(crate) async fn run(inner: Weak<ConsensusInner>, mut waiting: mpsc::Receiver<ReadIndexWaiter>) {
     let mut readers = Vec::new();
     loop {
         if waiting.recv_many(&mut readers, READERS_PER_ROUND).await == 0 {
@@ -52,7 +52,7 @@ pub(crate) async fn run(inner: Weak<Inner>, mut waiting: mpsc::Receiver<Reader>)
             continue;
         }
         let Some(inner) = inner.upgrade() else { return };
-        let result = round(&inner).await;
+        let result = read_index_round(&inner).await;
         for reader in readers.drain(..) {
             // A caller that gave up does not care.
             let _ = reader.send(result.clone());
@@ -60,17 +60,17 @@ pub(crate) async fn run(inner: Weak<Inner>, mut waiting: mpsc::Receiver<Reader>)
     }
 }
 
-async fn round(inner: &Inner) -> Result<Revision, ConsensusError> {
+async fn read_index_round(inner: &ConsensusInner) -> Result<Revision, ConsensusError> {
     let limit = Duration::from_millis(2 * inner.config.timing.election_max_ms);
     let round = inner.raft.get_read_log_id(ReadPolicy::ReadIndex);
     match tokio::time::timeout(limit, round).await {
         Ok(Ok((read, _))) => Ok(revision(read.log_id().index())),
         Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to)))) => {
-            Err(forwarded(inner.config.id, to))
+            Err(from_forward_error(inner.config.id, to))
         }
         Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) | Err(_) => {
             Err(ConsensusError::NoQuorum)
         }
-        Ok(Err(RaftError::Fatal(e))) => Err(stopped(e)),
+        Ok(Err(RaftError::Fatal(e))) => Err(from_fatal_error(e)),
     }
 }

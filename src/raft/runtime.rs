@@ -26,21 +26,21 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 tokio::task_local! {
-    static SCOPE: Scope;
+    static SCOPE: SimTaskScope;
 }
 
 /// What a task of a simulated node carries.
-struct Scope {
+struct SimTaskScope {
     seed: Cell<u64>,
     node: SimNode,
 }
 
 /// One simulated node's life: all its tasks share it.
 #[derive(Clone)]
-pub struct SimNode(Arc<Mutex<Gate>>);
+pub struct SimNode(Arc<Mutex<SimProcessState>>);
 
 #[derive(Default)]
-struct Gate {
+struct SimProcessState {
     frozen: bool,
     dead: bool,
     /// Tasks that were polled while frozen.
@@ -64,12 +64,12 @@ impl fmt::Debug for SimNode {
 impl SimNode {
     /// A node that runs.
     pub fn new() -> Self {
-        Self(Arc::new(Mutex::new(Gate::default())))
+        Self(Arc::new(Mutex::new(SimProcessState::default())))
     }
 
     /// Runs `future` as a part of this node; what it spawns belongs to it too.
     pub fn scope<F: Future>(&self, seed: u64, future: F) -> impl Future<Output = F::Output> {
-        SCOPE.scope(Scope { seed: Cell::new(seed), node: self.clone() }, future)
+        SCOPE.scope(SimTaskScope { seed: Cell::new(seed), node: self.clone() }, future)
     }
 
     /// Spawns `future` as a task of this node: it stops while the node is frozen and ends when the
@@ -80,8 +80,8 @@ impl SimNode {
         F::Output: Send + 'static,
     {
         let task = tokio::spawn(SCOPE.scope(
-            Scope { seed: Cell::new(seed), node: self.clone() },
-            Gated { node: self.clone(), future: Box::pin(future) },
+            SimTaskScope { seed: Cell::new(seed), node: self.clone() },
+            SuspendableFuture { node: self.clone(), future: Box::pin(future) },
         ));
         let mut gate = self.0.lock();
         gate.tasks.retain(|t| !t.is_finished());
@@ -136,12 +136,12 @@ impl SimNode {
 }
 
 /// A task that only runs while its node does.
-struct Gated<T> {
+struct SuspendableFuture<T> {
     node: SimNode,
     future: Pin<Box<dyn Future<Output = T> + Send>>,
 }
 
-impl<T> Future for Gated<T> {
+impl<T> Future for SuspendableFuture<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
@@ -151,7 +151,7 @@ impl<T> Future for Gated<T> {
 
 /// SplitMix64: a bijection with good avalanche; two constants give two independent streams, so a
 /// child's seeds never repeat its parent's.
-fn mix(seed: u64, gamma: u64) -> u64 {
+fn derive_seed(seed: u64, gamma: u64) -> u64 {
     let z = seed.wrapping_add(gamma);
     let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -163,23 +163,23 @@ fn next_seed() -> Option<(u64, SimNode)> {
     SCOPE
         .try_with(|scope| {
             let seed = scope.seed.get();
-            scope.seed.set(mix(seed, 0x6a09_e667_f3bc_c908));
+            scope.seed.set(derive_seed(seed, 0x6a09_e667_f3bc_c908));
             (seed, scope.node.clone())
         })
         .ok()
 }
 
 /// The next instant that is a whole number of periods after `origin`.
-pub(crate) fn next_multiple(origin: Instant, period: Duration) -> Instant {
+pub(crate) fn next_aligned_instant(origin: Instant, period: Duration) -> Instant {
     let now = Instant::now();
     now + (period - Duration::from_nanos(((now - origin).as_nanos() % period.as_nanos()) as u64))
 }
 
 /// Tokio, with the hooks described above.
 #[derive(Debug)]
-pub struct Rt(TokioRuntime);
+pub struct RaftRuntime(TokioRuntime);
 
-impl AsyncRuntime for Rt {
+impl AsyncRuntime for RaftRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
@@ -200,7 +200,7 @@ impl AsyncRuntime for Rt {
     {
         let future = regent_tasks::erased(future);
         match next_seed() {
-            Some((seed, node)) => node.spawn(mix(seed, 0x9e37_79b9_7f4a_7c15), future),
+            Some((seed, node)) => node.spawn(derive_seed(seed, 0x9e37_79b9_7f4a_7c15), future),
             None => TokioRuntime::spawn(future),
         }
     }
@@ -266,8 +266,8 @@ mod tests {
     fn draws(seed: u64) -> (u64, u64) {
         let rt = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         rt.block_on(SimNode::new().scope(seed, async {
-            let child = Rt::spawn(async { Rt::thread_rng().next_u64() });
-            (Rt::thread_rng().next_u64(), child.await.expect("not aborted"))
+            let child = RaftRuntime::spawn(async { RaftRuntime::thread_rng().next_u64() });
+            (RaftRuntime::thread_rng().next_u64(), child.await.expect("not aborted"))
         }))
     }
 
@@ -280,8 +280,8 @@ mod tests {
 
     #[test]
     fn outside_a_scope_draws_come_from_the_operating_system() {
-        let mut a = Rt::thread_rng();
-        let mut b = Rt::thread_rng();
+        let mut a = RaftRuntime::thread_rng();
+        let mut b = RaftRuntime::thread_rng();
         assert_ne!(a.next_u64(), b.next_u64());
     }
 
@@ -291,7 +291,7 @@ mod tests {
         let (tx, mut rx) = tokio::sync::watch::channel(0);
         node.spawn(1, async move {
             loop {
-                Rt::sleep(Duration::from_millis(10)).await;
+                RaftRuntime::sleep(Duration::from_millis(10)).await;
                 tx.send_modify(|n| *n += 1);
             }
         });

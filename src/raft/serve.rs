@@ -9,16 +9,16 @@ use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt};
 use openraft::async_runtime::{AsyncRuntime as _, WatchReceiver as _};
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, VoteRequest};
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 
 use crate::api::{RpcKind, TransportError};
-use crate::consensus::{Consensus, Inner};
+use crate::consensus::{Consensus, ConsensusInner};
 use crate::machine::SnapshotData;
-use crate::runtime::Rt;
+use crate::runtime::RaftRuntime;
 use crate::types::{Snapshot, Types, revision_of};
 use crate::wire;
 
-fn refuse(why: impl std::fmt::Display) -> TransportError {
+fn transport_error(why: impl std::fmt::Display) -> TransportError {
     TransportError(why.to_string())
 }
 
@@ -31,24 +31,29 @@ impl Consensus {
         let raft = &self.inner.raft;
         match kind {
             RpcKind::Vote => {
-                self.inner.may_vote()?;
-                Ok(wire::encode(&raft.vote(self.inner.vote_request(&body)?).await.map_err(refuse)?))
+                self.inner.check_can_vote()?;
+                Ok(wire::encode(
+                    &raft
+                        .vote(self.inner.decode_vote_request(&body)?)
+                        .await
+                        .map_err(transport_error)?,
+                ))
             }
             RpcKind::PreVote => {
-                self.inner.may_vote()?;
-                let request = self.inner.vote_request(&body)?;
-                Ok(wire::encode(&raft.pre_vote(request).await.map_err(refuse)?))
+                self.inner.check_can_vote()?;
+                let request = self.inner.decode_vote_request(&body)?;
+                Ok(wire::encode(&raft.pre_vote(request).await.map_err(transport_error)?))
             }
             RpcKind::Append => {
                 let request = wire::decode_append(&body)?;
-                self.inner.may_append(&request)?;
-                let answer = raft.append_entries(request).await.map_err(refuse)?;
+                self.inner.check_can_append(&request)?;
+                let answer = raft.append_entries(request).await.map_err(transport_error)?;
                 Ok(wire::encode(&wire::AppendEntriesResponse::from(answer)))
             }
             RpcKind::TransferLeader => {
-                self.inner.may_vote()?;
+                self.inner.check_can_vote()?;
                 let request = wire::decode(&body)?;
-                let answer = raft.handle_transfer_leader(request).await.map_err(refuse)?;
+                let answer = raft.handle_transfer_leader(request).await.map_err(transport_error)?;
                 Ok(wire::encode(&answer))
             }
         }
@@ -65,7 +70,7 @@ impl Consensus {
         let requests = input
             .map(move |body| {
                 let request = wire::decode_append(&body)?;
-                inner.may_append(&request)?;
+                inner.check_can_append(&request)?;
                 Ok(request)
             })
             .take_while(|request: &Result<_, TransportError>| {
@@ -79,7 +84,7 @@ impl Consensus {
             .raft
             .stream_append(requests)
             .map(|answer| {
-                Ok(wire::encode(&answer.map_err(refuse)?.map_err(StreamAppendError::from)))
+                Ok(wire::encode(&answer.map_err(transport_error)?.map_err(StreamAppendError::from)))
             })
             .boxed()
     }
@@ -94,20 +99,21 @@ impl Consensus {
         head: Bytes,
         data: Vec<u8>,
     ) -> Result<Bytes, TransportError> {
-        self.inner.check_storage().map_err(refuse)?;
+        self.inner.check_storage().map_err(transport_error)?;
         let committed = self.inner.raft.metrics().borrow_watched().local_committed;
-        let (vote, meta) = wire::decode_head(&head, committed)?;
+        let (vote, meta) = wire::decode_snapshot_header(&head, committed)?;
         let bytes = std::sync::Arc::new(data);
         let source = bytes.clone();
-        let state = Rt::spawn_blocking(move || State::decode_snapshot(&source))
+        let state = RaftRuntime::spawn_blocking(move || ReplicatedState::decode_snapshot(&source))
             .await
-            .map_err(refuse)?
-            .map_err(|e| refuse(format!("the Raft snapshot cannot be decoded: {e}")))?;
+            .map_err(transport_error)?
+            .map_err(|e| transport_error(format!("the Raft snapshot cannot be decoded: {e}")))?;
         if state.revision() != revision_of(meta.last_log_id) {
-            return Err(refuse("the Raft snapshot's revision does not match its header"));
+            return Err(transport_error("the Raft snapshot's revision does not match its header"));
         }
         let snapshot = Snapshot { meta, snapshot: SnapshotData { bytes, state: Some(state) } };
-        let answer = self.inner.raft.install_full_snapshot(vote, snapshot).await.map_err(refuse)?;
+        let answer =
+            self.inner.raft.install_full_snapshot(vote, snapshot).await.map_err(transport_error)?;
         Ok(wire::encode(&answer))
     }
 
@@ -115,40 +121,44 @@ impl Consensus {
     /// back in time, must not.
     pub fn set_votes_allowed(&self, allowed: bool) {
         self.inner.votes_allowed.store(allowed, Ordering::Release);
-        self.inner.apply_election_switch();
+        self.inner.update_campaigning();
     }
 }
 
-impl Inner {
+impl ConsensusInner {
     /// Campaigning is off where voting is, and while a vote could not be written down.
-    pub(crate) fn apply_election_switch(&self) {
-        let mut campaigns = self.campaigns.lock();
-        let may = self.votes_allowed.load(Ordering::Acquire) && self.log.problem().is_empty();
+    pub(crate) fn update_campaigning(&self) {
+        let mut campaigns = self.campaigning_enabled.lock();
+        let may =
+            self.votes_allowed.load(Ordering::Acquire) && self.log.storage_problem().is_empty();
         // Each call wakes the engine.
         if std::mem::replace(&mut *campaigns, may) != may {
             self.raft.runtime_config().elect(may);
         }
     }
 
-    fn vote_request(&self, body: &[u8]) -> Result<VoteRequest<Types>, TransportError> {
+    fn decode_vote_request(&self, body: &[u8]) -> Result<VoteRequest<Types>, TransportError> {
         let request: wire::VoteRequest = wire::decode(body)?;
         Ok(request.for_voter(self.raft.metrics().borrow_watched().vote))
     }
 
-    fn may_vote(&self) -> Result<(), TransportError> {
+    fn check_can_vote(&self) -> Result<(), TransportError> {
         if !self.votes_allowed.load(Ordering::Acquire) {
-            return Err(refuse(
+            return Err(transport_error(
                 "this coordinator may not vote, because the other coordinators have not accepted \
                  it",
             ));
         }
-        self.check_storage().map_err(refuse)
+        self.check_storage().map_err(transport_error)
     }
 
     /// With a full disk only heartbeats of the leader we know are answered: they need nothing
     /// written.
-    fn may_append(&self, request: &AppendEntriesRequest<Types>) -> Result<(), TransportError> {
-        let storage = self.check_storage().map_err(refuse);
+    fn check_can_append(
+        &self,
+        request: &AppendEntriesRequest<Types>,
+    ) -> Result<(), TransportError> {
+        let storage = self.check_storage().map_err(transport_error);
         if storage.is_err() && request.entries.is_empty() {
             let known = self.raft.metrics().borrow_watched().vote;
             return if known == request.vote { Ok(()) } else { storage };

@@ -12,15 +12,15 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::api::ConsensusStatus;
-use crate::consensus::Inner;
-use crate::runtime::{Rt, next_multiple};
+use crate::consensus::ConsensusInner;
+use crate::runtime::{RaftRuntime, next_aligned_instant};
 use crate::types::{revision, revision_of};
 
 /// How old the figures that change with every entry may be. Twice that while nothing is applied.
-const REFRESH: Duration = Duration::from_millis(100);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An error with all its causes, in one line.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
+pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
@@ -31,13 +31,20 @@ pub(crate) fn chain(error: &dyn std::error::Error) -> String {
 }
 
 /// Publishes until the node stops.
-pub(crate) async fn run(inner: Weak<Inner>, out: watch::Sender<ConsensusStatus>, origin: Instant) {
+pub(crate) async fn run(
+    inner: Weak<ConsensusInner>,
+    out: watch::Sender<ConsensusStatus>,
+    origin: Instant,
+) {
     let Some(mut changes) = inner.upgrade().map(|i| i.raft.server_metrics()) else { return };
     let Some(mut applied) = inner.upgrade().map(|i| i.machine.applied.subscribe()) else { return };
     loop {
         let due = async {
-            if timeout_at(next_multiple(origin, 2 * REFRESH), applied.changed()).await.is_ok() {
-                sleep_until(next_multiple(origin, REFRESH)).await;
+            if timeout_at(next_aligned_instant(origin, 2 * REFRESH_INTERVAL), applied.changed())
+                .await
+                .is_ok()
+            {
+                sleep_until(next_aligned_instant(origin, REFRESH_INTERVAL)).await;
             }
         };
         let is_closed = tokio::select! {
@@ -55,7 +62,7 @@ pub(crate) async fn run(inner: Weak<Inner>, out: watch::Sender<ConsensusStatus>,
 }
 
 /// Publishes the status as it is now.
-pub(crate) fn publish(inner: &Inner, out: &watch::Sender<ConsensusStatus>) {
+pub(crate) fn publish(inner: &ConsensusInner, out: &watch::Sender<ConsensusStatus>) {
     let now = current(inner);
     out.send_if_modified(|old| {
         let changed = *old != now;
@@ -66,14 +73,14 @@ pub(crate) fn publish(inner: &Inner, out: &watch::Sender<ConsensusStatus>) {
     });
 }
 
-pub(crate) fn current(inner: &Inner) -> ConsensusStatus {
+pub(crate) fn current(inner: &ConsensusInner) -> ConsensusStatus {
     let metrics = inner.raft.metrics();
     let m = metrics.borrow_watched();
     let (role, mut problem) = match &m.running_state {
-        Ok(()) => (role(m.state), inner.problem()),
+        Ok(()) => (role_name(m.state), inner.storage_problem()),
         Err(fatal) => ("stopped", fatal.to_string()),
     };
-    let stopped = inner.machine.stopped.lock();
+    let stopped = inner.machine.stop_reason.lock();
     if !stopped.is_empty() {
         problem.clone_from(&stopped);
     }
@@ -100,18 +107,18 @@ pub(crate) fn current(inner: &Inner) -> ConsensusStatus {
             .map(|(id, matched)| (NodeId(*id), revision_of(*matched)))
             .collect(),
         storage_problem: problem,
-        trouble: inner.trouble(),
-        joint: members.get_joint_config().len() > 1,
+        warning: inner.warning(),
+        is_joint_config: members.get_joint_config().len() > 1,
     }
 }
 
 /// Time since an instant of the engine's clock.
-pub(crate) fn millis_since(at: <Rt as openraft::AsyncRuntime>::Instant) -> u64 {
-    let now = <Rt as openraft::AsyncRuntime>::Instant::now();
+pub(crate) fn millis_since(at: <RaftRuntime as openraft::AsyncRuntime>::Instant) -> u64 {
+    let now = <RaftRuntime as openraft::AsyncRuntime>::Instant::now();
     now.saturating_duration_since(at).as_millis() as u64
 }
 
-fn role(state: ServerState) -> &'static str {
+fn role_name(state: ServerState) -> &'static str {
     match state {
         ServerState::Leader => "leader",
         ServerState::Follower => "follower",

@@ -13,21 +13,21 @@ use regent_core::id::Revision;
 use regent_core::reply::Reply;
 use serde::{Deserialize, Serialize};
 
-use crate::api::Member;
-use crate::machine::{Machine, SnapshotData};
-use crate::runtime::Rt;
+use crate::api::RaftMember;
+use crate::machine::{SnapshotData, StateMachine};
+use crate::runtime::RaftRuntime;
 
 /// One encoded `regent_core::command::Entry`; opaque here.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Payload(pub Bytes);
+pub(crate) struct EntryBytes(pub Bytes);
 
-impl fmt::Debug for Payload {
+impl fmt::Debug for EntryBytes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.0.len())
     }
 }
 
-impl fmt::Display for Payload {
+impl fmt::Display for EntryBytes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.0.len())
     }
@@ -35,9 +35,9 @@ impl fmt::Display for Payload {
 
 /// What applying an entry answered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Answer(pub Reply);
+pub(crate) struct ApplyResponse(pub Reply);
 
-impl fmt::Display for Answer {
+impl fmt::Display for ApplyResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", self.0)
     }
@@ -46,20 +46,20 @@ impl fmt::Display for Answer {
 openraft::declare_raft_types!(
     /// Regent's instance of openraft.
     pub(crate) Types:
-        D = Payload,
-        R = Answer,
+        D = EntryBytes,
+        R = ApplyResponse,
         NodeId = u64,
-        Node = Member,
-        AsyncRuntime = Rt,
+        Node = RaftMember,
+        AsyncRuntime = RaftRuntime,
 );
 
-pub(crate) type Entry = EntryOf<Types>;
+pub(crate) type RaftLogEntry = EntryOf<Types>;
 pub(crate) type LogId = LogIdOf<Types>;
-pub(crate) type Vote = VoteOf<Types>;
+pub(crate) type RaftVote = VoteOf<Types>;
 pub(crate) type Membership = StoredMembershipOf<Types>;
 pub(crate) type SnapshotMeta = SnapshotMetaOf<Types>;
 pub(crate) type Snapshot = SnapshotOf<Types, SnapshotData>;
-pub(crate) type Raft = openraft::Raft<Types, Machine>;
+pub(crate) type Raft = openraft::Raft<Types, StateMachine>;
 
 /// The revision of the entry at a log index. The log begins at index 0, revisions at 1, so that
 /// revision 0 always means "nothing".

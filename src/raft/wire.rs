@@ -25,18 +25,18 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::api::TransportError;
-use crate::types::{LogId, SnapshotMeta, Types, Vote};
+use crate::types::{LogId, RaftVote, SnapshotMeta, Types};
 
 /// The only format so far. Where a type of openraft has changed since, this file has the earlier form.
 pub(crate) const WIRE_VERSION: u8 = 1;
 
 /// What comes before a snapshot's data.
-pub(crate) type SnapshotHead = (Vote, SnapshotMeta);
+pub(crate) type SnapshotHead = (RaftVote, SnapshotMeta);
 
 /// A request for a vote or a pre-vote.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct VoteRequest {
-    vote: Vote,
+    vote: RaftVote,
     last_log_id: Option<LogId>,
     /// A leader has told the candidate to campaign. The format does not say which leader.
     leadership_transfer: bool,
@@ -54,7 +54,7 @@ impl VoteRequest {
     ///
     /// A transfer counts as ordered by the leader that the voter follows. So a delayed transfer can unseat a
     /// later leader. That costs an election and no safety, because no read relies on a leader's lease (S11).
-    pub(crate) fn for_voter(self, current: Vote) -> openraft::raft::VoteRequest<Types> {
+    pub(crate) fn for_voter(self, current: RaftVote) -> openraft::raft::VoteRequest<Types> {
         let Self { vote, last_log_id, leadership_transfer } = self;
         let leadership_transfer_from = leadership_transfer.then_some(current);
         openraft::raft::VoteRequest { vote, last_log_id, leadership_transfer_from }
@@ -68,7 +68,7 @@ pub(crate) enum AppendEntriesResponse {
     /// The follower has taken the entries up to this one. No release sends it.
     PartialSuccess(Option<LogId>),
     Conflict,
-    HigherVote(Vote),
+    HigherVote(RaftVote),
 }
 
 impl From<AppendResult<Types>> for AppendEntriesResponse {
@@ -100,7 +100,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TransportEr
     }
 }
 
-fn broken(what: &str) -> TransportError {
+fn protocol_violation(what: &str) -> TransportError {
     TransportError(format!("the Raft message violates the protocol: {what}"))
 }
 
@@ -115,51 +115,53 @@ pub(crate) fn decode_append(bytes: &[u8]) -> Result<AppendEntriesRequest<Types>,
         // An absent predecessor means "the very beginning": index 0.
         let due = before.map_or(Some(0), |b| b.index().checked_add(1));
         if Some(id.index()) != due {
-            return Err(broken("the entries are not consecutive"));
+            return Err(protocol_violation("the entries are not consecutive"));
         }
         if before.is_some_and(|b| b.committed_leader_id() > id.committed_leader_id())
             || id.committed_leader_id() > leader
         {
-            return Err(broken("an entry is from a later leader than what follows it"));
+            return Err(protocol_violation("an entry is from a later leader than what follows it"));
         }
         if let openraft::EntryPayload::Membership(members) = &entry.payload {
             let known = members.voter_ids().all(|id| members.get_node(&id).is_some());
             let empty = members.get_joint_config().iter().any(|voters| voters.is_empty());
             if !known || empty || members.get_joint_config().is_empty() {
-                return Err(broken("a membership lists voters without describing them"));
+                return Err(protocol_violation(
+                    "a membership lists voters without describing them",
+                ));
             }
         }
         before = Some(id);
     }
     for id in [request.prev_log_id, request.leader_commit].into_iter().flatten() {
         if id.committed_leader_id() > leader || id.index() == u64::MAX {
-            return Err(broken("a log id is from a later term than its leader"));
+            return Err(protocol_violation("a log id is from a later term than its leader"));
         }
     }
     Ok(request)
 }
 
 /// Only an elected leader sends entries and snapshots.
-pub(crate) fn check_vote(vote: &Vote) -> Result<(), TransportError> {
-    if vote.is_committed() { Ok(()) } else { Err(broken("the sender was not elected")) }
+pub(crate) fn check_vote(vote: &RaftVote) -> Result<(), TransportError> {
+    if vote.is_committed() { Ok(()) } else { Err(protocol_violation("the sender was not elected")) }
 }
 
 /// Unwraps the head of a snapshot and checks what openraft asserts about it, given what is
 /// committed here.
-pub(crate) fn decode_head(
+pub(crate) fn decode_snapshot_header(
     bytes: &[u8],
     committed: Option<LogId>,
 ) -> Result<SnapshotHead, TransportError> {
     let (vote, meta): SnapshotHead = decode(bytes)?;
     check_vote(&vote)?;
     let Some(last) = meta.last_log_id else {
-        return Err(broken("the snapshot covers nothing"));
+        return Err(protocol_violation("the snapshot covers nothing"));
     };
     if last.committed_leader_id() > vote.leader_id() || last.index() == u64::MAX {
-        return Err(broken("the snapshot is from a later term than its leader"));
+        return Err(protocol_violation("the snapshot is from a later term than its leader"));
     }
     if committed.is_some_and(|c| last > c && last.index() <= c.index()) {
-        return Err(broken(
+        return Err(protocol_violation(
             "the snapshot contradicts the entries that this coordinator has committed",
         ));
     }
@@ -175,7 +177,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::types::{Entry, Payload};
+    use crate::types::{EntryBytes, RaftLogEntry};
 
     fn id(term: u64, index: u64) -> LogId {
         LogId::new(LeaderId::new(term, 1), index)
@@ -183,11 +185,13 @@ mod tests {
 
     fn request(indexes: &[u64]) -> AppendEntriesRequest<Types> {
         AppendEntriesRequest {
-            vote: Vote::new_committed(2, 1),
+            vote: RaftVote::new_committed(2, 1),
             prev_log_id: Some(id(1, 4)),
             entries: indexes
                 .iter()
-                .map(|i| Entry::new(id(2, *i), EntryPayload::Normal(Payload(Bytes::from("x")))))
+                .map(|i| {
+                    RaftLogEntry::new(id(2, *i), EntryPayload::Normal(EntryBytes(Bytes::from("x"))))
+                })
                 .collect(),
             leader_commit: Some(id(1, 4)),
         }
@@ -195,9 +199,9 @@ mod tests {
 
     #[test]
     fn only_a_transfer_arrives_as_ordered_by_the_voters_leader() {
-        let leader = Vote::new_committed(2, 1);
+        let leader = RaftVote::new_committed(2, 1);
         for leadership_transfer_from in [None, Some(leader)] {
-            let (vote, last_log_id) = (Vote::new(3, 2), Some(id(2, 9)));
+            let (vote, last_log_id) = (RaftVote::new(3, 2), Some(id(2, 9)));
             let sent = openraft::raft::VoteRequest { vote, last_log_id, leadership_transfer_from };
             let read: VoteRequest = decode(&encode(&VoteRequest::from(sent.clone()))).unwrap();
             assert_eq!(read.for_voter(leader), sent);
@@ -216,24 +220,24 @@ mod tests {
     #[test]
     fn a_candidate_may_not_append() {
         let mut bad = request(&[5]);
-        bad.vote = Vote::new(2, 1);
+        bad.vote = RaftVote::new(2, 1);
         decode_append(&encode(&bad)).unwrap_err();
     }
 
     #[test]
     fn a_body_of_another_version_is_refused_by_name() {
-        let text = decode::<Vote>(&[9, 0, 0]).unwrap_err().to_string();
+        let text = decode::<RaftVote>(&[9, 0, 0]).unwrap_err().to_string();
         assert!(text.contains("version 9"), "{text}");
     }
 
     #[test]
     fn a_snapshot_that_contradicts_what_is_committed_is_refused() {
         let meta = SnapshotMeta { last_log_id: Some(id(2, 7)), ..Default::default() };
-        let head = encode(&(Vote::new_committed(2, 1), meta));
-        decode_head(&head, None).unwrap();
-        decode_head(&head, Some(id(1, 6))).unwrap();
-        decode_head(&head, Some(id(1, 7))).unwrap_err();
-        decode_head(&head, Some(id(1, 8))).unwrap_err();
+        let head = encode(&(RaftVote::new_committed(2, 1), meta));
+        decode_snapshot_header(&head, None).unwrap();
+        decode_snapshot_header(&head, Some(id(1, 6))).unwrap();
+        decode_snapshot_header(&head, Some(id(1, 7))).unwrap_err();
+        decode_snapshot_header(&head, Some(id(1, 8))).unwrap_err();
     }
 
     proptest! {
@@ -243,7 +247,7 @@ mod tests {
                 *first = WIRE_VERSION;
             }
             let _ = decode_append(&bytes);
-            let _ = decode_head(&bytes, Some(id(1, 1)));
+            let _ = decode_snapshot_header(&bytes, Some(id(1, 1)));
             let _ = decode::<VoteRequest>(&bytes);
             let _ = decode::<openraft::raft::TransferLeaderRequest<Types>>(&bytes);
         }

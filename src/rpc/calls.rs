@@ -13,9 +13,9 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
-use crate::limits::{MAX_ANSWER_BYTES, MAX_CARRIED_BYTES};
+use crate::limits::{MAX_CALL_BATCH_BYTES, MAX_RESPONSE_BYTES};
 use crate::method::{decode, encode, send};
-use crate::mux::{Ask, Asked, Mux, MuxLimits};
+use crate::mux::{Mux, MuxLimits, MuxOutcome, MuxRequest};
 use crate::pb::v1::call_service_client::CallServiceClient;
 
 /// Metadata of a call and of its answer: what the node's log calls it.
@@ -41,34 +41,35 @@ pub mod method {
 
 /// Requests in one message of the stream: far below the largest message a node takes there. Calls
 /// under way: below what a node has of one stream by default.
-const LIMITS: MuxLimits = MuxLimits { batch_bytes: MAX_CARRIED_BYTES / 4, under_way: 768 };
+const MUX_LIMITS: MuxLimits =
+    MuxLimits { batch_bytes: MAX_CALL_BATCH_BYTES / 4, max_in_flight: 768 };
 /// A request above this goes by itself, so that others do not wait behind it.
-const MAX_SMALL: usize = MAX_CARRIED_BYTES / 8;
+const MAX_MULTIPLEXED_BYTES: usize = MAX_CALL_BATCH_BYTES / 8;
 
 /// Calls to one node; clones share its stream.
 #[derive(Clone)]
-pub struct Calls {
-    inner: Arc<Inner>,
+pub struct CoordinatorCalls {
+    inner: Arc<CallsInner>,
 }
 
-struct Inner {
+struct CallsInner {
     channel: Channel,
     stream: Mutex<Option<Mux>>,
     /// The node knows no such stream.
-    alone: AtomicBool,
+    mux_unsupported: AtomicBool,
 }
 
-impl std::fmt::Debug for Calls {
+impl std::fmt::Debug for CoordinatorCalls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Calls").finish_non_exhaustive()
     }
 }
 
-impl Calls {
+impl CoordinatorCalls {
     /// Over `channel`. Nothing is sent yet.
     pub fn new(channel: Channel) -> Self {
-        let (stream, alone) = (Mutex::default(), AtomicBool::new(false));
-        Self { inner: Arc::new(Inner { channel, stream, alone }) }
+        let (stream, mux_unsupported) = (Mutex::default(), AtomicBool::new(false));
+        Self { inner: Arc::new(CallsInner { channel, stream, mux_unsupported }) }
     }
 
     /// The channel, for what is not a small call.
@@ -103,45 +104,51 @@ impl Calls {
         left: Duration,
     ) -> Result<Response<Bytes>, Status> {
         let by_itself = |body| send(self.channel(), method, body, Some(left));
-        if self.inner.alone.load(Ordering::Relaxed) || body.len() > MAX_SMALL {
+        if self.inner.mux_unsupported.load(Ordering::Relaxed) || body.len() > MAX_MULTIPLEXED_BYTES
+        {
             return by_itself(body).await;
         }
-        match self.carried(method, body.clone(), Instant::now() + left).await {
-            Asked::Answer(Ok(answer)) => Ok(Response::new(answer)),
-            Asked::Lost(status) if status.code() == Code::Unimplemented => {
-                self.inner.alone.store(true, Ordering::Relaxed);
+        match self.send_multiplexed(method, body.clone(), Instant::now() + left).await {
+            MuxOutcome::Answer(Ok(answer)) => Ok(Response::new(answer)),
+            MuxOutcome::Lost(status) if status.code() == Code::Unimplemented => {
+                self.inner.mux_unsupported.store(true, Ordering::Relaxed);
                 by_itself(body).await
             }
-            Asked::Answer(Err(status)) if status.code() == Code::Unimplemented => {
+            MuxOutcome::Answer(Err(status)) if status.code() == Code::Unimplemented => {
                 by_itself(body).await
             }
-            Asked::Answer(Err(status)) | Asked::Lost(status) | Asked::NotSent(status) => {
-                Err(status)
-            }
+            MuxOutcome::Answer(Err(status))
+            | MuxOutcome::Lost(status)
+            | MuxOutcome::NotSent(status) => Err(status),
         }
     }
 
-    async fn carried(&self, method: &'static str, body: Bytes, until: Instant) -> Asked {
-        let (stream, is_new) = self.stream();
-        let asked = stream.ask(Ask::new(method, body.clone(), until)).await;
+    async fn send_multiplexed(
+        &self,
+        method: &'static str,
+        body: Bytes,
+        until: Instant,
+    ) -> MuxOutcome {
+        let (stream, is_new) = self.get_or_open_stream();
+        let asked = stream.call(MuxRequest::new(method, body.clone(), until)).await;
         match asked {
             // The stream ended with its connection before this call left: a new one may fare better.
-            Asked::NotSent(_) if !is_new && Instant::now() < until => {
-                self.stream().0.ask(Ask::new(method, body, until)).await
+            MuxOutcome::NotSent(_) if !is_new && Instant::now() < until => {
+                self.get_or_open_stream().0.call(MuxRequest::new(method, body, until)).await
             }
             asked => asked,
         }
     }
 
     /// The stream, and whether it was made just now.
-    fn stream(&self) -> (Mux, bool) {
+    fn get_or_open_stream(&self) -> (Mux, bool) {
         let mut stream = self.inner.stream.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(open) = stream.as_ref().filter(|open| !open.is_closed()) {
             return (open.clone(), false);
         }
         let client = CallServiceClient::new(self.channel());
-        let mut client = client.max_decoding_message_size(MAX_ANSWER_BYTES);
-        let open = Mux::start(LIMITS, |calls| async move {
+        let mut client = client.max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let open = Mux::start(MUX_LIMITS, |calls| async move {
             client.calls(calls).await.map(Response::into_inner)
         });
         (stream.insert(open).clone(), true)

@@ -82,7 +82,7 @@ pub(crate) fn connect_with(
     tls: Arc<Tls>,
     expect: ExpectPeer,
     options: ChannelOptions,
-    patience: Option<Duration>,
+    ack_timeout: Option<Duration>,
 ) -> Result<Channel, BadAddress> {
     let address = host_port(address)?;
     let bad = || BadAddress { address: address.to_owned() };
@@ -94,7 +94,7 @@ pub(crate) fn connect_with(
         .initial_stream_window_size(options.window)
         .initial_connection_window_size(options.window)
         .tcp_nodelay(true);
-    regent_names::learn(address);
+    regent_names::prefetch(address);
     let address: Arc<str> = Arc::from(address);
     let dial = move |_: http::Uri| {
         let (tls, expect, address) = (Arc::clone(&tls), expect.clone(), Arc::clone(&address));
@@ -102,7 +102,7 @@ pub(crate) fn connect_with(
         // its request was never sent, and would not try another coordinator.
         async move {
             let limit = options.connect_timeout;
-            match timeout(limit, tls.dial_with(&address, &expect, patience)).await {
+            match timeout(limit, tls.dial_with(&address, &expect, ack_timeout)).await {
                 Ok(connection) => connection.map(TokioIo::new),
                 Err(_) => {
                     let why = format!("could not connect within {} ms", limit.as_millis());

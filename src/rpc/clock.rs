@@ -7,14 +7,14 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use regent_core::agent::calm::{BEAT, STANDBY_REST};
-use regent_core::time::{Micros, Reading, WallMs};
+use regent_core::agent::idle_polling::{STANDBY_IDLE_INTERVAL, TICK_INTERVAL};
+use regent_core::time::{ClockReading, Micros, WallMs};
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
 /// Where readings come from.
 pub trait Clock: Send + Sync + 'static {
     /// Both lease clocks, read one right after the other.
-    fn now(&self) -> Reading;
+    fn now(&self) -> ClockReading;
     /// Wall time, for people only.
     fn wall(&self) -> WallMs;
     /// Names this boot of the machine; `None`: not known.
@@ -28,8 +28,8 @@ pub trait Clock: Send + Sync + 'static {
 pub struct SystemClock;
 
 impl Clock for SystemClock {
-    fn now(&self) -> Reading {
-        regent_faults::shown(Reading {
+    fn now(&self) -> ClockReading {
+        regent_faults::apply_clock_fault(ClockReading {
             boottime_us: micros(clock_gettime(ClockId::Boottime)),
             raw_us: micros(clock_gettime(ClockId::MonotonicRaw)),
         })
@@ -37,7 +37,7 @@ impl Clock for SystemClock {
 
     fn wall(&self) -> WallMs {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let ahead_ms = regent_faults::false_clock().map_or(0, |clock| clock.wall_ms);
+        let ahead_ms = regent_faults::false_clock().map_or(0, |clock| clock.wall_offset_ms);
         WallMs(u64::try_from(since.as_millis()).unwrap_or(u64::MAX).saturating_add_signed(ahead_ms))
     }
 }
@@ -59,12 +59,12 @@ pub fn boot_id() -> std::io::Result<String> {
 
 /// The time since the resting agents of `service` last reported together, as far as their wall clocks agree.
 /// Their renewals then share an entry of the log. A wrong wall clock only costs processor time.
-pub fn since_common_beat(service: &str, wall: WallMs) -> Micros {
+pub fn since_aligned_report(service: &str, wall: WallMs) -> Micros {
     /// With so few instants a node wakes once for many packets, and a burst is still short.
-    const STEP_US: u64 = BEAT.0 / 2;
+    const STEP_US: u64 = TICK_INTERVAL.0 / 2;
     let mix = |sum: u64, byte| (sum ^ u64::from(byte)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let ahead_us = (service.bytes().fold(0, mix) >> 32) * STEP_US;
-    Micros(wall.0.wrapping_mul(1_000).wrapping_add(ahead_us) % STANDBY_REST.0)
+    Micros(wall.0.wrapping_mul(1_000).wrapping_add(ahead_us) % STANDBY_IDLE_INTERVAL.0)
 }
 
 #[cfg(test)]
@@ -75,7 +75,8 @@ mod tests {
     fn a_fleet_reports_at_eight_instants_with_similar_shares() {
         let mut counts = std::collections::BTreeMap::new();
         for number in 0..1_000 {
-            let since = since_common_beat(&format!("orders-{number}"), WallMs(1_800_000_000_000));
+            let since =
+                since_aligned_report(&format!("orders-{number}"), WallMs(1_800_000_000_000));
             *counts.entry(since.0).or_insert(0) += 1;
         }
         assert!(counts.len() == 8 && counts.values().all(|count| *count < 200), "{counts:?}");

@@ -9,9 +9,9 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// that starts others asks for no more than it needs: in containers the hard limit may be a billion.
 pub fn raise_limit(enough: u64) -> usize {
     let limit = getrlimit(Resource::Nofile);
-    let wanted = limit.maximum.map_or(enough, |hard| hard.min(enough));
-    if limit.current.is_some_and(|soft| soft < wanted) {
-        let raised = Rlimit { current: Some(wanted), maximum: limit.maximum };
+    let desired = limit.maximum.map_or(enough, |hard| hard.min(enough));
+    if limit.current.is_some_and(|soft| soft < desired) {
+        let raised = Rlimit { current: Some(desired), maximum: limit.maximum };
         if let Err(error) = setrlimit(Resource::Nofile, raised) {
             tracing::warn!(
                 %error,

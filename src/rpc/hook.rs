@@ -13,12 +13,12 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
 /// So much of the end of each output is kept.
-const KEPT_BYTES: usize = 4_096;
+const OUTPUT_TAIL_BYTES: usize = 4_096;
 
 /// Ends all processes of a hook when it is dropped.
-struct Group(Option<Pid>);
+struct ProcessGroupGuard(Option<Pid>);
 
-impl Drop for Group {
+impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
             // It fails if none is left.
@@ -37,8 +37,12 @@ pub fn can_run(program: &Path) -> bool {
 ///
 /// # Errors
 /// Why it did not end with 0 in time, for people.
-pub async fn run(words: &[String], facts: &Value, timeout: Duration) -> Result<String, String> {
-    let (program, arguments) = words.split_first().ok_or("no program is configured")?;
+pub async fn run(
+    command_line: &[String],
+    facts: &Value,
+    timeout: Duration,
+) -> Result<String, String> {
+    let (program, arguments) = command_line.split_first().ok_or("no program is configured")?;
     let variables = facts.as_object().into_iter().flatten().map(|(name, value)| {
         let value = match value {
             Value::String(text) => text.clone(),
@@ -48,11 +52,11 @@ pub async fn run(words: &[String], facts: &Value, timeout: Duration) -> Result<S
         (format!("REGENT_HOOK_{}", name.to_uppercase()), value)
     });
     let mut command = Command::new(program);
-    command.env_remove(crate::notify::SOCKET);
+    command.env_remove(crate::notify::NOTIFY_SOCKET_ENV);
     command.args(arguments).envs(variables).process_group(0).kill_on_drop(true);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(|error| format!("{program} cannot be run: {error}"))?;
-    let group = Group(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
+    let group = ProcessGroupGuard(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
     let ended = async {
         if let Some(mut stdin) = stdin {
@@ -74,9 +78,9 @@ pub async fn run(words: &[String], facts: &Value, timeout: Duration) -> Result<S
 
 async fn last_line(output: Option<impl AsyncRead + Unpin>) -> String {
     let Some(mut output) = output else { return String::new() };
-    let mut kept = Vec::with_capacity(2 * KEPT_BYTES);
+    let mut kept = Vec::with_capacity(2 * OUTPUT_TAIL_BYTES);
     while output.read_buf(&mut kept).await.is_ok_and(|read| read > 0) {
-        kept.drain(..kept.len().saturating_sub(KEPT_BYTES));
+        kept.drain(..kept.len().saturating_sub(OUTPUT_TAIL_BYTES));
     }
     let text = String::from_utf8_lossy(&kept);
     text.trim_end().lines().last().unwrap_or_default().replace(char::is_control, " ")
@@ -89,8 +93,9 @@ mod tests {
     use super::*;
 
     async fn shell(script: &str, ms: u64) -> Result<String, String> {
-        let words = ["/bin/sh", "-c", script].map(str::to_owned);
-        run(&words, &json!({ "host": "db1; x", "loss_ms": null }), Duration::from_millis(ms)).await
+        let command_line = ["/bin/sh", "-c", script].map(str::to_owned);
+        run(&command_line, &json!({ "host": "db1; x", "loss_ms": null }), Duration::from_millis(ms))
+            .await
     }
 
     #[tokio::test]

@@ -25,6 +25,7 @@ pub mod channel;
 pub mod client;
 pub mod clock;
 pub mod codec;
+pub mod connection_limiter;
 pub mod convert;
 pub mod files;
 pub mod hook;
@@ -39,7 +40,6 @@ pub mod pki;
 pub mod post;
 mod proxy;
 pub mod release;
-pub mod room;
 pub mod suggest;
 #[cfg(test)]
 mod testing;

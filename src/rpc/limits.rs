@@ -10,7 +10,7 @@ use regent_core::limits::MAX_ENTRY_BYTES;
 pub const MAX_REQUEST_BYTES: usize = MAX_ENTRY_BYTES;
 /// An answer to the outside: a page of a list has 4 MiB and a row, the rest is room for nodes that
 /// do not page.
-pub const MAX_ANSWER_BYTES: usize = 64 * 1024 * 1024;
+pub const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 /// A message among nodes: a batch of appended entries, or a chunk of a snapshot.
 pub const MAX_PEER_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 /// Chunk of a snapshot or backup on the wire: large enough to be few, small enough not to delay a
@@ -20,7 +20,7 @@ pub const CHUNK_BYTES: usize = 256 * 1024;
 pub const MAX_RENEWALS_PER_MESSAGE: usize = 1_000;
 /// A message of many small calls on one stream. A message this large of the smallest calls takes a
 /// few MiB when decoded.
-pub const MAX_CARRIED_BYTES: usize = 128 * 1024;
+pub const MAX_CALL_BATCH_BYTES: usize = 128 * 1024;
 /// A message of an agent: an observation with as many neighbours as a service may have instances
 /// takes less than half of it.
 pub const MAX_AGENT_MESSAGE_BYTES: usize = 64 * 1024;

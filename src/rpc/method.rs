@@ -15,8 +15,8 @@ use tonic::codec::{Codec, Decoder};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::codec::{Raw, SmallCodec};
-use crate::limits::MAX_ANSWER_BYTES;
+use crate::codec::{RawCodec, SmallCodec};
+use crate::limits::MAX_RESPONSE_BYTES;
 use crate::pb::v1;
 
 include!("generated/methods.rs");
@@ -63,8 +63,10 @@ impl<Q: Message, A: Message + Default + Clone + 'static> Method<Q, Streaming<A>>
     /// Opens the stream of answers at one node.
     pub fn open(self, channel: Channel, request: &Q) -> Attempt<Streaming<A>> {
         let (path, request) = (PathAndQuery::from_static(self.path), Request::new(encode(request)));
-        let codec = Encoded(SmallCodec::<(), A>::default().decoder());
-        Box::pin(async move { ready(channel).await?.server_streaming(request, path, codec).await })
+        let codec = EncodedRequestCodec(SmallCodec::<(), A>::default().decoder());
+        Box::pin(async move {
+            ready_client(channel).await?.server_streaming(request, path, codec).await
+        })
     }
 }
 
@@ -88,26 +90,28 @@ pub(crate) fn send(
         request.set_timeout(left);
     }
     let path = PathAndQuery::from_static(path);
-    Box::pin(async move { ready(channel).await?.unary(request, path, Raw).await })
+    Box::pin(async move { ready_client(channel).await?.unary(request, path, RawCodec).await })
 }
 
-async fn ready(channel: Channel) -> Result<Grpc<Channel>, Status> {
-    let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
+async fn ready_client(channel: Channel) -> Result<Grpc<Channel>, Status> {
+    let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
     grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
     Ok(grpc)
 }
 
 /// Sends a request that is encoded already, and reads answers with `D`.
-struct Encoded<D>(D);
+struct EncodedRequestCodec<D>(D);
 
-impl<D: Decoder<Error = Status, Item: Send> + Clone + Send + 'static> Codec for Encoded<D> {
+impl<D: Decoder<Error = Status, Item: Send> + Clone + Send + 'static> Codec
+    for EncodedRequestCodec<D>
+{
     type Encode = Bytes;
     type Decode = D::Item;
-    type Encoder = Raw;
+    type Encoder = RawCodec;
     type Decoder = D;
 
-    fn encoder(&mut self) -> Raw {
-        Raw
+    fn encoder(&mut self) -> RawCodec {
+        RawCodec
     }
 
     fn decoder(&mut self) -> D {

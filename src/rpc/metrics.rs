@@ -9,7 +9,7 @@ const HELP: &str = "# HELP ";
 
 /// What replaces a deprecated metric.
 #[derive(Clone, Debug)]
-pub struct Successor {
+pub struct MetricReplacement {
     /// The new name, without the `_total` of a counter.
     pub name: String,
     /// How many old units make the new unit, if they differ. Not for histograms.
@@ -19,7 +19,7 @@ pub struct Successor {
 }
 
 /// Whether a scrape with this query string wants the deprecated metrics.
-pub fn wants_deprecated(query: Option<&str>) -> bool {
+pub fn includes_deprecated(query: Option<&str>) -> bool {
     !query.unwrap_or_default().split('&').any(|pair| pair == "deprecated=false")
 }
 
@@ -27,10 +27,10 @@ pub fn wants_deprecated(query: Option<&str>) -> bool {
 ///
 /// Without `deprecated` the result is in [`TEXT_FORMAT`], where the header of a counter has `_total`
 /// too. `promtool` reads only that format, and finds no help for a counter of OpenMetrics.
-pub fn renamed(
+pub fn apply_renames(
     page: &str,
     deprecated: bool,
-    successor: impl Fn(&str) -> Option<Successor>,
+    successor: impl Fn(&str) -> Option<MetricReplacement>,
 ) -> String {
     let lines: Vec<_> = page.lines().filter(|line| *line != "# EOF").collect();
     let mut out = Vec::new();
@@ -48,11 +48,14 @@ pub fn renamed(
                 continue;
             }
         }
-        let new =
-            new.unwrap_or_else(|| Successor { name: old.to_owned(), divisor: None, label: None });
+        let new = new.unwrap_or_else(|| MetricReplacement {
+            name: old.to_owned(),
+            divisor: None,
+            label: None,
+        });
         let header = format!("{}{}", new.name, if deprecated { "" } else { total });
         out.push(format!("{HELP}{header} {help}\n# TYPE {header} {kind}"));
-        out.extend(family.iter().filter_map(|line| new.sample(line.strip_prefix(old)?)));
+        out.extend(family.iter().filter_map(|line| new.rewrite_sample(line.strip_prefix(old)?)));
     }
     if deprecated && page.ends_with("# EOF\n") {
         out.push("# EOF".to_owned());
@@ -60,9 +63,9 @@ pub fn renamed(
     out.join("\n") + "\n"
 }
 
-impl Successor {
+impl MetricReplacement {
     /// `rest` is what follows the old name in a sample: suffix, labels and value.
-    fn sample(&self, rest: &str) -> Option<String> {
+    fn rewrite_sample(&self, rest: &str) -> Option<String> {
         let (series, value) = rest.rsplit_once(' ')?;
         let series = match (&self.label, series.split_once('{')) {
             (None, _) => series.to_owned(),
@@ -87,9 +90,13 @@ mod tests {
 
     fn scrape(query: Option<&str>) -> String {
         let page = format!("{KEPT}# HELP a_ms Time.\n{OLD}# EOF\n");
-        renamed(&page, wants_deprecated(query), |old| {
+        apply_renames(&page, includes_deprecated(query), |old| {
             let label = Some("s=\"t\"".to_owned());
-            (old == "a_ms").then(|| Successor { name: "b".to_owned(), divisor: Some(1e3), label })
+            (old == "a_ms").then(|| MetricReplacement {
+                name: "b".to_owned(),
+                divisor: Some(1e3),
+                label,
+            })
         })
     }
 

@@ -28,11 +28,11 @@ const MAX_WAITING: usize = 8_192;
 /// Calls in one message at most.
 pub const MAX_BATCH: usize = 512;
 /// The other end answers this much before the caller gives up, so that its reason arrives.
-const ANSWER_EARLIER: Duration = Duration::from_millis(5);
+const DEADLINE_MARGIN: Duration = Duration::from_millis(5);
 
 /// What became of a call.
 #[derive(Debug)]
-pub enum Asked {
+pub enum MuxOutcome {
     /// The answer, or a status that the other end gave.
     Answer(Result<Bytes, Status>),
     /// It may or may not have arrived; why the stream ended.
@@ -43,34 +43,34 @@ pub enum Asked {
 
 /// A call on its way to the stream.
 #[derive(Debug)]
-pub struct Ask {
+pub struct MuxRequest {
     /// As in [`v1::Call::method`].
     pub method: &'static str,
     /// The encoded request.
     pub body: Bytes,
     /// By when the answer must be there.
-    pub until: Instant,
+    pub deadline: Instant,
     /// As in [`v1::Call::request_id`].
     pub request_id: String,
 }
 
-impl Ask {
+impl MuxRequest {
     /// Without a request id.
-    pub fn new(method: &'static str, body: Bytes, until: Instant) -> Self {
-        Self { method, body, until, request_id: String::new() }
+    pub fn new(method: &'static str, body: Bytes, deadline: Instant) -> Self {
+        Self { method, body, deadline, request_id: String::new() }
     }
 }
 
-struct Item {
-    ask: Ask,
-    tell: oneshot::Sender<Asked>,
+struct QueuedCall {
+    request: MuxRequest,
+    outcome_sender: oneshot::Sender<MuxOutcome>,
 }
 
 /// One stream. Ends when dropped, once all that was asked is answered.
 #[derive(Clone)]
 pub struct Mux {
-    queue: mpsc::Sender<Item>,
-    shared: Arc<Shared>,
+    queue: mpsc::Sender<QueuedCall>,
+    shared: Arc<MuxShared>,
 }
 
 /// Bounds of a stream.
@@ -80,39 +80,39 @@ pub struct MuxLimits {
     pub batch_bytes: usize,
     /// Calls sent and not answered. At most what the other end has under way: beyond that it reads no
     /// more, and what waits on the way there is done although its caller may have left.
-    pub under_way: usize,
+    pub max_in_flight: usize,
 }
 
 /// What both directions of a stream know.
-struct Shared {
-    calls: Mutex<Calls>,
+struct MuxShared {
+    calls: Mutex<OutstandingCalls>,
     /// The request side, while it waits for answers.
-    room: AtomicWaker,
+    capacity_waker: AtomicWaker,
 }
 
-struct Calls {
+struct OutstandingCalls {
     /// The callers whose calls were sent. An error once the stream has ended: the callers in the
     /// map were told then, so no call may be added any more.
-    sent: Result<HashMap<u64, oneshot::Sender<Asked>>, Status>,
+    sent: Result<HashMap<u64, oneshot::Sender<MuxOutcome>>, Status>,
     /// Calls that were not sent and never will be: told so once it is known why.
-    left: Vec<Item>,
+    unsent: Vec<QueuedCall>,
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Calls> {
+impl MuxShared {
+    fn lock(&self) -> MutexGuard<'_, OutstandingCalls> {
         self.calls.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn end(&self, why: &Status) {
+    fn fail_all(&self, why: &Status) {
         let mut calls = self.lock();
         let sent = std::mem::replace(&mut calls.sent, Err(why.clone()));
-        let left = std::mem::take(&mut calls.left);
+        let left = std::mem::take(&mut calls.unsent);
         drop(calls);
-        for (_, tell) in sent.into_iter().flatten() {
-            let _ = tell.send(Asked::Lost(why.clone()));
+        for (_, outcome_sender) in sent.into_iter().flatten() {
+            let _ = outcome_sender.send(MuxOutcome::Lost(why.clone()));
         }
         for item in left {
-            let _ = item.tell.send(Asked::NotSent(why.clone()));
+            let _ = item.outcome_sender.send(MuxOutcome::NotSent(why.clone()));
         }
     }
 }
@@ -121,14 +121,19 @@ impl Mux {
     /// A stream within `limits`; `open` sends its messages. Must be called in a tokio runtime.
     pub fn start<F, O, S>(limits: MuxLimits, open: F) -> Self
     where
-        F: FnOnce(Outgoing) -> O + Send + 'static,
+        F: FnOnce(OutgoingBatches) -> O + Send + 'static,
         O: Future<Output = Result<S, Status>> + Send,
         S: Stream<Item = Result<v1::AnswerBatch, Status>> + Send + Unpin,
     {
         let (queue, waiting) = mpsc::channel(MAX_WAITING);
-        let calls = Mutex::new(Calls { sent: Ok(HashMap::new()), left: Vec::new() });
-        let shared = Arc::new(Shared { calls, room: AtomicWaker::new() });
-        let outgoing = Outgoing { waiting: Some(waiting), shared: shared.clone(), next: 0, limits };
+        let calls = Mutex::new(OutstandingCalls { sent: Ok(HashMap::new()), unsent: Vec::new() });
+        let shared = Arc::new(MuxShared { calls, capacity_waker: AtomicWaker::new() });
+        let outgoing = OutgoingBatches {
+            waiting: Some(waiting),
+            shared: shared.clone(),
+            next_call_id: 0,
+            limits,
+        };
         let mux = Self { queue, shared: shared.clone() };
         tokio::spawn(async move {
             let why = match open(outgoing).await {
@@ -136,7 +141,7 @@ impl Mux {
                 Err(status) => status,
             };
             tracing::debug!(%why, "the shared RPC stream to a coordinator ended");
-            shared.end(&why);
+            shared.fail_all(&why);
         });
         mux
     }
@@ -148,51 +153,56 @@ impl Mux {
 
     /// Sends `ask`; the future waits for what became of it, for as long as the stream lasts.
     /// Dropped earlier, the call may still take effect.
-    pub fn ask(&self, ask: Ask) -> impl Future<Output = Asked> + Send + use<> {
-        let (tell, told) = oneshot::channel();
-        let queued = self.queue.try_send(Item { ask, tell });
+    pub fn call(&self, request: MuxRequest) -> impl Future<Output = MuxOutcome> + Send + use<> {
+        let (outcome_sender, outcome_receiver) = oneshot::channel();
+        let queued = self.queue.try_send(QueuedCall { request, outcome_sender });
         async move {
             match queued {
-                Ok(()) => told.await.unwrap_or_else(|_| Asked::Lost(ended())),
-                Err(mpsc::error::TrySendError::Closed(_)) => Asked::NotSent(ended()),
-                Err(mpsc::error::TrySendError::Full(_)) => Asked::NotSent(Status::unavailable(
-                    "too many calls are queued for the shared RPC stream",
-                )),
+                Ok(()) => outcome_receiver
+                    .await
+                    .unwrap_or_else(|_| MuxOutcome::Lost(stream_ended_status())),
+                Err(mpsc::error::TrySendError::Closed(_)) => {
+                    MuxOutcome::NotSent(stream_ended_status())
+                }
+                Err(mpsc::error::TrySendError::Full(_)) => MuxOutcome::NotSent(
+                    Status::unavailable("too many calls are queued for the shared RPC stream"),
+                ),
             }
         }
     }
 }
 
-fn ended() -> Status {
+fn stream_ended_status() -> Status {
     Status::unavailable("the shared RPC stream has ended")
 }
 
 /// Hands each answer to its caller; returns why the stream ended.
 async fn deliver(
     mut answers: impl Stream<Item = Result<v1::AnswerBatch, Status>> + Unpin,
-    shared: &Shared,
+    shared: &MuxShared,
 ) -> Status {
     loop {
         match answers.next().await {
             Some(Ok(batch)) => {
                 let mut calls = shared.lock();
                 for answer in batch.answers {
-                    let tell = calls.sent.as_mut().ok().and_then(|sent| sent.remove(&answer.id));
-                    if let Some(tell) = tell {
+                    let outcome_sender =
+                        calls.sent.as_mut().ok().and_then(|sent| sent.remove(&answer.id));
+                    if let Some(outcome_sender) = outcome_sender {
                         // A caller that gave up does not care.
-                        let _ = tell.send(Asked::Answer(outcome(answer)));
+                        let _ = outcome_sender.send(MuxOutcome::Answer(answer_to_result(answer)));
                     }
                 }
                 drop(calls);
-                shared.room.wake();
+                shared.capacity_waker.wake();
             }
-            None => return ended(),
+            None => return stream_ended_status(),
             Some(Err(status)) => return status,
         }
     }
 }
 
-fn outcome(answer: v1::Answer) -> Result<Bytes, Status> {
+fn answer_to_result(answer: v1::Answer) -> Result<Bytes, Status> {
     match answer.outcome {
         Some(Outcome::Response(response)) => Ok(response),
         Some(Outcome::Failure(failed)) => {
@@ -214,61 +224,61 @@ fn outcome(answer: v1::Answer) -> Result<Bytes, Status> {
 }
 
 /// The request side of a stream: each time the connection can take a message, all that waits.
-pub struct Outgoing {
-    waiting: Option<mpsc::Receiver<Item>>,
-    shared: Arc<Shared>,
-    next: u64,
+pub struct OutgoingBatches {
+    waiting: Option<mpsc::Receiver<QueuedCall>>,
+    shared: Arc<MuxShared>,
+    next_call_id: u64,
     limits: MuxLimits,
 }
 
-impl Outgoing {
-    fn send(&mut self, item: Item, batch: &mut v1::CallBatch) -> usize {
-        let Item { ask, tell } = item;
-        let left = ask.until.saturating_duration_since(Instant::now());
+impl OutgoingBatches {
+    fn add_to_batch(&mut self, item: QueuedCall, batch: &mut v1::CallBatch) -> usize {
+        let QueuedCall { request, outcome_sender } = item;
+        let left = request.deadline.saturating_duration_since(Instant::now());
         // The caller has gone, or nothing could be answered in time.
-        if tell.is_closed() || left.is_zero() {
-            let _ = tell.send(Asked::NotSent(Status::deadline_exceeded(
+        if outcome_sender.is_closed() || left.is_zero() {
+            let _ = outcome_sender.send(MuxOutcome::NotSent(Status::deadline_exceeded(
                 "the call waited too long in the queue",
             )));
             return 0;
         }
-        let ttl = left.saturating_sub(ANSWER_EARLIER).max(Duration::from_millis(1));
+        let ttl = left.saturating_sub(DEADLINE_MARGIN).max(Duration::from_millis(1));
         let ttl_ms = u32::try_from(ttl.as_millis()).unwrap_or(u32::MAX);
-        let id = self.next;
-        self.next += 1;
+        let id = self.next_call_id;
+        self.next_call_id += 1;
         match self.shared.lock().sent.as_mut() {
-            Ok(sent) => sent.insert(id, tell),
+            Ok(sent) => sent.insert(id, outcome_sender),
             Err(why) => {
-                let _ = tell.send(Asked::NotSent(why.clone()));
+                let _ = outcome_sender.send(MuxOutcome::NotSent(why.clone()));
                 return 0;
             }
         };
-        let bytes = ask.body.len();
+        let bytes = request.body.len();
         batch.calls.push(v1::Call {
             id,
             ttl_ms,
-            method: ask.method.to_owned(),
-            request: ask.body,
-            request_id: ask.request_id,
+            method: request.method.to_owned(),
+            request: request.body,
+            request_id: request.request_id,
         });
         bytes
     }
 }
 
-impl Stream for Outgoing {
+impl Stream for OutgoingBatches {
     type Item = v1::CallBatch;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut batch = v1::CallBatch::default();
         let mut bytes = 0;
         // Before it is looked at, so that answers that come meanwhile wake this task.
-        self.shared.room.register(cx.waker());
+        self.shared.capacity_waker.register(cx.waker());
         let under_way = self.shared.lock().sent.as_ref().map_or(0, HashMap::len);
-        let most = MAX_BATCH.min(self.limits.under_way.saturating_sub(under_way));
+        let most = MAX_BATCH.min(self.limits.max_in_flight.saturating_sub(under_way));
         while batch.calls.len() < most && bytes < self.limits.batch_bytes {
             let Some(waiting) = &mut self.waiting else { break };
             match waiting.poll_recv(cx) {
-                Poll::Ready(Some(item)) => bytes += self.send(item, &mut batch),
+                Poll::Ready(Some(item)) => bytes += self.add_to_batch(item, &mut batch),
                 Poll::Ready(None) => self.waiting = None,
                 Poll::Pending => break,
             }
@@ -281,7 +291,7 @@ impl Stream for Outgoing {
     }
 }
 
-impl Drop for Outgoing {
+impl Drop for OutgoingBatches {
     /// The calls that still wait were never sent. Their callers are told so, and may ask another
     /// node. A connection that cannot be made drops this value before it reports the reason. The
     /// calls then stay in `left` until their callers can be told that reason.
@@ -291,8 +301,8 @@ impl Drop for Outgoing {
         let mut calls = self.shared.lock();
         while let Ok(item) = waiting.try_recv() {
             match &calls.sent {
-                Ok(_) => calls.left.push(item),
-                Err(why) => drop(item.tell.send(Asked::NotSent(why.clone()))),
+                Ok(_) => calls.unsent.push(item),
+                Err(why) => drop(item.outcome_sender.send(MuxOutcome::NotSent(why.clone()))),
             }
         }
     }

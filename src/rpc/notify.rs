@@ -3,7 +3,7 @@
 use sd_notify::NotifyState;
 
 /// The variable with systemd's socket. Hooks must not inherit it, because only the main process reports.
-pub(crate) const SOCKET: &str = "NOTIFY_SOCKET";
+pub(crate) const NOTIFY_SOCKET_ENV: &str = "NOTIFY_SOCKET";
 
 /// Reports that the process has opened its data and its ports.
 ///

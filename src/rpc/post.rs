@@ -11,12 +11,12 @@ use ureq::ProxyProtocol;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 /// Enough of an answer for the server's reason.
-const MAX_ANSWER_BYTES: u64 = 4_096;
+const MAX_RESPONSE_BODY_BYTES: u64 = 4_096;
 const NO_HTTP_PROXY: &str = "the proxy environment variable for this URL does not specify an HTTP \
                              proxy; SOCKS is not supported";
 
 /// A request.
-pub struct Post {
+pub struct HttpPost {
     /// See [`parse_url`].
     pub url: Uri,
     /// Names and values.
@@ -26,7 +26,7 @@ pub struct Post {
 }
 
 /// An answer with any status.
-pub struct Answer {
+pub struct HttpPostResponse {
     /// The status code.
     pub status: u16,
     /// The header `Retry-After`, if it is a number of seconds.
@@ -48,7 +48,7 @@ pub fn parse_url(text: &str) -> Option<Uri> {
 ///
 /// # Errors
 /// A sentence, if there is none.
-pub fn authorities(ca_file: Option<&Path>) -> Result<Vec<Vec<u8>>, String> {
+pub fn load_ca_certificates(ca_file: Option<&Path>) -> Result<Vec<Vec<u8>>, String> {
     let found = match ca_file {
         Some(_) => rustls_native_certs::load_certs_from_paths(ca_file, None),
         None => rustls_native_certs::load_native_certs(),
@@ -64,7 +64,7 @@ pub fn authorities(ca_file: Option<&Path>) -> Result<Vec<Vec<u8>>, String> {
 }
 
 /// The TLS library prints only the names of these errors.
-fn explained(error: &str) -> &str {
+fn explain_tls_error(error: &str) -> &str {
     let known = [
         ("UnknownIssuer", "its certificate is signed by an unknown CA; add that CA to ca_file"),
         (
@@ -76,14 +76,21 @@ fn explained(error: &str) -> &str {
     known.into_iter().find(|(name, _)| error.contains(name)).map_or(error, |(_, text)| text)
 }
 
-impl Post {
+impl HttpPost {
     /// Blocks for at most `timeout`. Follows no redirect, which would turn the request into a GET.
     ///
     /// # Errors
     /// A sentence, if the server gives no answer.
-    pub fn send(&self, ca_file: Option<&Path>, timeout: Duration) -> Result<Answer, String> {
-        let roots =
-            if self.url.scheme_str() == Some("https") { authorities(ca_file)? } else { Vec::new() };
+    pub fn send(
+        &self,
+        ca_file: Option<&Path>,
+        timeout: Duration,
+    ) -> Result<HttpPostResponse, String> {
+        let roots = if self.url.scheme_str() == Some("https") {
+            load_ca_certificates(ca_file)?
+        } else {
+            Vec::new()
+        };
         let roots: Vec<_> = roots.iter().map(|der| Certificate::from_der(der).to_owned()).collect();
         let tls = TlsConfig::builder()
             .root_certs(RootCerts::new_with_certs(&roots))
@@ -115,15 +122,15 @@ impl Post {
                 format!("{host} gave no answer within {} s", timeout.as_secs())
             }
             ureq::Error::BadUri(_) => "the URL is not valid".to_owned(),
-            ureq::Error::Io(error) => format!("{host}: {}", explained(&error.to_string())),
-            error => format!("{host}: {}", explained(&error.to_string())),
+            ureq::Error::Io(error) => format!("{host}: {}", explain_tls_error(&error.to_string())),
+            error => format!("{host}: {}", explain_tls_error(&error.to_string())),
         })?;
         let seconds =
             answer.headers().get("retry-after").and_then(|it| it.to_str().ok()?.parse().ok());
         let mut body = Vec::new();
         // The status decides, also if the body breaks off.
-        let _ = answer.body_mut().as_reader().take(MAX_ANSWER_BYTES).read_to_end(&mut body);
-        Ok(Answer {
+        let _ = answer.body_mut().as_reader().take(MAX_RESPONSE_BODY_BYTES).read_to_end(&mut body);
+        Ok(HttpPostResponse {
             status: answer.status().as_u16(),
             retry_after: seconds.map(Duration::from_secs),
             body: String::from_utf8_lossy(&body).into_owned(),

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 
-use crate::pki::{self, Request};
+use crate::pki::{self, CertificateRequest};
 use crate::tls::{Tls, TlsFiles};
 
 /// The trust domain of the tests.
@@ -35,11 +35,11 @@ impl Pki {
     }
 
     /// The files of an identity, which is issued if it is not there yet.
-    pub fn files(&self, role: Role, name: &str) -> TlsFiles {
+    pub fn files(&self, role: AccessRole, name: &str) -> TlsFiles {
         let stem = format!("{role}-{}", name.replace('/', "+"));
         let cert = self.dir.join(format!("{stem}.crt"));
         if !cert.exists() {
-            pki::issue(&self.dir, &Request::new(role, name)).unwrap();
+            pki::issue(&self.dir, &CertificateRequest::new(role, name)).unwrap();
         }
         TlsFiles {
             key: cert.with_extension("key"),
@@ -50,7 +50,7 @@ impl Pki {
         }
     }
 
-    pub fn tls(&self, role: Role, name: &str) -> Arc<Tls> {
+    pub fn tls(&self, role: AccessRole, name: &str) -> Arc<Tls> {
         Tls::load(self.files(role, name)).unwrap()
     }
 }

@@ -14,17 +14,19 @@ const MAX_MIB: u64 = 4;
 /// # Errors
 /// The file cannot be read, is too large, or is not UTF-8: the error then names the line, or the encoding.
 pub fn read(path: &Path) -> Result<String> {
-    decode(bytes(std::fs::File::open(path)?)?)
+    decode(read_bytes(std::fs::File::open(path)?)?)
 }
 
 /// All bytes of a file or a pipe.
 ///
 /// # Errors
 /// It cannot be read, or is too large. No more than the limit is read.
-pub fn bytes(from: impl Read) -> Result<Vec<u8>> {
+pub fn read_bytes(from: impl Read) -> Result<Vec<u8>> {
     let (mut bytes, most) = (Vec::new(), MAX_MIB << 20);
     match from.take(most + 1).read_to_end(&mut bytes)? as u64 > most {
-        true => Err(wrong(format!("it is larger than {MAX_MIB} MiB; is it the right file?"))),
+        true => {
+            Err(invalid_data(format!("it is larger than {MAX_MIB} MiB; is it the right file?")))
+        }
         false => Ok(bytes),
     }
 }
@@ -36,12 +38,14 @@ pub fn bytes(from: impl Read) -> Result<Vec<u8>> {
 pub fn decode(bytes: Vec<u8>) -> Result<String> {
     // Half of the bytes of UTF-16 are zero in most languages. No text that people write has one.
     if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) || bytes.contains(&0) {
-        return Err(wrong("it is saved as UTF-16; save it as UTF-8".to_owned()));
+        return Err(invalid_data("it is saved as UTF-16; save it as UTF-8".to_owned()));
     }
     let text = String::from_utf8(bytes).map_err(|error| {
         let before = &error.as_bytes()[..error.utf8_error().valid_up_to()];
         let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
-        wrong(format!("line {line} has a character that is not UTF-8; save the file as UTF-8"))
+        invalid_data(format!(
+            "line {line} has a character that is not UTF-8; save the file as UTF-8"
+        ))
     })?;
     Ok(match text.strip_prefix('\u{feff}') {
         Some(rest) => rest.to_owned(),
@@ -49,17 +53,17 @@ pub fn decode(bytes: Vec<u8>) -> Result<String> {
     })
 }
 
-fn wrong(why: String) -> Error {
+fn invalid_data(why: String) -> Error {
     Error::new(ErrorKind::InvalidData, why)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{bytes, decode};
+    use super::{decode, read_bytes};
 
     #[test]
     fn an_endless_input_is_refused_at_the_limit() {
-        let why = bytes(std::io::repeat(b'a')).expect_err("too large").to_string();
+        let why = read_bytes(std::io::repeat(b'a')).expect_err("too large").to_string();
         assert!(why.contains("larger than 4 MiB"), "{why}");
     }
 

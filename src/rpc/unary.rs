@@ -14,19 +14,19 @@ use tonic::codegen::StdError;
 use tonic::server::{Grpc, UnaryService};
 use tonic::{Request, Response, Status};
 
-use crate::codec::Raw;
+use crate::codec::RawCodec;
 use crate::method::{decode, encode};
 
-type Answer<'a, A> = BoxFuture<'a, Result<Response<A>, Status>>;
-type Served = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
-type OverBytes = Box<dyn FnOnce(Request<Bytes>) -> Answer<'static, Bytes> + Send>;
+type UnaryResponseFuture<'a, A> = BoxFuture<'a, Result<Response<A>, Status>>;
+type HttpResponseFuture = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
+type BytesHandlerFn = Box<dyn FnOnce(Request<Bytes>) -> UnaryResponseFuture<'static, Bytes> + Send>;
 
 /// An RPC over bytes. It is called once.
-struct Handler(Option<OverBytes>);
+struct BytesHandler(Option<BytesHandlerFn>);
 
-impl UnaryService<Bytes> for Handler {
+impl UnaryService<Bytes> for BytesHandler {
     type Response = Bytes;
-    type Future = Answer<'static, Bytes>;
+    type Future = UnaryResponseFuture<'static, Bytes>;
 
     fn call(&mut self, request: Request<Bytes>) -> Self::Future {
         self.0.take().expect("a unary call has one request")(request)
@@ -50,28 +50,32 @@ pub(crate) fn write<A: Message>(response: Response<A>) -> Response<Bytes> {
 
 /// Answers one request with `method` of `service`.
 pub(crate) fn serve<T, Q, A, B>(
-    grpc: Grpc<Raw>,
+    grpc: Grpc<RawCodec>,
     request: http::Request<B>,
     service: Arc<T>,
     Messages { read, write }: Messages<Q, A>,
-    method: fn(&T, Request<Q>) -> Answer<'_, A>,
-) -> Served
+    method: fn(&T, Request<Q>) -> UnaryResponseFuture<'_, A>,
+) -> HttpResponseFuture
 where
     T: Send + Sync + 'static,
     Q: 'static,
     A: 'static,
     B: http_body::Body<Error: Into<StdError> + Send> + Send + 'static,
 {
-    let handler = move |request| -> Answer<'static, Bytes> {
+    let handler = move |request| -> UnaryResponseFuture<'static, Bytes> {
         Box::pin(async move {
             let answer = method(&service, read(request)?);
             answer.await.map(write)
         })
     };
-    over_bytes(grpc, request, Handler(Some(Box::new(handler))))
+    serve_bytes(grpc, request, BytesHandler(Some(Box::new(handler))))
 }
 
-fn over_bytes<B>(mut grpc: Grpc<Raw>, request: http::Request<B>, handler: Handler) -> Served
+fn serve_bytes<B>(
+    mut grpc: Grpc<RawCodec>,
+    request: http::Request<B>,
+    handler: BytesHandler,
+) -> HttpResponseFuture
 where
     B: http_body::Body<Error: Into<StdError> + Send> + Send + 'static,
 {

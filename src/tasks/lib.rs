@@ -9,10 +9,10 @@ use std::pin::Pin;
 use tokio::task::{JoinError, JoinHandle};
 
 /// A future whose type is erased.
-pub type Task<T = ()> = Pin<Box<dyn Future<Output = T> + Send>>;
+pub type ErasedTask<T = ()> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// For a `JoinSet`, and for other code that is generic over its future.
-pub fn erased<T>(work: impl Future<Output = T> + Send + 'static) -> Task<T> {
+pub fn erased<T>(work: impl Future<Output = T> + Send + 'static) -> ErasedTask<T> {
     Box::pin(work)
 }
 
@@ -21,7 +21,7 @@ pub fn spawn(work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> 
     spawn_erased(Box::pin(work))
 }
 
-fn spawn_erased(task: Task) -> JoinHandle<()> {
+fn spawn_erased(task: ErasedTask) -> JoinHandle<()> {
     tokio::spawn(task)
 }
 
@@ -33,9 +33,11 @@ pub fn spawn_blocking<T: Send + 'static, F: FnOnce() -> T + Send + 'static>(
     async { Ok(*task.await?.downcast().expect("the work has returned this type")) }
 }
 
-type Returned = Box<dyn Any + Send>;
+type ErasedOutput = Box<dyn Any + Send>;
 
-fn spawn_blocking_erased(work: Box<dyn FnOnce() -> Returned + Send>) -> JoinHandle<Returned> {
+fn spawn_blocking_erased(
+    work: Box<dyn FnOnce() -> ErasedOutput + Send>,
+) -> JoinHandle<ErasedOutput> {
     tokio::task::spawn_blocking(work)
 }
 

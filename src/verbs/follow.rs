@@ -9,16 +9,16 @@ use regent_rpc::pb::v1;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
-use crate::connect::Cluster;
-use crate::error::{CliError, Kind, Outcome};
+use crate::connect::ClusterClient;
+use crate::error::{CliError, CliErrorKind, CliResult};
 
 /// Pause before a broken stream is opened again: short, since another node can go on at once, and
 /// not zero, since a stream that ends immediately must not spin.
-const PAUSE: Duration = Duration::from_millis(50);
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
 /// What a stream's message means for the place where it could be taken up again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mark {
+pub enum ResumeMark {
     /// A row, at this revision.
     Change(u64),
     /// The snapshot is complete.
@@ -31,7 +31,7 @@ pub enum Mark {
 
 /// What the verb is told.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Step<T> {
+pub enum FollowEvent<T> {
     /// A snapshot begins: what was shown before may be out of date.
     Begin {
         /// Why the changes could not simply go on; empty at the first time.
@@ -43,14 +43,14 @@ pub enum Step<T> {
 
 /// Where a stream stands.
 #[derive(Clone, Copy, Debug, Default)]
-struct Place {
+struct ResumePosition {
     from: v1::WatchFrom,
-    live: bool,
+    is_snapshot_complete: bool,
 }
 
-impl Place {
-    fn stamp(&mut self, stamp: v1::Stamp) {
-        self.live = true;
+impl ResumePosition {
+    fn advance_to(&mut self, stamp: v1::Stamp) {
+        self.is_snapshot_complete = true;
         self.from = v1::WatchFrom {
             revision: stamp.revision,
             incarnation: stamp.incarnation,
@@ -58,12 +58,14 @@ impl Place {
         };
     }
 
-    fn note(&mut self, mark: Mark) {
+    fn apply_mark(&mut self, mark: ResumeMark) {
         match mark {
             // Inside the snapshot rows come in the order of names: nothing could be taken up there.
-            Mark::Change(revision) if self.live => self.from.revision = revision,
-            Mark::SnapshotEnd(stamp) | Mark::Bookmark(stamp) => self.stamp(stamp),
-            Mark::Change(_) | Mark::None => {}
+            ResumeMark::Change(revision) if self.is_snapshot_complete => {
+                self.from.revision = revision
+            }
+            ResumeMark::SnapshotEnd(stamp) | ResumeMark::Bookmark(stamp) => self.advance_to(stamp),
+            ResumeMark::Change(_) | ResumeMark::None => {}
         }
     }
 }
@@ -73,28 +75,29 @@ impl Place {
 /// # Errors
 /// A refusal, or no node answered within the timeout.
 pub async fn follow<T: 'static, F, Answer>(
-    cluster: &Cluster,
+    cluster: &ClusterClient,
     what: &str,
     open: F,
-    mark: impl Fn(&T) -> Mark,
-    mut each: impl FnMut(Step<T>) -> Outcome<ControlFlow<()>>,
-) -> Outcome
+    mark: impl Fn(&T) -> ResumeMark,
+    mut each: impl FnMut(FollowEvent<T>) -> CliResult<ControlFlow<()>>,
+) -> CliResult
 where
     F: Fn(Channel, v1::WatchFrom) -> Answer + Sync,
     Answer: Future<Output = Result<Response<Streaming<T>>, Status>> + Send,
 {
-    let mut place = Place::default();
+    let mut place = ResumePosition::default();
     let mut why = String::new();
     loop {
-        if !place.live && each(Step::Begin { why: why.clone() })?.is_break() {
+        if !place.is_snapshot_complete && each(FollowEvent::Begin { why: why.clone() })?.is_break()
+        {
             return Ok(());
         }
         let from = place.from;
-        let mut stream = match cluster.ask(what, |channel| open(channel, from)).await {
+        let mut stream = match cluster.call_with(what, |channel| open(channel, from)).await {
             Ok(stream) => stream,
-            Err(error) if is_compacted(&error) && place.live => {
+            Err(error) if is_compacted(&error) && place.is_snapshot_complete => {
                 why = error.causes.join("; ");
-                place = Place::default();
+                place = ResumePosition::default();
                 continue;
             }
             Err(error) => return Err(error),
@@ -102,38 +105,42 @@ where
         why = loop {
             match stream.message().await {
                 Ok(Some(message)) => {
-                    let snapshot = !place.live;
-                    place.note(mark(&message));
-                    if each(Step::Message(message, snapshot))?.is_break() {
+                    let snapshot = !place.is_snapshot_complete;
+                    place.apply_mark(mark(&message));
+                    if each(FollowEvent::Message(message, snapshot))?.is_break() {
                         return Ok(());
                     }
                 }
                 Ok(None) => break "the coordinator ended the watch".to_owned(),
                 Err(status) if status.code() == Code::OutOfRange => {
-                    place = Place::default();
+                    place = ResumePosition::default();
                     break status.message().to_owned();
                 }
-                Err(status) if is_final(&status) => {
-                    return Err(crate::connect::from_status(what, "the coordinator", &status));
+                Err(status) if is_permanent(&status) => {
+                    return Err(crate::connect::error_from_status(
+                        what,
+                        "the coordinator",
+                        &status,
+                    ));
                 }
                 Err(status) => break status.message().to_owned(),
             }
         };
-        if !place.live {
-            place = Place::default();
+        if !place.is_snapshot_complete {
+            place = ResumePosition::default();
         }
         tracing::debug!(what, why, "the watch was interrupted; reconnecting");
         cluster.prefer_next();
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
 fn is_compacted(error: &CliError) -> bool {
-    error.kind == Kind::Refused && error.code == Some(Code::OutOfRange)
+    error.kind == CliErrorKind::Refused && error.code == Some(Code::OutOfRange)
 }
 
 /// Whether opening the stream again would be of no use.
-fn is_final(status: &Status) -> bool {
+fn is_permanent(status: &Status) -> bool {
     matches!(
         status.code(),
         Code::PermissionDenied
@@ -149,14 +156,14 @@ mod tests {
 
     #[test]
     fn a_watch_is_taken_up_after_the_last_change_seen_but_never_inside_a_snapshot() {
-        let mut place = Place::default();
-        place.note(Mark::Change(7));
+        let mut place = ResumePosition::default();
+        place.apply_mark(ResumeMark::Change(7));
         assert_eq!(place.from.revision, 0, "a row of the snapshot is no place to go on from");
         let stamp = v1::Stamp { incarnation: 2, revision: 9, ..Default::default() };
-        place.note(Mark::SnapshotEnd(stamp));
-        place.note(Mark::Change(12));
+        place.apply_mark(ResumeMark::SnapshotEnd(stamp));
+        place.apply_mark(ResumeMark::Change(12));
         assert_eq!((place.from.incarnation, place.from.revision), (2, 12));
-        place.note(Mark::Bookmark(v1::Stamp { incarnation: 2, revision: 40, ..stamp }));
+        place.apply_mark(ResumeMark::Bookmark(v1::Stamp { incarnation: 2, revision: 40, ..stamp }));
         assert_eq!(place.from.revision, 40);
     }
 }

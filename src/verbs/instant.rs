@@ -5,9 +5,10 @@ use jiff::civil::DateTime;
 use regent_rpc::convert::windows::time_zone;
 
 use crate::duration;
-use crate::error::{CliError, Outcome};
+use crate::error::{CliError, CliResult};
 
-const FORM: &str = "it does not start with a date and a time of the form YYYY-MM-DD HH:MM";
+const BAD_FORMAT_MESSAGE: &str =
+    "it does not start with a date and a time of the form YYYY-MM-DD HH:MM";
 
 /// Now, in milliseconds since 1970.
 pub fn now_ms() -> u64 {
@@ -19,7 +20,7 @@ pub fn now_ms() -> u64 {
 ///
 /// # Errors
 /// It is none of these.
-pub fn parse(text: &str, zone: Option<&str>, base_ms: u64) -> Outcome<u64> {
+pub fn parse(text: &str, zone: Option<&str>, base_ms: u64) -> CliResult<u64> {
     let wrong = |why: String| {
         CliError::usage(format!("{text:?} is not a valid time")).because(why).hint(
             "write +2h, 2027-03-06T03:00Z, or '2027-03-06 03:00' with --time-zone Europe/Berlin",
@@ -33,9 +34,9 @@ pub fn parse(text: &str, zone: Option<&str>, base_ms: u64) -> Outcome<u64> {
     let text = &with_two_digit_hour(text);
     let at = text.parse::<Timestamp>().or_else(|_| {
         if let Some((local, name)) = split_zone(text) {
-            return logged(local, name, zone);
+            return resolve_log_timestamp(local, name, zone);
         }
-        let local: DateTime = text.parse().map_err(|_| FORM.to_owned())?;
+        let local: DateTime = text.parse().map_err(|_| BAD_FORMAT_MESSAGE.to_owned())?;
         // The zone of `05:00[America/New_York]` wins, as an offset does.
         let own = text.strip_suffix(']').and_then(|it| it.split_once('[')).map(|(_, name)| name);
         let zone = own.or(zone).ok_or("it does not specify a time zone")?;
@@ -52,7 +53,7 @@ pub fn parse(text: &str, zone: Option<&str>, base_ms: u64) -> Outcome<u64> {
 
 /// A warning for a `--time-zone` that does not exist. [`parse`] refuses one only where a time needs
 /// it, and scripts may rely on that.
-pub fn unknown_zone(zone: Option<&str>) -> Option<String> {
+pub fn unknown_zone_warning(zone: Option<&str>) -> Option<String> {
     let problem = time_zone(zone?).err()?.problem;
     Some(format!("warning: {problem}; --time-zone takes a name such as Europe/Berlin"))
 }
@@ -73,7 +74,11 @@ fn split_zone(text: &str) -> Option<(DateTime, &str)> {
 
 /// An abbreviation such as `CST` has several meanings, so it needs `zone`. It then also tells the two passes
 /// of a repeated hour apart.
-fn logged(local: DateTime, name: &str, zone: Option<&str>) -> Result<Timestamp, String> {
+fn resolve_log_timestamp(
+    local: DateTime,
+    name: &str,
+    zone: Option<&str>,
+) -> Result<Timestamp, String> {
     let offset = if matches!(name, "UTC" | "GMT") { "Z" } else { name };
     if offset == "Z" || offset.starts_with(['+', '-']) {
         return format!("{local}{offset}")
@@ -185,7 +190,7 @@ mod tests {
     fn an_unknown_zone_is_a_warning_where_no_time_needs_it() {
         assert_eq!(parse("+2s", Some("CEST"), 0), Ok(2_000));
         assert!(parse("2027-07-06 03:00", Some("CEST"), 0).is_err());
-        assert!(unknown_zone(Some("CEST")).is_some());
-        assert_eq!([None, Some("Europe/Berlin")].map(unknown_zone), [None, None]);
+        assert!(unknown_zone_warning(Some("CEST")).is_some());
+        assert_eq!([None, Some("Europe/Berlin")].map(unknown_zone_warning), [None, None]);
     }
 }

@@ -4,12 +4,12 @@ use regent_core::state::version::DRILLS_LEVEL;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
 
 /// The feature level of the cluster.
-pub async fn feature_level(cluster: &Cluster) -> Outcome<u32> {
+pub async fn feature_level(cluster: &ClusterClient) -> CliResult<u32> {
     let answer =
         cluster.call("read the cluster's feature level", method::STATUS, &v1::StatusRequest {});
     Ok(answer.await?.feature_level)
@@ -17,7 +17,7 @@ pub async fn feature_level(cluster: &Cluster) -> Outcome<u32> {
 
 /// Refuses `what` below a feature level: an older node would overlook the field, and do something else. A new
 /// cluster raises its level in its first seconds, so that is waited for.
-pub async fn needs_level(cluster: &Cluster, what: &str, need: u32) -> Outcome {
+pub async fn require_level(cluster: &ClusterClient, what: &str, need: u32) -> CliResult {
     const TRIES: u32 = 30;
     let mut level = 0;
     for _ in 0..TRIES {
@@ -33,8 +33,8 @@ pub async fn needs_level(cluster: &Cluster, what: &str, need: u32) -> Outcome {
 }
 
 /// The cluster, for a verb of windows or drills.
-pub async fn with_drills(context: &Context, what: &str) -> Outcome<Cluster> {
-    let cluster = Cluster::open(&context.globals)?;
-    needs_level(&cluster, what, DRILLS_LEVEL).await?;
+pub async fn connect_for_drills(context: &CommandContext, what: &str) -> CliResult<ClusterClient> {
+    let cluster = ClusterClient::open(&context.globals)?;
+    require_level(&cluster, what, DRILLS_LEVEL).await?;
     Ok(cluster)
 }

@@ -8,4 +8,4 @@ pub mod follow;
 pub mod instant;
 pub mod level;
 
-use regent_cli_base::{audit, connect, context, duration, error, private, render};
+use regent_cli_base::{audit, connect, context, duration, error, private_file, render};

@@ -7,11 +7,11 @@ use regent_core::route::distance::RoundTrip;
 use serde_json::{Value, json};
 
 /// Name of the cluster of nodes.
-const NODES: &str = "regent-nodes";
+const COORDINATORS_CLUSTER: &str = "regent-nodes";
 
 /// Where Envoy listens for a service.
 #[derive(Clone, Debug)]
-pub struct Listens<'a> {
+pub struct ListenAddresses<'a> {
     /// The service.
     pub service: &'a str,
     /// For writes, as `host:port`.
@@ -22,7 +22,7 @@ pub struct Listens<'a> {
 
 /// The Envoy that the bootstrap is for.
 #[derive(Clone, Copy, Debug)]
-pub struct Who<'a> {
+pub struct ClientIdentity<'a> {
     /// What it calls itself.
     pub id: &'a str,
     /// Where it is: the nearest endpoints come first.
@@ -35,7 +35,7 @@ pub struct Who<'a> {
 
 /// How Envoy reaches the nodes: with a certificate that may read services (of role `router`).
 #[derive(Clone, Debug)]
-pub struct Nodes<'a> {
+pub struct CoordinatorAccess<'a> {
     /// Each as `host:port`.
     pub endpoints: &'a [String],
     /// The trust domain of the nodes' certificates.
@@ -52,7 +52,11 @@ pub struct Nodes<'a> {
 ///
 /// # Errors
 /// The endpoint that is no `host:port`.
-pub fn envoy(nodes: &Nodes<'_>, who: &Who<'_>, listens: &Listens<'_>) -> Result<Value, String> {
+pub fn envoy(
+    nodes: &CoordinatorAccess<'_>,
+    who: &ClientIdentity<'_>,
+    listens: &ListenAddresses<'_>,
+) -> Result<Value, String> {
     let endpoints: Vec<Value> =
         nodes.endpoints.iter().map(|node| endpoint(node)).collect::<Result<_, _>>()?;
     let (service, sides) =
@@ -74,17 +78,17 @@ pub fn envoy(nodes: &Nodes<'_>, who: &Who<'_>, listens: &Listens<'_>) -> Result<
             "ads_config": {
                 "api_type": "GRPC",
                 "transport_api_version": "V3",
-                "grpc_services": [{ "envoy_grpc": { "cluster_name": NODES } }],
+                "grpc_services": [{ "envoy_grpc": { "cluster_name": COORDINATORS_CLUSTER } }],
             },
             "lds_config": from_nodes,
             "cds_config": from_nodes,
         },
         "static_resources": { "clusters": [{
-            "name": NODES,
+            "name": COORDINATORS_CLUSTER,
             "type": "STRICT_DNS",
             "connect_timeout": "1s",
             "load_assignment": {
-                "cluster_name": NODES,
+                "cluster_name": COORDINATORS_CLUSTER,
                 "endpoints": [{ "lb_endpoints": endpoints }],
             },
             "typed_extension_protocol_options": {
@@ -113,7 +117,7 @@ fn endpoint(node: &str) -> Result<Value, String> {
     Ok(json!({ "endpoint": { "address": { "socket_address": address } } }))
 }
 
-fn tls(nodes: &Nodes<'_>) -> Value {
+fn tls(nodes: &CoordinatorAccess<'_>) -> Value {
     let file = |path: &Path| json!({ "filename": path });
     json!({
         "@type": "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext",

@@ -6,14 +6,14 @@ use regent_core::id::ServiceName;
 
 /// The part of a service that a client wants to reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Side {
+pub enum RouteSide {
     /// Its one primary.
     Write,
     /// The instances that take reads, the nearest first.
     Read,
 }
 
-impl Side {
+impl RouteSide {
     /// Both.
     pub const ALL: [Self; 2] = [Self::Write, Self::Read];
 
@@ -28,23 +28,23 @@ impl Side {
 
 /// A side of a service: the name of a resource of each kind.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Name {
+pub struct ResourceName {
     /// The service.
     pub service: ServiceName,
     /// Its writes or its reads.
-    pub side: Side,
+    pub side: RouteSide,
 }
 
-impl Name {
+impl ResourceName {
     /// Reads `text`; `None`: no resource can have this name. Names of services may have dots.
     pub fn parse(text: &str) -> Option<Self> {
         let (service, side) = text.rsplit_once('.')?;
-        let side = Side::ALL.into_iter().find(|one| one.as_str() == side)?;
+        let side = RouteSide::ALL.into_iter().find(|one| one.as_str() == side)?;
         Some(Self { service: ServiceName::parse(service).ok()?, side })
     }
 }
 
-impl fmt::Display for Name {
+impl fmt::Display for ResourceName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.service, self.side.as_str())
     }
@@ -52,7 +52,7 @@ impl fmt::Display for Name {
 
 /// A kind of resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Kind {
+pub enum ResourceKind {
     /// CDS.
     Cluster,
     /// EDS.
@@ -63,12 +63,13 @@ pub enum Kind {
     Route,
 }
 
-impl Kind {
+impl ResourceKind {
     /// The order in which new resources are sent: a resource comes before those that refer to it
     /// (make before break).
-    pub const MAKE: [Self; 4] = [Self::Cluster, Self::Endpoints, Self::Listener, Self::Route];
+    pub const ADD_ORDER: [Self; 4] = [Self::Cluster, Self::Endpoints, Self::Listener, Self::Route];
     /// The order in which removed resources are sent.
-    pub const BREAK: [Self; 4] = [Self::Listener, Self::Route, Self::Cluster, Self::Endpoints];
+    pub const REMOVE_ORDER: [Self; 4] =
+        [Self::Listener, Self::Route, Self::Cluster, Self::Endpoints];
 
     /// As clients call it.
     pub const fn type_url(self) -> &'static str {
@@ -81,8 +82,8 @@ impl Kind {
     }
 
     /// The kind that clients call `url`.
-    pub fn of(url: &str) -> Option<Self> {
-        Self::MAKE.into_iter().find(|kind| kind.type_url() == url)
+    pub fn from_type_url(url: &str) -> Option<Self> {
+        Self::ADD_ORDER.into_iter().find(|kind| kind.type_url() == url)
     }
 
     /// For a metric's label.
@@ -97,7 +98,7 @@ impl Kind {
 
     /// Whether a client may ask for all resources of this kind. An answer in state-of-the-world
     /// form must then be complete, because the client deletes what it leaves out.
-    pub const fn is_whole(self) -> bool {
+    pub const fn supports_wildcard(self) -> bool {
         matches!(self, Self::Cluster | Self::Listener)
     }
 }
@@ -109,19 +110,25 @@ mod tests {
     #[test]
     fn a_name_is_a_service_and_a_side_and_services_may_have_dots() {
         for text in ["orders.write", "team/orders.eu.read"] {
-            assert_eq!(Name::parse(text).map(|name| name.to_string()).as_deref(), Some(text));
+            assert_eq!(
+                ResourceName::parse(text).map(|name| name.to_string()).as_deref(),
+                Some(text)
+            );
         }
         for text in ["", "orders", ".write", "orders.Write", "orders.writer", "o rders.read", "*"] {
-            assert_eq!(Name::parse(text), None, "{text:?}");
+            assert_eq!(ResourceName::parse(text), None, "{text:?}");
         }
     }
 
     #[test]
     fn kinds_are_found_by_their_url() {
-        for kind in Kind::MAKE {
-            assert_eq!(Kind::of(kind.type_url()), Some(kind));
-            assert!(Kind::BREAK.contains(&kind));
+        for kind in ResourceKind::ADD_ORDER {
+            assert_eq!(ResourceKind::from_type_url(kind.type_url()), Some(kind));
+            assert!(ResourceKind::REMOVE_ORDER.contains(&kind));
         }
-        assert_eq!(Kind::of("type.googleapis.com/envoy.config.core.v3.Node"), None);
+        assert_eq!(
+            ResourceKind::from_type_url("type.googleapis.com/envoy.config.core.v3.Node"),
+            None
+        );
     }
 }

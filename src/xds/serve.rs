@@ -23,15 +23,18 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Request, Response, Status, Streaming};
 
-use crate::client::Client;
-use crate::session::{Delta, Note, Output, Protocol, Refusal, Session, Sotw};
-use crate::tuning::{MAX_REQUEST_BYTES, OUTBOX};
+use crate::client::XdsClient;
+use crate::session::{
+    DeltaSession, InvalidXdsRequest, SessionOutput, SotwSession, StreamEvent, XdsSession,
+    XdsVariant,
+};
+use crate::tuning::{MAX_REQUEST_BYTES, OUTBOX_CAPACITY};
 
 /// The routes of a service as they change; `None`: there is no such service.
-pub type Routed = watch::Receiver<Option<Arc<Routes>>>;
+pub type RoutesReceiver = watch::Receiver<Option<Arc<Routes>>>;
 
 /// What the service needs of a node.
-pub trait Source: Clone + Send + Sync + 'static {
+pub trait XdsRouteSource: Clone + Send + Sync + 'static {
     /// What the node needs to know of a caller.
     type Caller: Send + Sync + 'static;
 
@@ -39,7 +42,11 @@ pub trait Source: Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// The status that refuses the stream.
-    fn judge(&self, said: &MetadataMap, extensions: &Extensions) -> Result<Self::Caller, Status>;
+    fn authenticate(
+        &self,
+        metadata: &MetadataMap,
+        extensions: &Extensions,
+    ) -> Result<Self::Caller, Status>;
 
     /// Begins to tell `caller` of `service`. The routes must have IP addresses. Dropping the
     /// receiver ends this. Dropping the sender ends the stream, and the client opens it again at
@@ -47,127 +54,132 @@ pub trait Source: Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// The status that ends the stream, for instance because it may not know of this service.
-    fn follow(&self, caller: &Self::Caller, service: &ServiceName) -> Result<Routed, Status>;
+    fn follow(
+        &self,
+        caller: &Self::Caller,
+        service: &ServiceName,
+    ) -> Result<RoutesReceiver, Status>;
 
     /// The stream of `caller` needs no more word of `service`.
     fn unfollow(&self, caller: &Self::Caller, service: &ServiceName);
 
     /// All answers to `caller` that follow from a change of `service` were handed to its
     /// connection. The first table of a service is no change. This must not block.
-    fn sent(&self, caller: &Self::Caller, service: &ServiceName, answers: usize);
+    fn on_responses_sent(&self, caller: &Self::Caller, service: &ServiceName, answers: usize);
 
     /// Something happened on a stream of `caller`. It must not block.
-    fn noted(&self, caller: &Self::Caller, client: &Client, note: Note);
+    fn on_event(&self, caller: &Self::Caller, client: &XdsClient, note: StreamEvent);
 }
 
 /// The service, to be added to a server.
-pub fn service<S: Source>(source: S) -> AggregatedDiscoveryServiceServer<Ads<S>> {
-    AggregatedDiscoveryServiceServer::new(Ads { source })
+pub fn service<S: XdsRouteSource>(source: S) -> AggregatedDiscoveryServiceServer<AdsService<S>> {
+    AggregatedDiscoveryServiceServer::new(AdsService { source })
         .max_decoding_message_size(MAX_REQUEST_BYTES)
 }
 
 /// Answers both forms of the protocol.
 #[derive(Clone, Debug)]
-pub struct Ads<S> {
+pub struct AdsService<S> {
     source: S,
 }
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
-impl<S: Source> AggregatedDiscoveryService for Ads<S> {
-    type StreamAggregatedResourcesStream = Answers<ads::DiscoveryResponse>;
-    type DeltaAggregatedResourcesStream = Answers<ads::DeltaDiscoveryResponse>;
+impl<S: XdsRouteSource> AggregatedDiscoveryService for AdsService<S> {
+    type StreamAggregatedResourcesStream = ResponseStream<ads::DiscoveryResponse>;
+    type DeltaAggregatedResourcesStream = ResponseStream<ads::DeltaDiscoveryResponse>;
 
     async fn stream_aggregated_resources(
         &self,
         request: Request<Streaming<ads::DiscoveryRequest>>,
     ) -> Result<Response<Self::StreamAggregatedResourcesStream>, Status> {
-        open(&self.source, Sotw::default(), request)
+        open_stream(&self.source, SotwSession::default(), request)
     }
 
     async fn delta_aggregated_resources(
         &self,
         request: Request<Streaming<ads::DeltaDiscoveryRequest>>,
     ) -> Result<Response<Self::DeltaAggregatedResourcesStream>, Status> {
-        open(&self.source, Delta::default(), request)
+        open_stream(&self.source, DeltaSession::default(), request)
     }
 }
 
-fn open<S, P>(
+fn open_stream<S, P>(
     source: &S,
-    session: Session<P>,
-    request: Request<Streaming<P::Ask>>,
-) -> Result<Response<Answers<P::Answer>>, Status>
+    session: XdsSession<P>,
+    request: Request<Streaming<P::RequestMessage>>,
+) -> Result<Response<ResponseStream<P::ResponseMessage>>, Status>
 where
-    S: Source,
-    P: Protocol + 'static,
-    P::Ask: Send + 'static,
-    P::Answer: Send + 'static,
+    S: XdsRouteSource,
+    P: XdsVariant + 'static,
+    P::RequestMessage: Send + 'static,
+    P::ResponseMessage: Send + 'static,
 {
-    let caller = source.judge(request.metadata(), request.extensions())?;
-    let (outbox, answers) = mpsc::channel(OUTBOX);
+    let caller = source.authenticate(request.metadata(), request.extensions())?;
+    let (outbox, answers) = mpsc::channel(OUTBOX_CAPACITY);
     let asks = request.into_inner();
-    let (news, following) = (FuturesUnordered::new(), BTreeMap::new());
-    let stream = Task { source: source.clone(), caller, session, news, following, outbox };
+    let (route_updates, following) = (FuturesUnordered::new(), BTreeMap::new());
+    let stream =
+        StreamTask { source: source.clone(), caller, session, route_updates, following, outbox };
     tokio::spawn(stream.run(asks));
     Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
 }
 
 /// The next word about a service; without a receiver, its source is gone.
-type News = (ServiceName, Option<Routed>);
+type RouteUpdate = (ServiceName, Option<RoutesReceiver>);
 
-struct Task<S: Source, P: Protocol> {
+struct StreamTask<S: XdsRouteSource, P: XdsVariant> {
     source: S,
     caller: S::Caller,
-    session: Session<P>,
-    news: FuturesUnordered<Abortable<BoxFuture<'static, News>>>,
+    session: XdsSession<P>,
+    route_updates: FuturesUnordered<Abortable<BoxFuture<'static, RouteUpdate>>>,
     following: BTreeMap<ServiceName, AbortHandle>,
-    outbox: mpsc::Sender<Result<P::Answer, Status>>,
+    outbox: mpsc::Sender<Result<P::ResponseMessage, Status>>,
 }
 
 /// Why a task ends.
-enum End {
+enum XdsStreamEnd {
     /// The client is gone, or said that it will ask no more.
     Gone,
     /// It is told this.
     Status(Status),
 }
 
-impl From<Status> for End {
+impl From<Status> for XdsStreamEnd {
     fn from(status: Status) -> Self {
         Self::Status(status)
     }
 }
 
-impl<S: Source, P: Protocol> Task<S, P> {
-    async fn run(mut self, mut asks: Streaming<P::Ask>) {
+impl<S: XdsRouteSource, P: XdsVariant> StreamTask<S, P> {
+    async fn run(mut self, mut asks: Streaming<P::RequestMessage>) {
         let end = loop {
             let step = tokio::select! {
                 ask = asks.message() => match ask {
-                    Ok(Some(ask)) => self.asked(ask).await,
-                    Ok(None) => Err(End::Gone),
-                    Err(status) => Err(End::Status(status)),
+                    Ok(Some(ask)) => self.handle_request(ask).await,
+                    Ok(None) => Err(XdsStreamEnd::Gone),
+                    Err(status) => Err(XdsStreamEnd::Status(status)),
                 },
-                Some(news) = self.news.next() => match news {
-                    Ok(news) => self.told(news).await,
+                Some(news) = self.route_updates.next() => match news {
+                    Ok(news) => self.handle_route_update(news).await,
                     // It is followed no more.
                     Err(_) => Ok(()),
                 },
-                () = self.outbox.closed() => Err(End::Gone),
+                () = self.outbox.closed() => Err(XdsStreamEnd::Gone),
             };
             if let Err(end) = step {
                 break end;
             }
         };
-        if let End::Status(status) = end {
+        if let XdsStreamEnd::Status(status) = end {
             // If the client is gone too, the status cannot be delivered.
             let _ = self.outbox.send(Err(status)).await;
         }
     }
 
-    async fn asked(&mut self, ask: P::Ask) -> Result<(), End> {
-        let output = self.session.asked(ask).map_err(refused)?;
+    async fn handle_request(&mut self, ask: P::RequestMessage) -> Result<(), XdsStreamEnd> {
+        let output = self.session.handle_request(ask).map_err(end_for_refusal)?;
         let follow = self.send(output).await?;
         let mut first = Vec::new();
         for service in follow {
@@ -175,10 +187,13 @@ impl<S: Source, P: Protocol> Task<S, P> {
             first.push((service.clone(), routed.borrow_and_update().clone()));
             self.follow(service, routed);
         }
-        self.tell(first).await.map(drop)
+        self.push_routes(first).await.map(drop)
     }
 
-    async fn told(&mut self, (service, routed): News) -> Result<(), End> {
+    async fn handle_route_update(
+        &mut self,
+        (service, routed): RouteUpdate,
+    ) -> Result<(), XdsStreamEnd> {
         let Some(mut routed) = routed else {
             return Err(Status::unavailable(
                 "this coordinator has stopped sending route updates; connect to another \
@@ -188,56 +203,62 @@ impl<S: Source, P: Protocol> Task<S, P> {
         };
         let routes = routed.borrow_and_update().clone();
         self.follow(service.clone(), routed);
-        let answers = self.tell(vec![(service.clone(), routes)]).await?;
+        let answers = self.push_routes(vec![(service.clone(), routes)]).await?;
         if answers > 0 {
-            self.source.sent(&self.caller, &service, answers);
+            self.source.on_responses_sent(&self.caller, &service, answers);
         }
         Ok(())
     }
 
     /// Returns how many answers the news made.
-    async fn tell(&mut self, news: Vec<(ServiceName, Option<Arc<Routes>>)>) -> Result<usize, End> {
-        let output = self.session.told(news);
+    async fn push_routes(
+        &mut self,
+        news: Vec<(ServiceName, Option<Arc<Routes>>)>,
+    ) -> Result<usize, XdsStreamEnd> {
+        let output = self.session.update_routes(news);
         let answers = output.responses.len();
         // Only requests change what is followed.
         self.send(output).await.map(|_| answers)
     }
 
     /// Does what the session says, and returns the services that the session must be told of.
-    async fn send(&mut self, output: Output<P::Answer>) -> Result<Vec<ServiceName>, End> {
-        let Output { responses, follow, unfollow, notes } = output;
+    async fn send(
+        &mut self,
+        output: SessionOutput<P::ResponseMessage>,
+    ) -> Result<Vec<ServiceName>, XdsStreamEnd> {
+        let SessionOutput { responses, follow, unfollow, events } = output;
         for service in unfollow {
             if let Some(handle) = self.following.remove(&service) {
                 handle.abort();
                 self.source.unfollow(&self.caller, &service);
             }
         }
-        for note in notes {
-            self.source.noted(&self.caller, self.session.client(), note);
+        for note in events {
+            self.source.on_event(&self.caller, self.session.client(), note);
         }
         for response in responses {
-            self.outbox.send(Ok(response)).await.map_err(|_| End::Gone)?;
+            self.outbox.send(Ok(response)).await.map_err(|_| XdsStreamEnd::Gone)?;
         }
         Ok(follow)
     }
 
-    fn follow(&mut self, service: ServiceName, mut routed: Routed) {
+    fn follow(&mut self, service: ServiceName, mut routed: RoutesReceiver) {
         let (handle, registration) = AbortHandle::new_pair();
         self.following.insert(service.clone(), handle);
         let next = async move {
             let more = routed.changed().await.is_ok();
             (service, more.then_some(routed))
         };
-        self.news.push(Abortable::new(next.boxed(), registration));
+        self.route_updates.push(Abortable::new(next.boxed(), registration));
     }
 }
 
-fn refused(refusal: Refusal) -> End {
+fn end_for_refusal(refusal: InvalidXdsRequest) -> XdsStreamEnd {
     let code = match &refusal {
-        Refusal::Node(_) | Refusal::LongName { .. } => Code::InvalidArgument,
-        Refusal::TooMany { .. } => Code::ResourceExhausted,
+        InvalidXdsRequest::Node(_) | InvalidXdsRequest::LongName { .. } => Code::InvalidArgument,
+        InvalidXdsRequest::TooMany { .. } => Code::ResourceExhausted,
     };
-    End::Status(Status::new(code, refusal.to_string()))
+    XdsStreamEnd::Status(Status::new(code, refusal.to_string()))
 }
 
 #[cfg(test)]

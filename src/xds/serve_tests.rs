@@ -1,7 +1,7 @@
 //! Tests of the service over a real connection.
 
 use super::*;
-use crate::names::Kind;
+use crate::names::ResourceKind;
 use crate::testing::{envoy_node, routes, to};
 use ads::aggregated_discovery_service_client::AggregatedDiscoveryServiceClient as Peer;
 use envoy_types::pb::envoy::config::core::v3::Node;
@@ -11,7 +11,7 @@ use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::{Channel, Server};
 
-const EDS: Kind = Kind::Endpoints;
+const EDS: ResourceKind = ResourceKind::Endpoints;
 const PATIENCE: Duration = Duration::from_secs(20);
 
 type Sender = watch::Sender<Option<Arc<Routes>>>;
@@ -20,20 +20,20 @@ type Sender = watch::Sender<Option<Arc<Routes>>>;
 #[derive(Clone)]
 struct Here {
     senders: Arc<Mutex<BTreeMap<ServiceName, Sender>>>,
-    notes: mpsc::UnboundedSender<(String, Note)>,
+    notes: mpsc::UnboundedSender<(String, StreamEvent)>,
     /// What else it was told, in lines.
     events: Arc<Mutex<Vec<String>>>,
 }
 
-impl Source for Here {
+impl XdsRouteSource for Here {
     type Caller = String;
 
-    fn judge(&self, said: &MetadataMap, _: &Extensions) -> Result<String, Status> {
+    fn authenticate(&self, said: &MetadataMap, _: &Extensions) -> Result<String, Status> {
         let name = said.get("name").and_then(|name| name.to_str().ok());
         name.map(str::to_owned).ok_or_else(|| Status::unauthenticated("who are you?"))
     }
 
-    fn follow(&self, _: &String, service: &ServiceName) -> Result<Routed, Status> {
+    fn follow(&self, _: &String, service: &ServiceName) -> Result<RoutesReceiver, Status> {
         let senders = self.senders.lock().expect("nothing panics with it");
         let sender = senders.get(service.as_str());
         sender.map(|one| one.subscribe()).ok_or_else(|| Status::permission_denied("not this one"))
@@ -43,12 +43,12 @@ impl Source for Here {
         self.events.lock().expect("nothing panics with it").push(format!("{caller} -{service}"));
     }
 
-    fn sent(&self, caller: &String, service: &ServiceName, answers: usize) {
+    fn on_responses_sent(&self, caller: &String, service: &ServiceName, answers: usize) {
         let text = format!("{caller} {service} in {answers}");
         self.events.lock().expect("nothing panics with it").push(text);
     }
 
-    fn noted(&self, caller: &String, _: &Client, note: Note) {
+    fn on_event(&self, caller: &String, _: &XdsClient, note: StreamEvent) {
         let _ = self.notes.send((caller.clone(), note));
     }
 }
@@ -69,7 +69,7 @@ impl Here {
     }
 }
 
-type Notes = mpsc::UnboundedReceiver<(String, Note)>;
+type Notes = mpsc::UnboundedReceiver<(String, StreamEvent)>;
 
 async fn node() -> (Here, Notes, Peer<Channel>) {
     let (notes, noted) = mpsc::unbounded_channel();
@@ -135,9 +135,9 @@ async fn a_failover_reaches_a_client_and_its_ack_the_node() {
     assert!(second.version_info.starts_with("1.9-"), "{}", second.version_info);
     asks.send(ask(&["s.write"], &second.nonce)).await.expect("the stream is open");
     let (caller, note) = notes.recv().await.expect("a note");
-    let Note::Applied { kind: EDS, reached, .. } = note else { panic!("{note:?}") };
-    assert_eq!((caller.as_str(), reached[0].epoch.to_string().as_str()), ("web-17", "1.9"));
-    assert_eq!(reached[0].revision.0, 9);
+    let StreamEvent::Applied { kind: EDS, routes, .. } = note else { panic!("{note:?}") };
+    assert_eq!((caller.as_str(), routes[0].epoch.to_string().as_str()), ("web-17", "1.9"));
+    assert_eq!(routes[0].revision.0, 9);
 }
 
 #[tokio::test]

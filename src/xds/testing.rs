@@ -5,18 +5,18 @@ use std::collections::HashMap;
 use envoy_types::pb::envoy::config::core::v3::Node;
 use envoy_types::pb::google::protobuf::{Struct, Value, value::Kind as Is};
 use regent_core::id::{Epoch, Incarnation, Locality, Revision};
-use regent_core::route::table::{Endpoint, Routes, Write};
+use regent_core::route::table::{RouteEndpoint, Routes, WriteRoute};
 
-use crate::client::{Client, Flavour};
-use crate::names::Name;
+use crate::client::{ClientKind, XdsClient};
+use crate::names::ResourceName;
 
 pub fn at(region: &str, zone: &str) -> Locality {
     Locality { region: region.into(), zone: zone.into(), host: String::new() }
 }
 
 /// An instance at `10.0.0.<last>`.
-pub fn one(name: &str, last: u8, locality: Locality) -> Endpoint {
-    Endpoint {
+pub fn one(name: &str, last: u8, locality: Locality) -> RouteEndpoint {
+    RouteEndpoint {
         instance: name.parse().expect("a name"),
         address: format!("10.0.0.{last}:5432"),
         check: String::new(),
@@ -26,12 +26,12 @@ pub fn one(name: &str, last: u8, locality: Locality) -> Endpoint {
     }
 }
 
-pub fn to(name: &str, last: u8) -> Write {
-    Write::To(one(name, last, at("eu", "a")))
+pub fn to(name: &str, last: u8) -> WriteRoute {
+    WriteRoute::To(one(name, last, at("eu", "a")))
 }
 
 /// The routes of a service without standbys.
-pub fn routes(service: &str, epoch: u64, write: Write) -> Routes {
+pub fn routes(service: &str, epoch: u64, write: WriteRoute) -> Routes {
     Routes {
         service: service.parse().expect("a name"),
         epoch: Epoch { incarnation: 1, revision: Revision(epoch) },
@@ -46,23 +46,27 @@ pub fn routes(service: &str, epoch: u64, write: Write) -> Routes {
 }
 
 /// A gRPC client that says nothing of itself.
-pub fn client() -> Client {
-    Client::default()
+pub fn client() -> XdsClient {
+    XdsClient::default()
 }
 
 /// An Envoy that listens for `names` on the ports from 6000 on.
-pub fn envoy(names: &[&str]) -> Client {
-    let name = |text: &str| Name::parse(text).expect("a name");
+pub fn envoy(names: &[&str]) -> XdsClient {
+    let name = |text: &str| ResourceName::parse(text).expect("a name");
     let port = |at: usize| 6000 + u16::try_from(at).expect("a few");
     let listens = names.iter().enumerate();
     let listens = listens.map(|(at, text)| (name(text), ([127, 0, 0, 1], port(at)).into()));
-    Client { flavour: Flavour::Envoy, listens: listens.collect(), ..Client::default() }
+    XdsClient {
+        kind: ClientKind::Envoy,
+        listen_addresses: listens.collect(),
+        ..XdsClient::default()
+    }
 }
 
 /// What that Envoy says of itself.
 pub fn envoy_node(names: &[&str]) -> Node {
     let mut services: HashMap<String, Value> = HashMap::new();
-    for (name, address) in envoy(names).listens {
+    for (name, address) in envoy(names).listen_addresses {
         let service = services.entry(name.service.to_string()).or_insert_with(|| map([]));
         if let Some(Is::StructValue(sides)) = &mut service.kind {
             let address = Value { kind: Some(Is::StringValue(address.to_string())) };

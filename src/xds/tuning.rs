@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use regent_core::route::distance::{self, RoundTrip};
 
-use crate::names::Side;
+use crate::names::RouteSide;
 
 /// How Envoy asks the agents of a cluster whether they still serve. These must be active checks:
 /// when a primary goes, EDS alone does not cut the sessions that are open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Check {
+pub struct HealthCheckSettings {
     /// The path that the agent is asked for.
     pub path: &'static str,
     /// Time between two checks of a host that is healthy, or changes its state.
@@ -24,16 +24,16 @@ pub struct Check {
     pub healthy_threshold: u32,
 }
 
-impl Check {
+impl HealthCheckSettings {
     /// The checks of the cluster of a side, by an Envoy at this distance.
-    pub fn of(side: Side, far: RoundTrip) -> Self {
-        let timeout = Duration::from_millis(far.answer_ms());
+    pub fn for_side(side: RouteSide, round_trip: RoundTrip) -> Self {
+        let timeout = Duration::from_millis(round_trip.check_timeout_ms());
         match side {
             // Sessions to an old primary are cut after one interval, because its agent says no at
             // once. Silence cuts them after three checks. So a lost packet cuts nothing, nor does an
             // agent that is back within two checks. A host that stands still for longer is fenced by
             // then, or soon.
-            Side::Write => Self {
+            RouteSide::Write => Self {
                 path: "/primary",
                 interval: Duration::from_millis(100),
                 // A former primary that leads again is used this much later.
@@ -44,7 +44,7 @@ impl Check {
             },
             // A read at the wrong host does no harm, and lost packets must not cut a report that ran
             // for an hour.
-            Side::Read => Self {
+            RouteSide::Read => Self {
                 // This asks only whether the host answers. EDS says whether it should take reads,
                 // with hysteresis. In a failover no standby streams for a moment, and an answer
                 // that says no would cut every report at once.
@@ -61,10 +61,10 @@ impl Check {
 
 /// Envoy's panic threshold in percent. Writes never go to an unhealthy host. For reads: if fewer
 /// than half of a tier's hosts are healthy, it is more likely that the checks fail.
-pub const fn panic_threshold(side: Side) -> f64 {
+pub const fn panic_threshold(side: RouteSide) -> f64 {
     match side {
-        Side::Write => 0.0,
-        Side::Read => 50.0,
+        RouteSide::Write => 0.0,
+        RouteSide::Read => 50.0,
     }
 }
 
@@ -104,11 +104,11 @@ pub const MAX_NAME_BYTES: usize = 1_024;
 /// response is forgotten.
 pub const MAX_IN_FLIGHT: usize = 64;
 /// Unknown kinds that are noted per stream; a client has a handful.
-pub const MAX_UNKNOWN_NOTED: usize = 8;
+pub const MAX_REPORTED_UNKNOWN_TYPES: usize = 8;
 /// The length of a client's text in a note.
-pub const MAX_NOTED_BYTES: usize = 1_024;
+pub const MAX_EVENT_TEXT_BYTES: usize = 1_024;
 /// The largest request, encoded: [`MAX_NAMES`] long names, each with the version that it has.
 pub const MAX_REQUEST_BYTES: usize = 512 * 1024;
 /// Responses that wait for a client to read them; more make the stream's task wait, and what
 /// changes meanwhile is sent once, in its newest form.
-pub const OUTBOX: usize = 16;
+pub const OUTBOX_CAPACITY: usize = 16;

@@ -15,9 +15,7 @@ use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use crate::RENAMED;
 use crate::sample::Part;
-use crate::text::renamed;
 
 const COLUMNS: usize = 100;
 const HEX_BYTES_PER_LINE: usize = 48;
@@ -77,7 +75,6 @@ impl Golden {
 
     fn take(&mut self, number: usize, line: &str) {
         if let Some(covers) = line.strip_prefix("covers ") {
-            let covers = renamed(covers, RENAMED);
             let (of, names) = covers.rsplit_once(": ").expect("a type and its parts");
             self.parts.extend(names.split(' ').map(|name| Part::new(of, name)));
             return;

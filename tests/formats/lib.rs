@@ -14,6 +14,7 @@
 
 mod file;
 pub mod fuzz;
+mod renamed;
 mod sample;
 #[cfg(test)]
 mod tests;
@@ -27,15 +28,11 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use file::{Case, Golden};
+use renamed::RENAMED;
 use sample::{Part, Sample};
 
 /// Names the release whose new formats are to be written down, as a folder of golden files.
 const NEW: &str = "REGENT_NEW_FORMATS";
-
-/// Types, fields and variants that have another name in the code than in golden files, as
-/// `(old, new)`. A name is not in a binary format, so a new one changes nothing that is stored.
-const RENAMED: &[(&str, &str)] =
-    &[("a", "ack_sets"), ("c", "uncovered_sets"), ("mark", "lease_revision")];
 
 /// Structs of golden files whose fields stand in the struct around them today. postcard stores no struct's
 /// bounds, so that changes no byte.
@@ -109,14 +106,18 @@ impl<'a, T: Debug> Format<'a, T> {
                 self.check_case(golden, case);
             }
         }
-        let shown: BTreeSet<&Part> = files.iter().flat_map(|golden| &golden.parts).collect();
-        let is_new = |sample: &Sample<T>| sample.parts.iter().any(|part| !shown.contains(part));
+        let recorded = files.iter().flat_map(|golden| &golden.parts);
+        let shown: BTreeSet<Part> = recorded.map(Part::with_old_names).collect();
+        let is_new = |sample: &Sample<T>| {
+            sample.parts.iter().any(|part| !shown.contains(&part.with_old_names()))
+        };
         let new: Vec<Sample<T>> = samples.into_iter().filter(is_new).collect();
         if new.is_empty() {
             return;
         }
         let parts = new.iter().flat_map(|sample| sample.parts.clone());
-        let parts: BTreeSet<Part> = parts.filter(|part| !shown.contains(part)).collect();
+        let parts: BTreeSet<Part> =
+            parts.filter(|part| !shown.contains(&part.with_old_names())).collect();
         let Some(release) = release else { panic!("{}", self.instruction(&parts)) };
         let path = self.write(&release, &new, parts);
         panic!("{} was written. Read it, commit it, test again without {NEW}", path.display());
@@ -128,7 +129,8 @@ impl<'a, T: Debug> Format<'a, T> {
         let value = (self.decode)(&case.bytes).unwrap_or_else(|why| {
             panic!("{place}: this release cannot read what an older one wrote: {why}")
         });
-        let (then, now) = (text::renamed(&case.text, RENAMED), format!("{value:?}"));
+        let then = text::with_old_names(&case.text, RENAMED);
+        let now = text::with_old_names(&format!("{value:?}"), RENAMED);
         let inlined = |leaf| {
             INLINED.iter().fold(leaf, |leaf: String, it| leaf.replace(&format!(" {it}"), ""))
         };
@@ -143,7 +145,7 @@ impl<'a, T: Debug> Format<'a, T> {
             panic!(
                 "{place}: this release misreads what an older one wrote.\n  Written:{}\n  Read:{}\n\
                  Fields of a stored type keep their order and types. Where only a name changed, add it \
-                 to RENAMED in tests/formats/lib.rs",
+                 to RENAMED in tests/formats/renamed.rs",
                 list(&then, &now),
                 list(&now, &then)
             );

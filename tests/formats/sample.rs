@@ -15,6 +15,9 @@ use serde::de::{
     MapAccess, SeqAccess, VariantAccess, Visitor,
 };
 
+use crate::renamed::RENAMED;
+use crate::text::with_old_names;
+
 /// Values of one type at most. A type that refuses a variant, or that holds itself, needs more.
 const MAX_SAMPLES: usize = 1_000;
 /// Elements of one list at most: as many as it takes to show the variants in it.
@@ -31,6 +34,11 @@ pub(crate) struct Part {
 impl Part {
     pub(crate) fn new(of: impl Into<String>, name: impl Into<String>) -> Self {
         Self { of: of.into(), name: name.into() }
+    }
+
+    /// Returns this part under the names that it had before any rename.
+    pub(crate) fn with_old_names(&self) -> Self {
+        Self::new(with_old_names(&self.of, RENAMED), with_old_names(&self.name, RENAMED))
     }
 }
 

@@ -96,7 +96,7 @@ fn a_new_variant_needs_a_new_file_and_the_old_one_stays() {
 #[test]
 fn a_name_that_changed_is_no_other_value() {
     let then = r#"Row { from: 1, names: {Id("\"from, b"): Old { x: [2, 3] }}, word: Up }"#;
-    let now = text::renamed(then, &[("from", "since"), ("Old", "New")]);
+    let now = text::with_old_names(then, &[("since", "from"), ("New", "Old")]);
     assert_eq!(now, r#"Row { since: 1, names: {Id("\"from, b"): New { x: [2, 3] }}, word: Up }"#);
     let leaves = text::leaves(then, &["names"]);
     assert_eq!(leaves.len(), 2, "{leaves:?}");

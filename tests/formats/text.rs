@@ -65,12 +65,12 @@ pub(crate) fn leaves(text: &str, without: &[&str]) -> BTreeSet<String> {
     leaves.into_iter().filter(|leaf| !is_left_out(leaf)).collect()
 }
 
-/// `text` with today's names. What stands in quotes is a value, and stays.
-pub(crate) fn renamed(text: &str, names: &[(&str, &str)]) -> String {
+/// Replaces each new name in `text` with its old one. Quoted text is a value, and is left unchanged.
+pub(crate) fn with_old_names(text: &str, names: &[(&str, &str)]) -> String {
     let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let rename = |word: &str| {
-        let known = names.iter().find(|(old, _)| *old == word);
-        known.map_or(word, |(_, new)| new).to_owned()
+        let known = names.iter().find(|(_, new)| *new == word);
+        known.map_or(word, |(old, _)| old).to_owned()
     };
     let (mut out, mut word) = (String::new(), String::new());
     let (mut quoted, mut escaped) = (false, false);

@@ -6,7 +6,7 @@
 const ARM: &str = "                ";
 const ITEM: &str = "    ";
 
-const SETTINGS: &str = "            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
+const SETTINGS: &str = "            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,

@@ -7,9 +7,9 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::Arc;
 
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use regent_core::id::ServiceName;
-use regent_lab::played::{Instance, Shared, play};
+use regent_lab::simulated::{SimulatedInstance, SimulatedServiceState, simulate_agent};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::pki;
 use tokio::task::{AbortHandle, JoinSet};
@@ -32,8 +32,9 @@ approvals = { needed = 2, approvers = ["ann", "bob", "cy"], two_person = true }
 "#;
 
 /// The command line with the certificate of a person.
-pub fn person(cluster: &Cluster, role: Role, name: &str, line: &str) -> Command {
-    let request = pki::Request { force: true, ..pki::Request::new(role, name) };
+pub fn person(cluster: &Cluster, role: AccessRole, name: &str, line: &str) -> Command {
+    let request =
+        pki::CertificateRequest { force: true, ..pki::CertificateRequest::new(role, name) };
     let files = pki::issue(&cluster.lab.pki_dir(), &request).unwrap();
     let mut command = Command::new(REGENT);
     command.args(line.split(' ')).args(["--endpoints", &cluster.lab.endpoints().join(",")]);
@@ -48,7 +49,7 @@ pub fn person(cluster: &Cluster, role: Role, name: &str, line: &str) -> Command 
 }
 
 #[track_caller]
-pub fn says(cluster: &Cluster, (role, name): (Role, &str), line: &str, wanted: &str) {
+pub fn says(cluster: &Cluster, (role, name): (AccessRole, &str), line: &str, wanted: &str) {
     let Output { stdout, stderr, .. } = person(cluster, role, name, line).output().unwrap();
     let said = String::from_utf8([stdout, stderr].concat()).unwrap();
     println!("{name}$ regent {line}\n{said}");
@@ -83,19 +84,19 @@ fn hooks(dir: &Path, mail: &str, power: &str) -> String {
 /// Plays the three instances, and waits for a primary.
 async fn start(
     cluster: &Cluster,
-    shared: &Arc<Shared>,
+    shared: &Arc<SimulatedServiceState>,
     tasks: &mut JoinSet<()>,
-) -> [(AbortHandle, Instance); 3] {
+) -> [(AbortHandle, SimulatedInstance); 3] {
     let service = ServiceName::parse("orders").unwrap();
-    let instances = [(1, "a"), (2, "b"), (3, "c")].map(|(disk, name)| {
-        let one = Instance {
+    let instances = [(1, "a"), (2, "b"), (3, "c")].map(|(disk_id, name)| {
+        let one = SimulatedInstance {
             name: name.parse().unwrap(),
-            disk,
-            check: String::new(),
-            leads: Arc::default(),
+            disk_id,
+            check_address: String::new(),
+            accepts_writes: Arc::default(),
         };
         let client = agent(cluster, &service, &one.name);
-        (tasks.spawn(play(client, service.clone(), one.clone(), shared.clone())), one)
+        (tasks.spawn(simulate_agent(client, service.clone(), one.clone(), shared.clone())), one)
     });
     until("a primary", async || {
         cluster.json(&["explain", "orders"])["role"]["routes_open"] == true
@@ -104,11 +105,11 @@ async fn start(
     instances
 }
 
-fn lose_eu(shared: &Shared, instances: &[(AbortHandle, Instance); 3]) {
+fn lose_eu(shared: &SimulatedServiceState, instances: &[(AbortHandle, SimulatedInstance); 3]) {
     // The standby goes first. It could otherwise be promoted between the two losses.
     for (task, one) in instances[..2].iter().rev() {
         task.abort();
-        shared.lose(&one.name);
+        shared.mark_killed(&one.name);
     }
 }
 
@@ -141,11 +142,12 @@ async fn two_people_and_a_fence_hook_take_a_service_out_of_a_region_that_is_gone
     let mut cluster = Cluster::up("approvals", 3).await;
     let dir = cluster.scratch.path().to_owned();
     cluster.configure(&hooks(&dir, MAIL, POWER)).await;
-    let (ann, [bob, cy]) = ((Role::Admin, "ann"), ["bob", "cy"].map(|name| (Role::Approver, name)));
+    let (ann, [bob, cy]) =
+        ((AccessRole::Admin, "ann"), ["bob", "cy"].map(|name| (AccessRole::Approver, name)));
     let file = dir.join("orders.toml").display().to_string();
     std::fs::write(&file, DECLARATION).unwrap();
     says(&cluster, ann, &format!("services apply -f {file}"), "is declared at");
-    let (shared, mut tasks) = (Shared::new(), JoinSet::new());
+    let (shared, mut tasks) = (SimulatedServiceState::new(), JoinSet::new());
     let instances = start(&cluster, &shared, &mut tasks).await;
     bad_requests_change_nothing(&cluster).await;
 
@@ -191,7 +193,7 @@ async fn two_people_and_a_fence_hook_take_a_service_out_of_a_region_that_is_gone
         cluster.json(&["moves", "list"])["moves"][0]["end"] == "1 service has moved"
     })
     .await;
-    assert!(instances[2].1.leads() && read("ipmitool.out").contains("db1"));
+    assert!(instances[2].1.is_writable() && read("ipmitool.out").contains("db1"));
     says(&cluster, cy, "operations show orders", "a hook verified that its host is off");
     says(&cluster, cy, &format!("moves show {of_move}"), "region eu (closed)");
 
@@ -224,7 +226,7 @@ async fn a_hook_that_fails_and_one_that_hangs_hold_no_approved_failover_up() {
     let (without_approvers, _) = DECLARATION.split_once("approvals = ").unwrap();
     std::fs::write(&file, without_approvers).unwrap();
     cluster.json(&["services", "apply", "-f", &file]);
-    let (shared, mut tasks) = (Shared::new(), JoinSet::new());
+    let (shared, mut tasks) = (SimulatedServiceState::new(), JoinSet::new());
     let instances = start(&cluster, &shared, &mut tasks).await;
 
     lose_eu(&shared, &instances);
@@ -232,9 +234,9 @@ async fn a_hook_that_fails_and_one_that_hangs_hold_no_approved_failover_up() {
     let id = cluster.json(&["approvals", "list"])["operations"][0]["approval"]["id"].to_string();
     cluster.json(&["approve", "orders", &id, "--reason", "fire"]);
     until("the power switch that hangs", async || dir.join("ipmitool.out").exists()).await;
-    assert!(!instances[2].1.leads(), "a hook that has not ended proves nothing");
+    assert!(!instances[2].1.is_writable(), "a hook that has not ended proves nothing");
     cluster.json(&["approve", "orders", &id, "--unproven-fence", "--reason", "seen burning"]);
-    until("a primary in us", async || instances[2].1.leads()).await;
+    until("a primary in us", async || instances[2].1.is_writable()).await;
 }
 
 /// The command line at the end of the first step that a screen suggests, without `regent`.
@@ -252,7 +254,7 @@ async fn after_a_denial_the_suggested_commands_lead_to_a_new_primary() {
     let rules = "approvals = { explicit_fence_waiver = true }";
     std::fs::write(&file, [without_approvers, rules].concat()).unwrap();
     cluster.json(&["services", "apply", "-f", &file]);
-    let (shared, mut tasks) = (Shared::new(), JoinSet::new());
+    let (shared, mut tasks) = (SimulatedServiceState::new(), JoinSet::new());
     let instances = start(&cluster, &shared, &mut tasks).await;
     lose_eu(&shared, &instances);
     let step = async |wanted: &str| {
@@ -264,7 +266,7 @@ async fn after_a_denial_the_suggested_commands_lead_to_a_new_primary() {
         .await;
         line.unwrap()
     };
-    let (ann, bob) = ((Role::Admin, "ann"), (Role::Approver, "bob"));
+    let (ann, bob) = ((AccessRole::Admin, "ann"), (AccessRole::Approver, "bob"));
 
     let deny = step("approve orders").await.replace("approve", "deny");
     says(&cluster, bob, &deny, "regent failover orders --to c");
@@ -277,5 +279,5 @@ async fn after_a_denial_the_suggested_commands_lead_to_a_new_primary() {
     let switchover = "switchover orders --reason so";
     says(&cluster, ann, switchover, "`regent status SERVICE` shows");
     says(&cluster, bob, &step("--unproven-fence").await, "does not wait for proof");
-    until("a primary in us", async || instances[2].1.leads()).await;
+    until("a primary in us", async || instances[2].1.is_writable()).await;
 }

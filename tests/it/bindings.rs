@@ -1,13 +1,13 @@
 //! Two teams share one cluster.
 
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 
 use crate::approvals::{person, says};
 use crate::cluster::{Cluster, until};
 use crate::declarations::{file, well};
 
-const BOB: (Role, &str) = (Role::Operator, "bob");
-const ROOT: (Role, &str) = (Role::Admin, "root");
+const BOB: (AccessRole, &str) = (AccessRole::Operator, "bob");
+const ROOT: (AccessRole, &str) = (AccessRole::Admin, "root");
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bound_identity_reads_and_changes_only_its_own_services_and_elections() {
@@ -64,17 +64,17 @@ async fn a_bound_identity_reads_and_changes_only_its_own_services_and_elections(
     }
     says(
         &cluster,
-        (Role::Client, "any"),
+        (AccessRole::Client, "any"),
         "election campaign blue/cron",
         "client/* is restricted to no service and no election",
     );
     says(
         &cluster,
-        (Role::Client, "any"),
+        (AccessRole::Client, "any"),
         "can apply own --identity operator/bob",
         "may only look up its own",
     );
-    says(&cluster, (Role::Router, "lb"), "routes theirs", "has no access to service theirs");
+    says(&cluster, (AccessRole::Router, "lb"), "routes theirs", "has no access to service theirs");
     says(
         &cluster,
         ROOT,

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use regent_core::command::Expect;
 use regent_core::id::{ElectionName, Locality};
-use regent_lab::process::Fault;
-use regent_lab::{Connections, Lab, Plan, Profile, View};
+use regent_lab::process::ProcessSignal;
+use regent_lab::{Connections, Lab, LabPlan, LabStatus, Profile};
 use regent_rpc::client::{CallError, Client, ClientOptions};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::tls::{Tls, TlsFiles};
@@ -66,13 +66,13 @@ impl Cluster {
 
     async fn made(what: &str, nodes: u64, network: bool) -> Self {
         let scratch = Scratch::new(what);
-        let plan = Plan {
+        let plan = LabPlan {
             dir: scratch.path().join("lab"),
             binary: REGENT.into(),
             nodes,
             profile: Profile::Lan,
             network,
-            ..Plan::default()
+            ..LabPlan::default()
         };
         let (lab, _) = regent_lab::up(&plan).await.unwrap_or_else(|e| panic!("lab up: {e}"));
         let connections = Connections::new(&lab, &lab.certificates().admin).unwrap();
@@ -116,7 +116,7 @@ impl Cluster {
     }
 
     /// Waits until all nodes follow one leader.
-    pub async fn ready(&self) -> View {
+    pub async fn ready(&self) -> LabStatus {
         regent_lab::wait_ready(&self.lab, &self.connections, PATIENCE)
             .await
             .unwrap_or_else(|e| panic!("not ready: {e}"))
@@ -126,7 +126,7 @@ impl Cluster {
     pub async fn leader(&self) -> u64 {
         let mut leader = 0;
         until("a leader", async || {
-            let view = regent_lab::view(&self.lab, &self.connections).await;
+            let view = regent_lab::inspect_lab(&self.lab, &self.connections).await;
             let following = |id| view.nodes.iter().filter(|n| n.leader == id).count();
             leader = view.leader;
             leader != 0 && following(leader) * 2 > view.nodes.len()
@@ -135,15 +135,15 @@ impl Cluster {
         leader
     }
 
-    pub fn signal(&self, id: u64, fault: Fault) {
+    pub fn signal(&self, id: u64, fault: ProcessSignal) {
         regent_lab::signal(self.lab.node(id).unwrap(), fault).unwrap();
     }
 
     /// Kills a node and waits until its process is gone.
     pub async fn kill(&self, id: u64) {
-        self.signal(id, Fault::Kill);
+        self.signal(id, ProcessSignal::Kill);
         let process = self.lab.node(id).unwrap().process.clone().unwrap();
-        assert!(process.wait_gone(PATIENCE).await, "node {id} survived SIGKILL");
+        assert!(process.wait_for_exit(PATIENCE).await, "node {id} survived SIGKILL");
     }
 
     pub fn restart(&mut self, id: u64) {
@@ -192,7 +192,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for node in &self.lab.nodes {
-            let _ = regent_lab::signal(node, Fault::Kill);
+            let _ = regent_lab::signal(node, ProcessSignal::Kill);
         }
         if std::thread::panicking() {
             for node in &self.lab.nodes {

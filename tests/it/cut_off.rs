@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use regent_core::id::Epoch;
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 use regent_rpc::client::{CampaignOptions, Session, SessionOptions};
 use regent_rpc::convert::common::Freshness;
 
@@ -38,10 +38,10 @@ async fn a_lease_at_the_smallest_ttl_survives_the_freeze_of_the_leader() {
     let lease =
         session.campaign(&election("job"), b"me", CampaignOptions::default()).await.unwrap();
     let leader = cluster.leader().await;
-    cluster.signal(leader, Fault::Freeze);
+    cluster.signal(leader, ProcessSignal::Freeze);
     until("another leader", async || cluster.leader().await != leader).await;
     assert!(lease.is_held(), "the lease was lost with the frozen leader");
-    cluster.signal(leader, Fault::Thaw);
+    cluster.signal(leader, ProcessSignal::Thaw);
     cluster.ready().await;
     assert!(lease.is_held(), "the lease was lost when the old leader came back");
 }
@@ -61,7 +61,7 @@ async fn nothing_of_a_frozen_leaders_term_takes_effect_after_its_leases_ran_out(
     let old = Session::open(&old_client, options.clone()).await.unwrap();
     let held = old.campaign(&election("job"), b"old", CampaignOptions::default()).await.unwrap();
 
-    cluster.signal(leader, Fault::Freeze);
+    cluster.signal(leader, ProcessSignal::Freeze);
     let others: Vec<_> =
         cluster.lab.nodes.iter().filter(|n| n.id != leader).map(|n| n.grpc.clone()).collect();
     let new_client = cluster.client_of("client", &others);
@@ -71,7 +71,7 @@ async fn nothing_of_a_frozen_leaders_term_takes_effect_after_its_leases_ran_out(
     assert!(!held.is_held(), "two holders at once");
     assert!(won.epoch() > held.epoch(), "S3");
 
-    cluster.signal(leader, Fault::Thaw);
+    cluster.signal(leader, ProcessSignal::Thaw);
     cluster.ready().await;
     assert!(won.is_held());
     assert!(!held.is_held());

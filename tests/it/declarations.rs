@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 
 use crate::approvals::person;
 use crate::cluster::Cluster;
@@ -66,7 +66,7 @@ async fn no_answer_has_a_secret_and_its_placeholder_keeps_it() {
         said.contains("postgresql.parameters.archive_command set to") && !said.contains("SECRET"),
         "{said}"
     );
-    for (role, name) in [(Role::Router, "lb"), (Role::Agent, "other/a")] {
+    for (role, name) in [(AccessRole::Router, "lb"), (AccessRole::Agent, "other/a")] {
         let out = person(&cluster, role, name, "services show one").output().unwrap();
         let said = String::from_utf8_lossy(&out.stdout);
         assert!(said.contains("archive_command") && !said.contains("UNMARKED"), "{said}");

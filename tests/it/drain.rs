@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 
 use crate::cluster::{Cluster, until};
 use crate::own::{Own, said};
@@ -32,7 +32,7 @@ async fn a_leader_told_to_stop_hands_over_first_and_ends_with_exit_code_0() {
     writers.progress(20).await;
 
     writers.longest_gap();
-    cluster.signal(own_id, Fault::Terminate);
+    cluster.signal(own_id, ProcessSignal::Terminate);
     let status = own.exit().await;
     writers.progress(50).await;
     let gap = writers.longest_gap();

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use regent_core::command::Expect;
 use regent_core::id::ServiceName;
-use regent_lab::played::{Instance, Shared, play};
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
+use regent_lab::simulated::{SimulatedInstance, SimulatedServiceState, simulate_agent};
 use regent_rpc::convert::common::Freshness;
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -23,7 +23,7 @@ pub async fn declare(
     cluster: &Cluster,
     at: u64,
     tasks: &mut JoinSet<()>,
-) -> Vec<(Instance, AbortHandle, Arc<Shared>)> {
+) -> Vec<(SimulatedInstance, AbortHandle, Arc<SimulatedServiceState>)> {
     let addresses = ["a", "b", "c", "d"].map(|zone| format!("{zone}-{at}.example.org:5432"));
     let mut spec = spec(&addresses[..if at == 8 { 4 } else { 3 }]);
     spec.name = ServiceName::parse(&format!("shop-{at}")).unwrap();
@@ -32,17 +32,18 @@ pub async fn declare(
     }
     let declared = cluster.client("operator").apply_service(&spec, Expect::Any, false).await;
     declared.unwrap();
-    let shared = Shared::new();
+    let shared = SimulatedServiceState::new();
     let mut instances = Vec::new();
-    for (disk, declared) in (1..).zip(&spec.instances) {
-        let one = Instance {
+    for (disk_id, declared) in (1..).zip(&spec.instances) {
+        let one = SimulatedInstance {
             name: declared.name.clone(),
-            disk,
-            check: String::new(),
-            leads: Arc::new(AtomicBool::new(false)),
+            disk_id,
+            check_address: String::new(),
+            accepts_writes: Arc::new(AtomicBool::new(false)),
         };
         let client = agent(cluster, &spec.name, &one.name);
-        let task = tasks.spawn(play(client, spec.name.clone(), one.clone(), shared.clone()));
+        let task =
+            tasks.spawn(simulate_agent(client, spec.name.clone(), one.clone(), shared.clone()));
         instances.push((one, task, shared.clone()));
     }
     instances
@@ -55,7 +56,8 @@ async fn thirty_services_leave_a_zone_though_the_leader_and_a_target_die_on_the_
     for at in 0..SERVICES {
         services.push(declare(&cluster, at, &mut tasks).await);
     }
-    let lead = |at: usize| services.iter().filter(|instances| instances[at].0.leads()).count();
+    let lead =
+        |at: usize| services.iter().filter(|instances| instances[at].0.is_writable()).count();
     until("a primary of each service in zone a", async || lead(0) == services.len()).await;
 
     let words = ["evacuate", "--zone", "a", "--parallel", "8", "--reason", "storm"];
@@ -65,7 +67,7 @@ async fn thirty_services_leave_a_zone_though_the_leader_and_a_target_die_on_the_
         while lead(0) > services.len() / 2 && !run.is_finished() {
             std::thread::sleep(Duration::from_millis(10));
         }
-        cluster.signal(leader, Fault::Kill);
+        cluster.signal(leader, ProcessSignal::Kill);
         // The last one in the order of names but for the canary, so it is still in zone a.
         services[8][1].1.abort();
         run.join().unwrap()
@@ -77,18 +79,18 @@ async fn thirty_services_leave_a_zone_though_the_leader_and_a_target_die_on_the_
     assert!(moves["moves"][0]["closed"] == true && moves["moves"][1].is_null(), "{moves}");
     until("all primaries in zones b and c", async || lead(1) + lead(2) == services.len()).await;
     assert_eq!(lead(0), 0);
-    assert!(services[8][2].0.leads(), "it goes to the next zone");
+    assert!(services[8][2].0.is_writable(), "it goes to the next zone");
 }
 
 /// Each time that each service had no primary, until the sender of `stop` is dropped. A look that comes late
 /// makes an outage shorter, and never longer.
-fn outages(services: &[Vec<Instance>], stop: &Receiver<()>) -> Vec<Vec<Duration>> {
+fn outages(services: &[Vec<SimulatedInstance>], stop: &Receiver<()>) -> Vec<Vec<Duration>> {
     let mut found: Vec<Vec<Duration>> = vec![Vec::new(); services.len()];
     let mut down_since: Vec<Option<Instant>> = vec![None; services.len()];
     while stop.recv_timeout(Duration::from_millis(1)) == Err(RecvTimeoutError::Timeout) {
         for (at, instances) in services.iter().enumerate() {
             let before = Instant::now();
-            if instances.iter().any(Instance::leads) {
+            if instances.iter().any(SimulatedInstance::is_writable) {
                 down_since[at] = None;
             } else if let Some(since) = down_since[at] {
                 *found[at].last_mut().unwrap() = before.saturating_duration_since(since);
@@ -104,12 +106,12 @@ fn outages(services: &[Vec<Instance>], stop: &Receiver<()>) -> Vec<Vec<Duration>
 #[tokio::test(flavor = "multi_thread")]
 async fn thirty_services_are_each_down_once_and_no_longer_than_their_own_switchover() {
     let cluster = Cluster::up("evacuate-times", 3).await;
-    let (mut tasks, mut services) = (JoinSet::new(), Vec::<Vec<Instance>>::new());
+    let (mut tasks, mut services) = (JoinSet::new(), Vec::<Vec<SimulatedInstance>>::new());
     for at in 0..SERVICES {
         let declared = declare(&cluster, at, &mut tasks).await;
         services.push(declared.into_iter().map(|(one, ..)| one).collect());
     }
-    let all_lead = |at: usize| services.iter().all(|instances| instances[at].leads());
+    let all_lead = |at: usize| services.iter().all(|instances| instances[at].is_writable());
     until("a primary of each service in zone a", async || all_lead(0)).await;
 
     let ((running, stop), watched) = (channel::<()>(), services.clone());
@@ -144,7 +146,7 @@ async fn thirty_services_are_each_down_once_and_no_longer_than_their_own_switcho
 async fn people_resume_a_move_leave_a_service_out_and_open_the_zone_again() {
     let (cluster, mut tasks) = (Cluster::up("moves", 1).await, JoinSet::new());
     let services = [declare(&cluster, 0, &mut tasks).await, declare(&cluster, 1, &mut tasks).await];
-    let at_home = || services.each_ref().map(|instances| instances[0].0.leads());
+    let at_home = || services.each_ref().map(|instances| instances[0].0.is_writable());
     until("both primaries in zone a", async || at_home() == [true, true]).await;
     let says = |line: &str, part: &str| {
         let out = cluster.verb(&line.split(' ').collect::<Vec<_>>());

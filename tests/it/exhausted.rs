@@ -35,7 +35,7 @@ struct Silent {
 
 impl Silent {
     fn towards(addresses: impl Iterator<Item = String>) -> Self {
-        regent_rpc::files::raise_limit(regent_node::files::ENOUGH);
+        regent_rpc::files::raise_limit(regent_node::files::AMPLE_FILE_LIMIT);
         let stop = Arc::new(AtomicBool::new(false));
         let port = |address: String| {
             let mut turns = tokio::time::interval(AGAIN);

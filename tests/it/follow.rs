@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 
-use regent_lab::process::{Fault, Process};
+use regent_lab::process::{Process, ProcessSignal};
 
 use crate::cluster::{Cluster, PATIENCE, REGENT, until};
 
@@ -63,7 +63,7 @@ impl Follow {
 
     /// Asks it to end, as Ctrl-C or a service manager would.
     pub fn terminate(&self) {
-        Process::identify(self.child.id()).unwrap().signal(Fault::Terminate).unwrap();
+        Process::identify(self.child.id()).unwrap().signal(ProcessSignal::Terminate).unwrap();
     }
 
     /// Waits until it has ended.

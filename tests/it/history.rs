@@ -5,10 +5,10 @@ use std::process::Output;
 
 use futures::StreamExt as _;
 use futures::stream;
-use regent_core::authz::{Principal, Verb};
-use regent_core::command::{ClusterCommand, Command, Entry};
+use regent_core::authz::{Permission, Principal};
+use regent_core::command::{ClusterCommand, CommandEntry, StateCommand};
 use regent_core::limits::AUDIT_WINDOW;
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 use regent_core::state::version::FEATURE_LEVEL;
 use regent_core::time::WallMs;
 use regent_rpc::client::Client;
@@ -31,14 +31,14 @@ async fn add_records(admin: &Client, count: usize) {
 
 /// Fills the window of a backup that is a bare snapshot. That is much faster than calls to a node.
 fn fill_the_window(backup: &Path) {
-    let mut state = State::decode_snapshot(&std::fs::read(backup).unwrap()).unwrap();
-    let act = Command::Cluster(ClusterCommand::RecordAct {
-        verb: Verb::MembersWrite,
+    let mut state = ReplicatedState::decode_snapshot(&std::fs::read(backup).unwrap()).unwrap();
+    let act = StateCommand::Cluster(ClusterCommand::RecordAct {
+        verb: Permission::MembersWrite,
         resource: "cluster".into(),
         outcome: "done".into(),
         reason: "a test".into(),
     });
-    let entry = Entry::new(WallMs(1), Principal::cluster(), None, &act).encode();
+    let entry = CommandEntry::new(WallMs(1), Principal::cluster(), None, &act).encode();
     for _ in state.audit().head().number..AUDIT_WINDOW as u64 {
         state.apply(state.revision().next(), &entry);
     }

@@ -3,16 +3,21 @@
 use std::path::Path;
 use std::process::Command;
 
-use regent_lab::layout::Pair;
+use regent_lab::layout::IdentityFiles;
 
 use crate::cluster::{Cluster, REGENT, until};
 use crate::own::{Own, edit, said};
 
 /// One question to a node's HTTP port with another TLS stack than ours.
-pub fn ask(address: &str, ca: &Path, pair: Option<&Pair>, paths: &[&str]) -> serde_json::Value {
+pub fn ask(
+    address: &str,
+    ca: &Path,
+    pair: Option<&IdentityFiles>,
+    paths: &[&str],
+) -> serde_json::Value {
     let root = env!("CARGO_MANIFEST_DIR");
     let python = format!("{root}/target/tools/venv/bin/python");
-    let none = Pair { cert: "-".into(), key: "-".into() };
+    let none = IdentityFiles { cert: "-".into(), key: "-".into() };
     let pair = pair.unwrap_or(&none);
     let out = Command::new(&python)
         .arg(format!("{root}/tests/it/python/https.py"))
@@ -64,7 +69,7 @@ async fn health_and_metrics_answer_whom_the_trust_domain_knows_and_nobody_else()
     let dir = other.to_str().unwrap();
     run(&["pki", "init", "--dir", dir, "--trust-domain", "other.example"]);
     run(&["pki", "issue", "admin", "eve", "--dir", dir]);
-    let eve = Pair { cert: other.join("admin-eve.crt"), key: other.join("admin-eve.key") };
+    let eve = IdentityFiles { cert: other.join("admin-eve.crt"), key: other.join("admin-eve.key") };
     let stranger = ask(&address, &certificates.ca, Some(&eve), &["/livez"]);
     assert!(stranger["refused"].is_string(), "answered a stranger: {stranger}");
 }

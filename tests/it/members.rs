@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 use regent_lab::{Connections, LabNode};
 use regent_rpc::pb::v1::ResolveRequest;
 use regent_rpc::pb::v1::routing_service_client::RoutingServiceClient;
@@ -20,7 +20,7 @@ fn text(out: &std::process::Output) -> String {
 /// Adds a node as its operator would: an id from the cluster, a certificate for it, a configuration
 /// that joins. Not started yet.
 pub fn add(cluster: &mut Cluster) -> u64 {
-    let ports = regent_lab::ports::free(2).unwrap();
+    let ports = regent_lab::ports::find_free(2).unwrap();
     let (grpc, http) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
     let told = ["--address", &grpc, "--http-address", &http, "--zone", "d"];
     let added = cluster.json(&[&["members", "add"], &told[..]].concat());
@@ -54,7 +54,7 @@ pub fn add(cluster: &mut Cluster) -> u64 {
         .unwrap();
     assert!(out.status.success(), "{}", text(&out));
     std::fs::create_dir_all(&node.data_dir).unwrap();
-    let whole = regent_lab::config::text(&cluster.lab, &node).unwrap();
+    let whole = regent_lab::config::render(&cluster.lab, &node).unwrap();
     let (own, _) = whole.split_once("[[initial_members]]").unwrap();
     std::fs::write(&node.config, format!("join = true\n{own}")).unwrap();
     cluster.lab.nodes.push(node);
@@ -80,9 +80,9 @@ async fn remove(cluster: &mut Cluster, id: u64) {
     .await;
     let log = said(cluster.lab.node(id).unwrap());
     assert!(log.contains("was removed from the cluster"), "{log}");
-    cluster.signal(id, Fault::Terminate);
+    cluster.signal(id, ProcessSignal::Terminate);
     let process = cluster.lab.node(id).unwrap().process.clone().unwrap();
-    assert!(process.wait_gone(PATIENCE).await, "a removed node does not stop");
+    assert!(process.wait_for_exit(PATIENCE).await, "a removed node does not stop");
     cluster.lab.nodes.retain(|node| node.id != id);
 }
 
@@ -100,7 +100,7 @@ async fn members_come_and_go_under_load_and_nothing_acknowledged_is_lost() {
     let _own = Own::instead(&mut cluster, id);
     until("the new node to be a learner", async || member(&cluster, id).is_some()).await;
     // While it is frozen it falls behind, and must not be given a vote.
-    cluster.signal(id, Fault::Freeze);
+    cluster.signal(id, ProcessSignal::Freeze);
     writers.progress(1_000).await;
     until("the new node to fall behind", async || {
         member(&cluster, id).is_some_and(|it| it["behind"].as_u64() > Some(1_000))
@@ -110,7 +110,7 @@ async fn members_come_and_go_under_load_and_nothing_acknowledged_is_lost() {
     assert_eq!(behind.status.code(), Some(1), "{}", text(&behind));
     let why = text(&behind);
     assert!(why.contains("does not answer") || why.contains("entries behind"), "{why}");
-    cluster.signal(id, Fault::Thaw);
+    cluster.signal(id, ProcessSignal::Thaw);
     until("the new node to be promoted", async || {
         cluster.verb(&["members", "make-voter", &new]).status.success()
     })
@@ -174,7 +174,7 @@ async fn a_change_that_loses_the_survival_goal_is_refused_and_a_replacement_keep
 async fn a_new_node_sends_routers_elsewhere_until_it_has_caught_up() {
     let mut cluster = Cluster::up("newcomer", 1).await;
     let id = add(&mut cluster);
-    cluster.signal(1, Fault::Freeze);
+    cluster.signal(1, ProcessSignal::Freeze);
     let _own = Own::instead(&mut cluster, id);
     let routing = RoutingServiceClient::new(cluster.connections.channel(id).unwrap());
     let refusal = async || {
@@ -184,7 +184,7 @@ async fn a_new_node_sends_routers_elsewhere_until_it_has_caught_up() {
     until("an answer of the new node", async || cluster.connections.status(id).await.is_some())
         .await;
     assert!(refusal().await.message().contains("has not caught up"));
-    cluster.signal(1, Fault::Thaw);
+    cluster.signal(1, ProcessSignal::Thaw);
     until("the word that there is no such service", async || {
         refusal().await.code() == Code::NotFound
     })

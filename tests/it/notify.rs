@@ -72,12 +72,12 @@ async fn the_loss_of_a_zone_is_one_message_and_a_refused_message_does_not_block_
         cluster.verb(&["status", "--check"]).status.code() < Some(2)
     })
     .await;
-    assert!(services.iter().all(|it| it[0].0.leads()));
+    assert!(services.iter().all(|it| it[0].0.is_writable()));
 
     inbox.judge(|it| if it["data"]["title"].to_string().contains("zone a") { 400 } else { 200 });
     for (primary, task, shared) in services.iter().map(|it| &it[0]) {
         task.abort();
-        shared.lose(&primary.name);
+        shared.mark_killed(&primary.name);
     }
     until("three attempts", async || inbox.attempts().len() >= 3).await;
     let (told, status) = (inbox.attempts().remove(0).json, cluster.json(&["notify", "status"]));

@@ -1,6 +1,6 @@
 //! A node whose disk went back in time gets no vote (protocol.md B).
 
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 
 use crate::cluster::{Cluster, PATIENCE, copy_dir, mark, until};
 
@@ -20,9 +20,9 @@ async fn a_node_brought_back_from_an_old_disk_image_is_quarantined() {
     cluster.restart(victim);
     cluster.ready().await;
     mark(&admin, "mark/2").await.unwrap();
-    cluster.signal(victim, Fault::Terminate);
+    cluster.signal(victim, ProcessSignal::Terminate);
     let process = cluster.lab.node(victim).unwrap().process.clone().unwrap();
-    assert!(process.wait_gone(PATIENCE).await);
+    assert!(process.wait_for_exit(PATIENCE).await);
     // The image comes back.
     std::fs::remove_dir_all(&data).unwrap();
     std::fs::rename(&image, &data).unwrap();

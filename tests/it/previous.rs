@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use regent_core::id::NodeId;
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_core::state::version::FEATURE_LEVEL;
 use regent_lab::databases::{SERVICE, signal_agent, signal_host, start_agent};
-use regent_lab::process::{Fault, Process};
-use regent_lab::{Connections, Plan, Profile};
+use regent_lab::process::{Process, ProcessSignal};
+use regent_lab::{Connections, LabPlan, Profile};
 
 use crate::approvals::says;
 use crate::cluster::{Cluster, PATIENCE, REGENT, Scratch, until};
@@ -70,12 +70,12 @@ impl Drop for Program {
 }
 
 async fn gone(process: &Process) {
-    assert!(process.wait_gone(PATIENCE).await, "a process does not end");
+    assert!(process.wait_for_exit(PATIENCE).await, "a process does not end");
 }
 
 /// Ends a node as an upgrade does.
 async fn stop(cluster: &Cluster, id: u64) {
-    cluster.signal(id, Fault::Terminate);
+    cluster.signal(id, ProcessSignal::Terminate);
     gone(cluster.lab.node(id).unwrap().process.as_ref().unwrap()).await;
 }
 
@@ -125,12 +125,12 @@ fn count(log: &str, wordings: [&str; 2]) -> usize {
 
 async fn three_nodes(what: &str, program: &Program) -> Cluster {
     let scratch = Scratch::new(what);
-    let plan = Plan {
+    let plan = LabPlan {
         dir: scratch.path().join("lab"),
         binary: program.path.clone(),
         nodes: 3,
         profile: Profile::Lan,
-        ..Plan::default()
+        ..LabPlan::default()
     };
     let (lab, _) = regent_lab::up(&plan).await.unwrap_or_else(|error| panic!("lab up: {error}"));
     let connections = Connections::new(&lab, &lab.certificates().admin).unwrap();
@@ -268,7 +268,7 @@ async fn assert_same_level(cluster: &Cluster) {
 /// Kills an agent and starts another one, from what is installed now; PostgreSQL runs on.
 pub async fn replace_agent(rig: &mut Rig, at: usize) {
     let instance = &rig.instances()[at];
-    assert!(signal_agent(instance, Fault::Kill).unwrap());
+    assert!(signal_agent(instance, ProcessSignal::Kill).unwrap());
     gone(instance.process.as_ref().unwrap()).await;
     start_agent(&mut rig.cluster.lab, at).unwrap();
 }
@@ -290,7 +290,8 @@ async fn adopt(rig: &mut Rig, load: &Load, primary: usize) {
 /// D18: both standbys are in the sync set, each under a name with a tag.
 async fn has_tags(rig: &Rig, primary: usize) {
     until("the names of the streams", async || {
-        let (streams, names) = rig.access.replication(primary, PATIENCE).await.unwrap_or_default();
+        let (streams, names) =
+            rig.access.replication_status(primary, PATIENCE).await.unwrap_or_default();
         (streams, names.matches(',').count(), names.matches(':').count()) == (2, 1, 2)
     })
     .await;
@@ -314,7 +315,7 @@ async fn switch_over(rig: &Rig, load: &Load, to: usize) {
 #[cfg_attr(feature = "previous", tokio::test(flavor = "multi_thread"))]
 async fn agents_fencers_and_nodes_of_two_releases_keep_a_database_through_an_upgrade() {
     let program = Program::previous("previous-agents");
-    let mut rig = Rig::up_from("previous-agents", &program.path, Mode::Quorum).await;
+    let mut rig = Rig::up_from("previous-agents", &program.path, ReplicationMode::Quorum).await;
     let first = rig.redundant().await;
     let (second, third) = ((first + 1) % 3, (first + 2) % 3);
     let load = Load::start(&rig).await;
@@ -356,7 +357,7 @@ async fn agents_fencers_and_nodes_of_two_releases_keep_a_database_through_an_upg
 #[cfg_attr(feature = "previous", tokio::test(flavor = "multi_thread"))]
 async fn a_silent_primary_is_replaced_while_agents_of_two_releases_rest() {
     let program = Program::previous("previous-rest");
-    let mut rig = Rig::up_from("previous-rest", &program.path, Mode::Quorum).await;
+    let mut rig = Rig::up_from("previous-rest", &program.path, ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
     program.install_new();
@@ -377,7 +378,7 @@ async fn a_silent_primary_is_replaced_while_agents_of_two_releases_rest() {
     for _ in 0..2 {
         rig.resting().await;
         let fault = Instant::now();
-        signal_host(&rig.cluster.lab, &rig.instances()[primary], Fault::Freeze).unwrap();
+        signal_host(&rig.cluster.lab, &rig.instances()[primary], ProcessSignal::Freeze).unwrap();
         primary = load.resumed(fault, Some(primary)).await.host;
         assert_eq!(rig.heal().await, primary);
         load.progress(50).await;
@@ -389,7 +390,8 @@ async fn a_silent_primary_is_replaced_while_agents_of_two_releases_rest() {
 async fn a_restore_and_its_first_yes_stay_open_while_the_level_rises() {
     let program = Program::previous("previous-restore");
     let mut site =
-        Site::up_from("previous-restore", &program.path, Mode::Quorum, |text, _| text).await;
+        Site::up_from("previous-restore", &program.path, ReplicationMode::Quorum, |text, _| text)
+            .await;
     let load = Load::start(&site.rig).await;
     // A new start of an agent aborts a cutover, so the agents go first.
     program.install_new();
@@ -443,7 +445,8 @@ async fn the_archive_of_a_restore_behind_a_switchover_gives_the_right_rows() {
     const ROWS: &str = "SELECT string_agg(n::text, '' ORDER BY n) FROM t";
     let program = Program::previous("previous-archive");
     let mut site =
-        Site::up_from("previous-archive", &program.path, Mode::Quorum, |text, _| text).await;
+        Site::up_from("previous-archive", &program.path, ReplicationMode::Quorum, |text, _| text)
+            .await;
     let write = async |site: &Site, n: u32| {
         let at = site.rig.redundant().await;
         site.sql(at, "SELECT pg_sleep(1)").await;
@@ -487,7 +490,7 @@ async fn the_archive_of_a_restore_behind_a_switchover_gives_the_right_rows() {
 #[cfg_attr(feature = "previous", tokio::test(flavor = "multi_thread"))]
 async fn an_instance_goes_back_to_the_old_agent_by_a_new_copy() {
     let program = Program::previous("back-agents");
-    let mut rig = Rig::up_from("back-agents", &program.path, Mode::Quorum).await;
+    let mut rig = Rig::up_from("back-agents", &program.path, ReplicationMode::Quorum).await;
     let first = rig.redundant().await;
     let second = (first + 1) % 3;
     let load = Load::start(&rig).await;

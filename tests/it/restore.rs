@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output};
 
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use regent_core::id::Epoch;
 use regent_rpc::client::{CampaignOptions, Client, Session, SessionOptions};
 use regent_rpc::pb::v1;
@@ -60,16 +60,16 @@ pub async fn start(cluster: &Cluster, config: &Path, endpoint: String) -> Alone 
 
 /// A configuration for a node the old cluster never knew: other id, ports, data, certificate.
 pub fn new_config(cluster: &Cluster, id: u64) -> (PathBuf, String) {
-    config_at(cluster, id, &regent_lab::ports::free(2).unwrap())
+    config_at(cluster, id, &regent_lab::ports::find_free(2).unwrap())
 }
 
 /// The same with these ports, for gRPC and HTTP.
 pub fn config_at(cluster: &Cluster, id: u64, ports: &[u16]) -> (PathBuf, String) {
     let pki = cluster.lab.pki_dir();
     let names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
-    let request = regent_rpc::pki::Request {
+    let request = regent_rpc::pki::CertificateRequest {
         names,
-        ..regent_rpc::pki::Request::new(Role::Node, id.to_string())
+        ..regent_rpc::pki::CertificateRequest::new(AccessRole::Node, id.to_string())
     };
     regent_rpc::pki::issue(&pki, &request).unwrap();
     let endpoint = format!("127.0.0.1:{}", ports[0]);

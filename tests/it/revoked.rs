@@ -53,7 +53,7 @@ async fn a_revoked_identity_loses_its_open_watch_and_gets_no_new_connection() {
     change(async || bad_watch.message().await, "mark/before").await.unwrap();
     change(async || good_watch.message().await, "mark/before").await.unwrap();
 
-    let list = cluster.lab.revoked();
+    let list = cluster.lab.revocation_list_path();
     let line =
         format!("spiffe://{}/client/lab   # the laptop was stolen\n", cluster.lab.trust_domain);
     std::fs::write(list, line).unwrap();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use regent_core::command::Expect;
 use regent_core::id::Locality;
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 use regent_rpc::client::{CampaignOptions, Seen, Session, SessionOptions};
 use regent_rpc::convert::common::{Freshness, From};
 use regent_rpc::convert::election::ObserveScope;
@@ -45,8 +45,8 @@ async fn a_node_that_stops_in_order_records_its_last_refusals() {
             .await
             .expect_err("a client must not set preferences");
         assert!(refused.to_string().contains("elections.write"), "{refused}");
-        cluster.signal(id, Fault::Terminate);
-        assert!(node.process.as_ref().unwrap().wait_gone(PATIENCE).await);
+        cluster.signal(id, ProcessSignal::Terminate);
+        assert!(node.process.as_ref().unwrap().wait_for_exit(PATIENCE).await);
         cluster.restart(id);
         cluster.ready().await;
         until(&name, async || {

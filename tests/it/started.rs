@@ -5,8 +5,8 @@ use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use regent_core::spec::Mode;
-use regent_lab::databases::make_first_data;
+use regent_core::spec::ReplicationMode;
+use regent_lab::databases::init_first_primaries;
 
 use crate::cluster::{Cluster, PATIENCE, REGENT};
 use crate::database::rig::Rig;
@@ -40,14 +40,14 @@ fn is_ready_only_with_its_port(verb: &str, config: &Path, address: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_and_an_agent_are_ready_once_they_listen_and_need_no_other_host_for_it() {
-    let (rig, _) = Rig::laid_out("notify", Mode::Quorum).await;
-    make_first_data(&rig.cluster.lab, &|_| {}).await.unwrap();
+    let (rig, _) = Rig::laid_out("notify", ReplicationMode::Quorum).await;
+    init_first_primaries(&rig.cluster.lab, &|_| {}).await.unwrap();
     for id in 1..=3 {
         rig.cluster.kill(id).await;
     }
     let (node, instance) = (rig.cluster.lab.node(1).unwrap(), &rig.instances()[0]);
     is_ready_only_with_its_port("server", &node.config, &node.grpc);
-    is_ready_only_with_its_port("agent", &instance.config(), &instance.http);
+    is_ready_only_with_its_port("agent", &instance.config_file(), &instance.http);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,6 +1,6 @@
 //! S10 and liveness: what was acknowledged is there after any minority died.
 
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 
 use crate::cluster::Cluster;
 use crate::writers::{Writers, assert_all_there, assert_same_state};
@@ -49,11 +49,11 @@ async fn a_frozen_leader_does_not_stop_the_others_and_follows_when_thawed() {
     let writers = Writers::start(&cluster, 2);
     writers.progress(20).await;
     let frozen = cluster.leader().await;
-    cluster.signal(frozen, Fault::Freeze);
+    cluster.signal(frozen, ProcessSignal::Freeze);
     writers.progress(50).await;
     let next = cluster.leader().await;
     assert_ne!(next, frozen);
-    cluster.signal(frozen, Fault::Thaw);
+    cluster.signal(frozen, ProcessSignal::Thaw);
     let view = cluster.ready().await;
     assert_ne!(view.leader, 0);
     let acknowledged = writers.finish().await;

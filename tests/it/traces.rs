@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use prost::Message;
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 use tokio::net::TcpListener;
 use tonic::codegen::tokio_stream::wrappers::TcpListenerStream;
 use tonic::codegen::{Body, BoxFuture, Context, Poll, Service, StdError, http};
@@ -145,5 +145,5 @@ async fn a_call_arrives_at_the_collector_as_a_span_with_its_method_and_node() {
     // When a collector goes away, no node ends with it.
     serving.abort();
     cluster.json(&["members", "list"]);
-    cluster.signal(1, Fault::Terminate);
+    cluster.signal(1, ProcessSignal::Terminate);
 }

@@ -198,16 +198,16 @@ fn run_agents(args: &Args) -> ExitCode {
 
 fn run_databases(args: &Args) -> ExitCode {
     use regent_core::mutant::Mutant;
-    use regent_core::spec::Mode;
-    let mutant = args.mutant.as_deref().map(|name| (name, Mutant::named(name)));
+    use regent_core::spec::ReplicationMode;
+    let mutant = args.mutant.as_deref().map(|name| (name, Mutant::from_name(name)));
     if let Some((name, None)) = mutant {
         eprintln!("{name:?} is not one of {}", Mutant::ALL.map(|(_, name)| name).join(", "));
         return ExitCode::from(2);
     }
     let mode = match args.mode.as_deref() {
         None => None,
-        Some("lease") => Some(Mode::Lease),
-        Some("quorum") => Some(Mode::Quorum),
+        Some("lease") => Some(ReplicationMode::Lease),
+        Some("quorum") => Some(ReplicationMode::Quorum),
         Some(other) => {
             eprintln!("{other:?} is not one of lease, quorum");
             return ExitCode::from(2);

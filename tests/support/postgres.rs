@@ -64,7 +64,10 @@ pub struct Leftovers(Mutex<Vec<Segments>>);
 impl Leftovers {
     /// Notes the shared memory of a postmaster that runs.
     pub fn note(&self, postmaster: u32) {
-        self.0.lock().expect("nothing panics under this lock").extend(Segments::of(postmaster));
+        self.0
+            .lock()
+            .expect("nothing panics under this lock")
+            .extend(Segments::of_postmaster(postmaster));
     }
 }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use regent_lab::process::Fault as Signal;
+use regent_lab::process::ProcessSignal as Signal;
 use regent_report::life::{Condition, Layout};
 use regent_rpc::tls::WATCH_INTERVAL;
 
@@ -103,7 +103,7 @@ pub fn stop_agents(world: &mut World, pick: u64) -> Done {
     let mut machines = world.running();
     machines.retain(|name| !keeps_deadline || *name != primary);
     if pick % 2 == 1 && !keeps_deadline {
-        machines.extend(world.stage.lab().nodes.iter().map(|node| node.machine()));
+        machines.extend(world.stage.lab().nodes.iter().map(|node| node.machine_name()));
         machines.retain(|machine| !world.off.contains(machine));
     }
     for machine in &machines {
@@ -133,7 +133,7 @@ pub fn upgrade_regent(world: &mut World, _: u64) -> Done {
     let mut instances: Vec<_> =
         world.stage.databases().instances.into_iter().map(|one| one.id).collect();
     instances.sort_by_key(|name| *name == primary);
-    for machine in world.stage.lab().nodes.iter().map(|node| node.machine()).chain(instances) {
+    for machine in world.stage.lab().nodes.iter().map(|node| node.machine_name()).chain(instances) {
         world.stage.machine(&machine).install(Some(&world.stage.binary))?;
         restart_unit(world, &machine)?;
     }
@@ -150,7 +150,7 @@ fn serves_its_file(world: &World, name: &str) -> Result<bool> {
     client.args(["3", "openssl", "s_client", "-starttls", "postgres", "-connect"]);
     let shown =
         client.arg(format!("{}:{}", instance.host, instance.port)).stdin(Stdio::null()).output()?;
-    let file = fs::read_to_string(instance.server("crt"))?;
+    let file = fs::read_to_string(instance.server_tls_file("crt"))?;
     let first = file.split("-----END").next().doing("read a certificate")?;
     Ok(String::from_utf8_lossy(&shown.stdout).contains(first.trim()))
 }
@@ -170,7 +170,7 @@ fn hand_out(world: &World) -> Result {
 }
 
 pub fn new_certificates(world: &mut World, _: u64) -> Done {
-    let nodes = world.stage.lab().nodes.into_iter().map(|node| node.machine());
+    let nodes = world.stage.lab().nodes.into_iter().map(|node| node.machine_name());
     nodes.chain(world.members.clone()).try_for_each(|machine| world.issue(&machine))?;
     hand_out(world)?;
     all_serve_their_files(world)
@@ -182,7 +182,7 @@ pub fn wrong_key(world: &mut World, pick: u64) -> Done {
     let (name, pki) = (&instance.id, world.stage.lab().pki_dir());
     world.issue(name)?;
     let certificate = pki.join(format!("agent-{}+{name}.crt", world.service));
-    world.put(&instance, &certificate, &instance.server("crt"))?;
+    world.put(&instance, &certificate, &instance.server_tls_file("crt"))?;
     let shown = is_shown(world, "certificate_not_loaded");
     world.hand_out(name)?;
     shown?;

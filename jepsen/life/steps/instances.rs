@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use regent_lab::process::Fault as Signal;
+use regent_lab::process::ProcessSignal as Signal;
 
 use crate::error::Doing as _;
 use crate::life::world::{Done, Stop, World};
@@ -143,7 +143,7 @@ pub fn release_and_adopt(world: &mut World, _: u64) -> Done {
     for name in order.iter().rev() {
         let agent = world.stage.first_process(name).doing("find an agent")?;
         agent.signal(Signal::Terminate)?;
-        world.stage.runtime.block_on(agent.wait_gone(Duration::from_secs(5)));
+        world.stage.runtime.block_on(agent.wait_for_exit(Duration::from_secs(5)));
     }
     let release = |world: &mut World| {
         order.iter().try_for_each(|it| {

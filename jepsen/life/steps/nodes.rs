@@ -18,7 +18,7 @@ fn running(world: &World) -> Vec<LabNode> {
         .lab()
         .nodes
         .into_iter()
-        .filter(|node| !world.off.contains(&node.machine()))
+        .filter(|node| !world.off.contains(&node.machine_name()))
         .collect()
 }
 
@@ -43,8 +43,8 @@ fn join(world: &mut World, node: &LabNode) -> Done {
     let addresses = format!("--address {} --http-address {}", node.grpc, node.http);
     let said = world.regent(&format!("members add {addresses} {place}"))?;
     let id: u64 = said.split_whitespace().nth(1).doing("read the new id")?.parse()?;
-    become_new(world.stage, &node.machine(), id)?;
-    world.power_on(&node.machine())?;
+    become_new(world.stage, &node.machine_name(), id)?;
+    world.power_on(&node.machine_name())?;
     let line = format!("members make-voter {id}");
     world.insist(&line)?;
     world.effect("the new node votes", |world| voters(world).contains(&id))
@@ -53,7 +53,7 @@ fn join(world: &mut World, node: &LabNode) -> Done {
 pub fn replace(world: &mut World, pick: u64) -> Done {
     let node = choose(&running(world), pick).doing("find a node")?;
     world.regent(&format!("members remove {}", node.id))?;
-    world.power_off(&node.machine())?;
+    world.power_off(&node.machine_name())?;
     world.effect("the node is no voter", |world| voters(world).len() == 2)?;
     join(world, &node)
 }
@@ -61,12 +61,12 @@ pub fn replace(world: &mut World, pick: u64) -> Done {
 /// An acknowledged record of a node's Raft log is damaged. The node must not start, and is replaced.
 pub fn damage(world: &mut World, pick: u64) -> Done {
     let node = choose(&running(world), pick).doing("find a node")?;
-    world.power_off(&node.machine())?;
+    world.power_off(&node.machine_name())?;
     let oldest =
         find(&node.data_dir, "wal-0").into_iter().min().doing("find a segment of the log")?;
     overwrite(&oldest, IN_THE_FIRST_RECORDS)?;
-    let said =
-        world.run(Some(&node.machine()), &format!("server --config {}", node.config.display()))?;
+    let said = world
+        .run(Some(&node.machine_name()), &format!("server --config {}", node.config.display()))?;
     if said.code == 0 || !said.text.contains("corrupt") {
         return Err(Stop::Wrong("effect", "a node has not named its damaged log".into()));
     }
@@ -82,12 +82,12 @@ fn begin_anew(
 ) -> Done {
     let mut nodes = world.stage.lab().nodes;
     nodes.rotate_left(pick as usize % 3);
-    nodes.iter().try_for_each(|node| world.power_off(&node.machine()))?;
+    nodes.iter().try_for_each(|node| world.power_off(&node.machine_name()))?;
     let options =
         format!("--config {} --hold-grants {}ms --yes", nodes[0].config.display(), TTL_MS + 1_000);
     begin(world, &nodes[0], &options)?;
     world.kept_ms = None;
-    world.power_on(&nodes[0].machine())?;
+    world.power_on(&nodes[0].machine_name())?;
     world.eventually("the first node leads", |world| voters(world).len() == 1)?;
     nodes[1..].iter().try_for_each(|node| join(world, node))
 }
@@ -96,16 +96,16 @@ pub fn restore(world: &mut World, pick: u64) -> Done {
     world.regent("backup-state -f nodes.backup --overwrite")?;
     begin_anew(world, pick, |world, node, options| {
         let id = world.stage.lab().nodes.iter().map(|node| node.id).max().unwrap_or(0) + ABOVE_ALL;
-        become_new(world.stage, &node.machine(), id)?;
+        become_new(world.stage, &node.machine_name(), id)?;
         world
-            .on_host(&node.machine(), &format!("restore-state --from nodes.backup {options}"))
+            .on_host(&node.machine_name(), &format!("restore-state --from nodes.backup {options}"))
             .map(drop)
     })
 }
 
 pub fn recover_quorum(world: &mut World, pick: u64) -> Done {
     begin_anew(world, pick, |world, node, options| {
-        world.on_host(&node.machine(), &format!("recover-quorum {options}")).map(drop)
+        world.on_host(&node.machine_name(), &format!("recover-quorum {options}")).map(drop)
     })
 }
 

@@ -49,7 +49,7 @@ pub fn lose_nodes(world: &mut World, _: u64) -> Done {
         if world.shape.lease {
             promised(world, "hold")?;
         }
-        let nodes = Vec::from_iter(world.stage.lab().nodes.iter().map(|node| node.machine()));
+        let nodes = Vec::from_iter(world.stage.lab().nodes.iter().map(|node| node.machine_name()));
         nodes.iter().try_for_each(|node| world.power_off(node))?;
         world.pass(Duration::from_millis(2 * TTL_MS))?;
         nodes.iter().try_for_each(|node| world.power_on(node))?;

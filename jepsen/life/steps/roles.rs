@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use regent_lab::process::Fault as Signal;
+use regent_lab::process::ProcessSignal as Signal;
 use regent_report::life::Layout;
 
 use crate::life::world::{Done, Stop, World, each};
@@ -107,7 +107,7 @@ pub fn lose_region(world: &mut World, _: u64) -> Done {
     let nodes = world.stage.lab().nodes.into_iter().filter(|node| node.region == region);
     let mut lost = world.running();
     lost.retain(|name| world.instance(name).is_ok_and(|it| it.region == region));
-    lost.extend(nodes.map(|node| node.machine()));
+    lost.extend(nodes.map(|node| node.machine_name()));
     world.current.answers = true;
     lost.iter().try_for_each(|machine| world.power_off(machine))?;
     let lost_ms = unix_ms();

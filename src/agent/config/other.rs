@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use regent_core::spec::Engine;
-use regent_rpc::path::normal;
+use regent_core::spec::EngineKind;
+use regent_rpc::path::normalize;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::config::{AgentConfig, ConfigError, Host};
+use crate::config::{AgentConfig, AgentConfigError, HostConfig};
 use crate::pod_fencer::FencerMode;
 
-pub(super) const ONE_ENGINE: &str =
+pub(super) const ONE_ENGINE_HINT: &str =
     "keep only one of the tables [postgres], [driver] and [program]";
 
 /// A configuration with a table `driver` or `program`.
-pub type OtherConfig = AgentConfig<Option<IgnoredAny>>;
+pub type NonPostgresConfig = AgentConfig<Option<IgnoredAny>>;
 
 /// The configuration of an agent of any engine.
 #[derive(Clone, Debug)]
@@ -23,7 +23,7 @@ pub enum AgentFile {
     /// With the table `postgres`.
     Postgres(Box<AgentConfig>),
     /// With another one.
-    Other(Box<OtherConfig>),
+    Other(Box<NonPostgresConfig>),
 }
 
 /// A database behind a driver (docs/drivers.md).
@@ -93,26 +93,30 @@ impl AgentFile {
     ///
     /// # Errors
     /// [`ConfigError`] names the field and the fix.
-    pub fn read(path: &Path) -> Result<Self, ConfigError> {
-        let mut config = OtherConfig::read_common(path)?;
+    pub fn read(path: &Path) -> Result<Self, AgentConfigError> {
+        let mut config = NonPostgresConfig::read_common(path)?;
         let base = path.parent().unwrap_or(Path::new("."));
         match (&mut config.driver, &mut config.program, config.postgres) {
             (.., Some(_)) | (None, None, _) => return AgentConfig::read(path).map(Self::from),
             (Some(_), Some(_), _) => {
-                return wrong("driver", "the file configures two database engines", ONE_ENGINE);
+                return invalid_value(
+                    "driver",
+                    "the file configures two database engines",
+                    ONE_ENGINE_HINT,
+                );
             }
             (Some(driver), ..) => driver.resolve(base)?,
             (_, Some(program), _) => program.resolve(base)?,
         }
         if config.backup.is_some() {
-            return wrong(
+            return invalid_value(
                 "backup",
                 "backups are supported only for PostgreSQL",
                 "remove the [backup] table",
             );
         }
         if config.fencer == FencerMode::Container {
-            return wrong(
+            return invalid_value(
                 "fencer",
                 "only PostgreSQL runs in a fencer's container",
                 "remove this setting",
@@ -123,30 +127,34 @@ impl AgentFile {
     }
 }
 
-fn wrong<T>(field: &'static str, problem: &str, fix: &'static str) -> Result<T, ConfigError> {
-    Err(ConfigError::Value { field, problem: problem.to_owned(), fix })
+fn invalid_value<T>(
+    field: &'static str,
+    problem: &str,
+    fix: &'static str,
+) -> Result<T, AgentConfigError> {
+    Err(AgentConfigError::Value { field, problem: problem.to_owned(), fix })
 }
 
 /// A name without a slash is left to `PATH`.
 fn resolve_command(base: &Path, command: &mut [String]) {
     if let Some(program) = command.first_mut().filter(|it| it.contains('/')) {
-        *program = normal(base, Path::new(program)).display().to_string();
+        *program = normalize(base, Path::new(program)).display().to_string();
     }
 }
 
 impl DriverConfig {
-    fn resolve(&mut self, base: &Path) -> Result<(), ConfigError> {
-        self.data_dir = normal(base, &self.data_dir);
+    fn resolve(&mut self, base: &Path) -> Result<(), AgentConfigError> {
+        self.data_dir = normalize(base, &self.data_dir);
         resolve_command(base, &mut self.command);
         if self.command.is_empty() {
-            return wrong(
+            return invalid_value(
                 "driver.command",
                 "the command is empty",
                 "specify the driver and its arguments",
             );
         }
         if self.port == 0 {
-            return wrong(
+            return invalid_value(
                 "driver.port",
                 "0 is not a valid port",
                 "use the port of this instance's address in the declaration",
@@ -161,40 +169,40 @@ impl ProgramConfig {
         self.log.clone().unwrap_or_else(|| self.dir.join("program.log"))
     }
 
-    fn resolve(&mut self, base: &Path) -> Result<(), ConfigError> {
-        self.log.iter_mut().chain([&mut self.dir]).for_each(|it| *it = normal(base, it));
+    fn resolve(&mut self, base: &Path) -> Result<(), AgentConfigError> {
+        self.log.iter_mut().chain([&mut self.dir]).for_each(|it| *it = normalize(base, it));
         resolve_command(base, &mut self.command);
         resolve_command(base, &mut self.check);
         if self.command.is_empty() {
-            return wrong(
+            return invalid_value(
                 "program.command",
                 "the command is missing",
                 "specify the program and its arguments",
             );
         }
         if !(50..=600_000).contains(&self.check_interval_ms) {
-            return wrong(
+            return invalid_value(
                 "program.check_interval_ms",
                 "the value is out of range",
                 "use 50 to 600000",
             );
         }
         if self.check_failures == 0 {
-            return wrong("program.check_failures", "it must not be 0", "3 is typical");
+            return invalid_value("program.check_failures", "it must not be 0", "3 is typical");
         }
         Ok(())
     }
 }
 
-impl OtherConfig {
-    pub(crate) fn host(&self) -> Host {
+impl NonPostgresConfig {
+    pub(crate) fn host(&self) -> HostConfig {
         match &self.driver {
-            Some(it) => self.host_of(Engine::Driver, &it.data_dir, it.run_as.as_ref()),
+            Some(it) => self.to_host_config(EngineKind::Driver, &it.data_dir, it.run_as.as_ref()),
             None => {
                 // Two programs may share their working directory, so the name stands for the data.
                 let name = Path::new(self.service.as_str()).join(self.instance.as_str());
-                self.host_of(
-                    Engine::Exec,
+                self.to_host_config(
+                    EngineKind::Exec,
                     &name,
                     self.program.as_ref().and_then(|it| it.run_as.as_ref()),
                 )

@@ -7,7 +7,11 @@ use serde::Deserialize;
 /// The start command of the fencer has room for so many bytes of named variables.
 const MAX_VARIABLES_BYTES: usize = 8 << 10;
 
-pub(super) fn variables<'de, D: serde::Deserializer<'de>, T: FromIterator<(String, String)>>(
+pub(super) fn deserialize_variables<
+    'de,
+    D: serde::Deserializer<'de>,
+    T: FromIterator<(String, String)>,
+>(
     from: D,
 ) -> Result<T, D::Error> {
     let all = BTreeMap::<String, String>::deserialize(from)?;

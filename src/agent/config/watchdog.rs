@@ -2,12 +2,13 @@
 
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 
-use super::{ConfigError, Watchdog};
+use super::{AgentConfigError, WatchdogConfig};
 
-impl Watchdog {
+impl WatchdogConfig {
     /// Whether it can be fed, and resets when it is meant to. It is not opened: that would start it.
-    pub(super) fn check(&self) -> Result<(), ConfigError> {
-        let value = |field, problem: String, fix| Err(ConfigError::Value { field, problem, fix });
+    pub(super) fn check(&self) -> Result<(), AgentConfigError> {
+        let value =
+            |field, problem: String, fix| Err(AgentConfigError::Value { field, problem, fix });
         let (device, timeout_ms) = (&self.device, self.timeout_ms);
         if !(1_000..=60_000).contains(&timeout_ms) || timeout_ms % 1_000 != 0 {
             let problem = format!("{timeout_ms} ms is not a valid watchdog timeout");
@@ -37,7 +38,7 @@ impl Watchdog {
                 "give the agent's user write access, for example with a udev rule",
             );
         }
-        match Self::set_ms(&kind) {
+        match Self::device_timeout_ms(&kind) {
             Some(set_ms) if set_ms != timeout_ms => {
                 let problem =
                     format!("it is {timeout_ms} ms, but the device's timeout is {set_ms} ms");
@@ -57,7 +58,7 @@ impl Watchdog {
     }
 
     /// The timeout that the device has, where the kernel says it.
-    fn set_ms(device: &std::fs::Metadata) -> Option<u64> {
+    fn device_timeout_ms(device: &std::fs::Metadata) -> Option<u64> {
         let (major, minor) = (rustix::fs::major(device.rdev()), rustix::fs::minor(device.rdev()));
         let own = format!("/sys/dev/char/{major}:{minor}/timeout");
         // The old name, of which there is one, is that of the first device.

@@ -6,68 +6,68 @@ pub(crate) mod work;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use regent_core::agent::Halt;
-use regent_core::agent::machine::Event;
+use regent_core::agent::HaltLevel;
+use regent_core::agent::machine::AgentEvent;
 use regent_core::agent::messages::Instruction;
-use regent_core::cutover::{CutoverOrder, Said, Stage};
+use regent_core::cutover::{CutoverOrder, CutoverPhase, CutoverPhaseStatus};
 use regent_core::id::Revision;
-use regent_core::role::observe::Run;
-use regent_engine::{Differences, Source};
+use regent_core::role::observe::ServerRunState;
+use regent_engine::{KnownDifferences, SourceServer};
 use tokio::sync::watch;
 
 use crate::start_error::StartError;
 
 /// What the worker needs to know.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Situation {
+pub(crate) struct CutoverInput {
     /// A node has spoken.
-    pub is_told: bool,
+    pub has_instruction: bool,
     pub order: Option<CutoverOrder>,
     /// The builder's copy, and the delayed standby.
-    pub builder: Option<Source>,
-    pub delayed: Option<Source>,
+    pub builder: Option<SourceServer>,
+    pub delayed: Option<SourceServer>,
     /// The builder's own server, unless this instance is the builder.
-    pub builders_server: Option<Source>,
+    pub builders_server: Option<SourceServer>,
     /// What verifications have found.
-    pub differences: Differences,
+    pub differences: KnownDifferences,
     /// The halt that is in force.
-    pub halted: Halt,
+    pub halted: HaltLevel,
     /// What the instance's server is, if it serves or streams.
-    pub serves_as: Option<Run>,
+    pub serves_as: Option<ServerRunState>,
 }
 
 /// What an instruction says about the findings of verifications.
-pub(crate) fn differences(told: &Instruction) -> Differences {
-    Differences {
-        are_known: told.has_differences,
-        backups_suspect_until: told.backups_suspect_until,
+pub(crate) fn differences(instruction: &Instruction) -> KnownDifferences {
+    KnownDifferences {
+        are_known: instruction.has_differences,
+        backups_suspect_until: instruction.backups_suspect_until,
     }
 }
 
 /// What the worker has to say.
 #[derive(Debug, Default)]
-pub(crate) struct Outcome {
-    pub report: Option<(Revision, Stage, Said)>,
+pub(crate) struct CutoverWorkerOutcome {
+    pub report: Option<(Revision, CutoverPhase, CutoverPhaseStatus)>,
     /// The logical upgrade whose copy needs the primary no more.
-    pub drained: Revision,
+    pub drained_upgrade: Revision,
     /// The data directory is another one than the agent has started with.
     pub has_swapped: bool,
 }
 
 /// The loop's side.
-pub(crate) struct Cutovers {
-    pub situation: watch::Sender<Situation>,
-    pub outcome: Arc<Mutex<Outcome>>,
+pub(crate) struct CutoverHandle {
+    pub input: watch::Sender<CutoverInput>,
+    pub outcome: Arc<Mutex<CutoverWorkerOutcome>>,
 }
 
-impl Cutovers {
+impl CutoverHandle {
     /// The worker's news. After a swap the agent must start again.
-    pub fn news(&self) -> Result<Event, StartError> {
+    pub fn latest_event(&self) -> Result<AgentEvent, StartError> {
         let outcome = self.outcome.lock();
         match outcome.has_swapped {
             true => Err(StartError::DataReplaced),
-            false => Ok(Event::CutoverWorked {
-                drained: outcome.drained,
+            false => Ok(AgentEvent::CutoverWorked {
+                drained: outcome.drained_upgrade,
                 report: outcome.report.clone(),
             }),
         }

@@ -4,134 +4,147 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_core::agent::SeenReceiver;
-use regent_core::agent::machine::{Glimpse, Sense};
+use regent_core::agent::WalReceiverSnapshot;
+use regent_core::agent::machine::{EnginePollResult, ProbeOutcome};
 use regent_core::role::Lsn;
 use regent_core::role::condition::ConditionKind;
-use regent_core::role::lineage::{HistoryName, Holding};
-use regent_core::role::observe::Sender;
-use regent_driver::{Driver, Observed, State};
+use regent_core::role::lineage::{DriverDataState, HistoryName};
+use regent_core::role::observe::WalSenderStatus;
+use regent_driver::{Driver, DriverObservation, ServerState};
 use regent_fencer::clock::now;
 use regent_tasks::erased;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::process::Process;
-use crate::beat::Beat;
-use crate::frame::Frame;
-use crate::report::{NoLogin, Report};
+use super::process::FencedProcess;
+use crate::report::{LoginFailure, TaskReport};
+use crate::runtime::AgentRuntime;
+use crate::ticker::Ticker;
 
-const ANSWER_WITHIN: Duration = Duration::from_millis(500);
-const TEST_EVERY: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+const TEST_WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two looks at a server that has just started: a failover may wait for it.
-const STARTING_PAUSE: Duration = Duration::from_millis(25);
-const STARTING_FOR_MS: u64 = 1_000;
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(25);
+const STARTUP_WINDOW_MS: u64 = 1_000;
 
-pub(super) fn holding(seen: &Observed) -> Holding {
+pub(super) fn data_position(seen: &DriverObservation) -> DriverDataState {
     match &seen.position {
-        Some(place) => Holding::At(HistoryName::of(&place.history), Lsn(place.end)),
-        None if seen.is_empty => Holding::Empty,
-        None => Holding::Unplaced,
+        Some(place) => DriverDataState::At(HistoryName::from_text(&place.history), Lsn(place.end)),
+        None if seen.is_empty => DriverDataState::Empty,
+        None => DriverDataState::Unplaced,
     }
 }
 
-pub(super) fn start(driver: &Driver, process: &Process, frame: &mut Frame) {
+pub(super) fn start(driver: &Driver, process: &FencedProcess, frame: &mut AgentRuntime) {
     let (serves, is_serving) = watch::channel(false);
-    let looks = Looks { driver: driver.clone(), process: process.clone(), serves };
-    frame.tasks.spawn(erased(looks.run(frame.beat.clone(), Arc::clone(&frame.look))));
-    frame.tasks.spawn(erased(test(driver.clone(), process.clone(), is_serving)));
+    let poller =
+        DriverPoller { driver: driver.clone(), process: process.clone(), is_serving: serves };
+    frame.tasks.spawn(erased(poller.run(frame.ticker.clone(), Arc::clone(&frame.poll_now))));
+    frame.tasks.spawn(erased(run_test_writes(driver.clone(), process.clone(), is_serving)));
 }
 
-async fn test(driver: Driver, process: Process, mut is_serving: watch::Receiver<bool>) {
+async fn run_test_writes(
+    driver: Driver,
+    process: FencedProcess,
+    mut is_serving: watch::Receiver<bool>,
+) {
     while is_serving.wait_for(|it| *it).await.is_ok() {
-        let (sent, result) = (now(), driver.sync(0, ANSWER_WITHIN).await);
-        process.report(Report::Canary(sent, None, result.is_ok()));
+        let (sent, result) = (now(), driver.sync(0, PROBE_TIMEOUT).await);
+        process.report(TaskReport::Canary(sent, None, result.is_ok()));
         let refusal =
-            result.err().filter(|error| error.is_answered() && process.guard.is_running());
-        process.report(Report::Condition(
+            result.err().filter(|error| error.is_driver_reply() && process.guard.is_running());
+        process.report(TaskReport::Condition(
             ConditionKind::WritesRefused,
             refusal.map(|it| format!("the test write fails: {it}")),
         ));
-        sleep(TEST_EVERY).await;
+        sleep(TEST_WRITE_INTERVAL).await;
         if !*is_serving.borrow() {
-            process.report(Report::Condition(ConditionKind::WritesRefused, None));
+            process.report(TaskReport::Condition(ConditionKind::WritesRefused, None));
         }
     }
 }
 
-struct Looks {
+struct DriverPoller {
     driver: Driver,
-    process: Process,
-    serves: watch::Sender<bool>,
+    process: FencedProcess,
+    is_serving: watch::Sender<bool>,
 }
 
-impl Looks {
-    async fn run(self, beat: Beat, look: Arc<Notify>) {
+impl DriverPoller {
+    async fn run(self, ticker: Ticker, poll_now: Arc<Notify>) {
         loop {
             // This is also the heartbeat of the fencer (E1).
-            let running = self.process.guard.look().await.ok().and_then(|it| it.running);
+            let running = self.process.guard.refresh_status().await.ok().and_then(|it| it.running);
             match running {
-                Some(_) => self.look().await,
-                None => _ = self.serves.send_replace(false),
+                Some(_) => self.poll_server().await,
+                None => _ = self.is_serving.send_replace(false),
             }
-            let is_new = running.is_some_and(|it| now().since(it.since).as_ms() < STARTING_FOR_MS);
-            let next = if is_new { Instant::now() + STARTING_PAUSE } else { beat.next() };
-            let _ = timeout_at(next, look.notified()).await;
+            let is_new =
+                running.is_some_and(|it| now().since(it.since).as_ms() < STARTUP_WINDOW_MS);
+            let next =
+                if is_new { Instant::now() + STARTUP_POLL_INTERVAL } else { ticker.next_tick() };
+            let _ = timeout_at(next, poll_now.notified()).await;
         }
     }
 
-    async fn look(&self) {
+    async fn poll_server(&self) {
         let (process, pid) = (&self.process, self.process.guard.postmaster_pid().await);
         // H: the clock is read before the question.
-        let (ticks, began, asked) = (pid.and_then(processor_ticks), Instant::now(), now());
-        let answer = self.driver.observe(ANSWER_WITHIN).await;
+        let (ticks, began, asked) = (pid.and_then(cpu_ticks), Instant::now(), now());
+        let answer = self.driver.observe(PROBE_TIMEOUT).await;
         let broken = match &answer {
-            Ok(seen) if seen.state == State::Busy => seen.warnings.first().cloned(),
-            Err(error) if !error.is_answered() => Some(error.to_string()),
+            Ok(seen) if seen.state == ServerState::Busy => seen.warnings.first().cloned(),
+            Err(error) if !error.is_driver_reply() => Some(error.to_string()),
             _ => None,
         };
-        process.report(Report::Condition(
+        process.report(TaskReport::Condition(
             ConditionKind::LoginRefused,
             broken.map(|it| format!("the agent cannot read the server's state: {it}")),
         ));
-        let glimpsed = |it| process.report(Report::Sensed(Sense::Glimpsed(asked, Box::new(it))));
-        let unanswered = |why: String, lives: bool| {
-            let works = lives || pid.and_then(processor_ticks) > ticks;
-            let tried = began.elapsed().min(ANSWER_WITHIN);
-            process.report(Report::Probed(Err(NoLogin { why, works, tried })));
+        let glimpsed = |it| {
+            process.report(TaskReport::CoreProbeResult(ProbeOutcome::Glimpsed(asked, Box::new(it))))
+        };
+        let unanswered = |reason: String, lives: bool| {
+            let is_server_active = lives || pid.and_then(cpu_ticks) > ticks;
+            let attempt_duration = began.elapsed().min(PROBE_TIMEOUT);
+            process.report(TaskReport::Probed(Err(LoginFailure {
+                reason,
+                is_server_active,
+                attempt_duration,
+            })));
         };
         let seen = match answer {
             Ok(seen) => seen,
-            Err(error) if error.is_answered() => return unanswered(error.to_string(), false),
+            Err(error) if error.is_driver_reply() => return unanswered(error.to_string(), false),
             Err(_) => return,
         };
         match seen.state {
-            State::Down => {
+            ServerState::Down => {
                 unanswered("the server refuses the driver's connection".to_owned(), false)
             }
             // A server that refuses its driver may serve its clients, and the next one would refuse too.
-            State::Busy if !seen.warnings.is_empty() => {
-                process.report(Report::Probed(Ok(began.elapsed())))
+            ServerState::Busy if !seen.warnings.is_empty() => {
+                process.report(TaskReport::Probed(Ok(began.elapsed())))
             }
-            State::Busy => unanswered("the server is busy".to_owned(), true),
-            State::Loading => {
-                glimpsed(Glimpse::Loading);
+            ServerState::Busy => unanswered("the server is busy".to_owned(), true),
+            ServerState::Loading => {
+                glimpsed(EnginePollResult::Loading);
                 unanswered("the server is loading its data".to_owned(), true);
             }
-            State::Standby | State::Primary => {
-                self.serves.send_replace(seen.state == State::Primary && seen.is_open);
+            ServerState::Standby | ServerState::Primary => {
+                self.is_serving.send_replace(seen.state == ServerState::Primary && seen.is_open);
                 let warning = (!seen.warnings.is_empty()).then(|| seen.warnings.join("; "));
-                process.report(Report::Condition(ConditionKind::SettingIgnored, warning));
-                let copies = discarded_copies(&seen.discarded);
-                process.report(Report::Condition(ConditionKind::DiscardedData, copies));
-                glimpsed(glimpse(seen));
-                process.report(Report::Probed(Ok(began.elapsed())));
+                process.report(TaskReport::Condition(ConditionKind::SettingIgnored, warning));
+                let copies = describe_discarded_copies(&seen.discarded);
+                process.report(TaskReport::Condition(ConditionKind::DiscardedData, copies));
+                glimpsed(observation_to_core(seen));
+                process.report(TaskReport::Probed(Ok(began.elapsed())));
             }
         }
     }
 }
 
-fn discarded_copies(paths: &[String]) -> Option<String> {
+fn describe_discarded_copies(paths: &[String]) -> Option<String> {
     let others = match paths.len() {
         0 | 1 => String::new(),
         count => format!(" and {} more", count - 1),
@@ -143,31 +156,31 @@ fn discarded_copies(paths: &[String]) -> Option<String> {
     ))
 }
 
-fn glimpse(seen: Observed) -> Glimpse {
+fn observation_to_core(seen: DriverObservation) -> EnginePollResult {
     let senders = seen.streams.iter().filter_map(|it| {
-        Some(Sender {
-            to: it.instance.parse().ok()?,
-            streams: true,
+        Some(WalSenderStatus {
+            standby: it.instance.parse().ok()?,
+            is_streaming: true,
             is_sync: false,
-            flushed: Lsn(it.end),
+            flush_lsn: Lsn(it.end),
         })
     });
-    Glimpse::Server {
-        is_primary: seen.state == State::Primary,
+    EnginePollResult::Server {
+        is_primary: seen.state == ServerState::Primary,
         is_open: seen.is_open,
-        holding: holding(&seen),
+        holding: data_position(&seen),
         senders: senders.collect(),
-        receiver: seen.upstream.map(|it| SeenReceiver {
+        receiver: seen.upstream.map(|it| WalReceiverSnapshot {
             address: it.address,
-            streams: it.streams,
+            is_streaming: it.streams,
             silent_ms: it.silent_ms,
-            head: Lsn(0),
+            upstream_end_lsn: Lsn(0),
         }),
     }
 }
 
 /// A server that runs a long script answers nothing, but its processor time rises.
-fn processor_ticks(pid: i32) -> Option<u64> {
+fn cpu_ticks(pid: i32) -> Option<u64> {
     let stat = std::fs::read_to_string(regent_engine::procfs::path(pid, "stat")).ok()?;
     stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2).map(|it| it.parse::<u64>().ok()).sum()
 }

@@ -12,23 +12,23 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use regent_core::agent::{Data, Local, OnDisk};
-use regent_core::role::Order;
+use regent_core::agent::{DataDirState, LocalInstanceState, StartupRole};
+use regent_core::role::DesiredRole;
 use regent_rpc::tls::Tls;
 use regent_tasks::erased;
 use tokio::sync::Notify;
 
-use crate::config::other::OtherConfig;
-use crate::frame::Frame;
+use crate::config::other::NonPostgresConfig;
+use crate::runtime::AgentRuntime;
 use crate::start_error::StartError;
 
-pub(crate) async fn assemble(
-    config: OtherConfig,
+pub(crate) async fn run_agent(
+    config: NonPostgresConfig,
     program: PathBuf,
     tls: Arc<Tls>,
     stop: Arc<Notify>,
 ) -> Result<(), StartError> {
-    let mut frame = Frame::open(config.host(), program).await?;
+    let mut frame = AgentRuntime::open(config.host(), program).await?;
     let server = match config.driver {
         Some(table) => driver::start(table, &mut frame).await,
         None => program::start(config.program.unwrap_or_default(), &mut frame),
@@ -41,31 +41,32 @@ pub(crate) async fn assemble(
             return Err(StartError::Engine(why));
         }
     };
-    let mut known = Local::new(config.instance);
+    let mut known = LocalInstanceState::new(config.instance);
     known.engine = frame.host.engine;
-    known.discovered(server.inspect().await);
-    known.proven = crate::guard::is_proof(&frame.guard.status());
+    known.record_data_directory(server.inspect().await);
+    known.is_exit_proven = crate::guard::is_stop_proven(&frame.guard.status());
     if frame.guard.is_running() {
-        known.adopted();
+        known.record_server_adopted();
         // The deadline of a primary must rise before its first answer.
-        let book = &frame.notes.book;
-        let leads = book.directive.as_ref().filter(|it| matches!(it.order, Order::Lead { .. }));
+        let book = &frame.notes.state;
+        let leads =
+            book.directive.as_ref().filter(|it| matches!(it.order, DesiredRole::Lead { .. }));
         if leads.is_some_and(|it| it.epoch == book.led) {
-            known.data = Data::Present(OnDisk::Primary);
+            known.data = DataDirState::Present(StartupRole::Primary);
         }
         tracing::info!(
             "the server is already running under Regent's watchdog process (the fencer); the \
              agent resumes supervising it"
         );
     }
-    let (beat, page, reports) = (frame.beat.clone(), frame.page.clone(), frame.reports.clone());
-    let certificates = crate::certificates::watch(tls.clone(), None, None, beat, page, reports);
+    let (ticker, page, reports) = (frame.ticker.clone(), frame.page.clone(), frame.reports.clone());
+    let certificates = crate::certificates::watch(tls.clone(), None, None, ticker, page, reports);
     frame.tasks.spawn(erased(certificates));
     frame.run(server, known, tls, stop).await
 }
 
 /// The errors of a configuration that only this host shows. It starts nothing.
-pub fn check(config: &OtherConfig) -> Vec<String> {
+pub fn check(config: &NonPostgresConfig) -> Vec<String> {
     let of_program = config
         .program
         .iter()
@@ -73,11 +74,11 @@ pub fn check(config: &OtherConfig) -> Vec<String> {
     let commands = config.driver.iter().map(|it| ("driver.command", &it.command)).chain(of_program);
     let commands = commands.chain([("hooks.role", &config.hooks.role)]);
     let missing = commands.filter_map(|(key, words)| {
-        Some(format!("{key}: {}", process::find(words.first()?).err()?))
+        Some(format!("{key}: {}", process::find_executable(words.first()?).err()?))
     });
     let no_dir = config.program.iter().filter(|it| !it.dir.is_dir());
     let no_dir = no_dir.map(|it| format!("program.dir: {} is not a directory", it.dir.display()));
-    let user = process::user(&config.host());
+    let user = process::server_user(&config.host());
     let closed = config.program.as_ref().zip(user.clone().ok().flatten()).and_then(|(it, user)| {
         let log = it.log();
         let place = if log.exists() { &log } else { log.parent()? };

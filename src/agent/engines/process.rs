@@ -6,26 +6,26 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::unistd::User;
-use regent_core::agent::machine::Job;
-use regent_core::agent::{Done, Found, Step};
+use regent_core::agent::machine::StepJob;
+use regent_core::agent::{AgentStep, DataDirContents, StepResult};
 use regent_core::role::condition::ConditionKind;
-use regent_fencer::wire::{Bound, StartCommand, StopMode};
+use regent_fencer::wire::{StartCommand, StartDeadline, StopMode};
 use regent_rpc::hook::can_run;
 use tokio::sync::mpsc;
 
-use crate::config::Host;
-use crate::frame::Frame;
-use crate::guard::{Guard, GuardError};
-use crate::report::Report;
+use crate::config::HostConfig;
+use crate::guard::{FencerHandle, GuardError};
+use crate::report::TaskReport;
+use crate::runtime::AgentRuntime;
 use crate::step_error::{StepError, failed};
 
 /// The time for an orderly stop. Under a fence the deadline comes earlier.
-pub(super) const STOP_WITHIN: Duration = Duration::from_secs(30);
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The variables of the agent that a server inherits. Others may hold the agent's secrets.
-const INHERITED: [&str; 5] = ["PATH", "HOME", "LANG", "LC_ALL", "TZ"];
+const INHERITED_VARIABLES: [&str; 5] = ["PATH", "HOME", "LANG", "LC_ALL", "TZ"];
 
 /// The whole path of a program. `regent` is this program, wherever it is installed.
-pub(super) fn find(name: &str) -> Result<PathBuf, String> {
+pub(super) fn find_executable(name: &str) -> Result<PathBuf, String> {
     let own = std::env::current_exe().ok().filter(|_| name == "regent");
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut places = own.into_iter().chain(std::env::split_paths(&path).map(|dir| dir.join(name)));
@@ -35,7 +35,7 @@ pub(super) fn find(name: &str) -> Result<PathBuf, String> {
 }
 
 /// The user of the server, if it is not the agent's.
-pub(super) fn user(host: &Host) -> Result<Option<User>, String> {
+pub(super) fn server_user(host: &HostConfig) -> Result<Option<User>, String> {
     let found = |name: &String| {
         User::from_name(name).ok().flatten().ok_or(format!("run_as: there is no user {name:?}"))
     };
@@ -44,21 +44,22 @@ pub(super) fn user(host: &Host) -> Result<Option<User>, String> {
 
 /// The server's process.
 #[derive(Clone)]
-pub(super) struct Process {
-    pub guard: Guard,
-    pub reports: mpsc::UnboundedSender<Report>,
+pub(super) struct FencedProcess {
+    pub guard: FencerHandle,
+    pub reports: mpsc::UnboundedSender<TaskReport>,
     dir: PathBuf,
     log: PathBuf,
     variables: BTreeMap<String, String>,
-    disk: u64,
+    disk_id: u64,
 }
 
-impl Process {
-    pub fn new(frame: &Frame, dir: &Path, log: PathBuf) -> Result<Self, String> {
+impl FencedProcess {
+    pub fn new(frame: &AgentRuntime, dir: &Path, log: PathBuf) -> Result<Self, String> {
         let config = &frame.host.config;
-        let inherited =
-            INHERITED.into_iter().filter_map(|name| Some((name, std::env::var(name).ok()?)));
-        let home = user(&frame.host)?.map(|it| ("HOME", it.dir.display().to_string()));
+        let inherited = INHERITED_VARIABLES
+            .into_iter()
+            .filter_map(|name| Some((name, std::env::var(name).ok()?)));
+        let home = server_user(&frame.host)?.map(|it| ("HOME", it.dir.display().to_string()));
         let own = [
             ("REGENT_SERVICE", config.service.to_string()),
             ("REGENT_INSTANCE", config.instance.to_string()),
@@ -73,16 +74,16 @@ impl Process {
                 .chain(own)
                 .map(|(name, it)| (name.to_owned(), it))
                 .collect(),
-            disk: frame.notes.book.disk,
+            disk_id: frame.notes.state.disk,
         })
     }
 
     /// No file makes such a server a primary, and the engine's name stands for its database system.
-    pub fn found(&self, system: u64) -> Found {
-        Found::Cluster { system, generation: self.disk, is_standby: true }
+    pub fn data_state(&self, system_id: u64) -> DataDirContents {
+        DataDirContents::Cluster { system_id, generation: self.disk_id, is_standby: true }
     }
 
-    pub fn report(&self, report: Report) {
+    pub fn report(&self, report: TaskReport) {
         // Without the loop the agent ends.
         let _ = self.reports.send(report);
     }
@@ -90,23 +91,23 @@ impl Process {
     /// Returns the fencer's last receipt before the start.
     pub async fn start(
         &self,
-        job: &Job,
+        job: &StepJob,
         command: &[String],
         variables: BTreeMap<String, String>,
-        bound: Bound,
+        bound: StartDeadline,
     ) -> Result<u64, StepError> {
-        let doing = "starting";
-        if job.input.starts_fail {
-            let why = format!(
+        let action = "starting";
+        if job.input.are_starts_failing {
+            let reason = format!(
                 "the server exits soon after every start; its output is in {}",
                 self.log.display()
             );
-            self.report(Report::Condition(ConditionKind::StartsFail, Some(why)));
+            self.report(TaskReport::Condition(ConditionKind::StartsFail, Some(reason)));
         }
-        let program = find(command.first().map_or("", String::as_str));
+        let program = find_executable(command.first().map_or("", String::as_str));
         let word = |text: &String| OsString::from(text).into();
         let command = StartCommand {
-            program: program.map_err(|why| StepError { doing, why })?.into(),
+            program: program.map_err(|reason| StepError { action, reason })?.into(),
             args: command.iter().skip(1).map(word).collect(),
             env: self
                 .variables
@@ -122,9 +123,9 @@ impl Process {
         let started = self.guard.start(command).await;
         if started.is_err() {
             // The machine reads from the fencer's last answer whether the server runs all the same.
-            let _ = self.guard.look().await;
+            let _ = self.guard.refresh_status().await;
         }
-        started.map_err(failed(doing))
+        started.map_err(failed(action))
     }
 
     /// Sends SIGTERM, and kills all processes after `within`. Returns whether their end is proven.
@@ -134,17 +135,17 @@ impl Process {
     }
 
     /// The steps that are the same for all such servers.
-    pub async fn take(&self, step: &Step) -> Result<Done, StepError> {
+    pub async fn run_common_step(&self, step: &AgentStep) -> Result<StepResult, StepError> {
         let within = match step {
-            Step::Kill => Duration::ZERO,
-            Step::Restart(_) | Step::RestartPrimary => STOP_WITHIN,
+            AgentStep::Kill => Duration::ZERO,
+            AgentStep::Restart(_) | AgentStep::RestartPrimary => STOP_TIMEOUT,
             _ => {
                 return Err(StepError {
-                    doing: step.name(),
-                    why: "this database engine does not support this step".to_owned(),
+                    action: step.name(),
+                    reason: "this database engine does not support this step".to_owned(),
                 });
             }
         };
-        Ok(Done::Ended { is_proven: self.stop(within).await.map_err(failed("stopping"))? })
+        Ok(StepResult::Ended { is_proven: self.stop(within).await.map_err(failed("stopping"))? })
     }
 }

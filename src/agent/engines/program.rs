@@ -4,74 +4,86 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use regent_core::agent::machine::{Glimpse, Job, Machine, Sense};
-use regent_core::agent::{Done, Found, Step};
+use regent_core::agent::machine::{AgentMachine, EnginePollResult, ProbeOutcome, StepJob};
+use regent_core::agent::{AgentStep, DataDirContents, StepResult};
 use regent_core::role::Position;
 use regent_fencer::clock::now;
-use regent_fencer::wire::Bound;
+use regent_fencer::wire::StartDeadline;
 use regent_tasks::erased;
 use serde_json::json;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::process::{Process, STOP_WITHIN};
-use crate::beat::Beat;
+use super::process::{FencedProcess, STOP_TIMEOUT};
 use crate::config::other::ProgramConfig;
-use crate::frame::Frame;
 use crate::guard::GuardError;
-use crate::report::Report;
-use crate::server::{Knocker, Server};
+use crate::report::TaskReport;
+use crate::runtime::AgentRuntime;
+use crate::server::{ManagedServer, PeerProber};
 use crate::step_error::{StepError, failed};
+use crate::ticker::Ticker;
 
 /// The pause before each check of a program that has not passed one: its route waits for that.
-const STARTING_PAUSE: Duration = Duration::from_millis(50);
+const STARTUP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Without a check, a program has started when it has run for so long.
-const UNCHECKED_START: Duration = Duration::from_millis(250);
+const UNCHECKED_START_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Clone)]
-struct Program {
+struct SingletonProgram {
     config: Arc<ProgramConfig>,
-    process: Process,
+    process: FencedProcess,
 }
 
-pub(super) fn start(config: ProgramConfig, frame: &mut Frame) -> Result<Box<dyn Server>, String> {
+pub(super) fn start(
+    config: ProgramConfig,
+    frame: &mut AgentRuntime,
+) -> Result<Box<dyn ManagedServer>, String> {
     let log = config.log();
-    let program =
-        Program { process: Process::new(frame, &config.dir, log)?, config: Arc::new(config) };
-    frame.tasks.spawn(erased(program.clone().watch(frame.beat.clone(), Arc::clone(&frame.look))));
+    let program = SingletonProgram {
+        process: FencedProcess::new(frame, &config.dir, log)?,
+        config: Arc::new(config),
+    };
+    frame
+        .tasks
+        .spawn(erased(program.clone().watch(frame.ticker.clone(), Arc::clone(&frame.poll_now))));
     Ok(Box::new(program))
 }
 
-impl Server for Program {
-    fn step(&self, job: Job, _: &Machine) -> BoxFuture<'static, Result<Done, StepError>> {
+impl ManagedServer for SingletonProgram {
+    fn step(
+        &self,
+        job: StepJob,
+        _: &AgentMachine,
+    ) -> BoxFuture<'static, Result<StepResult, StepError>> {
         let Self { config, process } = self.clone();
         Box::pin(async move {
             match &job.step {
-                Step::StartPrimary => {
-                    let arm = process.guard.fits("starting", job.arm)?;
+                AgentStep::StartPrimary => {
+                    let arm = process.guard.validate_deadline("starting", job.fencer_deadline)?;
                     let mut variables = config.environment.clone();
                     variables.insert("REGENT_EPOCH".to_owned(), arm.epoch.to_string());
-                    let after = process.start(&job, &config.command, variables, Bound::Until(arm));
-                    Ok(Done::StartedPrimary { after: after.await? })
+                    let after =
+                        process.start(&job, &config.command, variables, StartDeadline::Until(arm));
+                    Ok(StepResult::StartedPrimary { after: after.await? })
                 }
-                Step::ShutDown => {
-                    let is_proven = process.stop(STOP_WITHIN).await.map_err(failed("stopping"))?;
-                    Ok(Done::Stopped {
+                AgentStep::ShutDown => {
+                    let is_proven = process.stop(STOP_TIMEOUT).await.map_err(failed("stopping"))?;
+                    Ok(StepResult::Stopped {
                         is_proven,
                         clean: Some(Position::default()),
                         is_closed: true,
                     })
                 }
                 // Only routes and health pages open and close for a program.
-                Step::Open => Ok(Done::Opened(Vec::new())),
-                Step::Close => Ok(Done::Closed),
-                step => process.take(step).await,
+                AgentStep::Open => Ok(StepResult::Opened(Vec::new())),
+                AgentStep::Close => Ok(StepResult::Closed),
+                step => process.run_common_step(step).await,
             }
         })
     }
 
-    fn inspect(&self) -> BoxFuture<'static, Found> {
-        Box::pin(std::future::ready(self.process.found(0)))
+    fn inspect(&self) -> BoxFuture<'static, DataDirContents> {
+        Box::pin(std::future::ready(self.process.data_state(0)))
     }
 
     fn stop(&self, within: Duration) -> BoxFuture<'static, Result<bool, GuardError>> {
@@ -79,34 +91,41 @@ impl Server for Program {
         Box::pin(async move { process.stop(within).await })
     }
 
-    fn knocker(&self) -> Option<Arc<dyn Knocker>> {
+    fn peer_prober(&self) -> Option<Arc<dyn PeerProber>> {
         None
     }
 }
 
-impl Program {
+impl SingletonProgram {
     /// Repeats the verdict of the checks at each beat, for each run of the program.
-    async fn watch(self, beat: Beat, look: Arc<Notify>) {
+    async fn watch(self, ticker: Ticker, poll_now: Arc<Notify>) {
         let guard = &self.process.guard;
-        let run = async || guard.look().await.ok()?.running.map(|it| it.since);
+        let run = async || guard.refresh_status().await.ok()?.running.map(|it| it.since);
         loop {
             let (this, verdict) = (run().await, parking_lot::Mutex::new(None));
             let reports = async {
                 loop {
-                    let _ = timeout_at(beat.next(), look.notified()).await;
+                    let _ = timeout_at(ticker.next_tick(), poll_now.notified()).await;
                     let asked = now();
                     if run().await != this {
                         return;
                     }
                     let Some(is_healthy) = *verdict.lock() else { continue };
-                    let glimpse = if is_healthy { Glimpse::Healthy } else { Glimpse::Unhealthy };
-                    self.process.report(Report::Sensed(Sense::Glimpsed(asked, Box::new(glimpse))));
-                    self.process.report(Report::Canary(asked, None, is_healthy));
+                    let glimpse = if is_healthy {
+                        EnginePollResult::Healthy
+                    } else {
+                        EnginePollResult::Unhealthy
+                    };
+                    self.process.report(TaskReport::CoreProbeResult(ProbeOutcome::Glimpsed(
+                        asked,
+                        Box::new(glimpse),
+                    )));
+                    self.process.report(TaskReport::Canary(asked, None, is_healthy));
                 }
             };
             let judged = |is_healthy| {
                 if verdict.lock().replace(is_healthy) != Some(is_healthy) {
-                    look.notify_one();
+                    poll_now.notify_one();
                 }
             };
             tokio::select! {
@@ -120,8 +139,8 @@ impl Program {
     async fn check(&self, judged: impl Fn(bool)) {
         let ProgramConfig { check, check_interval_ms, check_failures, .. } = &*self.config;
         let every = Duration::from_millis(*check_interval_ms);
-        let (started, mut failures, mut said) = (Instant::now(), None, String::new());
-        sleep(if check.is_empty() { UNCHECKED_START } else { STARTING_PAUSE }).await;
+        let (started, mut failures, mut logged_reason) = (Instant::now(), None, String::new());
+        sleep(if check.is_empty() { UNCHECKED_START_DELAY } else { STARTUP_CHECK_INTERVAL }).await;
         loop {
             let began = Instant::now();
             let result = match check.is_empty() {
@@ -130,7 +149,7 @@ impl Program {
             };
             failures = if result.is_ok() { Some(0) } else { failures.map(|count| count + 1) };
             match (result, failures) {
-                (Ok(_), _) => self.process.report(Report::Probed(Ok(began.elapsed()))),
+                (Ok(_), _) => self.process.report(TaskReport::Probed(Ok(began.elapsed()))),
                 (Err(why), Some(count)) => {
                     tracing::warn!(
                         why,
@@ -140,17 +159,17 @@ impl Program {
                          number of failures reaches the configured limit"
                     );
                 }
-                (Err(why), None) if why != said => {
+                (Err(why), None) if why != logged_reason => {
                     tracing::info!(
                         why,
                         "the program is not healthy yet; clients are not routed to it"
                     );
-                    said = why;
+                    logged_reason = why;
                 }
                 (Err(_), None) => {}
             }
             failures.inspect(|count| judged(count < check_failures));
-            let starting = (started.elapsed() / 10).clamp(STARTING_PAUSE, every);
+            let starting = (started.elapsed() / 10).clamp(STARTUP_CHECK_INTERVAL, every);
             sleep_until(began + if failures.is_some() { every } else { starting }).await;
         }
     }

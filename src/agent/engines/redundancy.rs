@@ -14,35 +14,38 @@ use regent_core::role::lineage::Lineage;
 /// In `state_dir`. It needs no fsync, because a lost or outdated epoch only keeps one more copy.
 const FILE: &str = "followed";
 
-pub(super) struct Redundancy {
+pub(super) struct RedundancyTracker {
     path: PathBuf,
     /// The text of the last epoch whose primary this server has followed. Data that this primary lacks was
     /// copied then.
-    followed: Mutex<String>,
+    followed_epoch: Mutex<String>,
     /// The end of this server's writes, from its resignation until its data can change again.
-    resigned: Mutex<Option<Position>>,
+    step_down_position: Mutex<Option<Position>>,
 }
 
-impl Redundancy {
+impl RedundancyTracker {
     pub fn open(state_dir: &Path) -> Self {
         let path = state_dir.join(FILE);
-        let followed = Mutex::new(std::fs::read_to_string(&path).unwrap_or_default());
-        Self { path, followed, resigned: Mutex::default() }
+        let followed_epoch = Mutex::new(std::fs::read_to_string(&path).unwrap_or_default());
+        Self { path, followed_epoch, step_down_position: Mutex::default() }
     }
 
     /// Whether the primary of `epoch`, or an earlier copy, has all data of this server.
-    pub fn holds(&self, lineage: &Lineage, epoch: Epoch) -> bool {
-        *self.followed.lock() == line(epoch)
-            || self.resigned.lock().is_some_and(|end| !lineage.diverges(end, epoch))
+    pub fn is_redundant(&self, lineage: &Lineage, epoch: Epoch) -> bool {
+        *self.followed_epoch.lock() == epoch_line(epoch)
+            || self
+                .step_down_position
+                .lock()
+                .is_some_and(|end| !lineage.may_have_diverged(end, epoch))
     }
 
-    pub fn set_resigned(&self, end: Option<Position>) {
-        *self.resigned.lock() = end;
+    pub fn set_step_down_position(&self, end: Option<Position>) {
+        *self.step_down_position.lock() = end;
     }
 
-    pub async fn followed(&self, epoch: Epoch) {
-        let (path, text) = (self.path.clone(), line(epoch));
-        if std::mem::replace(&mut *self.followed.lock(), text.clone()) == text {
+    pub async fn record_followed(&self, epoch: Epoch) {
+        let (path, text) = (self.path.clone(), epoch_line(epoch));
+        if std::mem::replace(&mut *self.followed_epoch.lock(), text.clone()) == text {
             return;
         }
         let written = regent_tasks::spawn_blocking(move || std::fs::write(path, text)).await;
@@ -57,6 +60,6 @@ impl Redundancy {
 }
 
 /// The newline keeps a torn write from reading as another epoch.
-fn line(epoch: Epoch) -> String {
+fn epoch_line(epoch: Epoch) -> String {
     format!("{epoch}\n")
 }

@@ -5,21 +5,22 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use regent_fencer::client::await_end;
+use regent_fencer::client::await_fencer_exit;
 use regent_fencer::options::WatchdogOptions;
-use regent_fencer::wire::Phase;
+use regent_fencer::wire::FencerPhase;
 use regent_fencer::{
-    AgentId, ClientError, Fencer, LaunchOptions, Options, Protection, Stage, Status,
+    AgentId, Containment, FencerClient, FencerClientError, FencerOptions, FencerStage,
+    FencerStatus, LaunchOptions,
 };
 
-use super::{END_WITHIN, GuardError, end};
-use crate::config::Host;
+use super::{EXIT_TIMEOUT, GuardError, kill_unresponsive_fencer};
+use crate::config::HostConfig;
+use crate::fencer_timeout::FencerRequestTracker;
 use crate::pod_fencer::FencerMode;
-use crate::silence::Silence;
 
 /// How to find or launch a fencer.
 #[derive(Clone, Debug)]
-pub struct GuardOptions {
+pub struct FencerHandleOptions {
     /// Whether the agent may launch one.
     pub mode: FencerMode,
     /// The product's own binary.
@@ -31,24 +32,24 @@ pub struct GuardOptions {
     /// Which start of the agent commands.
     pub agent: AgentId,
     /// The fence budget. An answer that a kill or a deadline depends on must come within it.
-    pub answer_within: Duration,
+    pub fence_budget: Duration,
     /// What resets the machine unless the fencer feeds it (A3).
     pub watchdog: Option<WatchdogOptions>,
 }
 
 /// How the fencer of a configuration is found or launched.
-pub(crate) fn guard_options(
-    Host { config, user, .. }: &Host,
+pub(crate) fn fencer_options(
+    HostConfig { config, user, .. }: &HostConfig,
     program: PathBuf,
     agent: AgentId,
-) -> GuardOptions {
-    GuardOptions {
+) -> FencerHandleOptions {
+    FencerHandleOptions {
         mode: config.fencer,
         program,
         state_dir: config.state_dir.join("fencer"),
         user: user.clone(),
         agent,
-        answer_within: Duration::from_millis(config.fence_budget_ms),
+        fence_budget: Duration::from_millis(config.fence_budget_ms),
         watchdog: config.watchdog.as_ref().map(|watchdog| WatchdogOptions {
             path: watchdog.device.clone(),
             timeout_ms: watchdog.timeout_ms,
@@ -57,58 +58,58 @@ pub(crate) fn guard_options(
 }
 
 pub(super) fn find_or_launch(
-    options: &GuardOptions,
-    silence: &Silence,
-) -> Result<Fencer, GuardError> {
-    let mut attached = Fencer::attach(&options.state_dir, options.agent);
+    options: &FencerHandleOptions,
+    silence: &FencerRequestTracker,
+) -> Result<FencerClient, GuardError> {
+    let mut attached = FencerClient::attach(&options.state_dir, options.agent);
     if let Ok(fencer) = &mut attached {
-        fencer.set_patience(silence.patience());
+        fencer.set_timeout_extension(silence.wait_policy());
     }
     match attached {
         Ok(mut fencer) => match fencer.status() {
             Ok(status) => {
-                let ends = status.phase == Phase::Idle
-                    && differs(&status, fencer.pid(), options)
+                let ends = status.phase == FencerPhase::Idle
+                    && is_outdated_fencer(&status, fencer.pid(), options)
                     && fencer.quit().is_ok();
                 if !ends {
                     return Ok(fencer);
                 }
             }
-            Err(ClientError::Silent(_)) => drop(end(&mut fencer)),
+            Err(FencerClientError::Silent(_)) => drop(kill_unresponsive_fencer(&mut fencer)),
             Err(error) => return Err(error.into()),
         },
-        Err(ClientError::Absent { .. }) => {}
+        Err(FencerClientError::Absent { .. }) => {}
         Err(error) => return Err(error.into()),
     }
     // One that is gone may still be ending: its receipt counts only after that.
-    match await_end(&options.state_dir, END_WITHIN) {
-        Ok(_) | Err(regent_fencer::client::EndError::NoRecord) => {}
+    match await_fencer_exit(&options.state_dir, EXIT_TIMEOUT) {
+        Ok(_) | Err(regent_fencer::client::TerminationError::NoRecord) => {}
         Err(error) => return Err(GuardError::Ended(error.to_string())),
     }
     let launch = LaunchOptions {
         program: options.program.clone(),
-        options: Options {
-            stage: Stage::Launch,
+        options: FencerOptions {
+            stage: FencerStage::Launch,
             state_dir: options.state_dir.clone(),
-            verb: vec!["fencer".into()],
+            subcommand: vec!["fencer".into()],
             user: options.user.clone(),
-            weak: None,
-            log: None,
+            weak_reason: None,
+            log_file: None,
             watchdog: options.watchdog.clone(),
         },
         agent: options.agent,
     };
-    Ok(Fencer::launch(&launch)?)
+    Ok(FencerClient::launch(&launch)?)
 }
 
-pub(super) fn warn_of_differences(status: &Status, pid: i32, options: &GuardOptions) {
-    if is_without_keeper(status) {
+pub(super) fn warn_of_differences(status: &FencerStatus, pid: i32, options: &FencerHandleOptions) {
+    if lacks_kernel_timer(status) {
         tracing::warn!(
             "if Regent's watchdog process (the fencer) hangs, the kernel will not kill the server \
              when its lease expires; run `regent restart` to replace the fencer"
         );
     }
-    let watchdog = fed_by(pid);
+    let watchdog = watchdog_of(pid);
     if watchdog != options.watchdog {
         tracing::warn!(
             fed = watchdog_text(watchdog.as_ref()),
@@ -127,32 +128,36 @@ pub(super) fn warn_of_differences(status: &Status, pid: i32, options: &GuardOpti
 }
 
 /// Of a release without one, or the kernel refused it the timer.
-fn is_without_keeper(status: &Status) -> bool {
-    status.protection == Protection::Namespace && status.kernel.is_none()
+fn lacks_kernel_timer(status: &FencerStatus) -> bool {
+    status.protection == Containment::Namespace && status.kernel.is_none()
 }
 
 /// Whether a running fencer is another one than this agent would launch.
-pub(super) fn differs(status: &Status, pid: i32, options: &GuardOptions) -> bool {
+pub(super) fn is_outdated_fencer(
+    status: &FencerStatus,
+    pid: i32,
+    options: &FencerHandleOptions,
+) -> bool {
     status.version != regent_rpc::release::version()
-        || is_without_keeper(status)
-        || fed_by(pid) != options.watchdog
+        || lacks_kernel_timer(status)
+        || watchdog_of(pid) != options.watchdog
         || has_other_user(pid, options)
 }
 
 /// What the fencer was told on its command line; the one that runs may be older than the configuration.
-fn options_of(pid: i32) -> Option<Options> {
+fn options_of(pid: i32) -> Option<FencerOptions> {
     let words = std::fs::read(regent_engine::procfs::path(pid, "cmdline")).ok()?;
     let words = words.split(|byte| *byte == 0).filter(|word| !word.is_empty());
     let words = words.map(|word| OsString::from_vec(word.to_vec()));
     // The program and the verb come first.
-    Options::parse(words.skip(2)).ok()
+    FencerOptions::parse(words.skip(2)).ok()
 }
 
-pub(super) fn fed_by(pid: i32) -> Option<WatchdogOptions> {
+pub(super) fn watchdog_of(pid: i32) -> Option<WatchdogOptions> {
     options_of(pid)?.watchdog
 }
 
-fn has_other_user(pid: i32, options: &GuardOptions) -> bool {
+fn has_other_user(pid: i32, options: &FencerHandleOptions) -> bool {
     options.mode == FencerMode::Launch && options_of(pid).is_some_and(|it| it.user != options.user)
 }
 

@@ -12,32 +12,36 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use regent_core::agent::machine::{FencerFacts, ServerEnd};
 use regent_core::id::Revision;
-use regent_core::role::observe::Guarded;
-use regent_core::time::Reading;
+use regent_core::role::observe::FencerSummary;
+use regent_core::time::ClockReading;
 use regent_fencer::options::WatchdogOptions;
-use regent_fencer::receipt::{ExitStatus, Proof, Reason};
-use regent_fencer::wire::{Event, Notice, Phase, Refusal, StopMode, Target};
-use regent_fencer::{Arm, ClientError, Fencer, Receipt, StartCommand, Status};
+use regent_fencer::receipt::{ProgramExit, TerminationProof, TerminationReason};
+use regent_fencer::wire::{
+    FencerEvent, FencerPhase, FencerRefusal, ServerSignal, SignalTarget, StopMode,
+};
+use regent_fencer::{
+    FencerClient, FencerClientError, FencerDeadline, FencerStatus, StartCommand, StopRecord,
+};
 use tokio::sync::{mpsc, oneshot};
 
-pub(crate) use self::launch::{GuardOptions, guard_options};
-use self::launch::{differs, fed_by, find_or_launch, warn_of_differences};
-use crate::fences::{By, Fences};
-use crate::lapse::Lapse;
-use crate::pod_fencer::{self, FencerMode, Namespace};
-use crate::silence::Silence;
+pub(crate) use self::launch::{FencerHandleOptions, fencer_options};
+use self::launch::{find_or_launch, is_outdated_fencer, warn_of_differences, watchdog_of};
+use crate::fence_timing::{FenceTimings, MeasuredBy};
+use crate::fencer_timeout::FencerRequestTracker;
+use crate::pod_fencer::{self, FencerMode, PidNamespace};
+use crate::stop_monitor::StopMonitor;
 
 /// How long the end of everything may take to be seen before it is reported as not seen.
-const END_WITHIN: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause of the listening thread between two looks whether it is still wanted.
-const LISTEN: Duration = Duration::from_secs(60);
+const EVENT_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why the fencer did not do what was asked.
 #[derive(Debug, thiserror::Error)]
 pub enum GuardError {
     /// The fencer said no, or is not there.
     #[error(transparent)]
-    Client(#[from] ClientError),
+    Client(#[from] FencerClientError),
     /// It did not answer and everything was ended.
     #[error(
         "Regent's watchdog process (the fencer) did not answer, so the agent sent SIGKILL to it \
@@ -55,31 +59,31 @@ pub enum GuardError {
         "no container of this pod is running Regent's watchdog process (the fencer); see the log \
          of PostgreSQL's container"
     )]
-    NoContainer(#[source] ClientError),
+    NoContainer(#[source] FencerClientError),
     /// The thread that asks it is gone: the agent ends.
     #[error("the agent is shutting down")]
     Gone,
 }
 
-type Job = Box<dyn FnOnce(&mut Fencer) + Send>;
+type FencerJob = Box<dyn FnOnce(&mut FencerClient) + Send>;
 
 /// Pause between two looks at a stop that is under way.
-const LOOK_AGAIN: Duration = Duration::from_millis(2);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// A stop is over this long after everything was to be killed, or the fencer does not work.
-const STOPPED_WITHIN: Duration = Duration::from_secs(5);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The postmaster by its pid inside and its start, and its pid on the host.
-type Known = ((i32, Reading), Option<i32>);
+type CachedPostmasterPid = ((i32, ClockReading), Option<i32>);
 
 /// What the fencer says without being asked.
 #[derive(Clone, Debug)]
-pub enum News {
+pub enum FencerNotification {
     /// No process of the server is left.
     Stopped(ServerEnd),
     /// The postmaster itself is gone, and not in order; what it left is being ended.
     Crashed {
         /// When that was seen.
-        at: Reading,
+        at: ClockReading,
     },
     /// The fencer's container was told to stop, and waits for the agent.
     ContainerStops,
@@ -89,58 +93,63 @@ pub enum News {
 
 /// A running fencer.
 #[derive(Clone)]
-pub struct Guard {
-    jobs: channel::Sender<Job>,
-    status: Arc<Mutex<Status>>,
-    postmaster: Arc<Mutex<Option<Known>>>,
+pub struct FencerHandle {
+    jobs: channel::Sender<FencerJob>,
+    status: Arc<Mutex<FencerStatus>>,
+    postmaster: Arc<Mutex<Option<CachedPostmasterPid>>>,
     pid: i32,
-    namespace: Namespace,
-    fences: Fences,
+    namespace: PidNamespace,
+    fence_timings: FenceTimings,
     watchdog: Option<WatchdogOptions>,
     is_outdated: bool,
-    silence: Silence,
+    request_tracker: FencerRequestTracker,
 }
 
-impl Guard {
+impl FencerHandle {
     /// Finds the fencer that a former start of the agent left, or launches one.
     ///
     /// # Errors
     /// The client's, when it is neither there nor can be launched.
     pub fn open(
-        options: &GuardOptions,
-        news: mpsc::UnboundedSender<News>,
+        options: &FencerHandleOptions,
+        news: mpsc::UnboundedSender<FencerNotification>,
     ) -> Result<Self, GuardError> {
-        let silence = Silence::default();
+        let request_tracker = FencerRequestTracker::default();
         let mut fencer = match options.mode {
-            FencerMode::Launch => find_or_launch(options, &silence)?,
-            FencerMode::Container => pod_fencer::attach(options, &silence)?,
+            FencerMode::Launch => find_or_launch(options, &request_tracker)?,
+            FencerMode::Container => pod_fencer::attach(options, &request_tracker)?,
         };
-        fencer.set_patience(silence.patience());
-        fencer.set_answer_within(options.answer_within);
-        fencer.set_fence_budget(options.answer_within);
+        fencer.set_timeout_extension(request_tracker.wait_policy());
+        fencer.set_reply_timeout(options.fence_budget);
+        fencer.set_fence_budget(options.fence_budget);
         let status = Arc::new(Mutex::new(fencer.status()?));
-        silence.confirmed(status.lock().lease.until);
-        let (pid, namespace) = (fencer.pid(), Namespace(fencer.container().cloned()));
-        let fences = Fences::open(&options.state_dir, options.answer_within);
-        let watchdog = fed_by(pid);
+        request_tracker.set_confirmed_deadline(status.lock().lease.until);
+        let (pid, namespace) = (fencer.pid(), PidNamespace(fencer.container().cloned()));
+        let fence_timings = FenceTimings::open(&options.state_dir, options.fence_budget);
+        let watchdog = watchdog_of(pid);
         warn_of_differences(&status.lock(), pid, options);
         // An idle one that is still here cannot be replaced. Another attempt would repeat for ever.
         let is_outdated = options.mode == FencerMode::Launch && {
             let status = status.lock();
-            status.phase != Phase::Idle && differs(&status, pid, options)
+            status.phase != FencerPhase::Idle && is_outdated_fencer(&status, pid, options)
         };
-        listen(&fencer, news, Lapse { fences: fences.clone(), status: Arc::clone(&status) })?;
-        let (jobs, inbox) = channel::channel::<Job>();
-        let duties = silence.clone();
+        spawn_event_thread(
+            &fencer,
+            news,
+            StopMonitor { timings: fence_timings.clone(), status: Arc::clone(&status) },
+        )?;
+        let (jobs, inbox) = channel::channel::<FencerJob>();
+        let duties = request_tracker.clone();
         std::thread::Builder::new()
             .name("fencer".to_owned())
             .spawn(move || {
                 while let Ok(job) = inbox.recv() {
                     job(&mut fencer);
-                    duties.confirmed(fencer.last_status().and_then(|it| it.lease.until));
+                    duties
+                        .set_confirmed_deadline(fencer.last_status().and_then(|it| it.lease.until));
                 }
             })
-            .map_err(|source| ClientError::Step {
+            .map_err(|source| FencerClientError::Step {
                 step: "cannot start the thread that talks to the fencer",
                 source,
             })?;
@@ -150,23 +159,23 @@ impl Guard {
             postmaster: Arc::default(),
             pid,
             namespace,
-            fences,
+            fence_timings,
             watchdog,
             is_outdated,
-            silence,
+            request_tracker,
         })
     }
 
-    async fn ask<T: Send + 'static>(
+    async fn request<T: Send + 'static>(
         &self,
-        ask: impl FnOnce(&mut Fencer) -> Result<T, ClientError> + Send + 'static,
+        ask: impl FnOnce(&mut FencerClient) -> Result<T, FencerClientError> + Send + 'static,
     ) -> Result<T, GuardError> {
         let (tx, rx) = oneshot::channel();
         let status = Arc::clone(&self.status);
-        let job = move |fencer: &mut Fencer| {
+        let job = move |fencer: &mut FencerClient| {
             let answer = match ask(fencer) {
                 // No heartbeat: what it guards must not outlive that (E1).
-                Err(ClientError::Silent(_)) => Err(end(fencer)),
+                Err(FencerClientError::Silent(_)) => Err(kill_unresponsive_fencer(fencer)),
                 other => other.map_err(GuardError::from),
             };
             if let Some(seen) = fencer.last_status() {
@@ -182,8 +191,8 @@ impl Guard {
     ///
     /// # Errors
     /// [`GuardError`].
-    pub async fn arm(&self, arm: Arm) -> Result<(), GuardError> {
-        let status = self.ask(move |fencer| fencer.arm(&arm)).await?;
+    pub async fn arm(&self, arm: FencerDeadline) -> Result<(), GuardError> {
+        let status = self.request(move |fencer| fencer.arm(&arm)).await?;
         match status.kernel {
             Some(kernel) if kernel.is_late => Err(GuardError::NotKept),
             _ => Ok(()),
@@ -192,9 +201,9 @@ impl Guard {
 
     /// A later deadline, without waiting for the answer. What is posted is done in the order of the
     /// calls: a deadline never overtakes a disarming that came before it, nor the other way round.
-    pub fn post_arm(&self, arm: Arm) {
-        let pending = self.silence.arm(arm.until);
-        self.post("extend its deadline", move |fencer| {
+    pub fn queue_deadline(&self, arm: FencerDeadline) {
+        let pending = self.request_tracker.track_deadline(arm.until);
+        self.queue_request("extend its deadline", move |fencer| {
             let _pending = pending;
             fencer.arm(&arm).map(drop)
         });
@@ -202,28 +211,28 @@ impl Guard {
 
     /// No deadline: clients are shut out. Posted, as [`Self::post_arm`].
     pub fn disarm(&self) {
-        self.post("clear its deadline", |fencer| {
+        self.queue_request("clear its deadline", |fencer| {
             let pause = fencer.status()?.lease.pause;
             fencer.disarm(pause).map(drop)
         });
     }
 
     /// No deadline while people keep Regent's hands off (E5). Posted, as [`Self::post_arm`].
-    pub fn disarm_for(&self, pause: Revision) {
-        self.post("clear its deadline", move |fencer| fencer.disarm(pause).map(drop));
+    pub fn disarm_for_pause(&self, pause: Revision) {
+        self.queue_request("clear its deadline", move |fencer| fencer.disarm(pause).map(drop));
     }
 
-    fn post(
+    fn queue_request(
         &self,
         what: &'static str,
-        ask: impl FnOnce(&mut Fencer) -> Result<(), ClientError> + Send + 'static,
+        ask: impl FnOnce(&mut FencerClient) -> Result<(), FencerClientError> + Send + 'static,
     ) {
         let status = Arc::clone(&self.status);
-        let job = move |fencer: &mut Fencer| {
+        let job = move |fencer: &mut FencerClient| {
             match ask(fencer) {
                 Ok(()) => {}
                 // No heartbeat: what it guards must not outlive that (E1).
-                Err(ClientError::Silent(_)) => drop(end(fencer)),
+                Err(FencerClientError::Silent(_)) => drop(kill_unresponsive_fencer(fencer)),
                 Err(error) => tracing::warn!(%error, "the fencer did not {what}"),
             }
             if let Some(seen) = fencer.last_status() {
@@ -238,8 +247,8 @@ impl Guard {
     ///
     /// # Errors
     /// [`GuardError`].
-    pub async fn look(&self) -> Result<Status, GuardError> {
-        self.ask(Fencer::status).await
+    pub async fn refresh_status(&self) -> Result<FencerStatus, GuardError> {
+        self.request(FencerClient::status).await
     }
 
     /// Starts the program. The last receipt is acknowledged, and its number given back: an end with
@@ -248,11 +257,11 @@ impl Guard {
     /// # Errors
     /// [`GuardError`].
     pub async fn start(&self, mut command: StartCommand) -> Result<u64, GuardError> {
-        self.ask(move |fencer| {
+        self.request(move |fencer| {
             let status = fencer.status()?;
             command.acknowledges = status.receipt.map_or(0, |receipt| receipt.sequence);
             match fencer.start(&command) {
-                Err(ClientError::Refused(Refusal::Running)) => Ok(command.acknowledges),
+                Err(FencerClientError::Refused(FencerRefusal::Running)) => Ok(command.acknowledges),
                 other => other.map(|_| command.acknowledges),
             }
         })
@@ -266,35 +275,39 @@ impl Guard {
     /// [`GuardError`].
     pub async fn stop(&self, mode: StopMode, kill_after: Duration) -> Result<bool, GuardError> {
         let ordered = Instant::now();
-        let sequence = |status: &Status| status.receipt.as_ref().map_or(0, |it| it.sequence);
-        let urgent = (mode == StopMode::Kill).then(|| self.silence.kill());
-        let first = self.look().await?;
+        let sequence = |status: &FencerStatus| status.receipt.as_ref().map_or(0, |it| it.sequence);
+        let urgent = (mode == StopMode::Kill).then(|| self.request_tracker.track_kill());
+        let first = self.refresh_status().await?;
         let before = sequence(&first);
-        match self.ask(move |fencer| fencer.request_stop(mode, kill_after)).await {
+        match self.request(move |fencer| fencer.request_stop(mode, kill_after)).await {
             // Nothing runs. The last receipt tells how everything ended; without one, the end is
             // not proven.
-            Err(GuardError::Client(ClientError::Refused(Refusal::NotRunning))) => {
-                return Ok(is_proof(&self.look().await?));
+            Err(GuardError::Client(FencerClientError::Refused(FencerRefusal::NotRunning))) => {
+                return Ok(is_stop_proven(&self.refresh_status().await?));
             }
             other => drop(other?),
         }
         // From here on the fencer may wait for the disk, which has to take its receipt.
         drop(urgent);
         // In small questions: deadlines and signals must get through however long it takes.
-        let within = kill_after + STOPPED_WITHIN;
+        let within = kill_after + KILL_TIMEOUT;
         let until = Instant::now() + within;
         loop {
-            let now = self.look().await?;
+            let now = self.refresh_status().await?;
             if sequence(&now) > before {
                 if mode == StopMode::Kill {
-                    self.fences.took(ordered.elapsed(), By::Agent, "the agent's request");
+                    self.fence_timings.record(
+                        ordered.elapsed(),
+                        MeasuredBy::Agent,
+                        "the agent's request",
+                    );
                 }
-                return Ok(is_proof(&now));
+                return Ok(is_stop_proven(&now));
             }
             if Instant::now() > until {
-                return self.ask(move |_| Err(ClientError::Silent(within))).await;
+                return self.request(move |_| Err(FencerClientError::Silent(within))).await;
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(STOP_POLL_INTERVAL).await;
         }
     }
 
@@ -303,15 +316,19 @@ impl Guard {
     /// # Errors
     /// [`GuardError`].
     pub async fn quit(&self) -> Result<(), GuardError> {
-        self.ask(Fencer::quit).await
+        self.request(FencerClient::quit).await
     }
 
     /// A signal to the postmaster or one of its processes.
     ///
     /// # Errors
     /// [`GuardError`].
-    pub async fn signal(&self, target: Target, notice: Notice) -> Result<(), GuardError> {
-        self.ask(move |fencer| fencer.signal(target, notice).map(drop)).await
+    pub async fn signal(
+        &self,
+        target: SignalTarget,
+        notice: ServerSignal,
+    ) -> Result<(), GuardError> {
+        self.request(move |fencer| fencer.signal(target, notice).map(drop)).await
     }
 
     /// The postmaster's pid in [`Self::namespace`]. Looked for once: that reads all of `/proc`, and
@@ -326,18 +343,18 @@ impl Guard {
         }
         let inside = running.pid;
         let found =
-            self.ask(move |fencer| Ok(fencer.host_pid(inside).ok().flatten())).await.ok()?;
+            self.request(move |fencer| Ok(fencer.host_pid(inside).ok().flatten())).await.ok()?;
         *self.postmaster.lock() = Some((which, found)).filter(|_| found.is_some());
         found
     }
 
     /// What it said last.
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> FencerStatus {
         self.status.lock().clone()
     }
 
     /// The PID namespace in which the agent sees the server.
-    pub fn namespace(&self) -> Namespace {
+    pub fn namespace(&self) -> PidNamespace {
         self.namespace.clone()
     }
 
@@ -364,36 +381,36 @@ impl Guard {
 
     /// Its last answer, for the agent's machine.
     pub fn facts(&self) -> FencerFacts {
-        let facts = self.status.lock().facts();
-        let guard = Guarded {
-            slowest_fence_ms: self.fences.slowest_ms(),
-            fence_budget_ms: self.fences.budget_ms(),
+        let facts = self.status.lock().to_fencer_facts();
+        let guard = FencerSummary {
+            slowest_fence_ms: self.fence_timings.slowest_ms(),
+            fence_budget_ms: self.fence_timings.budget_ms(),
             watchdog_ms: self.watchdog().map_or(0, |watchdog| watchdog.timeout_ms),
             ..facts.guard
         };
-        FencerFacts { is_slow: self.fences.are_slow(), guard, ..facts }
+        FencerFacts { is_slow: self.fence_timings.has_exceeded_budget(), guard, ..facts }
     }
 
     /// Whether anything runs under it, as far as it said last.
     pub fn is_running(&self) -> bool {
-        !matches!(self.status.lock().phase, Phase::Idle)
+        !matches!(self.status.lock().phase, FencerPhase::Idle)
     }
 }
 
-pub(crate) fn end(fencer: &mut Fencer) -> GuardError {
+pub(crate) fn kill_unresponsive_fencer(fencer: &mut FencerClient) -> GuardError {
     tracing::error!(
         "Regent's watchdog process (the fencer) does not answer; killing it and PostgreSQL"
     );
-    match fencer.kill(END_WITHIN) {
+    match fencer.kill(EXIT_TIMEOUT) {
         Ok(()) => GuardError::Ended("all of their processes have exited".to_owned()),
         Err(error) => GuardError::Ended(error.to_string()),
     }
 }
 
-fn listen(
-    fencer: &Fencer,
-    news: mpsc::UnboundedSender<News>,
-    lapse: Lapse,
+fn spawn_event_thread(
+    fencer: &FencerClient,
+    news: mpsc::UnboundedSender<FencerNotification>,
+    lapse: StopMonitor,
 ) -> Result<(), GuardError> {
     let mut events = fencer.watch()?;
     let body = move || {
@@ -401,19 +418,21 @@ fn listen(
             if news.is_closed() {
                 return;
             }
-            match events.next(LISTEN) {
-                Ok(Some(Event::Exited { exit, at, .. })) if exit != ExitStatus::Code(0) => {
-                    let _ = news.send(News::Crashed { at });
+            match events.next_event(EVENT_WAIT_TIMEOUT) {
+                Ok(Some(FencerEvent::Exited { exit, at, .. })) if exit != ProgramExit::Code(0) => {
+                    let _ = news.send(FencerNotification::Crashed { at });
                 }
-                Ok(Some(Event::ContainerStops)) => drop(news.send(News::ContainerStops)),
-                Ok(None) | Ok(Some(Event::Fired { .. } | Event::Exited { .. })) => {}
-                Ok(Some(Event::Stopped { receipt })) => {
+                Ok(Some(FencerEvent::ContainerStops)) => {
+                    drop(news.send(FencerNotification::ContainerStops))
+                }
+                Ok(None) | Ok(Some(FencerEvent::Fired { .. } | FencerEvent::Exited { .. })) => {}
+                Ok(Some(FencerEvent::Stopped { receipt })) => {
                     lapse.measure(&receipt);
-                    let _ = news.send(stopped(&receipt));
+                    let _ = news.send(stopped_notification(&receipt));
                 }
                 Err(_) => {
-                    lapse.explain();
-                    let _ = news.send(News::Lost);
+                    lapse.log_kernel_kill();
+                    let _ = news.send(FencerNotification::Lost);
                     return;
                 }
             }
@@ -421,7 +440,7 @@ fn listen(
     };
     std::thread::Builder::new().name("fencer-news".to_owned()).spawn(body).map(drop).map_err(
         |source| {
-            ClientError::Step {
+            FencerClientError::Step {
                 step: "cannot start the thread that receives the fencer's events",
                 source,
             }
@@ -431,17 +450,20 @@ fn listen(
 }
 
 /// Whether the last end is proven: the receipt's word, if it is of this boot of this machine.
-pub fn is_proof(status: &Status) -> bool {
-    status.receipt.as_ref().is_some_and(|receipt| receipt.proves_end(&status.boot_id))
+pub fn is_stop_proven(status: &FencerStatus) -> bool {
+    status.receipt.as_ref().is_some_and(|receipt| receipt.proves_termination(&status.boot_id))
 }
 
 /// What a receipt means for the agent.
-fn stopped(receipt: &Receipt) -> News {
-    News::Stopped(ServerEnd {
-        is_proven: receipt.proof == Proof::Namespace,
-        is_in_order: receipt.reason == Reason::PostmasterExit
-            && receipt.exit == Some(ExitStatus::Code(0)),
-        is_fired: matches!(receipt.reason, Reason::Deadline | Reason::NamespaceKilled),
+fn stopped_notification(receipt: &StopRecord) -> FencerNotification {
+    FencerNotification::Stopped(ServerEnd {
+        is_proven: receipt.proof == TerminationProof::Namespace,
+        is_clean_exit: receipt.reason == TerminationReason::PostmasterExit
+            && receipt.exit == Some(ProgramExit::Code(0)),
+        is_killed_at_deadline: matches!(
+            receipt.reason,
+            TerminationReason::Deadline | TerminationReason::NamespaceKilled
+        ),
         sequence: receipt.sequence,
     })
 }
@@ -449,33 +471,36 @@ fn stopped(receipt: &Receipt) -> News {
 #[cfg(test)]
 mod tests {
     use regent_core::id::{Epoch, Nonce, RenewalNumber};
-    use regent_core::time::Reading;
-    use regent_fencer::Protection;
+    use regent_core::time::ClockReading;
+    use regent_fencer::Containment;
 
     use super::*;
 
     #[test]
     fn an_end_is_as_proven_as_its_receipt_says_and_no_more() {
         // A fencer that could prove it, and a receipt that does not.
-        let mut receipt = Receipt {
+        let mut receipt = StopRecord {
             sequence: 1,
             boot_id: String::new(),
             fencer: Nonce(1),
             epoch: Epoch::NONE,
             number: RenewalNumber(0),
-            reason: Reason::Stop(StopMode::Kill),
+            reason: TerminationReason::Stop(StopMode::Kill),
             exit: None,
-            protection: Protection::Namespace,
-            proof: Proof::Weak,
+            protection: Containment::Namespace,
+            proof: TerminationProof::Weak,
             started_at: None,
-            killed_at: Reading::at_us(1),
-            ended_at: Reading::at_us(2),
+            killed_at: ClockReading::at_us(1),
+            ended_at: ClockReading::at_us(2),
         };
-        assert!(!receipt.proves_end(""));
-        receipt.proof = Proof::EndOfInit;
-        assert!(!receipt.proves_end(""), "the end of that init is yet to be seen");
-        receipt.proof = Proof::Namespace;
-        assert!(receipt.proves_end(""));
-        assert!(!receipt.proves_end("another"), "of an image of this disk, or before a power cut");
+        assert!(!receipt.proves_termination(""));
+        receipt.proof = TerminationProof::EndOfInit;
+        assert!(!receipt.proves_termination(""), "the end of that init is yet to be seen");
+        receipt.proof = TerminationProof::Namespace;
+        assert!(receipt.proves_termination(""));
+        assert!(
+            !receipt.proves_termination("another"),
+            "of an image of this disk, or before a power cut"
+        );
     }
 }

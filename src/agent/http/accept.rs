@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use regent_engine::could_not_ask;
-use regent_rpc::room::{Room, Seat};
+use regent_engine::is_local_resource_error;
+use regent_rpc::connection_limiter::{ConnectionLimiter, ConnectionSlot};
 use regent_rpc::tls::PublicTls;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::io::{AsyncWriteExt as _, BufReader, ReadBuf};
@@ -26,37 +26,37 @@ use super::{SharedPage, check};
 /// Connections at once: each load balancer keeps one, or makes one for each check.
 const MAX_CONNECTIONS: usize = 512;
 /// A connection that sends nothing for this long is closed.
-const FIRST_BYTE_WITHIN: Duration = Duration::from_secs(5);
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A whole agent-check takes no longer.
-const CHECK_WITHIN: Duration = Duration::from_secs(1);
+const AGENT_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Balancers connect again without noticing; what sends nothing is dropped by then.
-const MAX_LIFE: Duration = Duration::from_secs(300);
+const MAX_CONNECTION_AGE: Duration = Duration::from_secs(300);
 /// How often a lasting trouble is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Longest line of an agent-check: a side, and the name of a partition.
-const MAX_LINE: u64 = 16 + regent_core::limits::MAX_NAME_BYTES as u64;
+const MAX_LINE_BYTES: u64 = 16 + regent_core::limits::MAX_NAME_BYTES as u64;
 
 /// The first byte of a TLS handshake.
-const HANDSHAKE: u8 = 0x16;
+const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 
 /// A connection with or without TLS.
 pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
 
 /// The connections that speak HTTP.
-pub struct Accepted {
+pub struct HttpConnections {
     http: mpsc::Receiver<(Box<dyn Duplex>, SocketAddr)>,
     address: SocketAddr,
 }
 
 /// A connection with its seat among the others and its longest life.
-struct Bounded {
+struct LimitedStream {
     stream: TcpStream,
-    ends: Pin<Box<Sleep>>,
-    seat: Seat,
+    expiry: Pin<Box<Sleep>>,
+    slot: ConnectionSlot,
 }
 
-impl Accepted {
+impl HttpConnections {
     /// Accepts from `listener` from now on, and answers agent-checks from `page`.
     ///
     /// # Errors
@@ -79,14 +79,14 @@ async fn accept_forever(
     tls: Option<Arc<PublicTls>>,
     http: mpsc::Sender<(Box<dyn Duplex>, SocketAddr)>,
 ) {
-    let room = Room::new(MAX_CONNECTIONS);
+    let connection_limit = ConnectionLimiter::new(MAX_CONNECTIONS);
     let mut quiet_until = None;
     let mut spare = None;
     while !http.is_closed() {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             // One at a time is answered even where other programs have taken all files.
-            Err(error) if could_not_ask(&error) && spare.take().is_some() => continue,
+            Err(error) if is_local_resource_error(&error) && spare.take().is_some() => continue,
             Err(error) => {
                 // Out of file descriptors, mostly: going on at once would spin.
                 if quiet_until.is_none_or(|at| Instant::now() >= at) {
@@ -101,22 +101,24 @@ async fn accept_forever(
             }
         };
         spare = spare.or_else(|| std::fs::File::open("/dev/null").ok());
-        let seat = room.enter(from.ip()).await;
+        let slot = connection_limit.acquire(from.ip()).await;
         let (page, http, tls) = (page.clone(), http.clone(), tls.clone());
         regent_tasks::spawn(async move {
             let mut first = [0];
             let peeked = tokio::select! {
-                peeked = tokio::time::timeout(FIRST_BYTE_WITHIN, stream.peek(&mut first)) => peeked,
-                () = seat.sent_away() => return,
+                peeked = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut first)) => peeked,
+                () = slot.wait_for_eviction() => return,
             };
             let Ok(Ok(1)) = peeked else { return };
             if first[0].is_ascii_lowercase() {
-                let _ = tokio::time::timeout(CHECK_WITHIN, answer(stream, &page)).await;
+                let _ =
+                    tokio::time::timeout(AGENT_CHECK_TIMEOUT, answer_agent_check(stream, &page))
+                        .await;
                 return;
             }
-            let ends = Box::pin(tokio::time::sleep(MAX_LIFE));
-            let stream = Bounded { stream, ends, seat };
-            let stream: Box<dyn Duplex> = match tls.filter(|_| first[0] == HANDSHAKE) {
+            let expiry = Box::pin(tokio::time::sleep(MAX_CONNECTION_AGE));
+            let stream = LimitedStream { stream, expiry, slot };
+            let stream: Box<dyn Duplex> = match tls.filter(|_| first[0] == TLS_HANDSHAKE_BYTE) {
                 Some(tls) => match tls.accept(stream).await {
                     Ok(stream) => Box::new(stream),
                     Err(error) => return tracing::debug!(%error, %from, "a TLS handshake failed"),
@@ -129,22 +131,22 @@ async fn accept_forever(
     }
 }
 
-async fn answer(stream: TcpStream, page: &SharedPage) -> io::Result<()> {
-    let mut reader = BufReader::new(stream.take(MAX_LINE));
+async fn answer_agent_check(stream: TcpStream, page: &SharedPage) -> io::Result<()> {
+    let mut reader = BufReader::new(stream.take(MAX_LINE_BYTES));
     let mut line = String::new();
     reader.read_line(&mut line).await?;
     // An unknown question gets no answer. The load balancer then changes nothing.
     let (side, partition) =
         line.trim().split_once(' ').map_or((&*line, None), |(side, it)| (side, Some(it)));
-    let Some(side) = check::Side::parse(side) else { return Ok(()) };
+    let Some(side) = check::TrafficKind::parse(side) else { return Ok(()) };
     // Read last: what is said is true when it is sent.
     let mut stream = reader.into_inner().into_inner();
-    let now = page.lock().of_partition(regent_fencer::clock::now(), partition);
-    stream.write_all(check::answer(side, &now).as_bytes()).await?;
+    let now = page.lock().partition_status_at(regent_fencer::clock::now(), partition);
+    stream.write_all(check::response_line(side, &now).as_bytes()).await?;
     stream.shutdown().await
 }
 
-impl axum::serve::Listener for Accepted {
+impl axum::serve::Listener for HttpConnections {
     type Io = Box<dyn Duplex>;
     type Addr = SocketAddr;
 
@@ -160,27 +162,27 @@ impl axum::serve::Listener for Accepted {
     }
 }
 
-impl AsyncRead for Bounded {
+impl AsyncRead for LimitedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.ends.as_mut().poll(cx).is_ready() || self.seat.poll_leave(cx).is_ready() {
+        if self.expiry.as_mut().poll(cx).is_ready() || self.slot.poll_evicted(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
-impl AsyncWrite for Bounded {
+impl AsyncWrite for LimitedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         // A client that reads nothing must go, too.
-        if self.seat.poll_leave(cx).is_ready() {
+        if self.slot.poll_evicted(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         Pin::new(&mut self.stream).poll_write(cx, buf)

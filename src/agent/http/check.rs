@@ -8,21 +8,21 @@
 //! - `ready` would undo what an operator set by hand, so the agent never says it.
 //! - If the agent does not answer, HAProxy changes nothing. So `agent-check` also needs `check`.
 
-use regent_core::route::fitness::{Fitness, MAX_READ_LAG_BYTES};
+use regent_core::route::fitness::{MAX_READ_LAG_BYTES, ReadFitness};
 use regent_core::spec::ReadWeights;
 
-use crate::status::Published;
+use crate::status::PublishedStatus;
 
 /// Which side of the routes is asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Side {
+pub enum TrafficKind {
     /// Whether the instance takes writes.
     Write,
     /// Whether the instance takes reads.
     Read,
 }
 
-impl Side {
+impl TrafficKind {
     /// From the line that HAProxy was told to send.
     pub fn parse(line: &str) -> Option<Self> {
         match line.trim() {
@@ -34,19 +34,21 @@ impl Side {
 }
 
 /// The line that is answered.
-pub fn answer(side: Side, now: &Published) -> String {
+pub fn response_line(side: TrafficKind, now: &PublishedStatus) -> String {
     let (role, epoch) = (now.run, &now.epoch);
     match side {
-        Side::Write if now.open && role == "primary" => "up 100%\n".to_owned(),
-        Side::Write => format!("down #{role}, takes no writes, epoch={epoch}\n"),
+        TrafficKind::Write if now.open && role == "primary" => "up 100%\n".to_owned(),
+        TrafficKind::Write => format!("down #{role}, takes no writes, epoch={epoch}\n"),
         // No new sessions; those that are there stay, for a burst of writes is soon over.
-        Side::Read if now.takes_reads && now.lag_bytes > MAX_READ_LAG_BYTES => "up 0%\n".to_owned(),
-        Side::Read if now.takes_reads => {
-            let fit = Fitness { lag_bytes: now.lag_bytes, ..Fitness::default() };
-            let declared = now.read_weight.unwrap_or(ReadWeights::FULL);
-            format!("up {}%\n", ReadWeights::lowered(declared, fit.weight()))
+        TrafficKind::Read if now.takes_reads && now.lag_bytes > MAX_READ_LAG_BYTES => {
+            "up 0%\n".to_owned()
         }
-        Side::Read => format!("down #{role}, takes no reads\n"),
+        TrafficKind::Read if now.takes_reads => {
+            let fit = ReadFitness { lag_bytes: now.lag_bytes, ..ReadFitness::default() };
+            let declared = now.read_weight.unwrap_or(ReadWeights::FULL);
+            format!("up {}%\n", ReadWeights::scale_for_lag(declared, fit.weight()))
+        }
+        TrafficKind::Read => format!("down #{role}, takes no reads\n"),
     }
 }
 
@@ -56,27 +58,31 @@ mod tests {
 
     #[test]
     fn a_primary_is_up_for_writes_and_a_standby_for_reads_by_its_lag() {
-        let primary = Published { run: "primary", open: true, ..Published::default() };
-        assert_eq!(answer(Side::Write, &primary), "up 100%\n");
-        assert_eq!(answer(Side::Read, &primary), "down #primary, takes no reads\n");
-        let fenced = Published { open: false, epoch: "1.35".into(), ..primary };
-        assert_eq!(answer(Side::Write, &fenced), "down #primary, takes no writes, epoch=1.35\n");
-        let standby = Published { run: "standby", takes_reads: true, ..Published::default() };
-        assert_eq!(answer(Side::Read, &standby), "up 100%\n");
-        let lags = Published { lag_bytes: 4 << 20, ..standby.clone() };
-        assert_eq!(answer(Side::Read, &lags), "up 50%\n");
-        let canary = Published { read_weight: Some(10), ..lags };
-        assert_eq!(answer(Side::Read, &canary), "up 5%\n");
-        let behind = Published { lag_bytes: 309 << 20, ..standby.clone() };
-        assert_eq!(answer(Side::Read, &behind), "up 0%\n");
-        let alone = Published { takes_reads: false, ..standby };
-        assert!(answer(Side::Read, &alone).starts_with("down #"));
+        let primary = PublishedStatus { run: "primary", open: true, ..PublishedStatus::default() };
+        assert_eq!(response_line(TrafficKind::Write, &primary), "up 100%\n");
+        assert_eq!(response_line(TrafficKind::Read, &primary), "down #primary, takes no reads\n");
+        let fenced = PublishedStatus { open: false, epoch: "1.35".into(), ..primary };
+        assert_eq!(
+            response_line(TrafficKind::Write, &fenced),
+            "down #primary, takes no writes, epoch=1.35\n"
+        );
+        let standby =
+            PublishedStatus { run: "standby", takes_reads: true, ..PublishedStatus::default() };
+        assert_eq!(response_line(TrafficKind::Read, &standby), "up 100%\n");
+        let lags = PublishedStatus { lag_bytes: 4 << 20, ..standby.clone() };
+        assert_eq!(response_line(TrafficKind::Read, &lags), "up 50%\n");
+        let canary = PublishedStatus { read_weight: Some(10), ..lags };
+        assert_eq!(response_line(TrafficKind::Read, &canary), "up 5%\n");
+        let behind = PublishedStatus { lag_bytes: 309 << 20, ..standby.clone() };
+        assert_eq!(response_line(TrafficKind::Read, &behind), "up 0%\n");
+        let alone = PublishedStatus { takes_reads: false, ..standby };
+        assert!(response_line(TrafficKind::Read, &alone).starts_with("down #"));
     }
 
     #[test]
     fn what_is_asked_is_one_of_two_words() {
-        assert_eq!(Side::parse("write\n"), Some(Side::Write));
-        assert_eq!(Side::parse("read\r\n"), Some(Side::Read));
-        assert_eq!(Side::parse("writes"), None);
+        assert_eq!(TrafficKind::parse("write\n"), Some(TrafficKind::Write));
+        assert_eq!(TrafficKind::parse("read\r\n"), Some(TrafficKind::Read));
+        assert_eq!(TrafficKind::parse("writes"), None);
     }
 }

@@ -5,21 +5,25 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use regent_core::role::condition::ConditionKind;
-use regent_core::role::observe::Restorable;
+use regent_core::role::observe::RestorableRanges;
 use regent_core::time::WallMs;
-use regent_rpc::metrics::Successor;
+use regent_rpc::metrics::MetricReplacement;
 
-use crate::status::{Page, Published};
+use crate::status::{PublishedStatus, StatusPage};
 
-type Labelled = Family<Vec<(&'static str, String)>, Gauge>;
+type LabelledGauge = Family<Vec<(&'static str, String)>, Gauge>;
 
 /// In the text format that every scraper reads.
-pub fn text(service: &str, now: &Published, restorable: Option<&Restorable>) -> String {
+pub fn render(
+    service: &str,
+    now: &PublishedStatus,
+    restorable: Option<&RestorableRanges>,
+) -> String {
     let mut registry = Registry::default();
     let help = "Always 1; the labels give the instance, its role and the last epoch in which it \
         was primary";
-    registry.register("regent_agent_role_info", help, role(service, now));
-    let build = Labelled::default();
+    registry.register("regent_agent_role_info", help, role_info(service, now));
+    let build = LabelledGauge::default();
     build.get_or_create(&vec![("version", regent_rpc::release::version().to_owned())]).set(1);
     registry.register("regent_agent_build_info", "Always 1; the label identifies the build", build);
     let help = "1 while this condition impairs the instance";
@@ -66,7 +70,7 @@ pub fn text(service: &str, now: &Published, restorable: Option<&Restorable>) -> 
     say("regent_agent_fence_slowest_milliseconds", slowest, now.slowest_fence_ms);
     let budget = "The time allowed for fencing (killing the server), set by fence_budget_ms";
     say("regent_agent_fence_budget_milliseconds", budget, now.fence_budget_ms);
-    if let Some(Restorable { windows, newest_backup, .. }) = restorable {
+    if let Some(RestorableRanges { windows, newest_backup, .. }) = restorable {
         let (from, to) = windows.last().copied().unwrap_or_default();
         let first = "Start of the most recent time range to which the service can be restored; 0 \
             if there is none";
@@ -84,10 +88,10 @@ pub fn text(service: &str, now: &Published, restorable: Option<&Restorable>) -> 
 }
 
 /// The metrics of the agent's own process.
-pub fn of_agent(page: &Page) -> String {
+pub fn render_agent_info(page: &StatusPage) -> String {
     let mut registry = Registry::default();
     let mut say = |name: &str, help: &str, label, value: i64| {
-        let family = Labelled::default();
+        let family = LabelledGauge::default();
         family.get_or_create(&vec![label]).set(value);
         registry.register(name, help, family);
     };
@@ -96,13 +100,13 @@ pub fn of_agent(page: &Page) -> String {
         "regent_instance_resting_flag",
         "1 while the agent polls less often because the instance is idle and healthy",
         service,
-        page.rests.into(),
+        page.is_idle_polling.into(),
     );
-    if let Some(digest) = &page.bundle {
+    if let Some(digest) = &page.ca_bundle_sha256 {
         let help = "Always 1; the label is the SHA-256 of the loaded CA bundle";
         say("regent_tls_bundle_info", help, ("sha256", digest.clone()), 1);
     }
-    if let Some(major) = page.major {
+    if let Some(major) = page.major_version {
         let help = "Always 1; the label is the major version of PostgreSQL";
         say("regent_instance_postgres_info", help, ("major", major.to_string()), 1);
     }
@@ -122,16 +126,16 @@ fn encode(registry: &Registry) -> String {
 
 /// What replaces a metric of [`text`]. The label `service` needs a new name: under the old one it
 /// would change the series that alerts read.
-pub fn successor(service: &str, old: &str) -> Option<Successor> {
+pub fn successor(service: &str, old: &str) -> Option<MetricReplacement> {
     let stem = old.strip_prefix("regent_agent_").filter(|stem| !stem.ends_with("_info"))?;
-    Some(Successor {
+    Some(MetricReplacement {
         name: format!("regent_instance_{}", stem.replace("_milliseconds", "_seconds")),
         divisor: stem.ends_with("_milliseconds").then_some(1e3),
         label: Some(format!("service=\"{service}\"")),
     })
 }
 
-fn role(service: &str, now: &Published) -> Labelled {
+fn role_info(service: &str, now: &PublishedStatus) -> LabelledGauge {
     let labels = [
         ("instance", now.instance.as_str()),
         ("service", service),
@@ -140,13 +144,13 @@ fn role(service: &str, now: &Published) -> Labelled {
         ("role", now.run),
         ("epoch", &now.epoch),
     ];
-    let family = Labelled::default();
+    let family = LabelledGauge::default();
     family.get_or_create(&labels.map(|(name, value)| (name, value.to_owned())).into()).set(1);
     family
 }
 
-fn conditions(now: &Published) -> Labelled {
-    let family = Labelled::default();
+fn conditions(now: &PublishedStatus) -> LabelledGauge {
+    let family = LabelledGauge::default();
     for kind in ConditionKind::ALL {
         let holds = now.conditions.contains_key(kind.as_str());
         family.get_or_create(&vec![("condition", kind.to_string())]).set(i64::from(holds));
@@ -162,7 +166,7 @@ mod tests {
 
     #[test]
     fn the_page_of_metrics_names_the_role_and_every_flag_once() {
-        let now = Published {
+        let now = PublishedStatus {
             instance: "pg1".into(),
             run: "primary",
             epoch: "1.173".into(),
@@ -171,12 +175,12 @@ mod tests {
             lag_bytes: 7,
             slowest_fence_ms: 40,
             conditions: [("commits_wait", "for pg2".to_owned())].into(),
-            ..Published::default()
+            ..PublishedStatus::default()
         };
-        let text = text(
+        let text = render(
             "orders",
             &now,
-            Some(&Restorable {
+            Some(&RestorableRanges {
                 windows: vec![(WallMs(5_000), WallMs(9_000))],
                 newest_backup: None,
                 highest_timeline: None,
@@ -207,20 +211,28 @@ mod tests {
 
     #[test]
     fn the_rest_is_always_shown_and_the_bundle_once_it_is_known() {
-        let text = of_agent(&Page::default());
+        let text = render_agent_info(&StatusPage::default());
         assert!(
             text.contains("resting_flag{service=\"\"} 0\n") && !text.contains("bundle"),
             "{text}"
         );
-        let text = of_agent(&Page { rests: true, bundle: Some("ab".into()), ..Page::default() });
+        let text = render_agent_info(&StatusPage {
+            is_idle_polling: true,
+            ca_bundle_sha256: Some("ab".into()),
+            ..StatusPage::default()
+        });
         assert!(text.contains("resting_flag{service=\"\"} 1\n"), "{text}");
         assert!(text.contains("regent_tls_bundle_info{sha256=\"ab\"} 1\n"), "{text}");
     }
 
     #[test]
     fn the_current_metrics_name_the_service_and_count_in_seconds() {
-        let old = text("orders", &Published { slowest_fence_ms: 40, ..Published::default() }, None);
-        let page = regent_rpc::metrics::renamed(&old, false, |old| successor("orders", old));
+        let old = render(
+            "orders",
+            &PublishedStatus { slowest_fence_ms: 40, ..PublishedStatus::default() },
+            None,
+        );
+        let page = regent_rpc::metrics::apply_renames(&old, false, |old| successor("orders", old));
         assert!(page.contains("regent_instance_fence_slowest_seconds{service=\"orders\"} 0.04\n"));
         assert!(!page.contains("milliseconds"), "{page}");
         for line in page.lines().filter(|line| !line.starts_with('#')) {

@@ -18,23 +18,23 @@ use axum::response::IntoResponse;
 use axum::routing::{MethodFilter, MethodRouter, on};
 use axum::{Json, Router};
 use parking_lot::Mutex;
-use regent_rpc::metrics::{TEXT_FORMAT, renamed, wants_deprecated};
+use regent_rpc::metrics::{TEXT_FORMAT, apply_renames, includes_deprecated};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use tokio::net::TcpListener;
 
-pub use self::patroni::Sources;
+pub use self::patroni::EndpointSources;
 use crate::roster::Roster;
-use crate::status::{Page, Published};
+use crate::status::{PublishedStatus, StatusPage};
 
-type SharedPage = Arc<Mutex<Page>>;
+type SharedPage = Arc<Mutex<StatusPage>>;
 
 /// What a check asks for beside the path.
 #[derive(Deserialize)]
-struct Wanted {
+struct HealthCheckParams {
     /// Most bytes that its replay may be behind the primary: a number, or with a unit as PostgreSQL
     /// writes it (`16MB`).
-    #[serde(default, deserialize_with = "bytes")]
+    #[serde(default, deserialize_with = "deserialize_bytes")]
     lag: Option<u64>,
     /// The partition of a pair that the client writes or reads.
     partition: Option<String>,
@@ -43,16 +43,16 @@ struct Wanted {
     others: BTreeMap<String, String>,
 }
 
-impl Wanted {
+impl HealthCheckParams {
     /// Whether the instance has every tag that is asked for. Other words mean nothing.
-    fn is_tagged(&self, roster: &Roster) -> bool {
+    fn matches_tags(&self, roster: &Roster) -> bool {
         let tags =
             self.others.iter().filter_map(|(key, value)| Some((key.strip_prefix("tag_")?, value)));
-        tags.into_iter().all(|(tag, value)| roster.has(tag, value))
+        tags.into_iter().all(|(tag, value)| roster.has_tag(tag, value))
     }
 }
 
-fn bytes<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+fn deserialize_bytes<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
     let text = String::deserialize(from)?;
     parse_bytes(&text).map(Some).ok_or_else(|| {
         serde::de::Error::custom(format!(
@@ -81,25 +81,28 @@ fn parse_bytes(text: &str) -> Option<u64> {
 pub async fn serve(
     listener: TcpListener,
     shared: SharedPage,
-    sources: Sources,
+    sources: EndpointSources,
 ) -> std::io::Result<()> {
     let tls = sources.tls.clone();
-    let app = paths(shared.clone(), sources.has_metrics)
-        .merge(patroni::paths(shared.clone(), sources.into()));
-    axum::serve(accept::Accepted::new(listener, shared, tls)?, app).await
+    let app = health_routes(shared.clone(), sources.has_patroni_metrics)
+        .merge(patroni::routes(shared.clone(), sources.into()));
+    axum::serve(accept::HttpConnections::new(listener, shared, tls)?, app).await
 }
 
 /// HAProxy asks with OPTIONS unless told otherwise.
-fn asked(yes: fn(&Published, &Wanted) -> bool) -> MethodRouter<SharedPage> {
-    let answer = move |State(page): State<SharedPage>, Query(wanted): Query<Wanted>| async move {
+fn health_check_route(
+    yes: fn(&PublishedStatus, &HealthCheckParams) -> bool,
+) -> MethodRouter<SharedPage> {
+    let answer = move |State(page): State<SharedPage>, Query(params): Query<HealthCheckParams>| async move {
         let page = page.lock();
-        let now = page.of_partition(regent_fencer::clock::now(), wanted.partition.as_deref());
-        let code = match yes(&now, &wanted) && wanted.is_tagged(&page.roster) {
+        let now =
+            page.partition_status_at(regent_fencer::clock::now(), params.partition.as_deref());
+        let code = match yes(&now, &params) && params.matches_tags(&page.roster) {
             true => StatusCode::OK,
             false => StatusCode::SERVICE_UNAVAILABLE,
         };
         // Where a field of Patroni has the name of one of Regent, the latter stands.
-        let mut body = patroni::instance(&page, &now);
+        let mut body = patroni::instance_json(&page, &now);
         if let (Some(body), Ok(Value::Object(own))) =
             (body.as_object_mut(), serde_json::to_value(now))
         {
@@ -110,55 +113,58 @@ fn asked(yes: fn(&Published, &Wanted) -> bool) -> MethodRouter<SharedPage> {
     on(MethodFilter::GET.or(MethodFilter::HEAD).or(MethodFilter::OPTIONS), answer)
 }
 
-fn is_primary(now: &Published, _: &Wanted) -> bool {
+fn is_primary(now: &PublishedStatus, _: &HealthCheckParams) -> bool {
     now.open && now.run == "primary"
 }
 
-fn is_readable(now: &Published, wanted: &Wanted) -> bool {
-    now.takes_reads && wanted.lag.is_none_or(|most| now.lag_bytes <= most)
+fn is_readable(now: &PublishedStatus, params: &HealthCheckParams) -> bool {
+    now.takes_reads && params.lag.is_none_or(|most| now.lag_bytes <= most)
 }
 
 /// The weight 0 is Patroni's `noloadbalance`.
-fn is_replica(now: &Published, wanted: &Wanted) -> bool {
-    is_readable(now, wanted) && now.read_weight != Some(0)
+fn is_replica(now: &PublishedStatus, params: &HealthCheckParams) -> bool {
+    is_readable(now, params) && now.read_weight != Some(0)
 }
 
 /// A word means what it means to Patroni; what Regent has no like of is not there.
-fn paths(shared: SharedPage, has_patroni_metrics: bool) -> Router {
+fn health_routes(shared: SharedPage, has_patroni_metrics: bool) -> Router {
     let mut app = Router::new();
     for path in ["/", "/primary", "/master", "/leader", "/read-write"] {
-        app = app.route(path, asked(is_primary));
+        app = app.route(path, health_check_route(is_primary));
     }
     for path in ["/replica", "/standby"] {
-        app = app.route(path, asked(is_replica));
+        app = app.route(path, health_check_route(is_replica));
     }
     // Sync sets are quorums: a commit waits for some of their members.
     for path in ["/sync", "/synchronous", "/quorum"] {
-        app = app.route(path, asked(|now, wanted| is_replica(now, wanted) && now.is_sync));
+        app = app
+            .route(path, health_check_route(|now, params| is_replica(now, params) && now.is_sync));
     }
     for path in ["/async", "/asynchronous"] {
-        app = app.route(path, asked(|now, wanted| is_replica(now, wanted) && !now.is_sync));
+        app = app
+            .route(path, health_check_route(|now, params| is_replica(now, params) && !now.is_sync));
     }
     // Each instance of a service that follows an outside primary streams from there, and none leads.
     for path in ["/standby-leader", "/standby_leader"] {
-        app = app.route(path, asked(|_, _| false));
+        app = app.route(path, health_check_route(|_, _| false));
     }
     for path in ["/read-only-sync", "/read-only-synchronous", "/read-only-quorum"] {
-        let is_either = |now: &Published, wanted: &Wanted| {
-            is_primary(now, wanted) || is_replica(now, wanted) && now.is_sync
+        let is_either = |now: &PublishedStatus, params: &HealthCheckParams| {
+            is_primary(now, params) || is_replica(now, params) && now.is_sync
         };
-        app = app.route(path, asked(is_either));
+        app = app.route(path, health_check_route(is_either));
     }
-    let reads =
-        |now: &Published, wanted: &Wanted| is_primary(now, wanted) || is_replica(now, wanted);
+    let reads = |now: &PublishedStatus, params: &HealthCheckParams| {
+        is_primary(now, params) || is_replica(now, params)
+    };
     let metrics = move |page, query| metrics_page(page, query, has_patroni_metrics);
-    app.route("/read-only", asked(reads))
+    app.route("/read-only", health_check_route(reads))
         .route(
             "/readiness",
-            asked(|now, wanted| is_primary(now, wanted) || is_readable(now, wanted)),
+            health_check_route(|now, params| is_primary(now, params) || is_readable(now, params)),
         )
-        .route("/health", asked(|now, _| now.answers))
-        .route("/liveness", asked(|_, _| true))
+        .route("/health", health_check_route(|now, _| now.answers))
+        .route("/liveness", health_check_route(|_, _| true))
         .route("/metrics", axum::routing::get(metrics))
         .with_state(shared)
 }
@@ -169,12 +175,13 @@ async fn metrics_page(
     has_patroni_metrics: bool,
 ) -> impl IntoResponse {
     let page = page.lock().clone();
-    let (service, now) = (&page.roster.service, page.at(regent_fencer::clock::now()));
-    let text = metrics::text(service, &now, page.restorable.as_ref()) + &metrics::of_agent(&page);
-    let deprecated = wants_deprecated(query.as_deref());
-    let text = renamed(&text, deprecated, |old| metrics::successor(service, old));
+    let (service, now) = (&page.roster.service, page.status_at(regent_fencer::clock::now()));
+    let text = metrics::render(service, &now, page.restorable.as_ref())
+        + &metrics::render_agent_info(&page);
+    let deprecated = includes_deprecated(query.as_deref());
+    let text = apply_renames(&text, deprecated, |old| metrics::successor(service, old));
     let more =
-        if has_patroni_metrics { patroni::metrics::text(&page, &now) } else { String::new() };
+        if has_patroni_metrics { patroni::metrics::render(&page, &now) } else { String::new() };
     ([(CONTENT_TYPE, TEXT_FORMAT)], more + &text)
 }
 

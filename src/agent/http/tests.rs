@@ -1,45 +1,51 @@
 //! The port for health checks over real connections.
 #![allow(clippy::unwrap_used)]
-use regent_core::agent::Naming;
+use regent_core::agent::PrimaryValidity;
 use regent_core::id::PartitionName;
 use regent_core::time::Micros;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::*;
-use crate::roster::Member;
-use crate::site::Partitions;
+use crate::roster::RosterMember;
+use crate::site::ServedPartitions;
 
-pub fn page(published: Published) -> SharedPage {
+pub fn page(published: PublishedStatus) -> SharedPage {
     let tags = [("zone", "a"), ("nofailover", "false")].map(|(a, b)| (a.into(), b.into())).into();
-    let own_tags = [("zone", "b"), ("rack", "7")].map(|(a, b)| (a.into(), b.into())).into();
-    let member = |name: &str, leads| Member {
+    let configured_tags = [("zone", "b"), ("rack", "7")].map(|(a, b)| (a.into(), b.into())).into();
+    let member = |name: &str, is_primary| RosterMember {
         name: name.into(),
         address: format!("{name}.example.org:5432"),
-        leads,
-        is_sync: !leads,
-        answers: true,
+        is_primary,
+        is_sync: !is_primary,
+        is_reachable: true,
     };
     let members = vec![member("pg1", true), member("pg2", false)];
-    let roster =
-        Roster { service: "orders".into(), me: "pg1".into(), members, tags, own_tags, told: None };
+    let roster = Roster {
+        service: "orders".into(),
+        me: "pg1".into(),
+        members,
+        tags,
+        configured_tags,
+        instruction: None,
+    };
     let renewed_until = Some(regent_fencer::clock::now().plus(Micros::from_ms(60_000)));
     let [own, other] = ["emea", "amer"].map(|name| name.parse::<PartitionName>().unwrap());
-    let partitions = Partitions { writes: vec![own.clone()], reads: vec![own, other] };
-    Arc::new(Mutex::new(Page {
+    let partitions = ServedPartitions { writes: vec![own.clone()], reads: vec![own, other] };
+    Arc::new(Mutex::new(StatusPage {
         published,
-        naming: Naming::Paused,
+        writable_validity: PrimaryValidity::Paused,
         roster,
         renewed_until,
         partitions,
-        ..Page::default()
+        ..StatusPage::default()
     }))
 }
 
-async fn served(published: Published) -> std::net::SocketAddr {
+async fn served(published: PublishedStatus) -> std::net::SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    tokio::spawn(serve(listener, page(published), Sources::default()));
+    tokio::spawn(serve(listener, page(published), EndpointSources::default()));
     address
 }
 
@@ -61,19 +67,19 @@ async fn code(to: std::net::SocketAddr, method: &str, path: &str) -> u16 {
     answer.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status line")
 }
 
-pub fn primary() -> Published {
-    Published { run: "primary", open: true, answers: true, ..Published::default() }
+pub fn primary() -> PublishedStatus {
+    PublishedStatus { run: "primary", open: true, answers: true, ..PublishedStatus::default() }
 }
 
-fn standby(is_sync: bool) -> Published {
-    Published {
+fn standby(is_sync: bool) -> PublishedStatus {
+    PublishedStatus {
         run: "standby",
         reads: true,
         takes_reads: true,
         answers: true,
         lag_bytes: 2 << 20,
         is_sync,
-        ..Published::default()
+        ..PublishedStatus::default()
     }
 }
 
@@ -127,7 +133,7 @@ async fn every_path_says_what_it_says_to_patronis_users() {
         ("/metrics", [200, 200, 200, 200]),
         ("/other", [404, 404, 404, 404]),
     ];
-    let pages = [primary(), standby(true), standby(false), Published::default()];
+    let pages = [primary(), standby(true), standby(false), PublishedStatus::default()];
     for (at, published) in pages.into_iter().enumerate() {
         let to = served(published).await;
         for (path, codes) in all {
@@ -143,7 +149,7 @@ async fn every_path_says_what_it_says_to_patronis_users() {
 
 #[tokio::test]
 async fn scripts_for_patroni_find_the_primary_and_the_state() {
-    let to = served(Published { timeline: 3, end: 4096, ..primary() }).await;
+    let to = served(PublishedStatus { timeline: 3, end: 4096, ..primary() }).await;
     let page = async |path: &str| -> serde_json::Value {
         let ask = format!("GET {path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
         let answer = said(to, ask.as_bytes()).await;
@@ -166,14 +172,17 @@ async fn scripts_for_patroni_find_the_primary_and_the_state() {
 /// Scripts send writes there.
 #[test]
 fn the_page_of_all_instances_names_no_leader_that_may_have_lost_its_right() {
-    let role = |page: &Page, at: usize| {
-        let now = page.at(regent_fencer::clock::now());
-        patroni::cluster::page(page, &now, None)["members"][at]["role"].as_str().unwrap().to_owned()
+    let role = |page: &StatusPage, at: usize| {
+        let now = page.status_at(regent_fencer::clock::now());
+        patroni::cluster::cluster_json(page, &now, None)["members"][at]["role"]
+            .as_str()
+            .unwrap()
+            .to_owned()
     };
     let shared = page(primary());
     let mut page = shared.lock();
     assert_eq!(role(&page, 0), "leader");
-    page.naming = Naming::Never;
+    page.writable_validity = PrimaryValidity::Never;
     assert_eq!(role(&page, 0), "unknown", "its own right is over");
     // Seen from the standby.
     page.roster.me = "pg2".into();
@@ -220,7 +229,7 @@ async fn who_says_nothing_keeps_nobody_from_being_answered() {
 
 #[tokio::test]
 async fn a_standby_with_the_weight_0_is_ready_and_gets_no_reads() {
-    let to = served(Published { read_weight: Some(0), ..standby(true) }).await;
+    let to = served(PublishedStatus { read_weight: Some(0), ..standby(true) }).await;
     for (path, wanted) in
         [("/replica", 503), ("/quorum", 503), ("/read-only", 503), ("/readiness", 200)]
     {
@@ -232,12 +241,12 @@ async fn a_standby_with_the_weight_0_is_ready_and_gets_no_reads() {
 fn a_flag_of_patroni_is_there_only_while_it_is_set() {
     let conditions = [("restart_pending", "max_connections".to_owned())].into();
     for (published, is_set) in
-        [(Published { conditions, ..standby(true) }, true), (standby(false), false)]
+        [(PublishedStatus { conditions, ..standby(true) }, true), (standby(false), false)]
     {
         let page = page(published).lock().clone();
-        let now = page.at(regent_fencer::clock::now());
+        let now = page.status_at(regent_fencer::clock::now());
         let (shown, metrics) =
-            (patroni::instance(&page, &now), patroni::metrics::text(&page, &now));
+            (patroni::instance_json(&page, &now), patroni::metrics::render(&page, &now));
         for flag in ["pending_restart", "quorum_standby"] {
             assert_eq!(shown.get(flag).is_some(), is_set, "{flag}");
             let line =

@@ -8,27 +8,28 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use regent_engine::postgres::{AdoptChoices, Postgres, Running, Survey};
+use regent_engine::postgres::{AdoptChoices, AdoptionReport, Postgres, RunningServer};
 use regent_engine::{DiskError, RebuildError};
 use regent_rpc::tls::Tls;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use super::options::engine_options;
 use crate::config::AgentConfig;
-use crate::declared::{self, Declared};
+use crate::declared::{self, DeclarationStatus};
 
 /// Programs that would start what Regent stopped, by the names of their processes.
-const RIVALS: [&str; 4] = ["patroni", "repmgrd", "pg_autoctl", "stolon-keeper"];
+const OTHER_MANAGERS: [&str; 4] = ["patroni", "repmgrd", "pg_autoctl", "stolon-keeper"];
 /// Where units are, and where they are masked.
-const UNITS: [&str; 3] = ["/etc/systemd/system", "/lib/systemd/system", "/usr/lib/systemd/system"];
+const SYSTEMD_UNIT_DIRS: [&str; 3] =
+    ["/etc/systemd/system", "/lib/systemd/system", "/usr/lib/systemd/system"];
 /// Between two looks whether a server has stopped.
-const LOOK: Duration = Duration::from_millis(5);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// What the operator wants.
 #[derive(Clone, Debug)]
 pub struct AdoptOptions {
     /// What the engine is told.
-    pub ask: AdoptChoices,
+    pub choices: AdoptChoices,
     /// Do it; else only say what would be done.
     pub apply: bool,
     /// Only what a primary that runs can be given without an interruption: roles, and the passfile that
@@ -37,14 +38,14 @@ pub struct AdoptOptions {
     /// A running server may be stopped, and its clients with it.
     pub interrupt: bool,
     /// How long an orderly stop may take.
-    pub stop_within: Duration,
+    pub stop_timeout: Duration,
 }
 
 /// What was found, and what was done.
 #[derive(Clone, Debug)]
 pub struct Adoption {
     /// The cluster before.
-    pub survey: Survey,
+    pub inventory: AdoptionReport,
     /// It is Regent's now.
     pub done: bool,
     /// It has what its standbys need to be adopted before it.
@@ -91,59 +92,70 @@ pub async fn adopt(
     options: &AdoptOptions,
 ) -> Result<Adoption, AdoptError> {
     let postgres = Postgres::new(engine_options(config))?;
-    let mut survey = postgres.survey(&options.ask).await?;
-    let is_standby = survey.is_standby;
-    survey.obstacles.extend(crate::owner::check(&config.host()).err().map(|it| it.to_string()));
-    survey.obstacles.extend(undeclared(config, declared::ask(config, tls).await, is_standby));
+    let mut inventory = postgres.inspect_for_adoption(&options.choices).await?;
+    let is_standby = inventory.is_standby;
+    inventory.obstacles.extend(crate::owner::check(&config.host()).err().map(|it| it.to_string()));
+    inventory.obstacles.extend(declaration_obstacle(
+        config,
+        declared::fetch_declaration(config, tls).await,
+        is_standby,
+    ));
     // A preparation stops nothing, so the old manager may go on answering health checks.
     if !options.prepare {
-        survey.obstacles.extend(starters(config, survey.running.as_ref(), survey.version));
+        inventory.obstacles.extend(other_server_starters(
+            config,
+            inventory.running.as_ref(),
+            inventory.version,
+        ));
     }
     if std::os::unix::net::UnixStream::connect(config.state_dir.join("fencer/socket")).is_ok() {
         let why = "Regent's watchdog process (the fencer) is already running for this agent: stop the \
              agent and the fencer";
-        survey.obstacles.push(why.to_owned());
+        inventory.obstacles.push(why.to_owned());
     }
     if config.fencer == crate::pod_fencer::FencerMode::Container
         && config.postgres.data_dir.join("postmaster.pid").exists()
     {
         let why = "postmaster.pid may belong to a server in another container: shut that server \
             down cleanly";
-        survey.obstacles.push(why.to_owned());
+        inventory.obstacles.push(why.to_owned());
     }
-    if options.prepare && (survey.is_standby || survey.running.is_none()) {
-        survey
+    if options.prepare && (inventory.is_standby || inventory.running.is_none()) {
+        inventory
             .obstacles
             .push("--prepare works only on a running primary: omit --prepare".to_owned());
     }
     let cuts = options.apply && !options.prepare;
-    if let (Some(running), true, false) = (&survey.running, cuts, options.interrupt) {
+    if let (Some(running), true, false) = (&inventory.running, cuts, options.interrupt) {
         let pid = running.pid;
         let how = "pass --interrupt to allow disconnecting its clients, or stop it first";
-        survey.obstacles.push(format!("PostgreSQL is running as process {pid}: {how}"));
+        inventory.obstacles.push(format!("PostgreSQL is running as process {pid}: {how}"));
     }
-    if !options.apply || !survey.obstacles.is_empty() {
-        return Ok(Adoption { survey, done: false, prepared: false, stopped_for: None });
+    if !options.apply || !inventory.obstacles.is_empty() {
+        return Ok(Adoption { inventory, done: false, prepared: false, stopped_for: None });
     }
     if options.prepare {
-        postgres.adopt_running(&survey, &options.ask).await?;
-        return Ok(Adoption { survey, done: false, prepared: true, stopped_for: None });
+        postgres.adopt_running(&inventory, &options.choices).await?;
+        return Ok(Adoption { inventory, done: false, prepared: true, stopped_for: None });
     }
     let mut stopped = None;
-    if let Some(running) = &survey.running {
-        postgres.adopt_running(&survey, &options.ask).await?;
+    if let Some(running) = &inventory.running {
+        postgres.adopt_running(&inventory, &options.choices).await?;
         stopped = Some(Instant::now());
-        stop(running, options.stop_within).await?;
+        stop(running, options.stop_timeout).await?;
     }
     postgres
-        .adopt(&AdoptChoices { config_file: Some(survey.config_file()), ..options.ask.clone() })
+        .adopt(&AdoptChoices {
+            config_file: Some(inventory.config_file()),
+            ..options.choices.clone()
+        })
         .await?;
     let stopped_for = stopped.map(|at| at.elapsed());
-    Ok(Adoption { survey, done: true, prepared: true, stopped_for })
+    Ok(Adoption { inventory, done: true, prepared: true, stopped_for })
 }
 
 /// A fast stop: clients are sent away, what they were doing is rolled back, standbys get everything.
-async fn stop(running: &Running, within: Duration) -> Result<(), AdoptError> {
+async fn stop(running: &RunningServer, within: Duration) -> Result<(), AdoptError> {
     let pid = running.pid;
     let failed = |source: rustix::io::Errno| AdoptError::Signal { pid, source: source.into() };
     let Some(of) = Pid::from_raw(pid) else { return Ok(()) };
@@ -166,14 +178,14 @@ async fn stop(running: &Running, within: Duration) -> Result<(), AdoptError> {
         if Instant::now() >= deadline {
             return Err(AdoptError::Runs { pid, within });
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(STOP_POLL_INTERVAL).await;
     }
 }
 
 /// What the coordinators' declaration has against it.
-fn undeclared(
+fn declaration_obstacle(
     config: &AgentConfig,
-    asked: Result<Declared, String>,
+    asked: Result<DeclarationStatus, String>,
     is_standby: bool,
 ) -> Option<String> {
     let (service, instance) = (&config.service, &config.instance);
@@ -181,10 +193,10 @@ fn undeclared(
         Ok(declared) => declared,
         Err(why) => return Some(why),
     };
-    if !declared.service {
+    if !declared.is_service_declared {
         return Some(format!("{service} is not declared: declare it with `regent services apply`"));
     }
-    if !declared.instance {
+    if !declared.is_instance_declared {
         return Some(format!(
             "{service} has no instance {instance}: correct the declaration or the agent's \
              configuration"
@@ -203,8 +215,12 @@ fn undeclared(
 }
 
 /// What else could start a server here: other programs, and systemd units.
-fn starters(config: &AgentConfig, running: Option<&Running>, version: u32) -> Vec<String> {
-    let mut found: Vec<_> = rivals()
+fn other_server_starters(
+    config: &AgentConfig,
+    running: Option<&RunningServer>,
+    version: u32,
+) -> Vec<String> {
+    let mut found: Vec<_> = running_managers()
         .into_iter()
         .map(|(pid, name)| {
             format!(
@@ -213,8 +229,8 @@ fn starters(config: &AgentConfig, running: Option<&Running>, version: u32) -> Ve
         })
         .collect();
     if Path::new("/run/systemd/system").is_dir() {
-        let units = units(&config.postgres.data_dir, running, version);
-        found.extend(units.into_iter().filter(|unit| is_enabled(unit)).map(|unit| {
+        let units = candidate_units(&config.postgres.data_dir, running, version);
+        found.extend(units.into_iter().filter(|unit| is_unit_startable(unit)).map(|unit| {
             format!(
                 "the systemd unit {unit} could start PostgreSQL outside Regent: systemctl mask \
                  {unit}"
@@ -225,7 +241,7 @@ fn starters(config: &AgentConfig, running: Option<&Running>, version: u32) -> Ve
 }
 
 /// Processes whose program, or script, has one of the names.
-fn rivals() -> Vec<(i32, &'static str)> {
+fn running_managers() -> Vec<(i32, &'static str)> {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let of = |pid: i32| {
         let words = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
@@ -233,14 +249,14 @@ fn rivals() -> Vec<(i32, &'static str)> {
             .split(|byte| *byte == 0)
             .take(3)
             .filter_map(|word| Path::new(std::str::from_utf8(word).ok()?).file_name()?.to_str());
-        names.find_map(|name| RIVALS.into_iter().find(|rival| *rival == name))
+        names.find_map(|name| OTHER_MANAGERS.into_iter().find(|rival| *rival == name))
     };
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     pids.filter_map(|pid| Some((pid, of(pid)?))).collect()
 }
 
 /// Units of the distribution that start this directory: the one it runs in, and by its place.
-fn units(data_dir: &Path, running: Option<&Running>, version: u32) -> Vec<String> {
+fn candidate_units(data_dir: &Path, running: Option<&RunningServer>, version: u32) -> Vec<String> {
     let cgroup = running
         .and_then(|it| std::fs::read_to_string(format!("/proc/{}/cgroup", it.pid)).ok())
         .unwrap_or_default();
@@ -260,11 +276,12 @@ fn units(data_dir: &Path, running: Option<&Running>, version: u32) -> Vec<String
 }
 
 /// Whether the unit is there and not masked. A unit of a template is there with the template.
-fn is_enabled(unit: &str) -> bool {
+fn is_unit_startable(unit: &str) -> bool {
     let template = unit.split_once('@').map(|(name, _)| format!("{name}@.service"));
     let names = [Some(unit.to_owned()), template];
-    let at =
-        |name: &String| UNITS.iter().map(|dir| Path::new(dir).join(name)).find(|it| exists(it));
+    let at = |name: &String| {
+        SYSTEMD_UNIT_DIRS.iter().map(|dir| Path::new(dir).join(name)).find(|it| exists(it))
+    };
     let masked = |path: &PathBuf| {
         std::fs::read_link(path).is_ok_and(|target| target == Path::new("/dev/null"))
     };
@@ -281,10 +298,10 @@ mod tests {
 
     #[test]
     fn units_are_found_by_the_place_of_the_data() {
-        let units = |dir: &str| units(Path::new(dir), None, 15);
+        let units = |dir: &str| candidate_units(Path::new(dir), None, 15);
         assert_eq!(units("/var/lib/postgresql/15/main"), ["postgresql@15-main.service"]);
         assert_eq!(units("/var/lib/pgsql/15/data"), ["postgresql-15.service"]);
         assert_eq!(units("/var/lib/pgsql/data"), ["postgresql.service"]);
-        assert!(!is_enabled("regent-no-such-unit@1.service"));
+        assert!(!is_unit_startable("regent-no-such-unit@1.service"));
     }
 }

@@ -4,40 +4,42 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use regent_core::role::observe::Run;
+use regent_core::role::observe::ServerRunState;
 use regent_core::time::WallMs;
-use regent_engine::postgres::{Backup, Breach, Listing, Postgres, Retention};
+use regent_engine::postgres::{
+    ArchivedBackup, BackupListing, ContractViolation, Postgres, RetentionMode,
+};
 use regent_engine::{ChangeError, DiskError};
 use tokio::sync::watch;
 
 use super::options::engine_options;
 use crate::config::AgentConfig;
-use crate::cutover::Situation;
+use crate::cutover::CutoverInput;
 use crate::step_error::failed;
 
 /// A new primary first serves its clients, and prepares the archive. This is also the shortest pause.
-const SETTLE: Duration = Duration::from_secs(10);
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The longest pause between two looks at the backups, or two failed attempts.
-const LOOK_AGAIN: Duration = Duration::from_secs(3_600);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Beside `postgres.passfile_source`: a time in each line, in milliseconds since 1970 (docs/adr/0046).
-const TIMES: &str = "backup-times";
+const BACKUP_TIMES_FILE: &str = "backup-times";
 
 /// What `regent agent backup` has done.
 #[derive(Clone, Debug)]
-pub enum Taken {
+pub enum BackupOutcome {
     /// Nothing: this instance is not the primary.
     NotPrimary,
     /// Nothing: this backup is new enough.
-    Recent(Backup),
+    Recent(ArchivedBackup),
     /// It has taken this one.
-    New(Backup),
+    New(ArchivedBackup),
 }
 
 /// The backups of the archive, oldest first, and whether each leads to this instance's data.
 ///
 /// # Errors
 /// When the backup program fails.
-pub async fn backups(config: &AgentConfig) -> Result<Vec<(Backup, bool)>, ChangeError> {
+pub async fn backups(config: &AgentConfig) -> Result<Vec<(ArchivedBackup, bool)>, ChangeError> {
     Ok(listing(config).await?.backups)
 }
 
@@ -45,8 +47,8 @@ pub async fn backups(config: &AgentConfig) -> Result<Vec<(Backup, bool)>, Change
 ///
 /// # Errors
 /// When the backup program fails.
-pub async fn listing(config: &AgentConfig) -> Result<Listing, ChangeError> {
-    Ok(Postgres::new(engine_options(config))?.listing().await?)
+pub async fn listing(config: &AgentConfig) -> Result<BackupListing, ChangeError> {
+    Ok(Postgres::new(engine_options(config))?.backup_listing().await?)
 }
 
 /// Tests the backup program in the new archive `name`. `passed` hears each rule that the program keeps.
@@ -57,9 +59,11 @@ pub async fn test_backup_program(
     config: &AgentConfig,
     name: &str,
     passed: impl Fn(&'static str),
-) -> Result<(), Breach> {
-    let unusable =
-        |error: DiskError| Breach { rule: "PostgreSQL is installed", why: error.to_string() };
+) -> Result<(), ContractViolation> {
+    let unusable = |error: DiskError| ContractViolation {
+        rule: "PostgreSQL is installed",
+        why: error.to_string(),
+    };
     Postgres::new(engine_options(config)).map_err(unusable)?.test_backup_program(name, passed).await
 }
 
@@ -70,8 +74,8 @@ pub async fn test_backup_program(
 pub async fn back_up(
     config: &AgentConfig,
     unless_after: Option<WallMs>,
-) -> Result<Taken, ChangeError> {
-    take(&Postgres::new(engine_options(config))?, unless_after).await
+) -> Result<BackupOutcome, ChangeError> {
+    back_up_if_due(&Postgres::new(engine_options(config))?, unless_after).await
 }
 
 /// While this instance is the primary, takes a backup whenever the newest one is older than `every_ms`, or
@@ -79,10 +83,10 @@ pub async fn back_up(
 pub(crate) async fn schedule(
     postgres: Arc<Postgres>,
     (every_ms, passfile_source): (u64, Option<PathBuf>),
-    mut situation: watch::Receiver<Situation>,
+    mut situation: watch::Receiver<CutoverInput>,
 ) {
-    let times = passfile_source.map(|it| it.with_file_name(TIMES));
-    let is_primary = |now: &Situation| now.serves_as == Some(Run::Primary);
+    let times = passfile_source.map(|it| it.with_file_name(BACKUP_TIMES_FILE));
+    let is_primary = |now: &CutoverInput| now.serves_as == Some(ServerRunState::Primary);
     while situation.wait_for(is_primary).await.is_ok() {
         tokio::select! {
             () = keep_recent(&postgres, every_ms, times.as_deref()) => {}
@@ -105,54 +109,61 @@ async fn last_due_ms(times: Option<&Path>) -> u64 {
 }
 
 async fn keep_recent(postgres: &Postgres, every_ms: u64, times: Option<&Path>) {
-    let (mut pause, mut backoff, mut due_ms) = (SETTLE, SETTLE, 0);
+    let (mut pause, mut backoff, mut due_ms) = (MIN_CHECK_INTERVAL, MIN_CHECK_INTERVAL, 0);
     loop {
-        let (until, known_ms) = (tokio::time::Instant::now() + pause.min(LOOK_AGAIN), due_ms);
+        let (until, known_ms) =
+            (tokio::time::Instant::now() + pause.min(MAX_CHECK_INTERVAL), due_ms);
         loop {
-            tokio::time::sleep(SETTLE).await;
+            tokio::time::sleep(MIN_CHECK_INTERVAL).await;
             due_ms = last_due_ms(times).await;
             if due_ms != known_ms || tokio::time::Instant::now() >= until {
                 break;
             }
         }
         let oldest = WallMs(now_ms().saturating_sub(every_ms));
-        (pause, backoff) = match take(postgres, Some(oldest.max(WallMs(due_ms)))).await {
-            Ok(Taken::NotPrimary) => (SETTLE, SETTLE),
-            Ok(Taken::Recent(backup)) => (Duration::from_millis(backup.ended.0 - oldest.0), SETTLE),
-            Ok(Taken::New(backup)) => {
+        (pause, backoff) = match back_up_if_due(postgres, Some(oldest.max(WallMs(due_ms)))).await {
+            Ok(BackupOutcome::NotPrimary) => (MIN_CHECK_INTERVAL, MIN_CHECK_INTERVAL),
+            Ok(BackupOutcome::Recent(backup)) => {
+                (Duration::from_millis(backup.finished_at.0 - oldest.0), MIN_CHECK_INTERVAL)
+            }
+            Ok(BackupOutcome::New(backup)) => {
                 tracing::info!(id = %backup.id, "took a scheduled backup");
-                (Duration::from_millis(every_ms), SETTLE)
+                (Duration::from_millis(every_ms), MIN_CHECK_INTERVAL)
             }
             Err(error) => {
-                let why = failed("")(error).why;
+                let why = failed("")(error).reason;
                 tracing::error!(why, "the scheduled backup failed; trying again");
-                (backoff, (backoff * 2).min(LOOK_AGAIN))
+                (backoff, (backoff * 2).min(MAX_CHECK_INTERVAL))
             }
         };
     }
 }
 
-async fn take(postgres: &Postgres, unless_after: Option<WallMs>) -> Result<Taken, ChangeError> {
+async fn back_up_if_due(
+    postgres: &Postgres,
+    unless_after: Option<WallMs>,
+) -> Result<BackupOutcome, ChangeError> {
     if !postgres.is_primary().await? {
-        return Ok(Taken::NotPrimary);
+        return Ok(BackupOutcome::NotPrimary);
     }
-    let newest = |all: &[(Backup, bool)]| {
+    let newest = |all: &[(ArchivedBackup, bool)]| {
         all.iter().rfind(|(_, leads)| *leads).map(|(backup, _)| backup.clone())
     };
-    let is_recent = |backup: &Backup| unless_after.is_some_and(|at| backup.ended > at);
+    let is_recent =
+        |backup: &ArchivedBackup| unless_after.is_some_and(|at| backup.finished_at > at);
     // A backup that runs now may be the recent one.
-    drop(postgres.backup_turn().await?);
+    drop(postgres.acquire_backup_lock().await?);
     // An archive that is not prepared yet cannot be listed. A damaged backup counts as recent: the next one
     // would have the same damage, and retention would remove a clean one for it.
     let all = postgres.backups().await.unwrap_or_default();
     let before = newest(&all);
     if let Some(recent) = before.as_ref().filter(|it| is_recent(it)) {
-        return Ok(Taken::Recent(recent.clone()));
+        return Ok(BackupOutcome::Recent(recent.clone()));
     }
     // If a recent backup exists, this one is not due by the schedule, but only because of a gap or a cutover.
     let retention = match all.iter().any(|(backup, _)| is_recent(backup)) {
-        true => Retention::Skip,
-        false => Retention::Apply,
+        true => RetentionMode::Skip,
+        false => RetentionMode::Apply,
     };
     let warnings = postgres.back_up_with_warnings(retention).await?;
     let unlisted = regent_engine::DiskError::Setting(
@@ -162,7 +173,7 @@ async fn take(postgres: &Postgres, unless_after: Option<WallMs>) -> Result<Taken
         .filter(|it| Some(it) != before.as_ref())
         .ok_or(unlisted)?;
     backup.warnings = warnings;
-    Ok(Taken::New(backup))
+    Ok(BackupOutcome::New(backup))
 }
 
 /// Makes the archive that this primary's host sees the service's own, although it is empty or another

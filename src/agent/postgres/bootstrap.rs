@@ -7,20 +7,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_engine::Secret;
-use regent_engine::postgres::{FirstUsers, Postgres};
+use regent_engine::postgres::{InitialUsers, Postgres};
 use regent_rpc::pb::v1;
 use regent_rpc::tls::Tls;
 
-use super::init::{InitError, InitOptions, secrets};
+use super::init::{InitError, InitOptions, role_passwords};
 use super::options::engine_options;
 use crate::config::AgentConfig;
-use crate::declared::{self, Declared};
+use crate::declared::{self, DeclarationStatus};
 
-const ASK_AGAIN: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What [`init_if_new`] has done.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Bootstrap {
+pub enum BootstrapOutcome {
     /// It has made the database.
     Made,
     /// It has made nothing, for this reason.
@@ -28,34 +28,38 @@ pub enum Bootstrap {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict {
+enum BootstrapDecision {
     Make,
     Skip(String),
     Wait(String),
 }
 
-fn judge(me: &str, declared: &Declared) -> Verdict {
-    if !declared.instance {
-        return Verdict::Wait(format!("{me} is not in the service's declaration"));
+fn decide_bootstrap(me: &str, declared: &DeclarationStatus) -> BootstrapDecision {
+    if !declared.is_instance_declared {
+        return BootstrapDecision::Wait(format!("{me} is not in the service's declaration"));
     }
     if !declared.is_new || declared.holder().is_some() {
-        return Verdict::Skip("the service has already had a primary".to_owned());
+        return BootstrapDecision::Skip("the service has already had a primary".to_owned());
     }
     if declared.has_source {
-        return Verdict::Skip("the service follows an external primary".to_owned());
+        return BootstrapDecision::Skip("the service follows an external primary".to_owned());
     }
     if declared.instances.iter().find(|it| it.priority > 0).is_none_or(|first| first.name != me) {
-        return Verdict::Skip("another instance is listed first in the declaration".to_owned());
+        return BootstrapDecision::Skip(
+            "another instance is listed first in the declaration".to_owned(),
+        );
     }
     let rows = || declared.role.iter().flat_map(|role| &role.instances);
     if let Some(row) = rows().find(|row| row.instance != me && row.data.is_some()) {
-        return Verdict::Skip(format!("{} already has data", row.instance));
+        return BootstrapDecision::Skip(format!("{} already has data", row.instance));
     }
     let has_reported =
         |it: &v1::InstanceSpec| rows().any(|row| row.instance == it.name && row.live);
     match declared.instances.iter().find(|it| it.name != me && !has_reported(it)) {
-        Some(silent) => Verdict::Wait(format!("the agent of {} has not reported yet", silent.name)),
-        None => Verdict::Make,
+        Some(silent) => {
+            BootstrapDecision::Wait(format!("the agent of {} has not reported yet", silent.name))
+        }
+        None => BootstrapDecision::Make,
     }
 }
 
@@ -68,23 +72,25 @@ pub async fn init_if_new(
     config: &AgentConfig,
     tls: Arc<Tls>,
     InitOptions { app, admin }: InitOptions,
-) -> Result<Bootstrap, InitError> {
+) -> Result<BootstrapOutcome, InitError> {
     crate::volume::repair_modes(config);
     crate::owner::check(&config.host())?;
     let options = engine_options(config);
     let Some(_lock) = options.clear_for_init()? else {
-        return Ok(Bootstrap::Skipped("the data directory is not empty".to_owned()));
+        return Ok(BootstrapOutcome::Skipped("the data directory is not empty".to_owned()));
     };
     let postgres = Postgres::new(options)?;
     let _fresh = tls.keep_fresh();
     let mut logged = String::new();
     loop {
-        let declared = declared::ask(config, Arc::clone(&tls)).await;
-        match declared.map_or_else(Verdict::Wait, |it| judge(config.instance.as_str(), &it)) {
-            Verdict::Make => break,
-            Verdict::Skip(why) => return Ok(Bootstrap::Skipped(why)),
-            Verdict::Wait(why) if why == logged => {}
-            Verdict::Wait(why) => {
+        let declared = declared::fetch_declaration(config, Arc::clone(&tls)).await;
+        match declared.map_or_else(BootstrapDecision::Wait, |it| {
+            decide_bootstrap(config.instance.as_str(), &it)
+        }) {
+            BootstrapDecision::Make => break,
+            BootstrapDecision::Skip(why) => return Ok(BootstrapOutcome::Skipped(why)),
+            BootstrapDecision::Wait(why) if why == logged => {}
+            BootstrapDecision::Wait(why) => {
                 tracing::info!(
                     why,
                     "cannot tell yet whether the service is new and needs initdb; waiting"
@@ -92,15 +98,15 @@ pub async fn init_if_new(
                 logged = why;
             }
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
     // The answer stays true: the first grant waits for this instance's agent (protocol.md G).
-    let users = FirstUsers {
+    let users = InitialUsers {
         app: app.map(|(user, password, database)| (user, Secret::of(&password), database)),
         admin: admin.map(|(user, password)| (user, Secret::of(&password))),
     };
-    postgres.init_with(&secrets(config, &postgres).await?, &users).await?;
-    Ok(Bootstrap::Made)
+    postgres.init_with_users(&role_passwords(config, &postgres).await?, &users).await?;
+    Ok(BootstrapOutcome::Made)
 }
 
 #[cfg(test)]
@@ -108,26 +114,26 @@ mod tests {
     use super::*;
 
     /// The verdict for `a` in a new service whose other instance has reported no data.
-    fn verdict(change: impl FnOnce(&mut Declared, &mut v1::Role)) -> Verdict {
+    fn verdict(change: impl FnOnce(&mut DeclarationStatus, &mut v1::Role)) -> BootstrapDecision {
         let spec =
             |name: &str| v1::InstanceSpec { name: name.into(), priority: 1, ..Default::default() };
         let instances = vec![spec("a"), spec("b")];
-        let mut declared = Declared {
-            service: true,
-            instance: true,
+        let mut declared = DeclarationStatus {
+            is_service_declared: true,
+            is_instance_declared: true,
             is_new: true,
             instances,
-            ..Declared::default()
+            ..DeclarationStatus::default()
         };
         let other = v1::RoleInstance { instance: "b".into(), live: true, ..Default::default() };
         let mut role = v1::Role { instances: vec![other], ..Default::default() };
         change(&mut declared, &mut role);
-        judge("a", &Declared { role: Some(role), ..declared })
+        decide_bootstrap("a", &DeclarationStatus { role: Some(role), ..declared })
     }
 
     #[test]
     fn only_the_first_instance_of_a_service_without_a_past_makes_a_database() {
-        assert_eq!(verdict(|_, _| {}), Verdict::Make);
+        assert_eq!(verdict(|_, _| {}), BootstrapDecision::Make);
         for skipped in [
             verdict(|it, _| it.is_new = false),
             verdict(|it, _| it.has_source = true),
@@ -136,18 +142,18 @@ mod tests {
             verdict(|it, _| it.instances.reverse()),
             verdict(|it, _| it.instances[0].priority = 0),
         ] {
-            assert!(matches!(skipped, Verdict::Skip(_)), "{skipped:?}");
+            assert!(matches!(skipped, BootstrapDecision::Skip(_)), "{skipped:?}");
         }
     }
 
     #[test]
     fn silence_is_no_sign_of_a_new_service() {
         for waiting in [
-            verdict(|it, _| *it = Declared::default()),
+            verdict(|it, _| *it = DeclarationStatus::default()),
             verdict(|_, role| role.instances.clear()),
             verdict(|_, role| role.instances[0].live = false),
         ] {
-            assert!(matches!(waiting, Verdict::Wait(_)), "{waiting:?}");
+            assert!(matches!(waiting, BootstrapDecision::Wait(_)), "{waiting:?}");
         }
     }
 }

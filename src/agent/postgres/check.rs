@@ -2,7 +2,7 @@
 //! a start or a failover needs it.
 
 use regent_engine::postgres::Postgres;
-use regent_engine::{DeclaredSettings, DiskError, Review};
+use regent_engine::{ConfigReview, DeclaredSettings, DiskError};
 
 use super::options::engine_options;
 use crate::config::AgentConfig;
@@ -12,12 +12,12 @@ use crate::host_rules::HostRules;
 ///
 /// # Errors
 /// When its programs cannot be asked.
-pub async fn check(config: &AgentConfig) -> Result<Review, DiskError> {
+pub async fn check(config: &AgentConfig) -> Result<ConfigReview, DiskError> {
     let postgres = Postgres::new(engine_options(config))?;
     let mut review = postgres.check_configuration().await?;
     review.faults.extend(crate::owner::check(&config.host()).err().map(|it| it.to_string()));
     if let (Some(id), Ok(Some(original))) =
-        (&config.volume_id, crate::volume::recorded(&config.state_dir))
+        (&config.volume_id, crate::volume::recorded_volume_id(&config.state_dir))
         && *id != original
     {
         review.faults.push(format!(
@@ -27,7 +27,7 @@ pub async fn check(config: &AgentConfig) -> Result<Review, DiskError> {
         ));
     }
     // A misspelt entry would forbid nothing.
-    for name in HostRules::of(&config.postgres).named_parameters() {
+    for name in HostRules::from_config(&config.postgres).named_parameters() {
         let tried = DeclaredSettings {
             parameters: [(name.clone(), String::new())].into(),
             ..DeclaredSettings::default()

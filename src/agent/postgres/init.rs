@@ -33,7 +33,7 @@ pub enum InitError {
 pub async fn init(config: &AgentConfig, options: InitOptions) -> Result<(), InitError> {
     crate::owner::check(&config.host())?;
     let postgres = Postgres::new(engine_options(config))?;
-    postgres.init(&secrets(config, &postgres).await?).await?;
+    postgres.init(&role_passwords(config, &postgres).await?).await?;
     if let Some((user, password, database)) = options.app {
         postgres.create_app(&user, &Secret::of(&password), &database).await?;
     }
@@ -55,12 +55,12 @@ pub async fn init_passfile(
     crate::owner::check(&config.host())?;
     let postgres = Postgres::new(engine_options(config))?;
     Ok(postgres
-        .write_passfile(secrets(config, &postgres).await?, user, Secret::of(password))
+        .write_passfile(role_passwords(config, &postgres).await?, user, Secret::of(password))
         .await?)
 }
 
 /// The passwords of Regent's roles: the given ones, those of the passfile, or new ones.
-pub(super) async fn secrets(
+pub(super) async fn role_passwords(
     config: &AgentConfig,
     postgres: &Postgres,
 ) -> Result<Secrets, DiskError> {

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use regent_engine::postgres::{Archive, Options};
+use regent_engine::postgres::{Archive, PostgresOptions};
 
 use crate::config::AgentConfig;
 
 /// The engine's settings of a configuration.
-pub(crate) fn engine_options(config: &AgentConfig) -> Options {
+pub(crate) fn engine_options(config: &AgentConfig) -> PostgresOptions {
     let postgres = &config.postgres;
-    let mut options = Options::new(&postgres.data_dir, postgres.port);
+    let mut options = PostgresOptions::new(&postgres.data_dir, postgres.port);
     options.state_dir = config.state_dir.join("engine");
     options.passfile.clone_from(&postgres.passfile);
     options.bin_dir.clone_from(&postgres.bin_dir);
@@ -20,7 +20,7 @@ pub(crate) fn engine_options(config: &AgentConfig) -> Options {
     options.listen = vec![postgres.listen_host.clone()];
     options.peers.clone_from(&postgres.peers);
     options.client_hba.clone_from(&postgres.client_hba);
-    options.tls = postgres.tls.as_ref().map(|it| regent_engine::postgres::TlsFiles {
+    options.tls = postgres.tls.as_ref().map(|it| regent_engine::postgres::PostgresTlsFiles {
         cert: it.cert.clone(),
         key: it.key.clone(),
         ca: it.ca.clone(),
@@ -35,10 +35,10 @@ pub(crate) fn engine_options(config: &AgentConfig) -> Options {
     options.tablespaces = postgres.tablespaces.clone().into_iter().collect();
     options.copy_max_mib_s = postgres.copy_max_mib_s;
     options.copy_compression = postgres.copy_compression;
-    options.copy_stall = Duration::from_secs(postgres.copy_stall_s);
+    options.copy_stall_timeout = Duration::from_secs(postgres.copy_stall_s);
     options.other_bin_dirs.clone_from(&postgres.other_bin_dirs);
     options.staging_port = postgres.staging_port;
-    let archive = |it: &crate::config::Backup| Archive {
+    let archive = |it: &crate::config::BackupConfig| Archive {
         program: it.program.clone(),
         service: config.service.to_string(),
     };

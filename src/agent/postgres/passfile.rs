@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use regent_engine::postgres::Postgres;
 
-use crate::beat::Beat;
+use crate::ticker::Ticker;
 
 /// A kubelet takes up to a minute to update the source.
-const EVERY: Duration = Duration::from_secs(10);
+const COPY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs until the agent ends.
-pub(crate) async fn follow(postgres: Arc<Postgres>, source: PathBuf, beat: Beat) {
+pub(crate) async fn sync_from_source(postgres: Arc<Postgres>, source: PathBuf, ticker: Ticker) {
     let mut has_failed = false;
     loop {
-        beat.pause(EVERY).await;
+        ticker.pause(COPY_INTERVAL).await;
         let error = postgres.copy_passfile(&source).await.err();
         if let Some(error) = error.as_ref().filter(|_| !has_failed) {
             tracing::warn!(

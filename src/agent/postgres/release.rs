@@ -13,7 +13,7 @@ use std::time::Duration;
 use regent_core::id::Nonce;
 use regent_engine::postgres::Postgres;
 use regent_engine::{
-    Discovery, DiskError, Engine as _, MemberName, RebuildError, StartAs, Upstream,
+    DataDirInspection, DiskError, Engine as _, MemberName, RebuildError, StartAs, Upstream,
 };
 use regent_fencer::AgentId;
 use regent_fencer::wire::StopMode;
@@ -23,16 +23,16 @@ use tokio::sync::mpsc;
 use super::options::engine_options;
 use crate::config::AgentConfig;
 use crate::declared;
-use crate::guard::{Guard, GuardError, guard_options};
+use crate::guard::{FencerHandle, GuardError, fencer_options};
 use crate::local::host_and_port;
-use crate::notes::Notes;
+use crate::state_file::AgentStateFile;
 
 /// In `state_dir`: the first step is done.
-const MARK: &str = "released";
+const MARKER_FILE: &str = "released";
 
 /// What is left to do, or that nothing is.
 #[derive(Clone, Debug)]
-pub struct Release {
+pub struct ReleaseOutcome {
     /// What speaks against it; nothing was done then.
     pub obstacles: Vec<String>,
     /// Nothing runs, and the directory is closed: the service can be deleted.
@@ -70,29 +70,29 @@ pub async fn release(
     program: PathBuf,
     apply: bool,
     stop_within: Duration,
-) -> Result<Release, ReleaseError> {
+) -> Result<ReleaseOutcome, ReleaseError> {
     let postgres = Postgres::new(engine_options(config))?;
     let is_standby = config.postgres.data_dir.join("standby.signal").exists();
-    let mark = config.state_dir.join(MARK);
+    let mark = config.state_dir.join(MARKER_FILE);
     let mut release =
-        Release { obstacles: Vec::new(), stopped: mark.exists(), done: false, is_standby };
+        ReleaseOutcome { obstacles: Vec::new(), stopped: mark.exists(), done: false, is_standby };
     let found = postgres.check().await?;
-    release.obstacles.extend(wrong(&found));
+    release.obstacles.extend(data_dir_obstacle(&found));
     if std::net::TcpStream::connect(&config.http.address).is_ok() {
         release
             .obstacles
             .push("the agent is still running: stop it and keep it from starting".to_owned());
     }
-    let declared = match declared::ask(config, tls).await {
+    let declared = match declared::fetch_declaration(config, tls).await {
         Ok(declared) => declared,
         Err(why) => {
             release.obstacles.push(why);
-            declared::Declared::default()
+            declared::DeclarationStatus::default()
         }
     };
     let paused = declared.role.as_ref().is_none_or(|role| role.paused.is_some());
     let service = &config.service;
-    if declared.service && !paused {
+    if declared.is_service_declared && !paused {
         release
             .obstacles
             .push(format!("{service} is not paused: run `regent pause {service}` first"));
@@ -103,7 +103,7 @@ pub async fn release(
             until it has finished"
         ));
     }
-    if !declared.service && !release.stopped {
+    if !declared.is_service_declared && !release.stopped {
         release.obstacles.push(format!(
             "{service} is not declared, so Regent cannot tell whether this data directory is the \
              primary's: release the instances before you delete the service"
@@ -112,7 +112,7 @@ pub async fn release(
     if !release.obstacles.is_empty() || !apply {
         return Ok(release);
     }
-    if declared.service {
+    if declared.is_service_declared {
         let holds = declared.holder() == Some(config.instance.as_str());
         stop(config, program, stop_within).await?;
         if !holds && !is_standby {
@@ -120,10 +120,12 @@ pub async fn release(
             postgres.prepare_start(&StartAs::Standby { upstream: None }).await?;
             release.is_standby = true;
         }
-        if let Some(primary) = primary(&declared, config.instance.as_str()).filter(|_| !holds) {
+        if let Some(primary) =
+            primary_as_upstream(&declared, config.instance.as_str()).filter(|_| !holds)
+        {
             postgres.leave_relay(primary).await?;
         }
-        note(&mark).map_err(ReleaseError::State)?;
+        create_durable_marker(&mark).map_err(ReleaseError::State)?;
         release.stopped = true;
         return Ok(release);
     }
@@ -134,23 +136,29 @@ pub async fn release(
 }
 
 /// The last holder, as the upstream of the instance `me`.
-fn primary(declared: &declared::Declared, me: &str) -> Option<Upstream> {
+fn primary_as_upstream(declared: &declared::DeclarationStatus, me: &str) -> Option<Upstream> {
     let holder = declared.instances.iter().find(|it| Some(&*it.name) == declared.holder())?;
     let (host, port) = host_and_port(&holder.address)?;
     Some(Upstream { host, port, me: MemberName::parse(me).ok()?, slot: Some(me.to_owned()) })
 }
 
 /// What lies there, if it is nothing that could be released.
-fn wrong(found: &Discovery) -> Option<String> {
+fn data_dir_obstacle(found: &DataDirInspection) -> Option<String> {
     match found {
-        Discovery::Cluster(cluster) if cluster.generation.is_some() => None,
-        Discovery::Cluster(_) => Some("the data directory is not managed by Regent".to_owned()),
-        Discovery::Empty => Some("the data directory contains no PostgreSQL cluster".to_owned()),
-        Discovery::Quarantined { interrupted } => Some(format!("{interrupted} was interrupted")),
-        Discovery::Foreign { .. } => {
+        DataDirInspection::Cluster(cluster) if cluster.generation.is_some() => None,
+        DataDirInspection::Cluster(_) => {
+            Some("the data directory is not managed by Regent".to_owned())
+        }
+        DataDirInspection::Empty => {
+            Some("the data directory contains no PostgreSQL cluster".to_owned())
+        }
+        DataDirInspection::Quarantined { interrupted } => {
+            Some(format!("{interrupted} was interrupted"))
+        }
+        DataDirInspection::Foreign { .. } => {
             Some("the data directory belongs to a different PostgreSQL cluster".to_owned())
         }
-        Discovery::Unsafe { why } => Some(why.clone()),
+        DataDirInspection::Unsafe { why } => Some(why.clone()),
     }
 }
 
@@ -165,13 +173,13 @@ async fn stop(
         // Nothing outlives its fencer.
         return Ok(());
     }
-    let mut notes = Notes::open(&config.state_dir).map_err(ReleaseError::State)?;
+    let mut notes = AgentStateFile::open(&config.state_dir).map_err(ReleaseError::State)?;
     let fresh = Nonce(rand::random_range(1..=u64::MAX));
-    let nonce = notes.change(|book| book.begin(fresh)).map_err(ReleaseError::State)?;
+    let nonce = notes.change(|book| book.begin_start(fresh)).map_err(ReleaseError::State)?;
     let options =
-        guard_options(&config.host(), program, AgentId { boot_count: notes.book.starts, nonce });
+        fencer_options(&config.host(), program, AgentId { boot_count: notes.state.starts, nonce });
     let (news, _heard) = mpsc::unbounded_channel();
-    let opened = regent_tasks::spawn_blocking(move || Guard::open(&options, news)).await;
+    let opened = regent_tasks::spawn_blocking(move || FencerHandle::open(&options, news)).await;
     let guard = opened.map_err(|error| ReleaseError::State(std::io::Error::other(error)))??;
     guard.stop(StopMode::Fast, within).await?;
     guard.quit().await?;
@@ -179,7 +187,7 @@ async fn stop(
 }
 
 /// Makes a file that survives.
-fn note(path: &Path) -> std::io::Result<()> {
+fn create_durable_marker(path: &Path) -> std::io::Result<()> {
     std::fs::File::create(path)?.sync_all()?;
     let dir = path.parent().unwrap_or_else(|| Path::new("/"));
     std::fs::File::open(dir)?.sync_all()

@@ -7,7 +7,7 @@
 //! The loops note what is so in [`Known`]. The agent reports whatever differs from what the log has, so a
 //! lost report is sent again.
 
-mod beats;
+mod heartbeats;
 mod orders;
 mod stream;
 
@@ -16,21 +16,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use regent_core::agent::machine::Topic;
+use regent_core::agent::machine::RequestTopic;
 use regent_core::id::{Epoch, PartitionName, ServiceName};
-use regent_core::site::{Fact, Hearing, SiteOrder, Stream, Task};
-use regent_engine::{Lane, Pulse, SiteError, Sites};
+use regent_core::site::{SiteFact, SiteOrder, SiteReplicationState, SiteTask, SubscriptionState};
+use regent_engine::{ReceivedHeartbeats, SiteError, SiteSessionPurpose, Sites};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use crate::report::Report;
+use crate::report::TaskReport;
 
 /// Between two looks of a standby at its slots.
-const STANDBY_EVERY: Duration = Duration::from_secs(1);
+const STANDBY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What this instance is in its site.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Duty {
+pub(crate) enum SiteRole {
     /// Nothing: it is down, or the service is no site.
     #[default]
     None,
@@ -41,92 +41,104 @@ pub(crate) enum Duty {
 
 /// What the loops have found, under the present duty.
 #[derive(Debug, Default)]
-struct Known {
+struct SiteFindings {
     /// The epoch of the primary that they work for.
-    role: Epoch,
+    primary_epoch: Epoch,
     /// The order whose gates are set.
-    obeyed: Epoch,
+    gates_epoch: Epoch,
     /// The task that is done, with the epoch of its order.
-    done: Option<(Epoch, Task, Fact)>,
+    finished_task: Option<(Epoch, SiteTask, SiteFact)>,
     /// The hearing that has ended with a fact: it is broken, or the refill is committed.
-    heard: Option<(Hearing, Fact)>,
+    ended_subscription: Option<(SubscriptionState, SiteFact)>,
     /// The epoch of the primary that the subscription listens to, and since when.
     attached: Option<(Epoch, Instant)>,
     /// What the stream's loop does or lacks, for people.
-    stream_says: String,
-    pulse: Pulse,
+    stream_detail: String,
+    heartbeats: ReceivedHeartbeats,
     /// When a new beat of the other site was last seen, or the wait for one began.
-    beaten: Option<Instant>,
+    last_heartbeat_at: Option<Instant>,
     /// When the subscription was last found stopped by an error.
-    stopped: Option<Instant>,
-    stream: Option<Stream>,
+    stopped_at: Option<Instant>,
+    stream: Option<SiteReplicationState>,
     /// `None`: not looked at yet.
     problem: Option<String>,
     lacks_slot: bool,
 }
 
 /// What the loops and the agent share.
-pub(crate) struct Member {
+pub(crate) struct SiteMember {
     site: Box<dyn Sites>,
     /// The service.
-    me: ServiceName,
+    service: ServiceName,
     /// PostgreSQL's own log.
-    log: PathBuf,
-    pub duty: watch::Sender<Duty>,
-    known: Mutex<Known>,
-    reports: mpsc::UnboundedSender<Report>,
+    log_path: PathBuf,
+    pub role: watch::Sender<SiteRole>,
+    findings: Mutex<SiteFindings>,
+    reports: mpsc::UnboundedSender<TaskReport>,
 }
 
 /// The partitions for which the port for health checks may say yes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Partitions {
+pub struct ServedPartitions {
     /// Their gates are open here.
     pub writes: Vec<PartitionName>,
     /// This site has a current copy of them.
     pub reads: Vec<PartitionName>,
 }
 
-impl Member {
+impl SiteMember {
     pub(crate) fn new(
         site: Box<dyn Sites>,
-        me: ServiceName,
-        log: PathBuf,
-        reports: mpsc::UnboundedSender<Report>,
+        service: ServiceName,
+        log_path: PathBuf,
+        reports: mpsc::UnboundedSender<TaskReport>,
     ) -> Self {
-        Self { site, me, log, duty: watch::Sender::default(), known: Mutex::default(), reports }
+        Self {
+            site,
+            service,
+            log_path,
+            role: watch::Sender::default(),
+            findings: Mutex::default(),
+            reports,
+        }
     }
 
     /// P3: sets the gates of a primary that has not let clients in yet. A database that is no site has none.
     pub(crate) async fn set_gates(&self, order: &SiteOrder) -> Result<(), SiteError> {
-        match self.site.open(&order.database, Lane::Start).await? {
-            Some(session) => session.obey(&self.me, order).await.map(drop),
+        match self.site.open(&order.database, SiteSessionPurpose::Start).await? {
+            Some(session) => session.apply_order(&self.service, order).await.map(drop),
             None => Ok(()),
         }
     }
 
     /// Does the duty until the agent ends.
     pub(crate) async fn work(self: Arc<Self>) {
-        let mut duties = self.duty.subscribe();
+        let mut duties = self.role.subscribe();
         // A new order is the loops' own business.
-        let term = |duty: &Duty| match duty {
-            Duty::None => None,
-            Duty::Standby => Some(None),
-            Duty::Primary(role, order) => Some(Some((*role, order.database.clone()))),
+        let term = |duty: &SiteRole| match duty {
+            SiteRole::None => None,
+            SiteRole::Standby => Some(None),
+            SiteRole::Primary(primary_epoch, order) => {
+                Some(Some((*primary_epoch, order.database.clone())))
+            }
         };
         loop {
             let now = term(&duties.borrow_and_update());
-            let role = now.clone().flatten().map_or(Epoch::NONE, |(role, _)| role);
-            self.note(|known| *known = Known { role, ..Known::default() });
+            let primary_epoch =
+                now.clone().flatten().map_or(Epoch::NONE, |(primary_epoch, _)| primary_epoch);
+            self.update_findings(|known| {
+                *known = SiteFindings { primary_epoch, ..SiteFindings::default() }
+            });
             let work = async {
                 match &now {
                     None => std::future::pending().await,
-                    Some(None) => self.stand_by().await,
-                    Some(Some((role, database))) => {
-                        let (hearing, heard) = watch::channel(Hearing::Nothing);
+                    Some(None) => self.watch_trailing_slot().await,
+                    Some(Some((primary_epoch, database))) => {
+                        let (subscription, heard) = watch::channel(SubscriptionState::Nothing);
                         tokio::join!(
-                            self.obey(database, hearing),
-                            self.hear(*role, database, heard),
-                            self.beat(database)
+                            self.apply_orders(database, subscription),
+                            self.run_subscription(*primary_epoch, database, heard),
+                            self.run_heartbeats(database)
                         );
                     }
                 }
@@ -139,77 +151,82 @@ impl Member {
         }
     }
 
-    async fn stand_by(&self) {
+    async fn watch_trailing_slot(&self) {
         loop {
             let has_slot = self.site.has_trailing_slot().await.unwrap_or(false);
-            self.known.lock().lacks_slot = !has_slot;
-            tokio::time::sleep(STANDBY_EVERY).await;
+            self.findings.lock().lacks_slot = !has_slot;
+            tokio::time::sleep(STANDBY_CHECK_INTERVAL).await;
         }
     }
 
     fn order(&self) -> Option<SiteOrder> {
-        match &*self.duty.borrow() {
-            Duty::Primary(_, order) => Some(SiteOrder::clone(order)),
+        match &*self.role.borrow() {
+            SiteRole::Primary(_, order) => Some(SiteOrder::clone(order)),
             _ => None,
         }
     }
 
     /// Changes what is known, and wakes the agent.
-    fn note(&self, change: impl FnOnce(&mut Known)) {
-        change(&mut self.known.lock());
-        let _ = self.reports.send(Report::Site);
+    fn update_findings(&self, change: impl FnOnce(&mut SiteFindings)) {
+        change(&mut self.findings.lock());
+        let _ = self.reports.send(TaskReport::Site);
     }
 
     /// The findings of the loops that the log lacks, if the loops work for this duty.
-    pub(crate) fn news(&self, duty: &Duty) -> Vec<(Topic, Fact)> {
-        let known = self.known.lock();
+    pub(crate) fn unlogged_findings(&self, duty: &SiteRole) -> Vec<(RequestTopic, SiteFact)> {
+        let known = self.findings.lock();
         match duty {
-            Duty::Primary(role, order) if known.role == *role => known.news(order),
+            SiteRole::Primary(role, order) if known.primary_epoch == *role => {
+                known.unlogged_findings(order)
+            }
             _ => Vec::new(),
         }
     }
 
-    pub(crate) fn partitions(&self, order: &SiteOrder) -> Partitions {
-        self.known.lock().partitions(&self.me, order)
+    pub(crate) fn partitions(&self, order: &SiteOrder) -> ServedPartitions {
+        self.findings.lock().partitions(&self.service, order)
     }
 
     /// Whether this standby's promotion would cost the other site a refill.
     pub(crate) fn lacks_slot(&self) -> bool {
-        self.known.lock().lacks_slot
+        self.findings.lock().lacks_slot
     }
 }
 
-impl Known {
+impl SiteFindings {
     /// The findings that the log lacks.
-    fn news(&self, order: &SiteOrder) -> Vec<(Topic, Fact)> {
+    fn unlogged_findings(&self, order: &SiteOrder) -> Vec<(RequestTopic, SiteFact)> {
         let done = self
-            .done
+            .finished_task
             .as_ref()
             .filter(|(epoch, task, _)| (*epoch, task) == (order.epoch, &order.task));
-        let heard = self.heard.as_ref().filter(|(hearing, _)| *hearing == order.hearing);
+        let heard = self
+            .ended_subscription
+            .as_ref()
+            .filter(|(subscription, _)| *subscription == order.subscription);
         let all = [
-            (Topic::SiteTask, done.map(|(.., fact)| fact.clone())),
-            (Topic::SiteHearing, heard.map(|(_, fact)| fact.clone())),
+            (RequestTopic::SiteTask, done.map(|(.., fact)| fact.clone())),
+            (RequestTopic::SiteSubscription, heard.map(|(_, fact)| fact.clone())),
             (
-                Topic::SiteStream,
+                RequestTopic::SiteStream,
                 self.stream
                     .clone()
                     .filter(|it| Some(it) != order.stream.as_ref())
-                    .map(Fact::Stream),
+                    .map(SiteFact::Stream),
             ),
             (
-                Topic::SiteProblem,
-                self.problem.clone().filter(|it| *it != order.problem).map(Fact::Problem),
+                RequestTopic::SiteProblem,
+                self.problem.clone().filter(|it| *it != order.problem).map(SiteFact::Problem),
             ),
         ];
         all.into_iter().filter_map(|(what, fact)| Some((what, fact?))).collect()
     }
 
-    fn partitions(&self, me: &ServiceName, order: &SiteOrder) -> Partitions {
-        let mut all = Partitions::default();
+    fn partitions(&self, me: &ServiceName, order: &SiteOrder) -> ServedPartitions {
+        let mut all = ServedPartitions::default();
         for gate in &order.gates {
             let own = gate.owner.as_ref().filter(|(site, _)| site == me);
-            if gate.is_open && own.is_some_and(|(_, epoch)| *epoch <= self.obeyed) {
+            if gate.is_open && own.is_some_and(|(_, epoch)| *epoch <= self.gates_epoch) {
                 all.writes.push(gate.name.clone());
             }
             if order.is_current || own.is_some() && !order.is_closed {

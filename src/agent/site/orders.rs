@@ -2,128 +2,140 @@
 
 use std::time::Duration;
 
-use regent_core::site::judge::{BeforeShut, may_shut, reportable};
-use regent_core::site::{Fact, Hearing, SiteOrder, Task};
-use regent_engine::{Gates, Lane, SCHEMAS_DIFFER, SiteError, SiteSession};
+use regent_core::site::checks::{HandoverReadiness, check_handover_ready, sanitize_report_text};
+use regent_core::site::{SiteFact, SiteOrder, SiteTask, SubscriptionState};
+use regent_engine::{SCHEMAS_DIFFER, SiteError, SiteSession, SiteSessionPurpose, WriteGateOutcome};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::{Duty, Member, beats};
+use super::{SiteMember, SiteRole, heartbeats};
 
 /// After a failure, and while the database is no site yet.
-const AGAIN: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Failures that last so long are a problem for people. A server that stops causes shorter ones.
 const PROBLEM_AFTER: Duration = Duration::from_secs(3);
 /// Between two looks at the guards, and the same while one of them is missing.
-const GUARDS_EVERY: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(1)];
+const GUARD_CHECK_INTERVALS: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(1)];
 /// A hand-over waits so long for a good moment. Writers go on meanwhile.
-const CHECK_FOR: Duration = Duration::from_millis(1_500);
-const CHECK_EVERY: Duration = Duration::from_millis(50);
+const HANDOVER_CHECK_TIMEOUT: Duration = Duration::from_millis(1_500);
+const HANDOVER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Between two looks for the barrier. Writers wait for it.
-const BARRIER_EVERY: Duration = Duration::from_millis(1);
+const BARRIER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Writers of a site that is given up have so many milliseconds.
-const CLOSE_MS: u64 = 100;
+const CLOSE_DRAIN_MS: u64 = 100;
 
 /// Whether two orders ask for the same work.
-fn is_same(one: &SiteOrder, other: &SiteOrder) -> bool {
-    (one.epoch, &one.task, &one.hearing) == (other.epoch, &other.task, &other.hearing)
+fn is_same_work(one: &SiteOrder, other: &SiteOrder) -> bool {
+    (one.epoch, &one.task, &one.subscription) == (other.epoch, &other.task, &other.subscription)
 }
 
-impl Member {
+impl SiteMember {
     /// `hearing` gets the hearing of each order whose gates are set.
-    pub(super) async fn obey(&self, database: &str, hearing: watch::Sender<Hearing>) {
-        let (mut duties, mut session, mut failing) = (self.duty.subscribe(), None, None);
+    pub(super) async fn apply_orders(
+        &self,
+        database: &str,
+        subscription: watch::Sender<SubscriptionState>,
+    ) {
+        let (mut duties, mut session, mut failing) = (self.role.subscribe(), None, None);
         while let Some(order) = self.order() {
-            let is_replaced =
-                |duty: &Duty| !matches!(duty, Duty::Primary(_, now) if is_same(now, &order));
+            let is_replaced = |duty: &SiteRole| !matches!(duty, SiteRole::Primary(_, now) if is_same_work(now, &order));
             let error = tokio::select! {
                 biased;
                 _ = duties.wait_for(is_replaced) => continue,
-                Err(error) = self.serve(database, &order, (&mut session, &mut failing), &hearing) => error,
+                Err(error) = self.apply_and_monitor(database, &order, (&mut session, &mut failing), &subscription) => error,
             };
             session = None;
             let is_lasting = failing.get_or_insert_with(Instant::now).elapsed() >= PROBLEM_AFTER;
             if is_lasting || matches!(error, SiteError::Unfit(_)) {
-                self.has_problem(&error.to_string());
+                self.report_problem(&error.to_string());
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
         std::future::pending().await
     }
 
-    fn has_problem(&self, problem: &str) {
-        let problem = Some(reportable(problem));
-        if self.known.lock().problem != problem {
+    fn report_problem(&self, problem: &str) {
+        let problem = Some(sanitize_report_text(problem));
+        if self.findings.lock().problem != problem {
             if let Some(problem) = problem.as_ref().filter(|it| !it.is_empty()) {
                 tracing::warn!(problem, "the site needs operator action");
             }
-            self.note(|known| known.problem = problem);
+            self.update_findings(|known| known.problem = problem);
         }
     }
 
     /// Carries one order out, and then watches the guards. It returns only with an error.
-    async fn serve(
+    async fn apply_and_monitor(
         &self,
         database: &str,
         order: &SiteOrder,
         (kept, failing): (&mut Option<Box<dyn SiteSession>>, &mut Option<Instant>),
-        hearing: &watch::Sender<Hearing>,
+        subscription: &watch::Sender<SubscriptionState>,
     ) -> Result<std::convert::Infallible, SiteError> {
         let session = match kept {
             Some(session) => session,
             None => {
-                self.known.lock().obeyed = Default::default();
+                self.findings.lock().gates_epoch = Default::default();
                 kept.insert(self.open(database).await?)
             }
         };
         let session = &**session;
-        let is_obeyed = self.known.lock().obeyed == order.epoch;
-        let gates = if is_obeyed { Gates::Set } else { self.set(session, order).await? };
-        hearing
-            .send_if_modified(|now| std::mem::replace(now, order.hearing.clone()) != order.hearing);
-        if order.hearing == Hearing::Nothing {
-            session.deafen().await?;
+        let is_obeyed = self.findings.lock().gates_epoch == order.epoch;
+        let gates = if is_obeyed {
+            WriteGateOutcome::Set
+        } else {
+            self.apply_gates(session, order).await?
+        };
+        subscription.send_if_modified(|now| {
+            std::mem::replace(now, order.subscription.clone()) != order.subscription
+        });
+        if order.subscription == SubscriptionState::Nothing {
+            session.stop_applying().await?;
         }
-        if gates == Gates::Lacking {
+        if gates == WriteGateOutcome::Lacking {
             let why = "a failover lost rows of a partition that was handed over to this site; the \
                 partition accepts writes again once those rows are reloaded from the other site";
             return Err(SiteError::Unfit(why.to_owned()));
         }
         let is_done = self
-            .known
+            .findings
             .lock()
-            .done
+            .finished_task
             .as_ref()
             .is_some_and(|(epoch, task, _)| (*epoch, task) == (order.epoch, &order.task));
         if !is_done {
-            let is_hand_over =
-                matches!(order.task, Task::Check { .. } | Task::Shut { .. } | Task::Hold);
-            let fact = match self.task(session, order).await {
+            let is_hand_over = matches!(
+                order.task,
+                SiteTask::Check { .. } | SiteTask::Shut { .. } | SiteTask::Hold
+            );
+            let fact = match self.run_task(session, order).await {
                 // The partition has no writer while this is tried again.
-                Err(error) if is_hand_over => Some(Fact::Refused(reportable(&error.to_string()))),
+                Err(error) if is_hand_over => {
+                    Some(SiteFact::Refused(sanitize_report_text(&error.to_string())))
+                }
                 fact => fact?,
             };
-            self.note(|known| {
-                known.done = fact.map(|fact| (order.epoch, order.task.clone(), fact))
+            self.update_findings(|known| {
+                known.finished_task = fact.map(|fact| (order.epoch, order.task.clone(), fact))
             });
         }
         *failing = None;
         // The next step of a hand-over must not wait for a look at the catalog.
-        sleep(AGAIN).await;
+        sleep(RETRY_DELAY).await;
         loop {
-            session.belongs_to(&self.me, order).await?;
-            let guards = session.unguarded().await?;
+            session.check_site_identity(&self.service, order).await?;
+            let guards = session.guard_problems().await?;
             // The stream's loop reports another site that does not answer.
-            let compared = differs(session, order).await.ok().flatten();
-            let before = self.known.lock().problem.clone().unwrap_or_default();
+            let compared = schema_difference(session, order).await.ok().flatten();
+            let before = self.findings.lock().problem.clone().unwrap_or_default();
             let problem = site_problem(&guards, compared.as_deref(), &before);
-            self.has_problem(&problem);
-            sleep(GUARDS_EVERY[usize::from(!problem.is_empty())]).await;
+            self.report_problem(&problem);
+            sleep(GUARD_CHECK_INTERVALS[usize::from(!problem.is_empty())]).await;
         }
     }
 
     async fn open(&self, database: &str) -> Result<Box<dyn SiteSession>, SiteError> {
-        self.site.open(database, Lane::Orders).await?.ok_or_else(|| {
+        self.site.open(database, SiteSessionPurpose::Orders).await?.ok_or_else(|| {
             SiteError::Unfit(match self.site.is_logical() {
                 true => format!(
                     "database {database} is not set up as a site yet: run `regent partitions add`"
@@ -136,73 +148,81 @@ impl Member {
         })
     }
 
-    async fn set(&self, session: &dyn SiteSession, order: &SiteOrder) -> Result<Gates, SiteError> {
-        if let Task::Shut { routers_ms: ms @ 1.., .. } = order.task {
+    async fn apply_gates(
+        &self,
+        session: &dyn SiteSession,
+        order: &SiteOrder,
+    ) -> Result<WriteGateOutcome, SiteError> {
+        if let SiteTask::Shut { routers_ms: ms @ 1.., .. } = order.task {
             sleep(Duration::from_millis(ms)).await;
         }
-        let gates = session.obey(&self.me, order).await?;
-        if gates == Gates::Unfit {
+        let gates = session.apply_order(&self.service, order).await?;
+        if gates == WriteGateOutcome::Unfit {
             let why = "this site's copy of the database is incomplete, so its partitions refuse \
                 writes: let the other site take over with `regent partitions takeover`";
             return Err(SiteError::Unfit(why.to_owned()));
         }
-        if gates == Gates::Set {
-            self.note(|known| known.obeyed = order.epoch);
+        if gates == WriteGateOutcome::Set {
+            self.update_findings(|known| known.gates_epoch = order.epoch);
         }
         Ok(gates)
     }
 
-    async fn task(
+    async fn run_task(
         &self,
         session: &dyn SiteSession,
         order: &SiteOrder,
-    ) -> Result<Option<Fact>, SiteError> {
+    ) -> Result<Option<SiteFact>, SiteError> {
         Ok(Some(match order.task {
-            Task::Rest => return Ok(None),
-            Task::Confirm => Fact::Confirmed,
-            Task::Survey => {
-                session.belongs_to(&self.me, order).await?;
-                Fact::Surveyed(session.survey().await?)
+            SiteTask::Rest => return Ok(None),
+            SiteTask::Confirm => SiteFact::Confirmed,
+            SiteTask::Inventory => {
+                session.check_site_identity(&self.service, order).await?;
+                SiteFact::Inventoried(session.read_recorded_state().await?)
             }
-            Task::Check { value, drain_ms } => match differs(session, order).await? {
-                None => Fact::Refused("the other site's schema cannot be compared".to_owned()),
-                Some(why) if why.is_empty() => self.check(session, value, drain_ms).await?,
+            SiteTask::Check { value, drain_ms } => match schema_difference(session, order).await? {
+                None => SiteFact::Refused("the other site's schema cannot be compared".to_owned()),
+                Some(why) if why.is_empty() => {
+                    self.check_handover_ready(session, value, drain_ms).await?
+                }
                 Some(why) => {
-                    let own = session.unguarded().await?;
-                    Fact::Refused(reportable([why, own].join("; ").trim_end_matches("; ")))
+                    let own = session.guard_problems().await?;
+                    SiteFact::Refused(sanitize_report_text(
+                        [why, own].join("; ").trim_end_matches("; "),
+                    ))
                 }
             },
-            Task::Shut { value, drain_ms, .. } => {
+            SiteTask::Shut { value, drain_ms, .. } => {
                 drain(session, value, drain_ms).await?;
                 session.put_barrier(order.epoch).await?;
-                Fact::Shut
+                SiteFact::Shut
             }
-            Task::Hold => {
+            SiteTask::Hold => {
                 while !session.has_barrier(order.epoch).await? {
-                    sleep(BARRIER_EVERY).await;
+                    sleep(BARRIER_POLL_INTERVAL).await;
                 }
-                session.receives_all().await?;
+                session.check_all_tables_subscribed().await?;
                 session.commit().await?;
-                Fact::Holds
+                SiteFact::Holds
             }
-            Task::Close => {
+            SiteTask::Close => {
                 for gate in &order.gates {
-                    drain(session, gate.value, CLOSE_MS).await?;
+                    drain(session, gate.value, CLOSE_DRAIN_MS).await?;
                 }
                 session.commit().await?;
-                Fact::Closed
+                SiteFact::Closed
             }
-            Task::Pledge => {
-                let (heard, beat) = session.pledge().await?;
+            SiteTask::PromiseDetach => {
+                let (heard, heartbeat) = session.detach_permanently().await?;
                 tracing::warn!(
                     position = %heard.position,
                     "takeover: this site has stopped applying changes from the other site"
                 );
-                Fact::Pledged { heard, beat }
+                SiteFact::DetachPromised { heard, heartbeat }
             }
-            Task::Export { after } => {
+            SiteTask::Export { after } => {
                 for gate in &order.gates {
-                    drain(session, gate.value, CLOSE_MS).await?;
+                    drain(session, gate.value, CLOSE_DRAIN_MS).await?;
                 }
                 let export = session.export(after, order.epoch).await?;
                 let (count, file) = (export.transaction_count, &export.file);
@@ -211,27 +231,29 @@ impl Member {
                     file,
                     "exported the transactions that the other site never received"
                 );
-                Fact::Exported(export)
+                SiteFact::Exported(export)
             }
         }))
     }
 
-    async fn check(
+    async fn check_handover_ready(
         &self,
         session: &dyn SiteSession,
         value: u32,
         drain_ms: u64,
-    ) -> Result<Fact, SiteError> {
-        let until = Instant::now() + CHECK_FOR;
+    ) -> Result<SiteFact, SiteError> {
+        let until = Instant::now() + HANDOVER_CHECK_TIMEOUT;
         loop {
-            let found = session.before_shut(value).await?;
-            let (echo, now) = (self.known.lock().pulse.echo, beats::now());
+            let found = session.check_before_closing(value).await?;
+            let (echo, now) = (self.findings.lock().heartbeats.echo, heartbeats::now());
             let echo = echo.filter(|it| it.boot == now.boot);
             let echo_ms = echo.map(|it| now.at.since(it.at).as_ms());
-            match may_shut(&BeforeShut { echo_ms, ..found }, drain_ms) {
-                Ok(()) => return Ok(Fact::Ready),
-                Err(why) if Instant::now() >= until => return Ok(Fact::Refused(reportable(&why))),
-                Err(_) => sleep(CHECK_EVERY).await,
+            match check_handover_ready(&HandoverReadiness { echo_ms, ..found }, drain_ms) {
+                Ok(()) => return Ok(SiteFact::Ready),
+                Err(why) if Instant::now() >= until => {
+                    return Ok(SiteFact::Refused(sanitize_report_text(&why)));
+                }
+                Err(_) => sleep(HANDOVER_CHECK_INTERVAL).await,
             }
         }
     }
@@ -239,13 +261,13 @@ impl Member {
 
 /// How the other site's schema differs, or what a migration has left to do there; empty: nothing. `None`:
 /// there is no primary to compare with.
-async fn differs(
+async fn schema_difference(
     session: &dyn SiteSession,
     order: &SiteOrder,
 ) -> Result<Option<String>, SiteError> {
-    match &order.hearing {
-        Hearing::From(source) if !order.is_alone && !order.is_closed => {
-            session.differs(source).await.map(Some)
+    match &order.subscription {
+        SubscriptionState::From(source) if !order.is_alone && !order.is_closed => {
+            session.schema_differences(source).await.map(Some)
         }
         _ => Ok(None),
     }

@@ -3,56 +3,62 @@
 use std::time::Duration;
 
 use regent_core::id::Epoch;
-use regent_core::site::judge::reportable;
-use regent_core::site::{Fact, Hearing, Source};
-use regent_engine::{Lane, SiteError, SiteSession};
+use regent_core::site::checks::sanitize_report_text;
+use regent_core::site::{PeerPrimary, SiteFact, SubscriptionState};
+use regent_engine::{SiteError, SiteSession, SiteSessionPurpose};
 use regent_rpc::backoff::Backoff;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::Member;
+use super::SiteMember;
 
 /// The first pause after a failure. A new primary of the other site lets no one in for about so long.
-const AGAIN: Duration = Duration::from_millis(50);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The longest pauses: after a failed attachment, and after a failed refill, which loads the other site.
-const AGAIN_AT_MOST: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Without a beat for so long, the slot at the other site is looked at again.
-const DOUBT_AFTER: Duration = Duration::from_secs(2);
+const RECHECK_SLOT_AFTER: Duration = Duration::from_secs(2);
 /// The trailing slot moves at every tenth look: each move decodes the WAL since the oldest open transaction.
-const TRAIL_EVERY: u32 = 10;
+const CHECKS_PER_SLOT_ADVANCE: u32 = 10;
 /// It moves at each of so many first looks, so that standbys soon get their copies.
-const YOUNG: u32 = 10;
+const INITIAL_SLOT_ADVANCES: u32 = 10;
 
-impl Member {
-    pub(super) async fn hear(
+impl SiteMember {
+    pub(super) async fn run_subscription(
         &self,
         role: Epoch,
         database: &str,
-        mut hearings: watch::Receiver<Hearing>,
+        mut subscriptions: watch::Receiver<SubscriptionState>,
     ) {
         loop {
-            let hearing = hearings.borrow_and_update().clone();
-            self.note(|known| (known.attached, known.heard) = (None, None));
+            let subscription = subscriptions.borrow_and_update().clone();
+            self.update_findings(|known| (known.attached, known.ended_subscription) = (None, None));
             tokio::select! {
                 biased;
-                _ = hearings.changed() => {}
-                () = self.keep(role, database, &hearing) => {}
+                _ = subscriptions.changed() => {}
+                () = self.maintain_subscription(role, database, &subscription) => {}
             }
         }
     }
 
     /// Works until the hearing ends with a fact, and then waits for the next hearing.
-    async fn keep(&self, role: Epoch, database: &str, hearing: &Hearing) {
-        let (mut failures, is_refill) = (0_u32, matches!(hearing, Hearing::Refill { .. }));
+    async fn maintain_subscription(
+        &self,
+        role: Epoch,
+        database: &str,
+        subscription: &SubscriptionState,
+    ) {
+        let (mut failures, is_refill) =
+            (0_u32, matches!(subscription, SubscriptionState::Refill { .. }));
         let fact = loop {
             let began = Instant::now();
-            let error = match self.attempt(role, database, hearing).await {
+            let error = match self.attempt(role, database, subscription).await {
                 Ok(Some(fact)) => break fact,
                 Ok(None) => return std::future::pending().await,
-                Err(error) => reportable(&error.to_string()),
+                Err(error) => sanitize_report_text(&error.to_string()),
             };
-            if self.known.lock().stream_says != error {
+            if self.findings.lock().stream_detail != error {
                 tracing::warn!(
                     error,
                     is_refill,
@@ -60,19 +66,19 @@ impl Member {
                 );
             }
             // A refill that cannot even begin costs the other site nothing.
-            let most = AGAIN_AT_MOST[usize::from(is_refill && began.elapsed() > LOOK_EVERY)];
-            self.note(|known| (known.attached, known.stream_says) = (None, error));
+            let most = MAX_RETRY_DELAYS[usize::from(is_refill && began.elapsed() > CHECK_INTERVAL)];
+            self.update_findings(|known| (known.attached, known.stream_detail) = (None, error));
             failures = failures.saturating_add(1);
-            sleep(Backoff::new(AGAIN, most).after(failures)).await;
+            sleep(Backoff::new(MIN_RETRY_DELAY, most).delay_after(failures)).await;
         };
-        if let Fact::Refilled { id, row_count } = &fact {
+        if let SiteFact::Refilled { id, row_count } = &fact {
             tracing::info!(
                 fact = "refilled",
                 %id,
                 row_count,
                 "finished reloading the other site's partitions (refill)"
             );
-        } else if let Fact::Broken { why, both } = &fact {
+        } else if let SiteFact::Broken { why, both } = &fact {
             tracing::info!(
                 fact = "broken",
                 why,
@@ -81,7 +87,9 @@ impl Member {
                  (refill)"
             );
         }
-        self.note(|known| (known.attached, known.heard) = (None, Some((hearing.clone(), fact))));
+        self.update_findings(|known| {
+            (known.attached, known.ended_subscription) = (None, Some((subscription.clone(), fact)))
+        });
         std::future::pending().await
     }
 
@@ -89,10 +97,10 @@ impl Member {
         &self,
         role: Epoch,
         database: &str,
-        hearing: &Hearing,
-    ) -> Result<Option<Fact>, SiteError> {
+        subscription: &SubscriptionState,
+    ) -> Result<Option<SiteFact>, SiteError> {
         let open = async {
-            let session = self.site.open(database, Lane::Stream).await?;
+            let session = self.site.open(database, SiteSessionPurpose::Stream).await?;
             session.ok_or_else(|| {
                 SiteError::Unfit(format!(
                     "database {database} is not set up as a site of an \
@@ -100,10 +108,12 @@ impl Member {
                 ))
             })
         };
-        match hearing {
-            Hearing::Nothing => Ok(None),
-            Hearing::From(source) => self.listen(&*open.await?, role, source).await.map(Some),
-            Hearing::Refill { id, source, values } => {
+        match subscription {
+            SubscriptionState::Nothing => Ok(None),
+            SubscriptionState::From(source) => {
+                self.subscribe_until_broken(&*open.await?, role, source).await.map(Some)
+            }
+            SubscriptionState::Refill { id, source, values } => {
                 let progress = |table: &str, row_count: u64| {
                     tracing::info!(
                         table,
@@ -111,47 +121,54 @@ impl Member {
                         "reloading the rows that the other site owns (a refill); starting the \
                          next table"
                     );
-                    self.known.lock().stream_says =
+                    self.findings.lock().stream_detail =
                         format!("loaded {row_count} rows; the next table is {table}");
                 };
                 let row_count =
                     open.await?.refill(role, source, values.as_deref(), &progress).await?;
-                self.note(|known| (known.beaten, known.stream) = (Some(Instant::now()), None));
-                Ok(Some(Fact::Refilled { id: *id, row_count }))
+                self.update_findings(|known| {
+                    (known.last_heartbeat_at, known.stream) = (Some(Instant::now()), None)
+                });
+                Ok(Some(SiteFact::Refilled { id: *id, row_count }))
             }
         }
     }
 
     /// Returns when only a refill helps.
-    async fn listen(
+    async fn subscribe_until_broken(
         &self,
         session: &dyn SiteSession,
         role: Epoch,
-        source: &Source,
-    ) -> Result<Fact, SiteError> {
-        let mut looks = 0;
+        source: &PeerPrimary,
+    ) -> Result<SiteFact, SiteError> {
+        let mut check_count = 0;
         loop {
             if let Some(broken) = session.attach(role, source).await? {
                 return Ok(broken);
             }
-            self.note(|known| {
+            self.update_findings(|known| {
                 known.attached.get_or_insert((source.epoch, Instant::now()));
-                known.stream_says.clear();
+                known.stream_detail.clear();
             });
             loop {
-                sleep(LOOK_EVERY).await;
-                let is_silent =
-                    self.known.lock().beaten.is_none_or(|at| at.elapsed() >= DOUBT_AFTER);
-                let is_stopped = !session.listens().await?;
+                sleep(CHECK_INTERVAL).await;
+                let is_silent = self
+                    .findings
+                    .lock()
+                    .last_heartbeat_at
+                    .is_none_or(|at| at.elapsed() >= RECHECK_SLOT_AFTER);
+                let is_stopped = !session.is_subscribed().await?;
                 if is_stopped {
-                    self.known.lock().stopped = Some(Instant::now());
+                    self.findings.lock().stopped_at = Some(Instant::now());
                 }
                 if is_silent || is_stopped {
                     break;
                 }
-                looks += 1;
-                if looks <= YOUNG || looks % TRAIL_EVERY == 0 {
-                    session.trail(role, source).await?;
+                check_count += 1;
+                if check_count <= INITIAL_SLOT_ADVANCES
+                    || check_count % CHECKS_PER_SLOT_ADVANCE == 0
+                {
+                    session.advance_trailing_slot(role, source).await?;
                 }
             }
         }

@@ -3,17 +3,19 @@
 use minijinja::value::Serde;
 use minijinja::{Environment, Value, context, escape_formatter};
 
-use super::{Page, clock, length, visible};
+use super::{ReportPage, escape_control_chars, format_duration, format_event_time};
 
 /// The whole text of the page's only `<style>` element. A content security policy can name its hash.
 pub const STYLE: &str = include_str!("page.css");
 
-pub(super) fn render(page: &Page) -> String {
+pub(super) fn render(page: &ReportPage) -> String {
     let mut templates = Environment::new();
-    templates.add_filter("duration", length);
-    templates.add_filter("clock", clock);
+    templates.add_filter("duration", format_duration);
+    templates.add_filter("clock", format_event_time);
     templates.set_formatter(|out, state, value| match value.as_str() {
-        Some(text) if !value.is_safe() => escape_formatter(out, state, &Value::from(visible(text))),
+        Some(text) if !value.is_safe() => {
+            escape_formatter(out, state, &Value::from(escape_control_chars(text)))
+        }
         _ => escape_formatter(out, state, value),
     });
     let values =

@@ -1,57 +1,62 @@
 //! A page as Markdown. No text of the page may become a tag, a link, a cell, a heading or an emphasis.
 
-use super::{Block, Page, clock, length, visible};
+use super::{ReportBlock, ReportPage, escape_control_chars, format_duration, format_event_time};
 
 /// A longer cell is not padded for, so that one long reason does not widen each row.
-const MAX_PADDED: usize = 44;
+const MAX_PADDED_WIDTH: usize = 44;
 
-pub(super) fn render(page: &Page) -> String {
+pub(super) fn render(page: &ReportPage) -> String {
     let mut parts = vec![
-        format!("# {}: {}\n", literal(&page.title), literal(&page.status)),
-        page.summary.iter().map(|sentence| line(sentence)).collect(),
-        line(&page.byline()),
+        format!("# {}: {}\n", escape_inline(&page.title), escape_inline(&page.status)),
+        page.summary.iter().map(|sentence| escape_line(sentence)).collect(),
+        escape_line(&page.byline()),
     ];
     if !page.figures.is_empty() {
         let rows = page.figures.iter().map(|it| [&it.name, &it.value, &it.note].map(String::clone));
-        parts.push(block(page, &Block::table(["Figure", "Value", "Note"], rows)));
+        parts.push(render_block(page, &ReportBlock::table(["Figure", "Value", "Note"], rows)));
     }
     for section in &page.sections {
-        parts.push(format!("## {}\n", literal(&section.title)));
-        parts.extend(section.blocks.iter().map(|it| block(page, it)));
+        parts.push(format!("## {}\n", escape_inline(&section.title)));
+        parts.extend(section.blocks.iter().map(|it| render_block(page, it)));
     }
     parts.retain(|part| !part.is_empty());
     parts.join("\n")
 }
 
-fn block(page: &Page, part: &Block) -> String {
+fn render_block(page: &ReportPage, part: &ReportBlock) -> String {
     match part {
-        Block::Text(text) => line(text),
-        Block::Notice(text) => format!("> {}", line(text)),
-        Block::Facts(facts) => {
+        ReportBlock::Text(text) => escape_line(text),
+        ReportBlock::Notice(text) => format!("> {}", escape_line(text)),
+        ReportBlock::Facts(facts) => {
             let item = |(name, value): &(String, String)| {
-                format!("- {}", line(&format!("{name}: {value}")))
+                format!("- {}", escape_line(&format!("{name}: {value}")))
             };
             facts.iter().map(item).collect()
         }
-        Block::Table(rows) => table(rows),
-        Block::Timeline(events) => {
+        ReportBlock::Table(rows) => render_table(rows),
+        ReportBlock::Timeline(events) => {
             let rows = events.iter().map(|it| {
-                let took = it.took_ms.map(length).unwrap_or_default();
-                [clock(it.at_ms, page.began_at_ms), it.name.clone(), took, it.text.clone()]
+                let took = it.took_ms.map(format_duration).unwrap_or_default();
+                [
+                    format_event_time(it.at_ms, page.began_at_ms),
+                    it.name.clone(),
+                    took,
+                    it.text.clone(),
+                ]
             });
-            block(page, &Block::table(["Time (UTC)", "Event", "Took", "Detail"], rows))
+            render_block(page, &ReportBlock::table(["Time (UTC)", "Event", "Took", "Detail"], rows))
         }
-        Block::Picture(_) => String::new(),
+        ReportBlock::Picture(_) => String::new(),
     }
 }
 
-fn table(rows: &[Vec<String>]) -> String {
+fn render_table(rows: &[Vec<String>]) -> String {
     let mut rows: Vec<Vec<_>> =
-        rows.iter().map(|row| row.iter().map(|cell| literal(cell)).collect()).collect();
+        rows.iter().map(|row| row.iter().map(|cell| escape_inline(cell)).collect()).collect();
     let Some(head) = rows.first() else { return String::new() };
     let width = |at: usize| {
         let all = rows.iter().filter_map(|row| Some(row.get(at)?.chars().count()));
-        all.fold(3, usize::max).min(MAX_PADDED)
+        all.fold(3, usize::max).min(MAX_PADDED_WIDTH)
     };
     let widths: Vec<_> = (0..head.len()).map(width).collect();
     rows.insert(1, widths.iter().map(|width| "-".repeat(*width)).collect());
@@ -63,8 +68,8 @@ fn table(rows: &[Vec<String>]) -> String {
 }
 
 /// Text that begins a line, where `-`, `>` and `1.` have a meaning too.
-fn line(text: &str) -> String {
-    let mut text = literal(text.trim_matches(' '));
+fn escape_line(text: &str) -> String {
+    let mut text = escape_inline(text.trim_matches(' '));
     let rest = text.trim_start_matches(|c: char| c.is_ascii_digit());
     let at = text.len() - rest.len();
     if rest.starts_with(|c| if at == 0 { "-+>=:" } else { ".)" }.contains(c)) {
@@ -74,8 +79,8 @@ fn line(text: &str) -> String {
 }
 
 /// Text within a line. An underscore inside a word is no emphasis, so `lag_ms` stays readable.
-fn literal(text: &str) -> String {
-    let chars: Vec<char> = visible(text).chars().collect();
+fn escape_inline(text: &str) -> String {
+    let chars: Vec<char> = escape_control_chars(text).chars().collect();
     let is_letter = |at: usize| chars.get(at).is_some_and(char::is_ascii_alphanumeric);
     let mut escaped = String::with_capacity(text.len());
     for (at, &c) in chars.iter().enumerate() {

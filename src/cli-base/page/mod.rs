@@ -15,28 +15,28 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 pub use self::html::STYLE;
-use crate::connect::Cluster;
-use crate::render::{steers_terminal, text};
+use crate::connect::ClusterClient;
+use crate::render::{is_terminal_control, text};
 
 /// One report.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Page {
+pub struct ReportPage {
     /// Its subject: `Failover 77 of orders`.
     pub title: String,
     /// The outcome, in a few words.
     pub status: String,
     /// The colour of the outcome.
-    pub tone: Tone,
+    pub tone: StatusColor,
     /// The cluster that it is about.
-    pub origin: Origin,
+    pub origin: ReportOrigin,
     /// When its subject began; 0: unknown.
     pub began_at_ms: u64,
     /// What happened, in whole sentences.
     pub summary: Vec<String>,
     /// The few numbers that readers look for.
-    pub figures: Vec<Figure>,
+    pub figures: Vec<KeyFigure>,
     /// The details.
-    pub sections: Vec<Section>,
+    pub sections: Vec<ReportSection>,
     /// An object with the fields for programs.
     #[serde(skip)]
     pub data: Value,
@@ -45,7 +45,7 @@ pub struct Page {
 /// A colour. The text beside it always says the same.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Tone {
+pub enum StatusColor {
     /// No judgement.
     #[default]
     Plain,
@@ -59,16 +59,16 @@ pub enum Tone {
 
 /// The cluster of a report. `None`: no node has said it.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Origin {
+pub struct ReportOrigin {
     /// Its name.
     pub cluster: Option<String>,
     /// The version that the answering node runs now.
     pub version: Option<String>,
 }
 
-impl Origin {
+impl ReportOrigin {
     /// Asks a node. A report is of use without the answer, so a failure is no error.
-    pub async fn of(cluster: &Cluster) -> Self {
+    pub async fn fetch(cluster: &ClusterClient) -> Self {
         let status = cluster.call("read the cluster status", method::STATUS, &v1::StatusRequest {});
         let Ok(status) = status.await else { return Self::default() };
         Self { cluster: Some(status.cluster), version: status.node.map(|node| node.version) }
@@ -77,7 +77,7 @@ impl Origin {
 
 /// One headline number.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Figure {
+pub struct KeyFigure {
     /// What is measured.
     pub name: String,
     /// The number with its unit, or why there is none.
@@ -85,23 +85,32 @@ pub struct Figure {
     /// Its target, or its meaning.
     pub note: String,
     /// The colour of the note.
-    pub tone: Tone,
+    pub tone: StatusColor,
 }
 
-impl Figure {
+impl KeyFigure {
     /// A figure without a judgement.
     pub fn new(name: &str, value: impl Into<String>, note: impl Into<String>) -> Self {
-        Self { name: name.to_owned(), value: value.into(), note: note.into(), tone: Tone::Plain }
+        Self {
+            name: name.to_owned(),
+            value: value.into(),
+            note: note.into(),
+            tone: StatusColor::Plain,
+        }
     }
 
     /// Makes the note say whether the target `label` is met. `is_met` is `None` without a measurement.
     #[must_use]
-    pub fn against(self, label: &str, target_ms: Option<u64>, is_met: Option<bool>) -> Self {
-        let (note, tone) = match (target_ms.map(length), is_met) {
-            (None, _) => (format!("no {label} target is set"), Tone::Plain),
-            (Some(target), None) => (format!("{label} target {target}"), Tone::Plain),
-            (Some(target), Some(true)) => (format!("{label} target {target}: met"), Tone::Good),
-            (Some(target), Some(false)) => (format!("{label} target {target}: missed"), Tone::Bad),
+    pub fn with_target(self, label: &str, target_ms: Option<u64>, is_met: Option<bool>) -> Self {
+        let (note, tone) = match (target_ms.map(format_duration), is_met) {
+            (None, _) => (format!("no {label} target is set"), StatusColor::Plain),
+            (Some(target), None) => (format!("{label} target {target}"), StatusColor::Plain),
+            (Some(target), Some(true)) => {
+                (format!("{label} target {target}: met"), StatusColor::Good)
+            }
+            (Some(target), Some(false)) => {
+                (format!("{label} target {target}: missed"), StatusColor::Bad)
+            }
         };
         Self { note, tone, ..self }
     }
@@ -109,16 +118,16 @@ impl Figure {
 
 /// A heading and its content.
 #[derive(Clone, Debug, Serialize)]
-pub struct Section {
+pub struct ReportSection {
     /// The heading. In lower case and with hyphens, it is the anchor too.
     pub title: String,
     /// The content.
-    pub blocks: Vec<Block>,
+    pub blocks: Vec<ReportBlock>,
 }
 
-impl Section {
+impl ReportSection {
     /// A section of these blocks.
-    pub fn new(title: &str, blocks: impl IntoIterator<Item = Block>) -> Self {
+    pub fn new(title: &str, blocks: impl IntoIterator<Item = ReportBlock>) -> Self {
         Self { title: title.to_owned(), blocks: blocks.into_iter().collect() }
     }
 }
@@ -126,7 +135,7 @@ impl Section {
 /// A part of a section.
 #[derive(Clone, Debug, Serialize)]
 #[serde(tag = "kind", content = "of", rename_all = "lowercase")]
-pub enum Block {
+pub enum ReportBlock {
     /// A paragraph.
     Text(String),
     /// A paragraph that stands out: a risk, or something that the report lacks.
@@ -136,12 +145,12 @@ pub enum Block {
     /// Rows of equal length. The first one is the head.
     Table(Vec<Vec<String>>),
     /// Events, the oldest first.
-    Timeline(Vec<Event>),
+    Timeline(Vec<TimelineEvent>),
     /// An SVG element, only for HTML. It is not escaped, so its maker must escape each text in it.
     Picture(String),
 }
 
-impl Block {
+impl ReportBlock {
     /// A paragraph.
     pub fn text(text: impl Into<String>) -> Self {
         Self::Text(text.into())
@@ -164,7 +173,7 @@ impl Block {
 
 /// One line of a timeline.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Event {
+pub struct TimelineEvent {
     /// When it began; 0: unknown.
     pub at_ms: u64,
     /// The length of a stage that is over.
@@ -174,10 +183,10 @@ pub struct Event {
     /// What happened.
     pub text: String,
     /// The colour of its mark.
-    pub tone: Tone,
+    pub tone: StatusColor,
 }
 
-impl Page {
+impl ReportPage {
     /// One file that loads nothing. It has no script, and no style but [`STYLE`].
     pub fn html(&self) -> String {
         html::render(self)
@@ -200,20 +209,20 @@ impl Page {
     }
 
     /// HTML for a name that ends in `.html` or `.htm`, and Markdown for any other.
-    pub fn for_file(&self, file: &Path) -> String {
+    pub fn render_for_file(&self, file: &Path) -> String {
         let ending = file.extension().unwrap_or_default().to_ascii_lowercase();
         if ending == "html" || ending == "htm" { self.html() } else { self.markdown() }
     }
 
     fn byline(&self) -> String {
-        let Origin { cluster, version } = &self.origin;
+        let ReportOrigin { cluster, version } = &self.origin;
         let [cluster, version] = [cluster, version].map(|it| it.as_deref().unwrap_or("unknown"));
-        format!("Cluster {cluster} · Regent {version} · {}", date(self.began_at_ms))
+        format!("Cluster {cluster} · Regent {version} · {}", format_date_time(self.began_at_ms))
     }
 }
 
 /// A length of time. It keeps its milliseconds below a minute, where they can decide about a target.
-pub fn length(ms: u64) -> String {
+pub fn format_duration(ms: u64) -> String {
     match ms / 1_000 {
         0 => format!("{ms} ms"),
         1..60 => format!("{} s", ms as f64 / 1_000.0),
@@ -223,34 +232,37 @@ pub fn length(ms: u64) -> String {
 }
 
 /// A number with its noun: `1 row`, `2 rows`.
-pub fn count(number: u64, noun: &str) -> String {
+pub fn pluralize(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// Day and second in UTC. 0 is unknown.
-pub fn date(at_ms: u64) -> String {
-    formatted(at_ms, "%F %T UTC")
+pub fn format_date_time(at_ms: u64) -> String {
+    format_timestamp(at_ms, "%F %T UTC")
 }
 
 /// The millisecond in UTC, with its day unless that is the day of `began_at_ms`. 0 is unknown.
-pub fn clock(at_ms: u64, began_at_ms: u64) -> String {
+pub fn format_event_time(at_ms: u64, began_at_ms: u64) -> String {
     const DAY_MS: u64 = 86_400_000;
-    formatted(at_ms, if at_ms / DAY_MS == began_at_ms / DAY_MS { "%T%.3f" } else { "%F %T%.3f" })
+    format_timestamp(
+        at_ms,
+        if at_ms / DAY_MS == began_at_ms / DAY_MS { "%T%.3f" } else { "%F %T%.3f" },
+    )
 }
 
-fn formatted(at_ms: u64, format: &str) -> String {
+fn format_timestamp(at_ms: u64, format: &str) -> String {
     match i64::try_from(at_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok()) {
         _ if at_ms == 0 => "time unknown".to_owned(),
         Some(at) => at.strftime(format).to_string(),
-        None => text::instant(at_ms),
+        None => text::timestamp(at_ms),
     }
 }
 
 /// Writes out the characters that break a line, steer a terminal or reorder text: `\n`, `\u{202e}`.
-fn visible(text: &str) -> String {
+fn escape_control_chars(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
-        if steers_terminal(c) || "\u{61c}\u{200e}\u{200f}\u{2028}\u{2029}".contains(c) {
+        if is_terminal_control(c) || "\u{61c}\u{200e}\u{200f}\u{2028}\u{2029}".contains(c) {
             shown.extend(c.escape_default());
         } else {
             shown.push(c);

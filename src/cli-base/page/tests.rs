@@ -5,32 +5,38 @@ use super::*;
 const MARKUP: &str =
     "<script>\"'</style> a|b\n# *c* _d_ `e` [f](g) &lt; \u{202e}\u{1b}\0 {{ 7*7 }}";
 
-fn filled_with(text: &str) -> Page {
+fn filled_with(text: &str) -> ReportPage {
     let own = || text.to_owned();
-    let event = Event { at_ms: 1, took_ms: Some(0), name: own(), text: own(), tone: Tone::Bad };
+    let event = TimelineEvent {
+        at_ms: 1,
+        took_ms: Some(0),
+        name: own(),
+        text: own(),
+        tone: StatusColor::Bad,
+    };
     let blocks = [
-        Block::Text(own()),
-        Block::Notice(own()),
-        Block::facts([(text, own())]),
-        Block::table([text], [[own()]]),
-        Block::Timeline(vec![event, Event::default()]),
-        Block::Picture("<svg></svg>".to_owned()),
+        ReportBlock::Text(own()),
+        ReportBlock::Notice(own()),
+        ReportBlock::facts([(text, own())]),
+        ReportBlock::table([text], [[own()]]),
+        ReportBlock::Timeline(vec![event, TimelineEvent::default()]),
+        ReportBlock::Picture("<svg></svg>".to_owned()),
     ];
-    Page {
+    ReportPage {
         title: own(),
         status: own(),
-        origin: Origin { cluster: Some(own()), version: Some(own()) },
+        origin: ReportOrigin { cluster: Some(own()), version: Some(own()) },
         summary: vec![own()],
-        figures: vec![Figure::new(text, text, text)],
-        sections: vec![Section::new(text, blocks)],
-        ..Page::default()
+        figures: vec![KeyFigure::new(text, text, text)],
+        sections: vec![ReportSection::new(text, blocks)],
+        ..ReportPage::default()
     }
 }
 
 #[test]
 fn markup_adds_no_tag_attribute_or_control_character_to_html() {
     let marks = |text: &str| {
-        filled_with(text).html().replace(|c| !("<>\"'".contains(c) || steers_terminal(c)), "")
+        filled_with(text).html().replace(|c| !("<>\"'".contains(c) || is_terminal_control(c)), "")
     };
     assert_eq!(marks(MARKUP), marks(&"x".repeat(MARKUP.len())));
     assert!(filled_with(MARKUP).html().contains(r"&amp;lt; \u{202e}\u{1b}\u{0} {{ 7*7 }}"));
@@ -67,17 +73,17 @@ fn a_paragraph_becomes_no_list_quote_or_code() {
 
 #[test]
 fn the_ending_of_a_file_chooses_the_format() {
-    let is_html = |name| filled_with("x").for_file(Path::new(name)).starts_with("<!doctype");
+    let is_html = |name| filled_with("x").render_for_file(Path::new(name)).starts_with("<!doctype");
     assert_eq!(["a.html", "a.HTM", "a.md", "html"].map(is_html), [true, true, false, false]);
 }
 
 #[test]
 fn times_keep_their_milliseconds_and_name_another_day() {
     assert_eq!(
-        [999, 10_000, 10_001, 134_000].map(length),
+        [999, 10_000, 10_001, 134_000].map(format_duration),
         ["999 ms", "10 s", "10.001 s", "2 min 14 s"]
     );
-    assert_eq!(clock(1_800_000_000_120, 1_800_000_000_000), "08:00:00.120");
-    assert_eq!(clock(1_800_000_000_000, 1), "2027-01-15 08:00:00.000");
-    assert_eq!(clock(0, 0), "time unknown");
+    assert_eq!(format_event_time(1_800_000_000_120, 1_800_000_000_000), "08:00:00.120");
+    assert_eq!(format_event_time(1_800_000_000_000, 1), "2027-01-15 08:00:00.000");
+    assert_eq!(format_event_time(0, 0), "time unknown");
 }

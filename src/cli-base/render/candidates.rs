@@ -5,16 +5,16 @@ use std::cmp::Ordering;
 
 use regent_core::decide::roles::verdict::SILENT_AFTER;
 use regent_core::role::Position;
-use regent_core::role::lineage::Extent;
-use regent_rpc::convert::role::position_in;
+use regent_core::role::lineage::DataExtent;
+use regent_rpc::convert::role::position_from_proto;
 use regent_rpc::pb::v1;
 
-use super::table::Table;
+use super::table::TextTable;
 use super::text;
 
 /// What the positions of a service describe.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Data {
+enum PositionKind {
     Wal,
     /// The WAL of quarantined instances. Their agents may not know its epoch, so the timeline orders it.
     LastCopies,
@@ -26,22 +26,26 @@ enum Data {
 
 /// Each instance, and why it is the candidate or is not. `old` is the old primary, which is listed only while
 /// it reports; `None`: the request is about last copies.
-pub(super) fn table(seen: &v1::ExplainResponse, old: Option<&str>, chosen: &str) -> Table {
-    let position = |name: &str| position_of(seen, name);
-    let mut positions = seen.instances.iter().filter_map(|one| position(&one.instance));
-    let data = if seen.instances.iter().filter_map(observation).any(|it| it.has_no_data) {
-        Data::Nothing
+pub(super) fn table(
+    explanation: &v1::ExplainResponse,
+    old: Option<&str>,
+    chosen: &str,
+) -> TextTable {
+    let position = |name: &str| position_of(explanation, name);
+    let mut positions = explanation.instances.iter().filter_map(|one| position(&one.instance));
+    let data = if explanation.instances.iter().filter_map(observation).any(|it| it.has_no_data) {
+        PositionKind::Nothing
     } else if positions.any(|it| it.timeline == 0) {
-        Data::Volatile
+        PositionKind::Volatile
     } else if old.is_none() {
-        Data::LastCopies
+        PositionKind::LastCopies
     } else {
-        Data::Wal
+        PositionKind::Wal
     };
-    let is_wal = matches!(data, Data::Wal | Data::LastCopies);
+    let is_wal = matches!(data, PositionKind::Wal | PositionKind::LastCopies);
     let heading = if is_wal { "wal" } else { "position" };
-    let mut table = Table::new(["instance", "where", heading, "as candidate"]).fitted();
-    for one in &seen.instances {
+    let mut table = TextTable::new(["instance", "where", heading, "as candidate"]).fit_to_screen();
+    for one in &explanation.instances {
         let (name, own) = (one.instance.as_str(), position(&one.instance));
         let is_old = old == Some(name);
         let is_heard = one
@@ -49,7 +53,8 @@ pub(super) fn table(seen: &v1::ExplainResponse, old: Option<&str>, chosen: &str)
             .as_ref()
             .is_some_and(|it| it.lost_ms.is_none() && it.age_ms <= SILENT_AFTER.as_ms());
         let compared = || compare(data, own, position(chosen), is_old);
-        let is_empty = data == Data::Volatile && own.map(Extent::of) == Some(Extent::Empty);
+        let is_empty = data == PositionKind::Volatile
+            && own.map(DataExtent::from_position) == Some(DataExtent::Empty);
         let why = match &one.row {
             _ if name == chosen && !is_heard => "chosen, but is not reporting now".to_owned(),
             _ if name == chosen && is_empty => "chosen, but is EMPTY".to_owned(),
@@ -65,17 +70,18 @@ pub(super) fn table(seen: &v1::ExplainResponse, old: Option<&str>, chosen: &str)
             _ => compared().to_owned(),
         };
         let why = if is_old { format!("old primary; {why}") } else { why };
-        let shown = own.filter(|_| data != Data::Nothing).map(end_text).unwrap_or_default();
+        let shown =
+            own.filter(|_| data != PositionKind::Nothing).map(format_position).unwrap_or_default();
         table.row([one.instance.clone(), text::locality(&one.locality), shown, why]);
     }
     table
 }
 
 /// The end of a position. Only PostgreSQL has timelines, and only other engines have data without a position.
-pub(super) fn end_text(position: Position) -> String {
-    match Extent::of(position) {
-        Extent::Empty => "no data".to_owned(),
-        Extent::Unknown if position.timeline == 0 => "unknown".to_owned(),
+pub(super) fn format_position(position: Position) -> String {
+    match DataExtent::from_position(position) {
+        DataExtent::Empty => "no data".to_owned(),
+        DataExtent::Unknown if position.timeline == 0 => "unknown".to_owned(),
         _ => position.end.to_string(),
     }
 }
@@ -85,39 +91,40 @@ fn observation(one: &v1::InstanceView) -> Option<&v1::Observation> {
 }
 
 fn is_stalled(one: &v1::InstanceView) -> bool {
-    let seen = observation(one).filter(|it| it.run() == v1::observation::Run::Primary);
-    let outcome = seen.and_then(|it| it.probe.as_ref()?.outcome.as_ref());
+    let explanation = observation(one).filter(|it| it.run() == v1::observation::Run::Primary);
+    let outcome = explanation.and_then(|it| it.probe.as_ref()?.outcome.as_ref());
     matches!(outcome, Some(v1::probe::Outcome::Failed(_)))
 }
 
 /// The grant is judged by the receipt, so that goes before the last report.
-fn position_of(seen: &v1::ExplainResponse, name: &str) -> Option<Position> {
-    let mut receipts = seen.role.iter().flat_map(|it| &it.fence).flat_map(|it| &it.receipts);
+fn position_of(explanation: &v1::ExplainResponse, name: &str) -> Option<Position> {
+    let mut receipts = explanation.role.iter().flat_map(|it| &it.fence).flat_map(|it| &it.receipts);
     let proven =
         receipts.find(|it| it.instance == name).and_then(|it| it.receipt.as_ref()?.position);
-    let reported = || observation(seen.instances.iter().find(|it| it.instance == name)?)?.position;
-    proven.or_else(reported).map(position_in)
+    let reported =
+        || observation(explanation.instances.iter().find(|it| it.instance == name)?)?.position;
+    proven.or_else(reported).map(position_from_proto)
 }
 
 /// How the data of another instance relates to that of the chosen one.
 fn compare(
-    data: Data,
+    data: PositionKind,
     own: Option<Position>,
     chosen: Option<Position>,
     is_old: bool,
 ) -> &'static str {
     use Ordering::{Equal, Greater, Less};
     let (own, chosen) = match (own, chosen) {
-        _ if data == Data::Nothing => return "ranks lower by region, priority or name",
+        _ if data == PositionKind::Nothing => return "ranks lower by region, priority or name",
         (None, _) => return "has not reported a position yet, and may have more data",
         (_, None) => return "cannot be compared: the chosen instance reports no position",
         (Some(own), Some(chosen)) => (own, chosen),
     };
-    if data == Data::Volatile {
-        let order = match (Extent::of(own), Extent::of(chosen)) {
-            (Extent::Empty, _) => return "is empty",
-            (_, Extent::Empty) => Greater,
-            (Extent::Known(own), Extent::Known(chosen)) => own.cmp(&chosen),
+    if data == PositionKind::Volatile {
+        let order = match (DataExtent::from_position(own), DataExtent::from_position(chosen)) {
+            (DataExtent::Empty, _) => return "is empty",
+            (_, DataExtent::Empty) => Greater,
+            (DataExtent::Known(own), DataExtent::Known(chosen)) => own.cmp(&chosen),
             _ => return "cannot be compared, and may have more data",
         };
         return match order {
@@ -127,11 +134,13 @@ fn compare(
         };
     }
     let order = match data {
-        Data::LastCopies => (own.timeline, own.end).cmp(&(chosen.timeline, chosen.end)),
+        PositionKind::LastCopies => (own.timeline, own.end).cmp(&(chosen.timeline, chosen.end)),
         _ => (own.epoch, own.end, own.timeline).cmp(&(chosen.epoch, chosen.end, chosen.timeline)),
     };
     match order {
-        Greater if is_old || data == Data::LastCopies => "has more WAL, which a rewind discards",
+        Greater if is_old || data == PositionKind::LastCopies => {
+            "has more WAL, which a rewind discards"
+        }
         Greater => "has more WAL, which is lost unless the chosen instance fetches it",
         Less => "has less WAL",
         Equal if is_old => "has the same WAL",
@@ -153,16 +162,17 @@ mod tests {
             v1::InstanceView { instance: name.into(), priority: 1, fact, ..Default::default() }
         };
         let instances = ["a", "b", "c"].into_iter().zip(positions).map(view).collect();
-        let seen = v1::ExplainResponse { instances, ..Default::default() };
-        table(&seen, Some("a"), "b").to_string()
+        let explanation = v1::ExplainResponse { instances, ..Default::default() };
+        table(&explanation, Some("a"), "b").to_string()
     }
 
     #[test]
     fn the_last_position_of_a_stalled_primary_is_not_compared() {
         let outcome = Some(v1::probe::Outcome::Failed(v1::ProbeFailed::default()));
-        let mut seen = v1::Observation { probe: Some(v1::Probe { outcome }), ..Default::default() };
-        seen.set_run(v1::observation::Run::Primary);
-        let fact = Some(v1::Fact { observation: Some(seen), ..Default::default() });
+        let mut explanation =
+            v1::Observation { probe: Some(v1::Probe { outcome }), ..Default::default() };
+        explanation.set_run(v1::observation::Run::Primary);
+        let fact = Some(v1::Fact { observation: Some(explanation), ..Default::default() });
         let instances = vec![v1::InstanceView { instance: "a".into(), fact, ..Default::default() }];
         let text = table(&v1::ExplainResponse { instances, ..Default::default() }, Some("a"), "b");
         assert!(text.to_string().contains("is not responding, and may have more data"), "{text}");

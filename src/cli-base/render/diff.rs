@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 /// Fields that no operator declares.
-const OTHER: [&str; 6] = ["life", "created", "changed", "quarantine", "work", "partitions"];
+const IGNORED_FIELDS: [&str; 6] =
+    ["life", "created", "changed", "quarantine", "work", "partitions"];
 
 /// One field that differs; an empty value: it is not there.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Difference {
+pub struct FieldDifference {
     /// Its path, as in the file.
     pub field: String,
     /// The value before.
@@ -18,14 +19,14 @@ pub struct Difference {
     pub to: String,
 }
 
-impl Difference {
+impl FieldDifference {
     /// For scripts.
     pub fn to_json(&self) -> Value {
         json!({ "field": self.field, "from": self.from, "to": self.to })
     }
 
     /// For people.
-    pub fn line(&self) -> String {
+    pub fn to_line(&self) -> String {
         let Self { field, from, to } = self;
         match (from.is_empty(), to.is_empty()) {
             (true, _) => format!("+ {field} = {to}"),
@@ -36,11 +37,11 @@ impl Difference {
 }
 
 /// Compares two services as [`super::json::service`] shows them.
-pub fn services(from: &Value, to: &Value) -> Vec<Difference> {
-    let (from, to) = (fields(from), fields(to));
+pub fn compare_services(from: &Value, to: &Value) -> Vec<FieldDifference> {
+    let (from, to) = (declared_fields(from), declared_fields(to));
     let names: BTreeSet<&String> = from.keys().chain(to.keys()).collect();
     let value = |all: &BTreeMap<String, String>, name: &String| all.get(name).cloned();
-    let one = |name: &String| Difference {
+    let one = |name: &String| FieldDifference {
         field: name.clone(),
         from: value(&from, name).unwrap_or_default(),
         to: value(&to, name).unwrap_or_default(),
@@ -48,10 +49,10 @@ pub fn services(from: &Value, to: &Value) -> Vec<Difference> {
     names.into_iter().map(one).filter(|it| it.from != it.to).collect()
 }
 
-fn fields(service: &Value) -> BTreeMap<String, String> {
+fn declared_fields(service: &Value) -> BTreeMap<String, String> {
     let mut found = BTreeMap::new();
     for (key, value) in service.as_object().into_iter().flatten() {
-        if !OTHER.contains(&key.as_str()) {
+        if !IGNORED_FIELDS.contains(&key.as_str()) {
             flatten(key, value, &mut found);
         }
     }
@@ -96,7 +97,8 @@ mod tests {
         let to = json!({ "name": "s", "changed": 9, "policy": { "ttl_ms": 2 },
             "instances": [{ "name": "b", "priority": 1 }],
             "postgresql": { "parameters": { "work_mem": "4MB" } } });
-        let lines: Vec<_> = services(&from, &to).iter().map(Difference::line).collect();
+        let lines: Vec<_> =
+            compare_services(&from, &to).iter().map(FieldDifference::to_line).collect();
         let expected = [
             "- instances.a.name = \"a\"",
             "- instances.a.priority = 1",
@@ -104,9 +106,9 @@ mod tests {
             "+ postgresql.parameters.work_mem = \"4MB\"",
         ];
         assert_eq!(lines, expected);
-        assert_eq!(services(&to, &to), []);
+        assert_eq!(compare_services(&to, &to), []);
         let [from, to] =
             [Value::Null, json!([])].map(|it| json!({ "postgresql": { "access": it } }));
-        assert_eq!(services(&from, &to)[0].line(), "+ postgresql.access = []");
+        assert_eq!(compare_services(&from, &to)[0].to_line(), "+ postgresql.access = []");
     }
 }

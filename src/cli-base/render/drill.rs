@@ -1,24 +1,27 @@
 //! The report of a drill: JSON for programs, and a page for people.
 
-use regent_rpc::convert::drills::{guards_in, step_in};
-use regent_rpc::convert::words::{DrillAction, DrillOutcome};
+use regent_rpc::convert::drills::{guards_from_proto, step_from_proto};
+use regent_rpc::convert::string_enums::{DrillAction, DrillOutcome};
 use regent_rpc::pb::v1;
 use serde_json::{Map, Value, json};
 
-use super::table::Table;
+use super::table::TextTable;
 use super::text;
-use crate::page::{Block, Event, Figure, Origin, Page, Section, Tone, count, date, length};
+use crate::page::{
+    KeyFigure, ReportBlock, ReportOrigin, ReportPage, ReportSection, StatusColor, TimelineEvent,
+    format_date_time, format_duration, pluralize,
+};
 
 /// The steps of a plan, in words.
-pub fn steps(plan: &v1::DrillPlan) -> Vec<String> {
+pub fn describe_steps(plan: &v1::DrillPlan) -> Vec<String> {
     plan.steps
         .iter()
-        .map(|step| step_in(step).map_or_else(|_| step.action.clone(), |it| it.to_string()))
+        .map(|step| step_from_proto(step).map_or_else(|_| step.action.clone(), |it| it.to_string()))
         .collect()
 }
 
 /// RTO and RPO, as far as they were measured.
-fn figures(drill: &v1::Drill) -> (Option<u64>, Option<u64>) {
+fn measured_rto_rpo(drill: &v1::Drill) -> (Option<u64>, Option<u64>) {
     let has_begun = drill.started_revision > 0 || !drill.taken.is_empty();
     let rto = drill
         .worst
@@ -27,15 +30,15 @@ fn figures(drill: &v1::Drill) -> (Option<u64>, Option<u64>) {
     (rto, drill.measured.as_ref().and_then(|it| it.lost_rows.map(|_| it.lost_ms)))
 }
 
-fn guards(drill: &v1::Drill) -> impl Iterator<Item = (&'static str, u64, u64)> {
-    let limits = guards_in(drill.plan.as_ref().and_then(|plan| plan.guards)).named();
+fn guard_results(drill: &v1::Drill) -> impl Iterator<Item = (&'static str, u64, u64)> {
+    let limits = guards_from_proto(drill.plan.as_ref().and_then(|plan| plan.guards)).named();
     limits
         .into_iter()
-        .zip(guards_in(drill.worst).named())
+        .zip(guards_from_proto(drill.worst).named())
         .map(|((name, limit), (_, worst))| (name, limit, worst))
 }
 
-fn ms(value: Option<u64>) -> String {
+fn format_optional_ms(value: Option<u64>) -> String {
     value.map_or("-".to_owned(), |ms| format!("{ms} ms"))
 }
 
@@ -44,7 +47,7 @@ pub fn as_json(drill: &v1::Drill) -> Value {
     let (plan, measured) =
         (drill.plan.clone().unwrap_or_default(), drill.measured.clone().unwrap_or_default());
     let (targets, time, (rto_ms, rpo_ms)) =
-        (plan.targets.unwrap_or_default(), drill.time.unwrap_or_default(), figures(drill));
+        (plan.targets.unwrap_or_default(), drill.time.unwrap_or_default(), measured_rto_rpo(drill));
     let some = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let set = |number: u64| (number > 0).then_some(number);
     let taken = |it: &v1::drill::Taken| {
@@ -59,7 +62,7 @@ pub fn as_json(drill: &v1::Drill) -> Value {
             "primary_after": some(&it.primary_after),
         })
     };
-    let guards: Map<_, _> = guards(drill)
+    let guards: Map<_, _> = guard_results(drill)
         .map(|(name, limit, worst)| (name.to_owned(), json!({ "limit": limit, "worst": worst })))
         .collect();
     json!({
@@ -76,7 +79,7 @@ pub fn as_json(drill: &v1::Drill) -> Value {
         "ended_at_ms": set(time.until_ms),
         "home": some(&drill.home),
         "stranded": some(&drill.stranded),
-        "plan": { "window": plan.window.as_ref().map(text::weekly), "steps": steps(&plan) },
+        "plan": { "window": plan.window.as_ref().map(text::weekly_window), "steps": describe_steps(&plan) },
         "targets": { "rto_ms": targets.rto_ms, "rpo_ms": targets.rpo_ms },
         "measured": {
             "rto_ms": rto_ms,
@@ -98,24 +101,24 @@ pub fn as_json(drill: &v1::Drill) -> Value {
 }
 
 /// One line for each drill.
-pub fn table(drills: &[v1::Drill]) -> Table {
+pub fn table(drills: &[v1::Drill]) -> TextTable {
     let mut table =
-        Table::new(["drill", "name", "service", "requested", "state", "rto", "rpo", "reason"]);
+        TextTable::new(["drill", "name", "service", "requested", "state", "rto", "rpo", "reason"]);
     for drill in drills {
-        let (plan, (rto, rpo)) = (drill.plan.clone().unwrap_or_default(), figures(drill));
-        let asked = text::second(drill.time.unwrap_or_default().from_ms);
+        let (plan, (rto, rpo)) = (drill.plan.clone().unwrap_or_default(), measured_rto_rpo(drill));
+        let asked = text::timestamp_to_second(drill.time.unwrap_or_default().from_ms);
         table.row([
             drill.id.to_string(),
             plan.name,
             plan.service,
             asked,
             state(drill).to_owned(),
-            ms(rto),
-            ms(rpo),
+            format_optional_ms(rto),
+            format_optional_ms(rpo),
             drill.reason.clone(),
         ]);
     }
-    table.fitted()
+    table.fit_to_screen()
 }
 
 fn state(drill: &v1::Drill) -> &str {
@@ -127,64 +130,68 @@ fn outcome(drill: &v1::Drill) -> Option<DrillOutcome> {
 }
 
 /// The report as Markdown, for a caller that does not know the cluster.
-pub fn page(drill: &v1::Drill) -> String {
-    report(drill, Origin::default()).markdown()
+pub fn markdown_report(drill: &v1::Drill) -> String {
+    report(drill, ReportOrigin::default()).markdown()
 }
 
 /// For people, and for their files.
-pub fn report(drill: &v1::Drill, origin: Origin) -> Page {
-    report_beside(drill, &[], origin)
+pub fn report(drill: &v1::Drill, origin: ReportOrigin) -> ReportPage {
+    report_with_history(drill, &[], origin)
 }
 
 /// The same, compared with the earlier runs of its name among `all`.
-pub fn report_beside(drill: &v1::Drill, all: &[v1::Drill], origin: Origin) -> Page {
+pub fn report_with_history(
+    drill: &v1::Drill,
+    all: &[v1::Drill],
+    origin: ReportOrigin,
+) -> ReportPage {
     let plan = drill.plan.clone().unwrap_or_default();
     let is_restore = plan.steps.iter().any(|step| step.action() == DrillAction::Restore);
-    let mut page = Page {
+    let mut page = ReportPage {
         title: format!("Drill {}, {}", drill.id, plan.name),
         status: state(drill).to_owned(),
         tone: match outcome(drill) {
-            Some(DrillOutcome::Passed) => Tone::Good,
+            Some(DrillOutcome::Passed) => StatusColor::Good,
             Some(
                 DrillOutcome::MissedTarget | DrillOutcome::Aborted | DrillOutcome::Interrupted,
-            ) => Tone::Bad,
-            _ => Tone::Warn,
+            ) => StatusColor::Bad,
+            _ => StatusColor::Warn,
         },
         origin,
         began_at_ms: drill.time.unwrap_or_default().from_ms,
         summary: summary(drill, &plan, is_restore),
         data: as_json(drill),
-        ..Page::default()
+        ..ReportPage::default()
     };
     if !drill.taken.is_empty() {
-        page.figures = headline(drill, plan.targets.unwrap_or_default(), is_restore);
-        let events = drill.taken.iter().map(event).collect();
-        page.sections.push(Section::new("Steps", [Block::Timeline(events)]));
-        page.sections.extend((!is_restore).then(|| probe(drill)));
+        page.figures = key_figures(drill, plan.targets.unwrap_or_default(), is_restore);
+        let events = drill.taken.iter().map(step_event).collect();
+        page.sections.push(ReportSection::new("Steps", [ReportBlock::Timeline(events)]));
+        page.sections.extend((!is_restore).then(|| probe_section(drill)));
     }
-    let earlier = earlier(drill, all);
+    let earlier = earlier_runs(drill, all);
     page.data["earlier"] = earlier.iter().map(|it| run_json(it)).collect();
     if !earlier.is_empty() {
-        page.summary.extend(trend(drill, &earlier));
-        page.sections.push(comparison(drill, &earlier));
+        page.summary.extend(rto_trend(drill, &earlier));
+        page.sections.push(comparison_section(drill, &earlier));
     }
-    page.sections.push(details(drill, &plan));
+    page.sections.push(details_section(drill, &plan));
     page
 }
 
 /// The newest earlier runs of the same name that have taken a step, the newest first.
-fn earlier<'d>(drill: &v1::Drill, all: &'d [v1::Drill]) -> Vec<&'d v1::Drill> {
-    const MOST: usize = 10;
+fn earlier_runs<'d>(drill: &v1::Drill, all: &'d [v1::Drill]) -> Vec<&'d v1::Drill> {
+    const MAX_RUNS: usize = 10;
     let name =
         |it: &v1::Drill| it.plan.as_ref().map(|plan| (plan.name.clone(), plan.service.clone()));
     let has_run = |it: &v1::Drill| outcome(it).is_some_and(|it| it != DrillOutcome::NotStarted);
     let same =
         all.iter().rev().filter(|it| it.id < drill.id && name(it) == name(drill) && has_run(it));
-    same.take(MOST).collect()
+    same.take(MAX_RUNS).collect()
 }
 
 fn run_json(drill: &v1::Drill) -> Value {
-    let (rto_ms, rpo_ms) = figures(drill);
+    let (rto_ms, rpo_ms) = measured_rto_rpo(drill);
     json!({
         "id": drill.id,
         "asked_at_ms": drill.time.unwrap_or_default().from_ms,
@@ -195,29 +202,36 @@ fn run_json(drill: &v1::Drill) -> Value {
     })
 }
 
-fn is_whole(drill: &v1::Drill) -> bool {
+fn ran_all_steps(drill: &v1::Drill) -> bool {
     matches!(outcome(drill), Some(DrillOutcome::Passed | DrillOutcome::MissedTarget))
 }
 
 /// Only runs with all their steps compare.
-fn trend(drill: &v1::Drill, earlier: &[&v1::Drill]) -> Option<String> {
-    let last = earlier.iter().find(|it| is_whole(it) && is_whole(drill))?;
-    let ((now, _), (before, _)) = (figures(drill), figures(last));
+fn rto_trend(drill: &v1::Drill, earlier: &[&v1::Drill]) -> Option<String> {
+    let last = earlier.iter().find(|it| ran_all_steps(it) && ran_all_steps(drill))?;
+    let ((now, _), (before, _)) = (measured_rto_rpo(drill), measured_rto_rpo(last));
     let how = if now? > before? { "longer" } else { "shorter" };
-    Some(format!("The RTO was {} {how} than in drill {}.", length(now?.abs_diff(before?)), last.id))
+    Some(format!(
+        "The RTO was {} {how} than in drill {}.",
+        format_duration(now?.abs_diff(before?)),
+        last.id
+    ))
 }
 
-fn comparison(drill: &v1::Drill, earlier: &[&v1::Drill]) -> Section {
+fn comparison_section(drill: &v1::Drill, earlier: &[&v1::Drill]) -> ReportSection {
     let rows = [drill].into_iter().chain(earlier.iter().copied()).map(|it| {
-        let (rto, rpo) = figures(it);
+        let (rto, rpo) = measured_rto_rpo(it);
         let [rto, rpo, approvers] =
-            [rto, rpo, it.approval_ms].map(|ms| ms.map_or("-".to_owned(), length));
-        let asked = date(it.time.unwrap_or_default().from_ms);
+            [rto, rpo, it.approval_ms].map(|ms| ms.map_or("-".to_owned(), format_duration));
+        let asked = format_date_time(it.time.unwrap_or_default().from_ms);
         [it.id.to_string(), asked, state(it).to_owned(), rto, rpo, approvers]
     });
-    Section::new(
+    ReportSection::new(
         "Earlier runs",
-        [Block::table(["Drill", "Requested", "Outcome", "RTO", "RPO", "Approval wait"], rows)],
+        [ReportBlock::table(
+            ["Drill", "Requested", "Outcome", "RTO", "RPO", "Approval wait"],
+            rows,
+        )],
     )
 }
 
@@ -235,15 +249,17 @@ fn summary(drill: &v1::Drill, plan: &v1::DrillPlan, is_restore: bool) -> Vec<Str
     if !drill.waiting_for.is_empty() {
         all.push(format!("It is waiting: {}.", drill.waiting_for));
     }
-    if let Some(ms) = figures(drill).0.filter(|_| !is_restore) {
-        all.push(format!("The longest time without a write was {}.", length(ms)));
+    if let Some(ms) = measured_rto_rpo(drill).0.filter(|_| !is_restore) {
+        all.push(format!("The longest time without a write was {}.", format_duration(ms)));
         all.extend(
-            drill.approval_ms.map(|ms| format!("The wait for approval took {}.", length(ms))),
+            drill
+                .approval_ms
+                .map(|ms| format!("The wait for approval took {}.", format_duration(ms))),
         );
         all.push(match drill.measured.as_ref().and_then(|it| it.lost_rows) {
             None => "Lost rows have not been counted.".to_owned(),
             Some(0) => "No acknowledged row was lost.".to_owned(),
-            Some(rows) => format!("The service lost {}.", count(rows, "acknowledged row")),
+            Some(rows) => format!("The service lost {}.", pluralize(rows, "acknowledged row")),
         });
     }
     if !drill.stranded.is_empty() {
@@ -255,31 +271,35 @@ fn summary(drill: &v1::Drill, plan: &v1::DrillPlan, is_restore: bool) -> Vec<Str
     all
 }
 
-fn headline(drill: &v1::Drill, targets: v1::RecoveryTargets, is_restore: bool) -> Vec<Figure> {
-    let (seen, (rto, rpo)) = (drill.measured.clone().unwrap_or_default(), figures(drill));
-    let is_whole = is_whole(drill);
+fn key_figures(
+    drill: &v1::Drill,
+    targets: v1::RecoveryTargets,
+    is_restore: bool,
+) -> Vec<KeyFigure> {
+    let (seen, (rto, rpo)) = (drill.measured.clone().unwrap_or_default(), measured_rto_rpo(drill));
+    let is_whole = ran_all_steps(drill);
     let figure = |label, meaning, value: Option<u64>, target: Option<u64>| {
         // A part of a drill can miss a target, and cannot meet it.
         let is_met = value.zip(target).map(|(ms, most)| ms <= most).filter(|met| is_whole || !met);
-        let value = value.map_or("not measured".to_owned(), length);
-        Figure::new(&format!("{label}: {meaning}"), value, "").against(label, target, is_met)
+        let value = value.map_or("not measured".to_owned(), format_duration);
+        KeyFigure::new(&format!("{label}: {meaning}"), value, "").with_target(label, target, is_met)
     };
     if is_restore {
         return vec![
             figure("RTO", "time of the restore and its checks", rto, targets.rto_ms),
             figure("RPO", "age of the newest commit", rpo, targets.rpo_ms),
-            Figure::new("Checks that passed", seen.acked.to_string(), ""),
+            KeyFigure::new("Checks that passed", seen.acked.to_string(), ""),
         ];
     }
     let lost = seen.lost_rows.map_or("not counted".to_owned(), |rows| rows.to_string());
     vec![
         figure("RTO", "longest time without a write", rto, targets.rto_ms),
         figure("RPO", "longest span of lost writes", rpo, targets.rpo_ms),
-        Figure::new("Lost rows", lost, format!("of {} acknowledged", seen.acked)),
+        KeyFigure::new("Lost rows", lost, format!("of {} acknowledged", seen.acked)),
     ]
 }
 
-fn event(taken: &v1::drill::Taken) -> Event {
+fn step_event(taken: &v1::drill::Taken) -> TimelineEvent {
     let time = taken.time.unwrap_or_default();
     let parts = [
         ("Expected", &taken.forecast),
@@ -287,56 +307,59 @@ fn event(taken: &v1::drill::Taken) -> Event {
         ("Revision", &taken.revision.to_string()),
     ];
     let parts = parts.iter().filter(|(_, it)| !it.is_empty());
-    Event {
+    TimelineEvent {
         at_ms: time.from_ms,
         took_ms: time.until_ms.checked_sub(time.from_ms),
         name: taken.step.clone(),
         text: parts.map(|(name, it)| format!("{name}: {it}.")).collect::<Vec<_>>().join(" "),
-        tone: Tone::Plain,
+        tone: StatusColor::Plain,
     }
 }
 
-fn probe(drill: &v1::Drill) -> Section {
+fn probe_section(drill: &v1::Drill) -> ReportSection {
     let seen = drill.measured.clone().unwrap_or_default();
     let attempts = format!(
         "The probe is a client that writes one row after another: {} acknowledged, {} failed. It \
          retries quickly during an outage, so the error limit below (probe_errors_percent) counts \
          the time in which writes failed, not the attempts.",
-        count(seen.acked, "write"),
-        count(seen.failed, "attempt"),
+        pluralize(seen.acked, "write"),
+        pluralize(seen.failed, "attempt"),
     );
-    let rows = guards(drill).map(|(name, limit, worst)| {
+    let rows = guard_results(drill).map(|(name, limit, worst)| {
         let (meaning, unit): (_, fn(u64) -> String) = match name {
             "probe_errors_percent" => {
                 ("share of a minute in which writes failed", |it| format!("{it} %"))
             }
-            "lag_ms" => ("replay lag of a standby", length),
-            _ => ("time between two acknowledged writes", length),
+            "lag_ms" => ("replay lag of a standby", format_duration),
+            _ => ("time between two acknowledged writes", format_duration),
         };
         [name.to_owned(), meaning.to_owned(), unit(limit), unit(worst)]
     });
-    let guards = Block::table(["Guard", "Meaning", "Aborts above", "Worst"], rows);
+    let guards = ReportBlock::table(["Guard", "Meaning", "Aborts above", "Worst"], rows);
     let waits = drill
         .approval_ms
         .map(|_| " The time spent waiting for approval does not count toward the probe's limits.");
-    Section::new("Probe and guards", [Block::Text(attempts + waits.unwrap_or_default()), guards])
+    ReportSection::new(
+        "Probe and guards",
+        [ReportBlock::Text(attempts + waits.unwrap_or_default()), guards],
+    )
 }
 
-fn details(drill: &v1::Drill, plan: &v1::DrillPlan) -> Section {
+fn details_section(drill: &v1::Drill, plan: &v1::DrillPlan) -> ReportSection {
     let time = drill.time.unwrap_or_default();
     let over = |text: String| if drill.ended_revision > 0 { text } else { String::new() };
-    let facts = Block::facts([
+    let facts = ReportBlock::facts([
         ("Reason", drill.reason.clone()),
         ("Service", plan.service.clone()),
-        ("Plan", steps(plan).join("; ")),
-        ("Window", plan.window.as_ref().map(text::weekly).unwrap_or_default()),
-        ("Requested", format!("{} by {}", date(time.from_ms), drill.by)),
-        ("Ended", over(date(time.until_ms))),
+        ("Plan", describe_steps(plan).join("; ")),
+        ("Window", plan.window.as_ref().map(text::weekly_window).unwrap_or_default()),
+        ("Requested", format!("{} by {}", format_date_time(time.from_ms), drill.by)),
+        ("Ended", over(format_date_time(time.until_ms))),
         ("Original primary", drill.home.clone()),
         ("Audit log", over(format!("revisions {} to {}", drill.id, drill.ended_revision))),
         ("Hash", drill.hash.clone()),
     ]);
-    Section::new("Drill record", [facts])
+    ReportSection::new("Drill record", [facts])
 }
 
 #[cfg(test)]
@@ -346,7 +369,11 @@ mod tests {
     #[test]
     fn a_reason_is_no_html_and_no_link() {
         let drill = v1::Drill { reason: r"<img src=x> \[a](b)".to_owned(), ..v1::Drill::default() };
-        assert!(page(&drill).contains(r"- Reason: \<img src=x> \\\[a](b)"), "{}", page(&drill));
+        assert!(
+            markdown_report(&drill).contains(r"- Reason: \<img src=x> \\\[a](b)"),
+            "{}",
+            markdown_report(&drill)
+        );
     }
 
     #[test]
@@ -361,9 +388,13 @@ mod tests {
             ended_revision: 9,
             ..Default::default()
         };
-        assert!(page(&drill).contains("| 00:00:05.000 | switchover | 1.5 s |"), "{}", page(&drill));
-        assert!(page(&drill).contains("RTO target 1 s: met"));
+        assert!(
+            markdown_report(&drill).contains("| 00:00:05.000 | switchover | 1.5 s |"),
+            "{}",
+            markdown_report(&drill)
+        );
+        assert!(markdown_report(&drill).contains("RTO target 1 s: met"));
         drill.outcome = "aborted".into();
-        assert!(!page(&drill).contains(": met"));
+        assert!(!markdown_report(&drill).contains(": met"));
     }
 }

@@ -1,12 +1,14 @@
 //! Health summaries as screens and as JSON. The leader has judged; this module only words and sorts.
 
-use regent_core::spec::Engine;
-use regent_rpc::convert::words::{ExposureKind, InstanceState, Run, Severity, Writes};
+use regent_core::spec::EngineKind;
+use regent_rpc::convert::string_enums::{
+    ExposureKind, InstanceState, ServerRunState, Severity, WriteAvailability,
+};
 use regent_rpc::pb::v1::ServiceHealth;
 use regent_rpc::pb::v1::service_health::{Exposure, Instance, Lag, NextFailover, Problem};
 use serde_json::{Value, json};
 
-use super::table::Table;
+use super::table::TextTable;
 use super::{ids, json, text};
 
 /// Severities, the most urgent first, with the exit codes of Nagios.
@@ -18,39 +20,39 @@ const MAX_DESCRIBED: usize = 10;
 const INDENT: &str = "  ";
 
 /// The place of a severity in [`SEVERITIES`]. A word of a later release counts as unknown.
-pub fn rank(severity: &str) -> usize {
+pub fn severity_rank(severity: &str) -> usize {
     SEVERITIES.iter().position(|(word, _)| *word == severity).unwrap_or(1)
 }
 
 /// A leader of an older release names no engine.
-fn engine(it: &ServiceHealth) -> Engine {
-    let mut others = [Engine::Driver, Engine::Exec].into_iter();
-    others.find(|engine| engine.word() == it.engine).unwrap_or(Engine::Postgres)
+fn engine(it: &ServiceHealth) -> EngineKind {
+    let mut others = [EngineKind::Driver, EngineKind::Exec].into_iter();
+    others.find(|engine| engine.word() == it.engine).unwrap_or(EngineKind::Postgres)
 }
 
 /// Whether writes are down or unknown. The first problem is then the cause.
 fn is_outage(it: &ServiceHealth) -> bool {
-    !matches!(it.writes(), Some(Writes::Ok | Writes::Follows))
+    !matches!(it.writes(), Some(WriteAvailability::Ok | WriteAvailability::Follows))
 }
 
 /// The outages with their causes, then one row for each service, and then the problems of the others.
 pub fn overview(all: &[ServiceHealth]) -> String {
     let mut all: Vec<_> = all.iter().collect();
-    all.sort_by_key(|it| rank(&it.severity));
+    all.sort_by_key(|it| severity_rank(&it.severity));
     let mut table =
-        Table::new(["service", "writes", "primary", "replicating", "other region", "backup"])
-            .fitted();
+        TextTable::new(["service", "writes", "primary", "replicating", "other region", "backup"])
+            .fit_to_screen();
     for it in &all {
         let standbys: Vec<_> = it.instances.iter().filter(|one| one.name != it.primary).collect();
         let count = standbys.iter().filter(|one| one.replicates).count();
         let standbys = format!("{count} of {}", standbys.len());
         table.row([
             it.service.clone(),
-            writes(it),
-            primary(it),
+            writes_cell(it),
+            primary_cell(it),
             standbys,
-            worst_region(it),
-            backup(it),
+            worst_region_lag_cell(it),
+            backup_cell(it),
         ]);
     }
     all.retain(|it| !it.problems.is_empty());
@@ -79,20 +81,29 @@ pub fn service_in_full(it: &ServiceHealth) -> String {
 /// The table of the instances, and what a failure would lose.
 fn details(it: &ServiceHealth) -> String {
     let table = match engine(it) {
-        Engine::Postgres => {
-            instances(it, ["instance", "zone", "role", "state", "lag", "lag bytes", "to replay"])
+        EngineKind::Postgres => instance_table(
+            it,
+            ["instance", "zone", "role", "state", "lag", "lag bytes", "to replay"],
+        ),
+        EngineKind::Driver => {
+            instance_table(it, ["instance", "zone", "role", "state", "lag", "lag bytes"])
         }
-        Engine::Driver => instances(it, ["instance", "zone", "role", "state", "lag", "lag bytes"]),
-        Engine::Exec => instances(it, ["instance", "zone", "role", "state"]),
+        EngineKind::Exec => instance_table(it, ["instance", "zone", "role", "state"]),
     };
-    if it.writes() == Some(Writes::Follows) {
+    if it.writes() == Some(WriteAvailability::Follows) {
         return table.to_string();
     }
     let mut parts = vec![table.to_string()];
-    if engine(it) != Engine::Exec {
-        let mut losses = Table::pairs();
-        losses.pair("Data loss if the primary is lost:", exposure(it, Lost::Primary));
-        losses.pair("Data loss if its region is lost:", exposure(it, Lost::Region));
+    if engine(it) != EngineKind::Exec {
+        let mut losses = TextTable::pairs();
+        losses.pair(
+            "Data loss if the primary is lost:",
+            describe_potential_loss(it, FailureScenario::Primary),
+        );
+        losses.pair(
+            "Data loss if its region is lost:",
+            describe_potential_loss(it, FailureScenario::Region),
+        );
         parts.push(losses.to_string());
     }
     parts.extend(it.next_failover.as_ref().map(|it| format!("{}\n", next_failover(it))));
@@ -101,8 +112,8 @@ fn details(it: &ServiceHealth) -> String {
 
 /// The table has the first `N` of PostgreSQL's columns, because the later ones mean nothing for other
 /// engines.
-fn instances<const N: usize>(it: &ServiceHealth, headings: [&'static str; N]) -> Table {
-    let mut table = Table::new(headings).fitted();
+fn instance_table<const N: usize>(it: &ServiceHealth, headings: [&'static str; N]) -> TextTable {
+    let mut table = TextTable::new(headings).fit_to_screen();
     let behind = |name: &str| Vec::from_iter(it.instances.iter().filter(|one| one.relay == name));
     for one in behind("").into_iter().flat_map(|one| [vec![one], behind(&one.name)].concat()) {
         let is_primary = one.name == it.primary;
@@ -122,10 +133,10 @@ fn instances<const N: usize>(it: &ServiceHealth, headings: [&'static str; N]) ->
             one.name.clone(),
             format!("{}/{}", place.region, place.zone),
             if is_primary { "primary" } else { role }.to_owned(),
-            state(one),
-            known(one.lag.and_then(lag)),
-            known(one.lag.and_then(lag_bytes)),
-            known(one.replay_bytes.map(bytes)),
+            state_cell(one),
+            known(one.lag.and_then(format_lag)),
+            known(one.lag.and_then(format_lag_bytes)),
+            known(one.replay_bytes.map(format_bytes)),
         ];
         table.row(std::array::from_fn::<_, N, _>(|column| cells[column].clone()));
     }
@@ -137,7 +148,7 @@ pub fn next_failover(it: &NextFailover) -> String {
     let what = it.what.as_ref().map_or("", |it| &it.text);
     match it.checked_ms {
         Some(ms) => {
-            let age = span(ms.next_multiple_of(1_000).max(1_000));
+            let age = format_duration(ms.next_multiple_of(1_000).max(1_000));
             format!("{what} The standbys' readiness was tested {age} ago.")
         }
         None if it.candidates.is_empty() => what.to_owned(),
@@ -150,15 +161,21 @@ pub fn next_failover(it: &NextFailover) -> String {
 /// Whether the service takes writes, in one sentence.
 pub fn headline(it: &ServiceHealth) -> String {
     let since = match it.since_exact {
-        true => format!("{} (since {})", lasts(it), text::second(it.since_ms)),
-        false => format!("at least {}", span(it.at_ms.saturating_sub(it.since_ms))),
+        true => format!(
+            "{} (since {})",
+            format_state_duration(it),
+            text::timestamp_to_second(it.since_ms)
+        ),
+        false => format!("at least {}", format_duration(it.at_ms.saturating_sub(it.since_ms))),
     };
     match it.writes() {
-        Some(Writes::Ok) => format!("{} takes writes.", it.service),
-        Some(Writes::Follows) => {
+        Some(WriteAvailability::Ok) => format!("{} takes writes.", it.service),
+        Some(WriteAvailability::Follows) => {
             format!("{} replicates from an external primary, and takes no writes.", it.service)
         }
-        Some(Writes::Down) => format!("{} is DOWN: no confirmed write for {since}.", it.service),
+        Some(WriteAvailability::Down) => {
+            format!("{} is DOWN: no confirmed write for {since}.", it.service)
+        }
         _ => format!("{}: writes are UNKNOWN for {since}.", it.service),
     }
 }
@@ -171,8 +188,11 @@ pub fn describe(it: &ServiceHealth) -> String {
     }
     let (mut lines, mut steps) = (format!("{}\n", headline(it)), Vec::new());
     for (at, problem) in it.problems.iter().filter(|problem| !problem.minor).enumerate() {
-        lines +=
-            &format!("{INDENT}{}: {}\n", if at == 0 { "Cause" } else { "Also" }, fact(problem));
+        lines += &format!(
+            "{INDENT}{}: {}\n",
+            if at == 0 { "Cause" } else { "Also" },
+            problem_text(problem)
+        );
         let is_needed = steps.is_empty() || problem.severity == "critical";
         if let Some(next) = problem.next.as_ref().filter(|next| is_needed && !steps.contains(next))
         {
@@ -193,9 +213,13 @@ fn describe_all(it: &ServiceHealth) -> String {
     let (mut lines, mut steps) = (format!("{}\n", headline(it)), Vec::new());
     for problem in &it.problems {
         // The headline has the severity of an outage.
-        let is_urgent = problem.severity == "critical" && it.writes() == Some(Writes::Ok);
-        lines +=
-            &format!("{INDENT}- {}{}\n", if is_urgent { "CRITICAL: " } else { "" }, fact(problem));
+        let is_urgent =
+            problem.severity == "critical" && it.writes() == Some(WriteAvailability::Ok);
+        lines += &format!(
+            "{INDENT}- {}{}\n",
+            if is_urgent { "CRITICAL: " } else { "" },
+            problem_text(problem)
+        );
         if let Some(next) = problem.next.as_ref().filter(|next| !steps.contains(next)) {
             lines += &format!("{INDENT}  Next: {}\n", next.text);
             steps.push(next);
@@ -205,12 +229,12 @@ fn describe_all(it: &ServiceHealth) -> String {
 }
 
 /// The fact of a problem on one line. It may quote a server or an operator.
-pub fn fact(problem: &Problem) -> String {
+pub fn problem_text(problem: &Problem) -> String {
     problem.what.as_ref().map(|it| it.text.replace('\n', " ")).unwrap_or_default()
 }
 
 /// A length of time, in at most two units.
-pub fn span(ms: u64) -> String {
+pub fn format_duration(ms: u64) -> String {
     match ms / 1_000 {
         _ if ms == 0 => "0s".to_owned(),
         ..10 => format!("{:.1}s", ms.div_ceil(100) as f64 / 10.0),
@@ -221,28 +245,28 @@ pub fn span(ms: u64) -> String {
     }
 }
 
-fn at_least(is_lower_bound: bool, ms: u64) -> String {
-    format!("{}{}", if is_lower_bound { ">" } else { "" }, span(ms))
+fn format_bounded_duration(is_lower_bound: bool, ms: u64) -> String {
+    format!("{}{}", if is_lower_bound { ">" } else { "" }, format_duration(ms))
 }
 
-fn lasts(it: &ServiceHealth) -> String {
-    at_least(!it.since_exact, it.at_ms.saturating_sub(it.since_ms))
+fn format_state_duration(it: &ServiceHealth) -> String {
+    format_bounded_duration(!it.since_exact, it.at_ms.saturating_sub(it.since_ms))
 }
 
 /// `None` for a lower bound of zero, which says nothing and would read as "no lag".
-fn lag(lag: Lag) -> Option<String> {
-    (!lag.lower_bound || lag.ms > 0).then(|| at_least(lag.lower_bound, lag.ms))
+fn format_lag(lag: Lag) -> Option<String> {
+    (!lag.lower_bound || lag.ms > 0).then(|| format_bounded_duration(lag.lower_bound, lag.ms))
 }
 
 /// The same in bytes.
-fn lag_bytes(lag: Lag) -> Option<String> {
+fn format_lag_bytes(lag: Lag) -> Option<String> {
     match lag.lower_bound {
-        true => (lag.bytes > 0).then(|| format!(">{}", bytes(lag.bytes))),
-        false => Some(bytes(lag.bytes)),
+        true => (lag.bytes > 0).then(|| format!(">{}", format_bytes(lag.bytes))),
+        false => Some(format_bytes(lag.bytes)),
     }
 }
 
-fn bytes(count: u64) -> String {
+fn format_bytes(count: u64) -> String {
     indicatif::HumanBytes(count).to_string()
 }
 
@@ -251,19 +275,25 @@ fn has_problem(it: &ServiceHealth, code: &str) -> bool {
 }
 
 /// A warning is named only if it is about the writes themselves.
-fn writes(it: &ServiceHealth) -> String {
+fn writes_cell(it: &ServiceHealth) -> String {
     match it.writes() {
-        Some(Writes::Ok) if has_problem(it, "health_unprotected") => "ok, UNPROTECTED".to_owned(),
-        Some(Writes::Ok) if it.severity() == Some(Severity::Critical) => "ok, CRITICAL".to_owned(),
-        Some(Writes::Ok) if it.severity() != Some(Severity::Ok) => "ok, see notes".to_owned(),
-        Some(Writes::Ok) => "ok".to_owned(),
-        Some(Writes::Follows) => "follows a source".to_owned(),
-        _ => format!("{} {}", it.writes.to_uppercase(), lasts(it)),
+        Some(WriteAvailability::Ok) if has_problem(it, "health_unprotected") => {
+            "ok, UNPROTECTED".to_owned()
+        }
+        Some(WriteAvailability::Ok) if it.severity() == Some(Severity::Critical) => {
+            "ok, CRITICAL".to_owned()
+        }
+        Some(WriteAvailability::Ok) if it.severity() != Some(Severity::Ok) => {
+            "ok, see notes".to_owned()
+        }
+        Some(WriteAvailability::Ok) => "ok".to_owned(),
+        Some(WriteAvailability::Follows) => "follows a source".to_owned(),
+        _ => format!("{} {}", it.writes.to_uppercase(), format_state_duration(it)),
     }
 }
 
 /// A primary that runs has its region, and any other its state.
-fn primary(it: &ServiceHealth) -> String {
+fn primary_cell(it: &ServiceHealth) -> String {
     let Some(one) = it.instances.iter().find(|one| one.name == it.primary) else {
         return String::new();
     };
@@ -272,38 +302,39 @@ fn primary(it: &ServiceHealth) -> String {
         _ if has_problem(it, "health_host_silent") || has_problem(it, "health_region_silent") => {
             format!("{name}: unreachable")
         }
-        Some(InstanceState::Runs(Run::Primary)) => format!("{name} ({})", place.region),
+        Some(InstanceState::Runs(ServerRunState::Primary)) => format!("{name} ({})", place.region),
         Some(InstanceState::Silent) => format!("{name}: no report"),
-        Some(InstanceState::Runs(Run::Standby)) => format!("{name}: in recovery"),
+        Some(InstanceState::Runs(ServerRunState::Standby)) => format!("{name}: in recovery"),
         _ => format!("{name}: {}", one.state),
     }
 }
 
-fn worst_region(it: &ServiceHealth) -> String {
+fn worst_region_lag_cell(it: &ServiceHealth) -> String {
     let worst = it.regions.iter().max_by_key(|region| {
-        (region.lag.and_then(lag).is_none(), region.lag.map(|behind| behind.ms))
+        (region.lag.and_then(format_lag).is_none(), region.lag.map(|behind| behind.ms))
     });
-    worst.filter(|_| engine(it) != Engine::Exec).map_or_else(String::new, |region| {
-        match region.lag.and_then(lag) {
-            Some(behind) => format!("{}: {behind} behind", region.name),
-            None => format!("{}: lag unknown", region.name),
-        }
+    worst.filter(|_| engine(it) != EngineKind::Exec).map_or_else(String::new, |region| match region
+        .lag
+        .and_then(format_lag)
+    {
+        Some(behind) => format!("{}: {behind} behind", region.name),
+        None => format!("{}: lag unknown", region.name),
     })
 }
 
-fn backup(it: &ServiceHealth) -> String {
+fn backup_cell(it: &ServiceHealth) -> String {
     match it.restorable.as_ref().map(|known| known.newest_backup_ms) {
-        Some(Some(at)) => format!("{} ago", span(it.at_ms.saturating_sub(at))),
+        Some(Some(at)) => format!("{} ago", format_duration(it.at_ms.saturating_sub(at))),
         Some(None) => "none".to_owned(),
         // Regent takes backups only of PostgreSQL.
-        None if engine(it) != Engine::Postgres => String::new(),
+        None if engine(it) != EngineKind::Postgres => String::new(),
         None => "unknown".to_owned(),
     }
 }
 
-fn state(one: &Instance) -> String {
+fn state_cell(one: &Instance) -> String {
     match (one.state(), one.report_age_ms) {
-        (Some(InstanceState::Silent), Some(ms)) => format!("no report for {}", span(ms)),
+        (Some(InstanceState::Silent), Some(ms)) => format!("no report for {}", format_duration(ms)),
         (Some(InstanceState::Silent), None) => "no report".to_owned(),
         _ => one.state.clone(),
     }
@@ -311,17 +342,17 @@ fn state(one: &Instance) -> String {
 
 /// The failure that a line about data loss supposes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Lost {
+enum FailureScenario {
     Primary,
     Region,
 }
 
-fn exposure(it: &ServiceHealth, lost: Lost) -> String {
+fn describe_potential_loss(it: &ServiceHealth, lost: FailureScenario) -> String {
     let loss: Option<&Exposure> = match lost {
-        Lost::Primary => it.primary_loss.as_ref(),
-        Lost::Region => it.region_loss.as_ref(),
+        FailureScenario::Primary => it.primary_loss.as_ref(),
+        FailureScenario::Region => it.region_loss.as_ref(),
     };
-    let unit = if engine(it) == Engine::Postgres { "commit" } else { "write" };
+    let unit = if engine(it) == EngineKind::Postgres { "commit" } else { "write" };
     match loss.map(|it| (it.kind(), it.lag)) {
         Some((ExposureKind::Nothing, _)) => {
             format!("none; a standby has every acknowledged {unit}")
@@ -330,10 +361,14 @@ fn exposure(it: &ServiceHealth, lost: Lost) -> String {
             format!("unknown; the primary may have accepted {unit}s since its last report")
         }
         Some((ExposureKind::About, Some(behind))) if behind.lower_bound => {
-            format!("more than {} of {unit}s (it may be much more)", span(behind.ms))
+            format!("more than {} of {unit}s (it may be much more)", format_duration(behind.ms))
         }
         Some((ExposureKind::About, Some(behind))) => {
-            format!("about {} of {unit}s ({})", span(behind.ms), why_exposed(it, lost))
+            format!(
+                "about {} of {unit}s ({})",
+                format_duration(behind.ms),
+                potential_loss_reason(it, lost)
+            )
         }
         Some((ExposureKind::NoStandby, _)) => {
             "everything that is not in a backup; no standby would be left".to_owned()
@@ -343,10 +378,10 @@ fn exposure(it: &ServiceHealth, lost: Lost) -> String {
 }
 
 /// Why the loss is a standby's lag. Replication is asynchronous only if no synchronous standby would survive.
-fn why_exposed(it: &ServiceHealth, lost: Lost) -> &'static str {
+fn potential_loss_reason(it: &ServiceHealth, lost: FailureScenario) -> &'static str {
     let region = |one: &Instance| one.locality.as_ref().map(|place| place.region.clone());
     let home = it.instances.iter().find(|one| one.name == it.primary).and_then(region);
-    let survives = |one: &Instance| lost == Lost::Primary || region(one) != home;
+    let survives = |one: &Instance| lost == FailureScenario::Primary || region(one) != home;
     if it.problems.iter().any(|problem| problem.code == "commits_unprotected") {
         "commits do not wait for a standby"
     } else if it.instances.iter().any(|one| one.sync && survives(one)) {

@@ -1,7 +1,7 @@
 //! The JSON form of what nodes answer: stable names, numbers in the unit that the name says.
 
 use regent_core::spec::KeyValue;
-use regent_rpc::convert::topology::policy_shown;
+use regent_rpc::convert::topology::policy_display_values;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
@@ -23,7 +23,7 @@ pub fn stamp(stamp: &Option<v1::Stamp>) -> Value {
 
 /// A proclaimed value: as text where it is text, else in hexadecimal under another name, so that a
 /// program never mistakes one for the other.
-fn value(bytes: &[u8]) -> (&'static str, Value) {
+fn election_value_field(bytes: &[u8]) -> (&'static str, Value) {
     match std::str::from_utf8(bytes) {
         Ok(text) => ("value", Value::from(text)),
         Err(_) => ("value_hex", Value::from(text::hex(bytes))),
@@ -33,7 +33,7 @@ fn value(bytes: &[u8]) -> (&'static str, Value) {
 /// One election.
 pub fn election(election: &v1::Election) -> Value {
     let holder = election.holder.as_ref().map(|holder| {
-        let (name, value) = value(&holder.value);
+        let (name, value) = election_value_field(&holder.value);
         json!({
             "session": holder.session,
             "owner": holder.owner,
@@ -158,8 +158,8 @@ pub fn service(service: &v1::Service) -> Value {
     json!({
         "name": spec.name,
         "description": spec.description,
-        "engine": text::word(spec.engine().as_str_name()),
-        "topology": text::word(spec.topology().as_str_name()),
+        "engine": text::kebab_case(spec.engine().as_str_name()),
+        "topology": text::kebab_case(spec.topology().as_str_name()),
         "instances": instances,
         "partitions": partitions,
         "policy": policy(spec.policy.clone().unwrap_or_default()),
@@ -174,7 +174,7 @@ pub fn service(service: &v1::Service) -> Value {
 
 fn policy(policy: v1::Policy) -> Value {
     let mut all = json!({ "read_weights": policy.read_weights });
-    for (key, value) in policy_shown(policy) {
+    for (key, value) in policy_display_values(policy) {
         *key.name.split('.').fold(&mut all, |table, name| &mut table[name]) = match value {
             Some(KeyValue::Number(number)) => number.into(),
             Some(KeyValue::Flag(flag)) => flag.into(),
@@ -212,12 +212,12 @@ fn settings(settings: &v1::PostgresSettings) -> Value {
 pub fn work(work: &v1::Work) -> Value {
     json!({
         "id": work.id,
-        "kind": text::word(work.kind().as_str_name()),
+        "kind": text::kebab_case(work.kind().as_str_name()),
         "instances": work.instances,
         "done": work.done,
         "by": work.by,
         "reason": work.reason,
-        "at": text::instant(work.at_ms),
+        "at": text::timestamp(work.at_ms),
         "end": work.end,
         "waits_for": work.waits_for,
         "forced": work.forced,
@@ -251,7 +251,7 @@ pub fn audit(record: &v1::AuditRecord) -> Value {
         "number": record.number,
         "revision": record.revision,
         "incarnation": record.incarnation,
-        "at": text::instant(record.at_ms),
+        "at": text::timestamp(record.at_ms),
         "at_ms": record.at_ms,
         "who": record.who,
         "what": record.what,

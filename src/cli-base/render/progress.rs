@@ -7,7 +7,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use super::Output;
 
 /// How often a bar of seconds, or one that only turns, is drawn.
-const TICK: Duration = Duration::from_millis(200);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A bar that is not shown.
 pub fn hidden() -> ProgressBar {
@@ -15,58 +15,58 @@ pub fn hidden() -> ProgressBar {
 }
 
 /// A bar over `total` bytes.
-pub fn bytes(out: Output, what: &str, total: u64) -> ProgressBar {
+pub fn byte_bar(out: Output, what: &str, total: u64) -> ProgressBar {
     bar(out, total, &format!("{what} {{bar:30}} {{bytes}} of {{total_bytes}} ({{bytes_per_sec}})"))
 }
 
 /// A bar over `total` things.
-pub fn count(out: Output, what: &str, total: u64) -> ProgressBar {
+pub fn count_bar(out: Output, what: &str, total: u64) -> ProgressBar {
     bar(out, total, &format!("{what} {{bar:30}} {{pos}} of {{len}} {{msg}}"))
 }
 
 /// Seconds of something that takes `whole`, however it goes. Gone when dropped.
-pub fn seconds(out: Output, what: &str, whole: Duration) -> Ending {
-    let bar = count(out, what, whole.as_secs());
+pub fn timed_bar(out: Output, what: &str, whole: Duration) -> ProgressGuard {
+    let bar = count_bar(out, what, whole.as_secs());
     if bar.is_hidden() {
-        return Ending { bar, task: None };
+        return ProgressGuard { bar, task: None };
     }
     let (shown, begun) = (bar.clone(), Instant::now());
     let task = tokio::spawn(async move {
         loop {
             shown.set_position(begun.elapsed().as_secs().min(whole.as_secs()));
-            tokio::time::sleep(TICK).await;
+            tokio::time::sleep(REDRAW_INTERVAL).await;
         }
     });
-    Ending { bar, task: Some(task) }
+    ProgressGuard { bar, task: Some(task) }
 }
 
 /// A spinner for work of unknown length, with the time so far. Gone when dropped.
-pub fn turning(out: Output, what: &str) -> Ending {
+pub fn spinner(out: Output, what: &str) -> ProgressGuard {
     if !out.shows_progress() {
-        return Ending { bar: hidden(), task: None };
+        return ProgressGuard { bar: hidden(), task: None };
     }
     let style = ProgressStyle::with_template("{spinner} {msg} {elapsed}")
         .expect("a constant template parses");
     let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr()).with_style(style);
     bar.set_message(what.to_owned());
-    bar.enable_steady_tick(TICK);
-    Ending { bar, task: None }
+    bar.enable_steady_tick(REDRAW_INTERVAL);
+    ProgressGuard { bar, task: None }
 }
 
 /// A bar that moves by itself, until this is dropped.
-pub struct Ending {
+pub struct ProgressGuard {
     bar: ProgressBar,
     task: Option<tokio::task::JoinHandle<()>>,
 }
 
-impl Ending {
+impl ProgressGuard {
     /// Says what is being waited for now.
-    pub fn say(&self, what: &str) {
+    pub fn set_message(&self, what: &str) {
         self.bar.set_message(what.to_owned());
     }
 }
 
-impl Drop for Ending {
+impl Drop for ProgressGuard {
     fn drop(&mut self) {
         if let Some(task) = &self.task {
             task.abort();

@@ -1,39 +1,39 @@
 //! Roles, operations and facts, for programs and for people.
 
-use regent_core::decide::summary::RECENT_MS;
+use regent_core::decide::summary::MAX_REPORT_AGE_MS;
 use regent_rpc::convert::observe::backlog_bytes;
-use regent_rpc::convert::words::{Cause, OperationKind, Phase};
+use regent_rpc::convert::string_enums::{Cause, OperationKind, Phase};
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use super::health::span;
+use super::approval_request::loss_text;
+use super::health::format_duration;
 use super::ids::{epoch, locality};
-use super::question::loss_text;
-use super::table::Table;
+use super::table::TextTable;
 use super::text;
 use crate::duration;
 
 /// Who began an operation.
-pub fn starter(row: &v1::Operation) -> &str {
+pub fn initiator(row: &v1::Operation) -> &str {
     if row.by == "node/cluster" { "Regent (automatic)" } else { &row.by }
 }
 
 /// A position in the WAL as PostgreSQL prints it.
-fn lsn(end: u64) -> String {
+fn format_lsn(end: u64) -> String {
     format!("{:X}/{:X}", end >> 32, end & 0xffff_ffff)
 }
 
-fn position(position: Option<&v1::Position>) -> Value {
+fn position_json(position: Option<&v1::Position>) -> Value {
     position.map_or(Value::Null, |position| {
         json!({
             "epoch": epoch(&position.epoch),
-            "end": lsn(position.end),
+            "end": format_lsn(position.end),
             "timeline": position.timeline,
         })
     })
 }
 
-fn set(set: Option<&v1::SyncSet>) -> Value {
+fn sync_set_json(set: Option<&v1::SyncSet>) -> Value {
     set.map_or(
         Value::Null,
         |set| json!({ "revision": set.revision, "members": set.members, "k": set.k }),
@@ -41,12 +41,12 @@ fn set(set: Option<&v1::SyncSet>) -> Value {
 }
 
 /// What an instance is to be, as one phrase.
-fn order(directive: Option<&v1::Directive>) -> String {
+fn desired_role_text(directive: Option<&v1::Directive>) -> String {
     use v1::directive::Order as O;
     match directive.and_then(|directive| directive.order.as_ref()) {
         None => String::new(),
         Some(O::Wait(_)) => "wait".to_owned(),
-        Some(O::Lead(lead)) => format!("lead with {}", set_text(lead.set.as_ref())),
+        Some(O::Lead(lead)) => format!("lead with {}", sync_set_text(lead.set.as_ref())),
         Some(O::Follow(follow)) => format!("follow {}", follow.upstream),
         Some(O::Detach(detach)) => format!("detach under fence {}", detach.fence),
         Some(O::Fetch(fetch)) => format!("fetch from {} under fence {}", fetch.from, fetch.fence),
@@ -56,7 +56,7 @@ fn order(directive: Option<&v1::Directive>) -> String {
     }
 }
 
-fn set_text(set: Option<&v1::SyncSet>) -> String {
+fn sync_set_text(set: Option<&v1::SyncSet>) -> String {
     match set {
         None => "none".to_owned(),
         Some(set) if set.k == 0 => "none (unprotected)".to_owned(),
@@ -64,8 +64,8 @@ fn set_text(set: Option<&v1::SyncSet>) -> String {
     }
 }
 
-fn proof(receipt: Option<&v1::Receipt>) -> String {
-    receipt.map(|receipt| text::word(receipt.proof().as_str_name())).unwrap_or_default()
+fn fence_proof_text(receipt: Option<&v1::Receipt>) -> String {
+    receipt.map(|receipt| text::kebab_case(receipt.proof().as_str_name())).unwrap_or_default()
 }
 
 fn instance_row(row: &v1::RoleInstance) -> Value {
@@ -74,21 +74,21 @@ fn instance_row(row: &v1::RoleInstance) -> Value {
         "boot": row.boot,
         "armed": row.armed,
         "live": row.live,
-        "directive": order(row.directive.as_ref()),
+        "directive": desired_role_text(row.directive.as_ref()),
         "quarantined": row.quarantined,
-        "position": position(row.data.as_ref().and_then(|data| data.position.as_ref())),
+        "position": position_json(row.data.as_ref().and_then(|data| data.position.as_ref())),
     })
 }
 
 /// A role for programs.
-pub fn role(role: &v1::Role) -> Value {
+pub fn role_json(role: &v1::Role) -> Value {
     let fence = role.fence.as_ref().map(|fence| {
         let receipts = fence.receipts.iter().map(|row| {
             let at = row.receipt.as_ref().and_then(|receipt| receipt.position.as_ref());
             json!({
                 "instance": row.instance,
-                "proof": proof(row.receipt.as_ref()),
-                "position": position(at),
+                "proof": fence_proof_text(row.receipt.as_ref()),
+                "position": position_json(at),
             })
         });
         json!({
@@ -109,7 +109,7 @@ pub fn role(role: &v1::Role) -> Value {
         "holder": role.holder,
         "holder_live": role.holder_live,
         "routes_open": role.routes_open,
-        "set": set(role.set.as_ref()),
+        "set": sync_set_json(role.set.as_ref()),
         "unprotected": role.unprotected,
         "covered": role.covered,
         "paused": paused,
@@ -122,12 +122,12 @@ pub fn role(role: &v1::Role) -> Value {
 }
 
 /// An operation for programs.
-pub fn operation(row: &v1::Operation) -> Value {
+pub fn operation_json(row: &v1::Operation) -> Value {
     let loss = |loss: &Option<v1::Loss>| {
         let loss = loss.unwrap_or_default();
         json!({ "ms": loss.ms, "bytes": loss.bytes })
     };
-    let approval = row.approval.as_ref().map(super::question::as_json);
+    let approval = row.approval.as_ref().map(super::approval_request::as_json);
     let history = row.history.iter().map(
         |began| json!({ "phase": began.phase, "revision": began.revision, "at_ms": began.at_ms }),
     );
@@ -165,7 +165,7 @@ fn measured_loss(loss: &v1::MeasuredLoss) -> Value {
         loss.discarded.clone().unwrap_or_default();
     json!({
         "instance": loss.instance,
-        "fork": lsn(fork),
+        "fork": format_lsn(fork),
         "count": count,
         "partial": partial,
         "kept_in": kept_in,
@@ -181,14 +181,14 @@ fn condition(condition: &v1::Condition) -> Value {
 }
 
 /// A declared instance with what is known of it, for programs.
-pub fn instance(view: &v1::InstanceView) -> Value {
+pub fn instance_json(view: &v1::InstanceView) -> Value {
     let fact = view.fact.as_ref().map(|fact| {
         let seen = fact.observation.clone().unwrap_or_default();
         json!({
             "age_ms": fact.age_ms,
             "lost_ms": fact.lost_ms,
-            "run": text::word(seen.run().as_str_name()),
-            "position": position(seen.position.as_ref()),
+            "run": text::kebab_case(seen.run().as_str_name()),
+            "position": position_json(seen.position.as_ref()),
             "replay_lag_bytes": backlog_bytes(&seen),
             "unreceived_bytes": seen.unreceived_bytes,
             "serving": epoch(&seen.serving),
@@ -216,7 +216,7 @@ pub fn instance(view: &v1::InstanceView) -> Value {
 }
 
 /// What one line says of a role's trouble; empty: none.
-pub fn note(role: &v1::Role) -> String {
+pub fn role_warnings(role: &v1::Role) -> String {
     let mut notes = Vec::new();
     if !role.holder.is_empty() && !role.holder_live {
         // protocol.md K: unfenced, and with standbys to acknowledge, it goes on by certificates.
@@ -256,9 +256,9 @@ pub fn note(role: &v1::Role) -> String {
 }
 
 /// Roles of services for people.
-pub fn roles(roles: &[v1::Role]) -> Table {
-    let mut table =
-        Table::new(["service", "primary", "epoch", "sync", "operation", "note"]).fitted();
+pub fn roles_table(roles: &[v1::Role]) -> TextTable {
+    let mut table = TextTable::new(["service", "primary", "epoch", "sync", "operation", "note"])
+        .fit_to_screen();
     for role in roles {
         let operation = match role.operation {
             0 => String::new(),
@@ -268,9 +268,9 @@ pub fn roles(roles: &[v1::Role]) -> Table {
             role.service.clone(),
             role.holder.clone(),
             role.epoch.as_ref().map(text::epoch).unwrap_or_default(),
-            set_text(role.set.as_ref()),
+            sync_set_text(role.set.as_ref()),
             operation,
-            note(role),
+            role_warnings(role),
         ]);
     }
     table
@@ -282,16 +282,21 @@ pub fn is_role_change(row: &v1::Operation) -> bool {
 }
 
 /// A cluster below feature level 18 keeps no time for some stages.
-fn time_of(began: &v1::PhaseBegan) -> String {
-    if began.at_ms == 0 { String::new() } else { text::instant(began.at_ms) }
+fn phase_start_text(began: &v1::PhaseBegan) -> String {
+    if began.at_ms == 0 { String::new() } else { text::timestamp(began.at_ms) }
 }
 
 /// Operations for people.
-pub fn operations(rows: &[v1::Operation]) -> Table {
+pub fn operations_table(rows: &[v1::Operation]) -> TextTable {
     let mut table =
-        Table::new(["service", "id", "kind", "phase", "from", "to", "began", "why"]).fitted();
+        TextTable::new(["service", "id", "kind", "phase", "from", "to", "began", "why"])
+            .fit_to_screen();
     for row in rows {
-        let began = row.history.first().filter(|it| it.at_ms > 0).map(|it| text::second(it.at_ms));
+        let began = row
+            .history
+            .first()
+            .filter(|it| it.at_ms > 0)
+            .map(|it| text::timestamp_to_second(it.at_ms));
         let is_asked = row.verdict.is_empty() || row.verdict() == Cause::Operator;
         let why = match is_asked {
             true if row.by.is_empty() => row.reason.clone(),
@@ -314,7 +319,7 @@ pub fn operations(rows: &[v1::Operation]) -> Table {
 
 /// One operation for people.
 pub fn operation_text(row: &v1::Operation) -> String {
-    let mut head = Table::pairs().fitted();
+    let mut head = TextTable::pairs().fit_to_screen();
     let of = if row.service.is_empty() { String::new() } else { format!(" of {}", row.service) };
     head.pair("operation", format!("{}{of}", row.id));
     head.pair("kind", &row.kind);
@@ -327,7 +332,7 @@ pub fn operation_text(row: &v1::Operation) -> String {
     } else if let Some(end) = &row.end {
         head.pair("result", &end.text);
     }
-    head.pair("by", starter(row));
+    head.pair("by", initiator(row));
     head.pair("reason", &row.reason);
     if is_role_change(row) {
         role_change_pairs(&mut head, row);
@@ -338,25 +343,26 @@ pub fn operation_text(row: &v1::Operation) -> String {
             head.pair("withdrawn", &terms.withdrawn);
         }
         if let Some(answer) = &approval.answer {
-            let said = if answer.granted { "granted" } else { "denied" };
-            head.pair("answered", format!("{said} by {}: {}", answer.by, answer.reason));
+            let renewal = if answer.granted { "granted" } else { "denied" };
+            head.pair("answered", format!("{renewal} by {}: {}", answer.by, answer.reason));
         }
     }
-    let mut history = Table::new(["phase", "revision", "at", "took"]);
+    let mut history = TextTable::new(["phase", "revision", "at", "took"]);
     for (at, began) in row.history.iter().enumerate() {
         let next = row.history.get(at + 1).filter(|next| began.at_ms > 0 && next.at_ms > 0);
-        let took = next.map(|next| duration::human(next.at_ms.saturating_sub(began.at_ms)));
+        let took =
+            next.map(|next| duration::format_rounded(next.at_ms.saturating_sub(began.at_ms)));
         history.row([
             began.phase.clone(),
             began.revision.to_string(),
-            time_of(began),
+            phase_start_text(began),
             took.unwrap_or_default(),
         ]);
     }
     format!("{head}\n{history}")
 }
 
-fn role_change_pairs(head: &mut Table, row: &v1::Operation) {
+fn role_change_pairs(head: &mut TextTable, row: &v1::Operation) {
     head.pair("verdict", &row.verdict);
     if !row.wanted.is_empty() {
         head.pair("requested primary", &row.wanted);
@@ -370,7 +376,7 @@ fn role_change_pairs(head: &mut Table, row: &v1::Operation) {
     );
     head.pair("loss at most", loss_text(row.loss.as_ref()));
     if let Some(ms) = row.outage_ms {
-        head.pair("time without writes", span(ms));
+        head.pair("time without writes", format_duration(ms));
     }
     let is_lossless = row.loss.is_some_and(|it| it.ms == Some(0));
     for loss in &row.measured_losses {
@@ -398,42 +404,45 @@ fn or_dash(name: &str) -> &str {
 }
 
 /// What a primary said last, for programs.
-pub fn said(said: &v1::LastRenewal) -> Value {
-    let report = said.report.clone().unwrap_or_default();
+pub fn last_renewal_json(renewal: &v1::LastRenewal) -> Value {
+    let report = renewal.report.clone().unwrap_or_default();
     let mark = report.watermark.as_ref();
     json!({
-        "instance": said.instance,
-        "epoch": epoch(&said.epoch),
-        "renewal": said.number,
+        "instance": renewal.instance,
+        "epoch": epoch(&renewal.epoch),
+        "renewal": renewal.number,
         "armed": report.armed,
         "sent_us": report.sent_us,
-        "watermark": mark.map(|mark| position(mark.at.as_ref())),
+        "watermark": mark.map(|mark| position_json(mark.at.as_ref())),
         "sampled_us": mark.map(|mark| mark.sampled_us),
         "pause": report.pause,
         "policy": report.policy,
         "set": report.set,
         "hold": report.hold.map(|it| json!({ "witnesses": it.witnesses })),
         "rpo": report.rpo.map(|it| json!({ "ms": it.ms, "witnesses": it.witnesses })),
-        "former_policies": said.former_policies,
+        "former_policies": renewal.former_policies,
     })
 }
 
 /// What a primary said last, for people.
-pub fn said_text(said: &v1::LastRenewal) -> String {
+pub fn last_renewal_text(renewal: &v1::LastRenewal) -> String {
     const NO_PROOF: &str = "an expired lease does not prove that the primary has stopped";
-    let report = said.report.clone().unwrap_or_default();
+    let report = renewal.report.clone().unwrap_or_default();
     let mark = report.watermark.as_ref();
-    let mut head = Table::pairs().fitted();
-    head.pair("last renewal", format!("number {}, from {}", said.number, said.instance));
+    let mut head = TextTable::pairs().fit_to_screen();
+    head.pair("last renewal", format!("number {}, from {}", renewal.number, renewal.instance));
     head.pair(
         "fencer",
         if report.armed { "armed".to_owned() } else { format!("weak: {NO_PROOF}") },
     );
     if let Some(at) = mark.and_then(|mark| mark.at.as_ref()) {
         let before_us = report.sent_us.saturating_sub(mark.map_or(0, |mark| mark.sampled_us));
-        let before = duration::human(before_us / 1_000);
+        let before = duration::format_rounded(before_us / 1_000);
         let what = if at.timeline == 0 { "written" } else { "WAL flushed" };
-        head.pair(what, format!("up to {}, measured {before} before that renewal", lsn(at.end)));
+        head.pair(
+            what,
+            format!("up to {}, measured {before} before that renewal", format_lsn(at.end)),
+        );
     }
     if let Some(hold) = &report.hold {
         head.pair(
@@ -452,13 +461,13 @@ pub fn said_text(said: &v1::LastRenewal) -> String {
         );
     }
     if let Some(rpo) = &report.rpo {
-        let (most, names) = (duration::human(rpo.ms), rpo.witnesses.join(", "));
+        let (most, names) = (duration::format_rounded(rpo.ms), rpo.witnesses.join(", "));
         head.pair("hard RPO", format!("at most {most} of commits are missing on {names}"));
     }
     if report.pause > 0 {
         head.pair("paused", format!("since revision {}: {NO_PROOF}", report.pause));
     }
-    if said.former_policies > 0 {
+    if renewal.former_policies > 0 {
         let why = "the primary has not confirmed the new policy; until it does, the safer of the \
             old and new policies applies";
         head.pair("policy", why);
@@ -467,36 +476,40 @@ pub fn said_text(said: &v1::LastRenewal) -> String {
 }
 
 /// An old report is not shown as the present.
-fn recent(view: &v1::InstanceView) -> Option<&v1::Observation> {
+fn recent_observation(view: &v1::InstanceView) -> Option<&v1::Observation> {
     let fact = view.fact.as_ref()?;
-    fact.observation.as_ref().filter(|_| fact.lost_ms.is_none() && fact.age_ms <= RECENT_MS)
+    fact.observation.as_ref().filter(|_| fact.lost_ms.is_none() && fact.age_ms <= MAX_REPORT_AGE_MS)
 }
 
 /// Instances with their last reports and their orders.
-pub fn instances(views: &[v1::InstanceView]) -> Table {
+pub fn instances_table(views: &[v1::InstanceView]) -> TextTable {
     let mut table =
-        Table::new(["instance", "runs", "report", "last position", "order", "armed"]).fitted();
+        TextTable::new(["instance", "runs", "report", "last position", "order", "armed"])
+            .fit_to_screen();
     for view in views {
         let (row, fact) = (view.row.clone().unwrap_or_default(), view.fact.as_ref());
         let last = fact.and_then(|fact| fact.observation.as_ref());
         let at = last.and_then(|seen| seen.position);
         table.row([
             view.instance.clone(),
-            recent(view).map_or("unknown".to_owned(), |seen| text::word(seen.run().as_str_name())),
-            fact.map_or("never".to_owned(), |fact| format!("{} ago", span(fact.age_ms))),
-            at.map(on_timeline).unwrap_or_default(),
-            order(row.directive.as_ref()),
-            if view.row.is_none() { String::new() } else { armed(&row, last) },
+            recent_observation(view)
+                .map_or("unknown".to_owned(), |seen| text::kebab_case(seen.run().as_str_name())),
+            fact.map_or("never".to_owned(), |fact| format!("{} ago", format_duration(fact.age_ms))),
+            at.map(position_text).unwrap_or_default(),
+            desired_role_text(row.directive.as_ref()),
+            if view.row.is_none() { String::new() } else { kill_mechanisms_text(&row, last) },
         ]);
     }
     table
 }
 
 /// One line for each instance that is at a step or has a problem.
-pub fn notes(views: &[v1::InstanceView]) -> String {
+pub fn instance_notes(views: &[v1::InstanceView]) -> String {
     let line = |view: &v1::InstanceView| {
-        let slow = recent(view).map(slow_fence).unwrap_or_default();
-        let own = recent(view).into_iter().flat_map(|it| [&it.problem, &it.tampered, &it.doing]);
+        let slow = recent_observation(view).map(fence_budget_advice).unwrap_or_default();
+        let own = recent_observation(view)
+            .into_iter()
+            .flat_map(|it| [&it.problem, &it.tampered, &it.doing]);
         let notes = own.chain(view.row.as_ref().map(|row| &row.quarantined)).chain([&slow]);
         let notes: Vec<_> = notes.map(String::as_str).filter(|it| !it.is_empty()).collect();
         (!notes.is_empty())
@@ -506,13 +519,14 @@ pub fn notes(views: &[v1::InstanceView]) -> String {
 }
 
 /// What impairs instances, for people; empty: nothing does.
-pub fn conditions(views: &[v1::InstanceView]) -> Option<Table> {
-    let mut table = Table::new(["instance", "impaired by", "for", "cause and fix"]).fitted();
+pub fn conditions_table(views: &[v1::InstanceView]) -> Option<TextTable> {
+    let mut table =
+        TextTable::new(["instance", "impaired by", "for", "cause and fix"]).fit_to_screen();
     let mut found = false;
     for view in views {
-        for held in recent(view).into_iter().flat_map(|seen| &seen.conditions) {
+        for held in recent_observation(view).into_iter().flat_map(|seen| &seen.conditions) {
             found = true;
-            let lasts = duration::human(held.since_ms);
+            let lasts = duration::format_rounded(held.since_ms);
             table.row([view.instance.clone(), held.kind.clone(), lasts, held.detail.clone()]);
         }
     }
@@ -520,7 +534,7 @@ pub fn conditions(views: &[v1::InstanceView]) -> Option<Table> {
 }
 
 /// What ends the instance if its agent does not, the strongest last (protocol.md E1, A3).
-fn armed(row: &v1::RoleInstance, seen: Option<&v1::Observation>) -> String {
+fn kill_mechanisms_text(row: &v1::RoleInstance, seen: Option<&v1::Observation>) -> String {
     let mut armed = vec![if row.armed { "yes" } else { "weak" }];
     armed.extend(seen.filter(|seen| seen.watchdog_ms > 0).map(|_| "watchdog"));
     match seen.and_then(|seen| seen.kernel_deadline) {
@@ -532,7 +546,7 @@ fn armed(row: &v1::RoleInstance, seen: Option<&v1::Observation>) -> String {
 }
 
 /// What to do if the fence budget is less than twice the slowest fence (protocol.md C6).
-fn slow_fence(seen: &v1::Observation) -> String {
+fn fence_budget_advice(seen: &v1::Observation) -> String {
     let (slowest_ms, budget_ms) = (seen.slowest_fence_ms, seen.fence_budget_ms);
     if slowest_ms.saturating_mul(2) <= budget_ms {
         return String::new();
@@ -545,21 +559,22 @@ fn slow_fence(seen: &v1::Observation) -> String {
 }
 
 /// Receipts of the open fence, for people.
-pub fn receipts(fence: &v1::RoleFence) -> Table {
-    let mut table = Table::new(["confirmed by", "proof", "position"]);
+pub fn fence_acks_table(fence: &v1::RoleFence) -> TextTable {
+    let mut table = TextTable::new(["confirmed by", "proof", "position"]);
     for row in &fence.receipts {
         let at = row.receipt.as_ref().and_then(|receipt| receipt.position);
         table.row([
             row.instance.clone(),
-            proof(row.receipt.as_ref()),
-            at.map(on_timeline).unwrap_or_default(),
+            fence_proof_text(row.receipt.as_ref()),
+            at.map(position_text).unwrap_or_default(),
         ]);
     }
     table
 }
 
 /// Only PostgreSQL has timelines.
-fn on_timeline(at: v1::Position) -> String {
-    let end = super::candidates::end_text(regent_rpc::convert::role::position_in(at));
+fn position_text(at: v1::Position) -> String {
+    let end =
+        super::candidates::format_position(regent_rpc::convert::role::position_from_proto(at));
     if at.timeline == 0 { end } else { format!("{end} tl {}", at.timeline) }
 }

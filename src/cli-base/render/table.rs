@@ -4,19 +4,19 @@
 use std::fmt;
 
 /// The width of a screen.
-pub const WIDTH: usize = 100;
+pub const SCREEN_WIDTH: usize = 100;
 /// A sentence in a narrower column is hard to read.
-const MIN_WRAPPED: usize = 24;
+const MIN_WRAPPED_WIDTH: usize = 24;
 
 /// A table being filled.
 #[derive(Clone, Debug, Default)]
-pub struct Table {
+pub struct TextTable {
     head: Vec<String>,
     rows: Vec<Vec<String>>,
     is_fitted: bool,
 }
 
-impl Table {
+impl TextTable {
     /// A table with these column titles.
     pub fn new<const N: usize>(head: [&str; N]) -> Self {
         Self { head: head.iter().map(|title| title.to_uppercase()).collect(), ..Self::default() }
@@ -30,13 +30,13 @@ impl Table {
     /// Keeps the table within [`WIDTH`]. The last column that has room breaks between words, and later
     /// columns move below their row. Each further line of a row begins with a space. A word is never cut.
     #[must_use]
-    pub fn fitted(self) -> Self {
+    pub fn fit_to_screen(self) -> Self {
         Self { is_fitted: true, ..self }
     }
 
     /// Adds a row.
     pub fn row<const N: usize>(&mut self, cells: [String; N]) {
-        self.rows.push(cells.map(|cell| clean(&cell)).to_vec());
+        self.rows.push(cells.map(|cell| sanitize_cell(&cell)).to_vec());
     }
 
     /// Adds a `name  value` line.
@@ -47,14 +47,14 @@ impl Table {
 
 /// Control characters of a cell (names and values come from other people) must not reach the
 /// terminal.
-fn clean(cell: &str) -> String {
+fn sanitize_cell(cell: &str) -> String {
     if cell.is_empty() {
         return "-".to_owned();
     }
-    cell.replace(super::steers_terminal, "\u{fffd}")
+    cell.replace(super::is_terminal_control, "\u{fffd}")
 }
 
-impl fmt::Display for Table {
+impl fmt::Display for TextTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let lines = || (!self.head.is_empty()).then_some(&self.head).into_iter().chain(&self.rows);
         let columns = lines().map(Vec::len).max().unwrap_or(0);
@@ -64,14 +64,14 @@ impl fmt::Display for Table {
                 *width = (*width).max(cell.chars().count());
             }
         }
-        let limit = if self.is_fitted { WIDTH } else { usize::MAX };
-        let has_room = |at: &usize| {
+        let limit = if self.is_fitted { SCREEN_WIDTH } else { usize::MAX };
+        let fits = |at: &usize| {
             let words = lines().filter_map(|line| line.get(*at)).flat_map(|cell| cell.split(' '));
-            let least = words.map(|word| word.chars().count()).fold(MIN_WRAPPED, usize::max);
+            let least = words.map(|word| word.chars().count()).fold(MIN_WRAPPED_WIDTH, usize::max);
             let start: usize = widths[..*at].iter().map(|width| width + 2).sum();
             self.head.is_empty() || start + least.min(widths[*at]) <= limit
         };
-        let last = (0..columns).rfind(has_room).unwrap_or(0);
+        let last = (0..columns).rfind(fits).unwrap_or(0);
         for (nth, line) in lines().enumerate() {
             let mut start = String::new();
             for (cell, width) in line.iter().zip(&widths).take(last) {
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn columns_line_up_and_empty_cells_are_visible() {
-        let mut table = Table::new(["id", "zone"]);
+        let mut table = TextTable::new(["id", "zone"]);
         table.row(["1".into(), "a".into()]);
         table.row(["1234".into(), String::new()]);
         assert_eq!(table.to_string(), "ID    ZONE\n1     a\n1234  -\n");
@@ -117,22 +117,26 @@ mod tests {
 
     #[test]
     fn a_hostile_cell_cannot_write_to_the_terminal() {
-        let mut table = Table::new(["label"]);
+        let mut table = TextTable::new(["label"]);
         table.row(["\u{1b}[2Jgone".into()]);
         assert!(!table.to_string().contains('\u{1b}'));
     }
 
     #[test]
     fn a_fitted_table_wraps_its_last_column_and_a_plain_one_does_not() {
-        let (mut table, words) = (Table::new(["id", "why"]), "wörd ".repeat(18));
+        let (mut table, words) = (TextTable::new(["id", "why"]), "wörd ".repeat(18));
         table.row(["1".into(), format!("{words}border below")]);
         assert_eq!(table.to_string().lines().count(), 2);
-        assert_eq!(table.fitted().to_string(), format!("ID  WHY\n1   {words}border\n    below\n"));
+        assert_eq!(
+            table.fit_to_screen().to_string(),
+            format!("ID  WHY\n1   {words}border\n    below\n")
+        );
     }
 
     #[test]
     fn columns_without_room_move_below_their_row() {
-        let (mut table, name) = (Table::new(["name", "by", "why"]).fitted(), "n".repeat(90));
+        let (mut table, name) =
+            (TextTable::new(["name", "by", "why"]).fit_to_screen(), "n".repeat(90));
         table.row([name.clone(), "operator/ann".into(), String::new()]);
         assert_eq!(table.to_string(), format!("NAME\n{name}\n    by: operator/ann\n"));
     }

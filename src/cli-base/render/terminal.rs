@@ -1,9 +1,9 @@
 //! Colour and line breaks for a terminal. A pipe gets neither, so that `grep` finds whole sentences.
 
-use super::table::WIDTH;
+use super::table::SCREEN_WIDTH;
 
 /// Words that stand out, with their SGR codes. Colour only repeats what the word says.
-const WORDS: [(&str, &str); 6] = [
+const HIGHLIGHTED_WORDS: [(&str, &str); 6] = [
     ("DOWN", "1;31"),
     ("UNKNOWN", "1;33"),
     ("UNPROTECTED", "1;33"),
@@ -26,7 +26,7 @@ pub(super) fn styled(text: &str, has_colour: bool) -> String {
         let (mut shown, mut width) = (String::new(), 0);
         for (at, word) in line.split(' ').enumerate() {
             let length = word.chars().count();
-            if at > 0 && !is_row && width + 1 + length > WIDTH {
+            if at > 0 && !is_row && width + 1 + length > SCREEN_WIDTH {
                 shown.push_str("\n    ");
                 width = 4;
             } else if at > 0 {
@@ -34,7 +34,7 @@ pub(super) fn styled(text: &str, has_colour: bool) -> String {
                 width += 1;
             }
             width += length;
-            match WORDS
+            match HIGHLIGHTED_WORDS
                 .iter()
                 .find(|(it, _)| has_colour && *it == word.trim_end_matches([':', ',']))
             {

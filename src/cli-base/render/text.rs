@@ -18,18 +18,18 @@ pub fn locality(locality: &Option<v1::Locality>) -> String {
 }
 
 /// An instant of a wall clock, in UTC.
-pub fn instant(at_ms: u64) -> String {
+pub fn timestamp(at_ms: u64) -> String {
     let at = i64::try_from(at_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     at.map_or_else(|| format!("{at_ms} ms since 1970"), |at| at.to_string())
 }
 
 /// The same, to the second.
-pub fn second(at_ms: u64) -> String {
-    instant(at_ms / 1_000 * 1_000)
+pub fn timestamp_to_second(at_ms: u64) -> String {
+    timestamp(at_ms / 1_000 * 1_000)
 }
 
 /// Hours of each week.
-pub fn weekly(it: &v1::Weekly) -> String {
+pub fn weekly_window(it: &v1::Weekly) -> String {
     format!("{} {} to {} {}", it.days.join(","), it.from, it.to, it.time_zone)
 }
 
@@ -47,7 +47,7 @@ pub fn unhex(text: &str) -> Option<Vec<u8>> {
 }
 
 /// A proclaimed value for people: its text, or its first bytes.
-pub fn value(bytes: &[u8]) -> String {
+pub fn election_value(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) => text.to_owned(),
         Err(_) => format!("0x{}", hex(&bytes[..bytes.len().min(16)])),
@@ -55,7 +55,7 @@ pub fn value(bytes: &[u8]) -> String {
 }
 
 /// The name of a generated enum's value as people write it: `ACTIVE_PASSIVE` is `active-passive`.
-pub fn word(name: &str) -> String {
+pub fn kebab_case(name: &str) -> String {
     name.to_lowercase().replace('_', "-")
 }
 
@@ -65,8 +65,8 @@ mod tests {
 
     #[test]
     fn an_instant_is_written_in_utc_and_a_nonsense_one_does_not_panic() {
-        assert_eq!(instant(0), "1970-01-01T00:00:00Z");
-        assert!(instant(u64::MAX).contains("ms since 1970"));
+        assert_eq!(timestamp(0), "1970-01-01T00:00:00Z");
+        assert!(timestamp(u64::MAX).contains("ms since 1970"));
     }
 
     #[test]
@@ -78,8 +78,8 @@ mod tests {
 
     #[test]
     fn an_instant_is_rfc_3339_without_trailing_zeros() {
-        assert_eq!(instant(60_000), "1970-01-01T00:01:00Z");
-        assert_eq!(instant(1_800_000_000_120), "2027-01-15T08:00:00.12Z");
-        assert_eq!(instant(u64::MAX), format!("{} ms since 1970", u64::MAX));
+        assert_eq!(timestamp(60_000), "1970-01-01T00:01:00Z");
+        assert_eq!(timestamp(1_800_000_000_120), "2027-01-15T08:00:00.12Z");
+        assert_eq!(timestamp(u64::MAX), format!("{} ms since 1970", u64::MAX));
     }
 }

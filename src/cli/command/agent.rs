@@ -5,16 +5,16 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
 use regent_agent::{
-    AdoptOptions, Adoption, AgentConfig, AgentFile, Ask, Bootstrap, ConfigError, InitOptions,
-    OtherConfig, Parent, StartError,
+    AdoptOptions, Adoption, AgentConfig, AgentConfigError, AgentFile, AgentSupervisor, Ask,
+    BootstrapOutcome, InitOptions, NonPostgresConfig, StartError,
 };
 use regent_node::telemetry::{self, TelemetryConfig};
 use regent_rpc::hook;
 use regent_rpc::tls::{Tls, TlsFiles};
 use serde_json::json;
 
-use crate::context::{Context, Stop};
-use crate::error::{CliError, Context as _, Outcome};
+use crate::context::{CommandContext, ShutdownSignals};
+use crate::error::{CliError, CliResult, ErrorContext as _};
 
 /// Options of `agent`.
 #[derive(Debug, clap::Args)]
@@ -204,7 +204,7 @@ pub struct InitArgs {
 }
 
 /// Runs it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     match args.verb {
         Some(Verb::Init(args)) => return init(context, args).await,
         Some(Verb::Adopt(args)) => return adopt(context, args).await,
@@ -214,42 +214,53 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         None => {}
     }
     let path = args.config.expect("clap asks for it");
-    let config = match AgentFile::read(&path).map_err(|error| unusable(&path, error))? {
+    let config = match AgentFile::read(&path).map_err(|error| config_error(&path, error))? {
         AgentFile::Postgres(config) => *config,
         AgentFile::Other(_) if args.container => {
             return Err(CliError::usage(
                 "--container requires a [postgres] section in the agent's configuration",
             ));
         }
-        AgentFile::Other(config) if args.check => return check_other(context, &path, &config),
+        AgentFile::Other(config) if args.check => {
+            return check_non_postgres_config(context, &path, &config);
+        }
         AgentFile::Other(config) => {
-            let (tls, stop) = (load(&config)?, Stop::listen()?);
-            let telemetry = log(&config, args.log)?;
-            super::flaws::warn(tls.flaws());
+            let (tls, stop) = (load_tls(&config)?, ShutdownSignals::listen()?);
+            let telemetry = init_logging(&config, args.log)?;
+            super::config_checks::log_warnings(tls.flaws());
             return serve(AgentFile::Other(config), tls, stop, telemetry).await;
         }
     };
-    let tls = load(&config)?;
-    let flaws = super::flaws::of_agent(&config, &tls);
+    let tls = load_tls(&config)?;
+    let findings = super::config_checks::check_agent(&config, &tls);
     if args.check {
-        super::flaws::refuse(context, &path, flaws)?;
-        return check(context, &path, &config).await;
+        super::config_checks::fail_on_errors(context, &path, findings)?;
+        return check_postgres_config(context, &path, &config).await;
     }
     if args.container {
-        let _telemetry = log(&config, args.log)?;
-        return be_parent(path).await;
+        let _telemetry = init_logging(&config, args.log)?;
+        return run_as_container_init(path).await;
     }
-    let stop = Stop::listen()?;
-    let telemetry = log(&config, args.log)?;
-    super::flaws::warn(flaws);
+    let stop = ShutdownSignals::listen()?;
+    let telemetry = init_logging(&config, args.log)?;
+    super::config_checks::log_warnings(findings);
     serve(config.into(), tls, stop, telemetry).await
 }
 
-fn check_other(context: &Context, path: &Path, config: &OtherConfig) -> Outcome {
-    let errors = regent_agent::check_engine(config).into_iter().map(super::flaws::certain);
-    super::flaws::refuse(context, path, errors.chain(load(config)?.flaws()).collect())?;
+fn check_non_postgres_config(
+    context: &CommandContext,
+    path: &Path,
+    config: &NonPostgresConfig,
+) -> CliResult {
+    let errors =
+        regent_agent::check_engine(config).into_iter().map(super::config_checks::definite_error);
+    super::config_checks::fail_on_errors(
+        context,
+        path,
+        errors.chain(load_tls(config)?.flaws()).collect(),
+    )?;
     let instance = &config.instance;
-    context.out.value(
+    context.out.print(
         || json!({ "ok": true, "service": config.service, "instance": instance, "notes": [] }),
         || format!("{}: the configuration of instance {instance} is valid", path.display()),
     );
@@ -259,36 +270,37 @@ fn check_other(context: &Context, path: &Path, config: &OtherConfig) -> Outcome 
 async fn serve(
     config: AgentFile,
     tls: std::sync::Arc<Tls>,
-    mut stop: Stop,
+    mut stop: ShutdownSignals,
     telemetry: telemetry::Telemetry,
-) -> Outcome {
+) -> CliResult {
     let program = std::env::current_exe()
         .or_internal(|| "cannot find the path of the regent executable".to_owned())?;
     let ended =
-        regent_agent::run(config, program.clone(), tls, async move { stop.told().await }).await;
+        regent_agent::run(config, program.clone(), tls, async move { stop.recv().await }).await;
     if matches!(ended, Err(StartError::DataReplaced | StartError::FencerOutdated)) {
         // This writes the lines that are still queued.
         drop(telemetry);
         // The process stays, so no service manager adds its delay to the time without writes.
         let again =
             || Err(std::process::Command::new(program).args(std::env::args_os().skip(1)).exec());
-        let Err(error) = regent_fencer::capability::lend::<std::convert::Infallible>(again);
+        let Err(error) =
+            regent_fencer::capability::with_inheritance::<std::convert::Infallible>(again);
         return Err(CliError::internal("the agent cannot restart itself").caused_by(error));
     }
     ended.map_err(|error| CliError::refused("the agent cannot run").caused_by(error))
 }
 
-fn log<P>(config: &AgentConfig<P>, directives: String) -> Outcome<telemetry::Telemetry> {
+fn init_logging<P>(config: &AgentConfig<P>, directives: String) -> CliResult<telemetry::Telemetry> {
     let node = format!("{}/{}", config.service, config.instance);
     telemetry::init(&TelemetryConfig { directives, node, ..TelemetryConfig::default() })
         .map_err(|error| CliError::usage("cannot set up logging").caused_by(error))
 }
 
-async fn be_parent(config: PathBuf) -> Outcome {
+async fn run_as_container_init(config: PathBuf) -> CliResult {
     let program = std::env::current_exe()
         .or_internal(|| "cannot find the path of the regent executable".to_owned())?;
     let args = std::env::args_os().skip(1).filter(|word| word != "--container").collect();
-    let ended = Parent { program, args, config }.run().await;
+    let ended = AgentSupervisor { program, args, config }.run().await;
     match ended.or_internal(|| "cannot start the agent".to_owned())? {
         true => Ok(()),
         false => {
@@ -298,8 +310,8 @@ async fn be_parent(config: PathBuf) -> Outcome {
     }
 }
 
-async fn admit(context: &Context, AdmitArgs { role, config }: AdmitArgs) -> Outcome {
-    let config = read(&config)?;
+async fn admit(context: &CommandContext, AdmitArgs { role, config }: AdmitArgs) -> CliResult {
+    let config = read_config(&config)?;
     regent_agent::admit(&config, &role)
         .await
         .map_err(|why| CliError::refused(format!("cannot allow {role} to log in")).because(why))?;
@@ -316,11 +328,15 @@ async fn admit(context: &Context, AdmitArgs { role, config }: AdmitArgs) -> Outc
             psql("127.0.0.1")
         )
     };
-    context.out.value(|| json!({ "role": role, "port": port, "socket_dir": socket_dir }), text);
+    context.out.print(|| json!({ "role": role, "port": port, "socket_dir": socket_dir }), text);
     Ok(())
 }
 
-async fn check(context: &Context, path: &Path, config: &AgentConfig) -> Outcome {
+async fn check_postgres_config(
+    context: &CommandContext,
+    path: &Path,
+    config: &AgentConfig,
+) -> CliResult {
     let found = regent_agent::check(config).await;
     let found = found.map_err(|error| {
         CliError::usage("cannot run PostgreSQL's programs to check the configuration")
@@ -335,14 +351,17 @@ async fn check(context: &Context, path: &Path, config: &AgentConfig) -> Outcome 
                 .push(format!("{key}: {program:?} is not the absolute path of an executable file"));
         }
     }
-    let flaw =
-        config.http.tls.as_ref().and_then(|it| regent_rpc::tls::PublicTls::flaw(&it.cert, &it.key));
-    causes.extend(flaw.map(|error| format!("http.tls: {error}")));
+    let tls_error = config
+        .http
+        .tls
+        .as_ref()
+        .and_then(|it| regent_rpc::tls::PublicTls::config_error(&it.cert, &it.key));
+    causes.extend(tls_error.map(|error| format!("http.tls: {error}")));
     if !causes.is_empty() {
         let what = format!("the configuration in {} has errors", path.display());
         return Err(CliError { causes, ..CliError::usage(what) });
     }
-    let low: Vec<String> = found.low.iter().map(ToString::to_string).collect();
+    let low: Vec<String> = found.too_low_settings.iter().map(ToString::to_string).collect();
     let others = [found.ignored.as_slice(), found.untested.as_slice()].concat();
     let notes = [low.as_slice(), &others].concat();
     let instance = &config.instance;
@@ -355,20 +374,20 @@ async fn check(context: &Context, path: &Path, config: &AgentConfig) -> Outcome 
         let notes: String = notes.map(|note| format!("note: {note}\n")).collect();
         format!("{notes}{}: the configuration of instance {instance} is valid", path.display())
     };
-    context.out.value(|| value, text);
+    context.out.print(|| value, text);
     Ok(())
 }
 
-pub(super) fn read(path: &Path) -> Outcome<AgentConfig> {
-    AgentConfig::read(path).map_err(|error| unusable(path, error))
+pub(super) fn read_config(path: &Path) -> CliResult<AgentConfig> {
+    AgentConfig::read(path).map_err(|error| config_error(path, error))
 }
 
-fn unusable(path: &Path, error: ConfigError) -> CliError {
+fn config_error(path: &Path, error: AgentConfigError) -> CliError {
     CliError::usage(format!("cannot use {} as an agent's configuration", path.display()))
         .caused_by(error)
 }
 
-fn load<P>(config: &AgentConfig<P>) -> Outcome<std::sync::Arc<Tls>> {
+fn load_tls<P>(config: &AgentConfig<P>) -> CliResult<std::sync::Arc<Tls>> {
     let files = TlsFiles {
         cert: config.tls.cert.clone(),
         key: config.tls.key.clone(),
@@ -381,7 +400,7 @@ fn load<P>(config: &AgentConfig<P>) -> Outcome<std::sync::Arc<Tls>> {
 }
 
 /// The first line of a file that only its owner should read.
-fn password(file: &Path) -> Outcome<String> {
+fn read_password(file: &Path) -> CliResult<String> {
     let text = regent_rpc::text::read(file)
         .or_usage(|| format!("cannot read the password in {}", file.display()))?;
     let first = text.lines().next().unwrap_or_default();
@@ -391,39 +410,39 @@ fn password(file: &Path) -> Outcome<String> {
     Ok(first.to_owned())
 }
 
-async fn init(context: &Context, args: InitArgs) -> Outcome {
-    let config = read(&args.config)?;
+async fn init(context: &CommandContext, args: InitArgs) -> CliResult {
+    let config = read_config(&args.config)?;
     if let Some((user, file)) = args.follow_user.zip(args.follow_password_file) {
-        let written = regent_agent::init_passfile(&config, user, &password(&file)?).await;
+        let written = regent_agent::init_passfile(&config, user, &read_password(&file)?).await;
         written.map_err(|error| {
             CliError::refused("cannot write the password file").caused_by(error)
         })?;
         let path = config.postgres.passfile.display().to_string();
-        context.out.value(
+        context.out.print(
             || json!({ "passfile": path }),
             || format!("wrote {path}; copy it to the other hosts"),
         );
         return Ok(());
     }
     let app = match (args.app_user, args.app_database, args.app_password_file) {
-        (Some(user), Some(database), Some(file)) => Some((user, password(&file)?, database)),
+        (Some(user), Some(database), Some(file)) => Some((user, read_password(&file)?, database)),
         _ => None,
     };
     let admin = match (args.admin_user, args.admin_password_file) {
-        (Some(user), Some(file)) => Some((user, password(&file)?)),
+        (Some(user), Some(file)) => Some((user, read_password(&file)?)),
         _ => None,
     };
     let options = InitOptions { app, admin };
     let made = if args.if_new {
         // The first process of a container ignores each signal that it does not handle.
-        let (mut stop, tls) = (Stop::listen()?, load(&config)?);
-        let _telemetry = log(&config, "info".to_owned())?;
+        let (mut stop, tls) = (ShutdownSignals::listen()?, load_tls(&config)?);
+        let _telemetry = init_logging(&config, "info".to_owned())?;
         tokio::select! {
             made = regent_agent::init_if_new(&config, tls, options) => made,
-            () = stop.told() => return Err(CliError::refused("the initialization was interrupted")),
+            () = stop.recv() => return Err(CliError::refused("the initialization was interrupted")),
         }
     } else {
-        regent_agent::init(&config, options).await.map(|()| Bootstrap::Made)
+        regent_agent::init(&config, options).await.map(|()| BootstrapOutcome::Made)
     };
     let made =
         made.map_err(|error| CliError::refused("cannot create the database").caused_by(error))?;
@@ -433,9 +452,9 @@ async fn init(context: &Context, args: InitArgs) -> Outcome {
     {
         std::fs::write(file, version).or_usage(|| format!("cannot write {}", file.display()))?;
     }
-    if let Bootstrap::Skipped(why) = made {
+    if let BootstrapOutcome::Skipped(why) = made {
         let value = || json!({ "data_dir": dir, "to_correct": [], "skipped": why });
-        context.out.value(value, || format!("skipped creating a database: {why}"));
+        context.out.print(value, || format!("skipped creating a database: {why}"));
         return Ok(());
     }
     // The database is made, even if its agent could not run yet. The operator is told what to
@@ -454,14 +473,14 @@ async fn init(context: &Context, args: InitArgs) -> Outcome {
             "{wrong}created {dir}, closed to clients; start its agent, through systemd or with {run}"
         )
     };
-    context.out.value(|| json!({ "data_dir": dir, "to_correct": wrong }), text);
+    context.out.print(|| json!({ "data_dir": dir, "to_correct": wrong }), text);
     Ok(())
 }
 
-async fn adopt(context: &Context, args: AdoptArgs) -> Outcome {
-    let config = read(&args.config)?;
+async fn adopt(context: &CommandContext, args: AdoptArgs) -> CliResult {
+    let config = read_config(&args.config)?;
     let options = AdoptOptions {
-        ask: Ask {
+        choices: Ask {
             superuser: args.superuser,
             config_file: args.config_file,
             replace_access: args.replace_access,
@@ -469,7 +488,7 @@ async fn adopt(context: &Context, args: AdoptArgs) -> Outcome {
         apply: args.yes,
         prepare: args.prepare,
         interrupt: args.interrupt,
-        stop_within: args.stop_within,
+        stop_timeout: args.stop_within,
     };
     let failed = |error| {
         CliError::refused(
@@ -478,24 +497,25 @@ async fn adopt(context: &Context, args: AdoptArgs) -> Outcome {
         )
         .caused_by(error)
     };
-    let adoption = regent_agent::adopt(&config, load(&config)?, &options).await.map_err(failed)?;
-    let survey = &adoption.survey;
+    let adoption =
+        regent_agent::adopt(&config, load_tls(&config)?, &options).await.map_err(failed)?;
+    let inspection = &adoption.inventory;
     let value = json!({
         "data_dir": config.postgres.data_dir,
-        "system_identifier": survey.system_identifier,
-        "version": survey.version,
-        "pid": survey.running.as_ref().map(|running| running.pid),
-        "standby": survey.is_standby,
-        "obstacles": survey.obstacles,
-        "replaced": survey.replaced,
-        "notes": survey.notes,
+        "system_identifier": inspection.system_identifier,
+        "version": inspection.version,
+        "pid": inspection.running.as_ref().map(|running| running.pid),
+        "standby": inspection.is_standby,
+        "obstacles": inspection.obstacles,
+        "replaced": inspection.replaced,
+        "notes": inspection.notes,
         "adopted": adoption.done,
         "prepared": adoption.prepared,
         "stopped_ms": adoption.stopped_for.map(|time| time.as_millis()),
     });
-    let text = told(&config, &adoption, &args.config);
-    context.out.value(|| value, || text);
-    if survey.obstacles.is_empty() {
+    let text = adoption_text(&config, &adoption, &args.config);
+    context.out.print(|| value, || text);
+    if inspection.obstacles.is_empty() {
         return Ok(());
     }
     Err(CliError::refused(
@@ -504,22 +524,24 @@ async fn adopt(context: &Context, args: AdoptArgs) -> Outcome {
 }
 
 /// The survey, for people.
-fn told(config: &AgentConfig, adoption: &Adoption, file: &Path) -> String {
-    let survey = &adoption.survey;
-    let role = if survey.is_standby { "standby" } else { "primary" };
-    let how = match &survey.running {
+fn adoption_text(config: &AgentConfig, adoption: &Adoption, file: &Path) -> String {
+    let inspection = &adoption.inventory;
+    let role = if inspection.is_standby { "standby" } else { "primary" };
+    let how = match &inspection.running {
         Some(running) => format!("is running (PID {})", running.pid),
         None => "is stopped".to_owned(),
     };
     let mut text = format!(
         "{}: PostgreSQL {}, system identifier {}, a {role} that {how}\n",
         config.postgres.data_dir.display(),
-        survey.version,
-        survey.system_identifier
+        inspection.version,
+        inspection.system_identifier
     );
-    for (title, lines) in
-        [("obstacle", &survey.obstacles), ("replaced", &survey.replaced), ("note", &survey.notes)]
-    {
+    for (title, lines) in [
+        ("obstacle", &inspection.obstacles),
+        ("replaced", &inspection.replaced),
+        ("note", &inspection.notes),
+    ] {
         for line in lines {
             text += &format!("{title}: {line}\n");
         }
@@ -545,9 +567,9 @@ fn told(config: &AgentConfig, adoption: &Adoption, file: &Path) -> String {
     text
 }
 
-async fn release(context: &Context, args: ReleaseArgs) -> Outcome {
-    let config = read(&args.config)?;
-    let tls = load(&config)?;
+async fn release(context: &CommandContext, args: ReleaseArgs) -> CliResult {
+    let config = read_config(&args.config)?;
+    let tls = load_tls(&config)?;
     let program = std::env::current_exe()
         .or_internal(|| "cannot find the path of the regent executable".to_owned())?;
     let failed =
@@ -577,7 +599,7 @@ async fn release(context: &Context, args: ReleaseArgs) -> Outcome {
         ),
         (false, false) => format!("{dir} ({role}) would be stopped; add --yes to stop it"),
     };
-    context.out.value(|| value, text);
+    context.out.print(|| value, text);
     if release.obstacles.is_empty() {
         return Ok(());
     }

@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use regent_agent::{AgentConfig, Taken};
+use regent_agent::{AgentConfig, BackupOutcome};
 use regent_core::time::WallMs;
-use regent_engine::postgres::{Backup, Listing};
+use regent_engine::postgres::{ArchivedBackup, BackupListing};
 use serde_json::{Value, json};
 
-use crate::context::{Context, Stop};
-use crate::error::{CliError, Outcome};
+use crate::context::{CommandContext, ShutdownSignals};
+use crate::error::{CliError, CliResult};
 use crate::render::{progress, text};
 
 /// Options of `agent backup`.
@@ -42,18 +42,18 @@ pub struct Args {
     test: bool,
 }
 
-fn as_json(it: &Backup) -> Value {
+fn as_json(it: &ArchivedBackup) -> Value {
     json!({
-        "id": it.id, "ended": text::instant(it.ended.0), "version": it.version, "bytes": it.bytes,
+        "id": it.id, "ended": text::timestamp(it.finished_at.0), "version": it.version, "bytes": it.bytes,
         "damage": it.damage, "warnings": it.warnings,
     })
 }
 
-fn line(it: &Backup) -> String {
+fn backup_summary(it: &ArchivedBackup) -> String {
     format!(
         "{} (finished {}): PostgreSQL {}, {} MiB{}",
         it.id,
-        text::second(it.ended.0),
+        text::timestamp_to_second(it.finished_at.0),
         it.version,
         it.bytes >> 20,
         it.damage.as_ref().map(|damage| format!(", DAMAGED: {damage}")).unwrap_or_default()
@@ -61,7 +61,7 @@ fn line(it: &Backup) -> String {
 }
 
 /// Passes the warnings of the backup program on.
-fn warn(context: &Context, backup: &Backup) {
+fn print_warnings(context: &CommandContext, backup: &ArchivedBackup) {
     for warning in &backup.warnings {
         context.out.note(&format!("warning from the backup program: {warning}"));
     }
@@ -72,13 +72,15 @@ fn warn(context: &Context, backup: &Backup) {
     }
 }
 
-async fn test(context: &Context, config: &AgentConfig) -> Outcome {
+async fn test_backup_program(context: &CommandContext, config: &AgentConfig) -> CliResult {
     if config.backup.is_none() {
         return Err(CliError::usage("the agent's configuration has no [backup] section"));
     }
     let name = format!("regent-test-{}-{}", crate::instant::now_ms(), std::process::id());
-    let (left, mut stop) =
-        (format!("remove the test archive {name} from the backup repository"), Stop::listen()?);
+    let (left, mut stop) = (
+        format!("remove the test archive {name} from the backup repository"),
+        ShutdownSignals::listen()?,
+    );
     let passed = std::sync::Mutex::new(Vec::new());
     let tell = |rule| {
         context.out.note(&format!("passed: {rule}"));
@@ -88,7 +90,7 @@ async fn test(context: &Context, config: &AgentConfig) -> Outcome {
         tested = regent_agent::test_backup_program(config, &name, tell) => {
             tested.err().map(|it| CliError::refused(format!("failed: {}", it.rule)).because(it.why))
         }
-        () = stop.told() => Some(CliError::refused("the test was interrupted")),
+        () = stop.recv() => Some(CliError::refused("the test was interrupted")),
     };
     if let Some(failure) = failure {
         return Err(
@@ -97,30 +99,30 @@ async fn test(context: &Context, config: &AgentConfig) -> Outcome {
     }
     let passed = passed.into_inner().unwrap_or_default();
     let page = || format!("the backup program passed all tests; {left}");
-    context.out.value(|| json!({ "passed": passed, "archive": name }), page);
+    context.out.print(|| json!({ "passed": passed, "archive": name }), page);
     Ok(())
 }
 
 /// Runs it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
-    let config = super::agent::read(&args.config)?;
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+    let config = super::agent::read_config(&args.config)?;
     if args.test {
-        return test(context, &config).await;
+        return test_backup_program(context, &config).await;
     }
     if args.list {
         let found = regent_agent::listing(&config).await;
-        let Listing { backups: all, warnings } =
+        let BackupListing { backups: all, warnings } =
             found.map_err(|error| CliError::refused("cannot list the backups").caused_by(error))?;
         warnings.iter().for_each(|warning| context.out.note(&format!("warning: {warning}")));
-        let one =
-            |(it, leads): &(Backup, bool)| json!({ "backup": as_json(it), "is_current": leads });
+        let one = |(it, leads): &(ArchivedBackup, bool)| json!({ "backup": as_json(it), "is_current": leads });
         let page = || {
             let old =
                 |leads: bool| if leads { "" } else { " (not in the history of the current data)" };
-            let lines: Vec<_> = all.iter().map(|(it, leads)| line(it) + old(*leads)).collect();
+            let lines: Vec<_> =
+                all.iter().map(|(it, leads)| backup_summary(it) + old(*leads)).collect();
             if lines.is_empty() { "there are no backups".to_owned() } else { lines.join("\n") }
         };
-        context.out.value(|| all.iter().map(one).collect(), page);
+        context.out.print(|| all.iter().map(one).collect(), page);
         return Ok(());
     }
     if args.claim_archive {
@@ -131,29 +133,31 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     }
     let before =
         |age: Duration| WallMs(crate::instant::now_ms().saturating_sub(age.as_millis() as u64));
-    let turning = progress::turning(context.out, "backup");
+    let turning = progress::spinner(context.out, "backup");
     let taken = regent_agent::back_up(&config, args.if_older_than.map(before)).await;
     drop(turning);
-    if let Ok(Taken::New(backup) | Taken::Recent(backup)) = &taken {
-        warn(context, backup);
+    if let Ok(BackupOutcome::New(backup) | BackupOutcome::Recent(backup)) = &taken {
+        print_warnings(context, backup);
     }
     let standby = format!("{} is not the primary", config.instance);
     let (backup, is_new, said) =
         match taken.map_err(|error| CliError::refused("no backup was taken").caused_by(error))? {
-            Taken::NotPrimary if args.if_older_than.is_none() => {
+            BackupOutcome::NotPrimary if args.if_older_than.is_none() => {
                 return Err(CliError::refused(standby).hint(
                     "run this command on the primary's host; a service that follows an \
                          external primary has no primary of its own to back up",
                 ));
             }
-            Taken::NotPrimary => (None, false, standby),
-            Taken::Recent(it) => (
+            BackupOutcome::NotPrimary => (None, false, standby),
+            BackupOutcome::Recent(it) => (
                 Some(as_json(&it)),
                 false,
-                format!("skipped, because a recent backup exists: {}", line(&it)),
+                format!("skipped, because a recent backup exists: {}", backup_summary(&it)),
             ),
-            Taken::New(it) => (Some(as_json(&it)), true, format!("backup taken: {}", line(&it))),
+            BackupOutcome::New(it) => {
+                (Some(as_json(&it)), true, format!("backup taken: {}", backup_summary(&it)))
+            }
         };
-    context.out.value(|| json!({ "taken": is_new, "backup": backup }), || said);
+    context.out.print(|| json!({ "taken": is_new, "backup": backup }), || said);
     Ok(())
 }

@@ -8,21 +8,21 @@ use std::fs::File;
 use std::io::{self, BufWriter, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 use regent_core::state::snapshot::SnapshotError;
 use regent_core::state::version::AUDIT_BACKUP_LEVEL;
-use regent_node::backup::{BackupError, Coverage, Writer};
+use regent_node::backup::{AuditCoverage, BackupError, StateBackupWriter};
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use super::audit::{named, record_in};
-use crate::connect::{Cluster, from_status};
-use crate::context::Context;
-use crate::error::{CliError, Context as _, Outcome};
+use super::audit::{describe_gaps, record_from_proto};
+use crate::connect::{ClusterClient, error_from_status};
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::render::progress;
-use crate::render::{Destination, json};
-use crate::{audit, sealed};
+use crate::render::{OutputOption, json};
+use crate::{audit, backup_encryption};
 
 /// Options of `backup-state`.
 #[derive(Debug, clap::Args)]
@@ -44,8 +44,8 @@ pub struct Args {
     pub file: Option<PathBuf>,
     /// File to write (the same as --file), or the output format: table or json
     #[arg(short, long, default_value = "table", hide_default_value = true,
-          value_name = "FILE or FORMAT", value_parser = Destination::parse)]
-    pub output: Destination,
+          value_name = "FILE or FORMAT", value_parser = OutputOption::parse)]
+    pub output: OutputOption,
     /// Overwrite an existing file
     #[arg(long = "overwrite", alias = "force")]
     pub force: bool,
@@ -58,11 +58,11 @@ pub struct Args {
 }
 
 impl Args {
-    fn path(&self) -> Outcome<PathBuf> {
+    fn path(&self) -> CliResult<PathBuf> {
         match (&self.file, &self.output) {
-            (Some(file), Destination::Format(_)) => Ok(file.clone()),
-            (None, Destination::File(file)) => Ok(file.clone()),
-            (Some(_), Destination::File(file)) => {
+            (Some(file), OutputOption::Format(_)) => Ok(file.clone()),
+            (None, OutputOption::File(file)) => Ok(file.clone()),
+            (Some(_), OutputOption::File(file)) => {
                 Err(CliError::usage("both --file and -o specify a backup file")
                     .because(format!(
                         "-o takes {:?} as a file name, because it is neither table nor json",
@@ -70,42 +70,46 @@ impl Args {
                     ))
                     .hint("specify the file with either --file or -o"))
             }
-            (None, Destination::Format(_)) => Err(CliError::usage("no backup file was specified")
+            (None, OutputOption::Format(_)) => Err(CliError::usage("no backup file was specified")
                 .hint("use: regent backup-state -f FILE")),
         }
     }
 }
 
 /// Takes it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let path = &args.path()?;
     if path.exists() && !args.force {
         return Err(CliError::usage(format!("{} already exists", path.display()))
             .hint("choose another file name, or add --overwrite"));
     }
     // A wrong key is refused before any node is asked.
-    sealed::encrypter(&args.encrypt_to)?;
-    let cluster = Cluster::open(&context.globals)?;
+    backup_encryption::encrypt_command(&args.encrypt_to)?;
+    let cluster = ClusterClient::open(&context.globals)?;
     let (header, snapshot) = fetch_state(context, &cluster).await?;
     // Beside its final place, so that a half-written file never has the name of a backup.
-    let unfinished = crate::private::unfinished(path);
+    let unfinished = crate::private_file::unfinished_path(path);
     // A `Draft` may write in place or skip a sync, and a backup must not. `file` keeps the lock.
-    let file = crate::private::claim(&unfinished).or_usage(|| cannot_write(&unfinished))?;
-    let target = Target { file, path: &unfinished, keys: &args.encrypt_to };
+    let file = crate::private_file::create_locked(&unfinished)
+        .or_usage(|| cannot_write_message(&unfinished))?;
+    let target = UnfinishedBackup { file, path: &unfinished, keys: &args.encrypt_to };
     let saved = save(context, &cluster, &target, &snapshot, args.state_only).await;
     let renamed = saved.and_then(|saved| {
-        let bytes = target.file.metadata().or_internal(|| cannot_write(&unfinished))?.len();
+        let bytes = target.file.metadata().or_internal(|| cannot_write_message(&unfinished))?.len();
         regent_files::rename(&unfinished, path)
             .or_internal(|| format!("cannot rename the finished backup to {}", path.display()))?;
         Ok((saved, bytes))
     });
     // Best effort: the error that matters is the one being returned.
     let (saved, bytes) = renamed.inspect_err(|_| drop(std::fs::remove_file(&unfinished)))?;
-    report(context, path, bytes, &header, &saved);
+    print_summary(context, path, bytes, &header, &saved);
     Ok(())
 }
 
-async fn fetch_state(context: &Context, cluster: &Cluster) -> Outcome<(v1::BackupHeader, Vec<u8>)> {
+async fn fetch_state(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+) -> CliResult<(v1::BackupHeader, Vec<u8>)> {
     let what = "back up the coordinators' state";
     let request = v1::BackupRequest {};
     let mut chunks = cluster.stream(what, method::BACKUP, &request).await?;
@@ -116,14 +120,14 @@ async fn fetch_state(context: &Context, cluster: &Cluster) -> Outcome<(v1::Backu
             end => break end,
         };
         if let Some(head) = chunk.header {
-            bar = progress::bytes(context.out, "state", head.size);
+            bar = progress::byte_bar(context.out, "state", head.size);
             header = Some(head);
         }
         snapshot.extend_from_slice(&chunk.data);
         bar.set_position(snapshot.len() as u64);
     };
     bar.finish_and_clear();
-    ended.map_err(|status| from_status(what, "the coordinator", &status))?;
+    ended.map_err(|status| error_from_status(what, "the coordinator", &status))?;
     let header =
         header.ok_or_else(|| CliError::internal("the coordinator did not send a valid backup"))?;
     if header.size != snapshot.len() as u64 {
@@ -136,59 +140,59 @@ async fn fetch_state(context: &Context, cluster: &Cluster) -> Outcome<(v1::Backu
     Ok((header, snapshot))
 }
 
-fn cannot_write(path: &Path) -> String {
+fn cannot_write_message(path: &Path) -> String {
     format!("cannot write {}", path.display())
 }
 
 /// The file before it has its name.
-struct Target<'a> {
+struct UnfinishedBackup<'a> {
     file: File,
     path: &'a Path,
     keys: &'a [String],
 }
 
-impl Target<'_> {
+impl UnfinishedBackup<'_> {
     /// Empties the file, and writes from its start.
-    fn begin(&self) -> Outcome<sealed::Sink> {
-        let encrypter = sealed::encrypter(self.keys)?;
+    fn begin(&self) -> CliResult<backup_encryption::BackupFileWriter> {
+        let encrypter = backup_encryption::encrypt_command(self.keys)?;
         let begun = self.file.try_clone().and_then(|mut file| {
             file.set_len(0)?;
             file.rewind()?;
-            sealed::Sink::new(file, encrypter)
+            backup_encryption::BackupFileWriter::new(file, encrypter)
         });
-        begun.or_internal(|| cannot_write(self.path))
+        begun.or_internal(|| cannot_write_message(self.path))
     }
 
-    fn write_bare(&self, snapshot: &[u8]) -> Outcome {
+    fn write_snapshot_only(&self, snapshot: &[u8]) -> CliResult {
         let mut sink = self.begin()?;
         sink.write_all(snapshot)
             .and_then(|()| sink.finish())
-            .or_internal(|| cannot_write(self.path))
+            .or_internal(|| cannot_write_message(self.path))
     }
 }
 
 /// The audit records in a backup.
-struct Saved {
+struct SavedAuditRecords {
     /// `None`: this program cannot read the state.
-    coverage: Option<Coverage>,
+    coverage: Option<AuditCoverage>,
     /// Why records are missing, unless the operator asked for that.
     problem: Option<String>,
 }
 
 async fn save(
-    context: &Context,
-    cluster: &Cluster,
-    target: &Target<'_>,
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    target: &UnfinishedBackup<'_>,
     snapshot: &[u8],
     state_only: bool,
-) -> Outcome<Saved> {
-    let state = match State::decode_snapshot(snapshot) {
+) -> CliResult<SavedAuditRecords> {
+    let state = match ReplicatedState::decode_snapshot(snapshot) {
         Ok(state) => state,
         Err(SnapshotError::TooNew { .. }) => {
-            target.write_bare(snapshot)?;
+            target.write_snapshot_only(snapshot)?;
             let problem = (!state_only)
                 .then(|| "this regent binary is older than the coordinators".to_owned());
-            return Ok(Saved { coverage: None, problem });
+            return Ok(SavedAuditRecords { coverage: None, problem });
         }
         Err(error) => {
             return Err(
@@ -196,18 +200,18 @@ async fn save(
             );
         }
     };
-    let window = Coverage::of_window(state.audit());
+    let window = AuditCoverage::of_window(state.audit());
     let problem = if state_only || window.missing.is_empty() {
         None
-    } else if state.level() >= AUDIT_BACKUP_LEVEL {
+    } else if state.feature_level() >= AUDIT_BACKUP_LEVEL {
         let mut sink = target.begin()?;
-        let saved = save_chain(context, cluster, &mut sink, &state, snapshot).await;
+        let saved = save_with_audit_log(context, cluster, &mut sink, &state, snapshot).await;
         // This also ends `age`, which must not write into the second attempt.
-        let finished = sink.finish().or_internal(|| cannot_write(target.path));
+        let finished = sink.finish().or_internal(|| cannot_write_message(target.path));
         match saved {
             Ok(saved) => return finished.map(|()| saved),
             Err(BackupError::Io(error)) => {
-                return Err(CliError::internal(cannot_write(target.path))
+                return Err(CliError::internal(cannot_write_message(target.path))
                     .caused_by(error)
                     .hint("--state-only saves the state without the older audit records"));
             }
@@ -217,22 +221,27 @@ async fn save(
         Some(format!(
             "at feature level {}, backups use the previous release's format, which cannot hold \
              these records. Save them with `regent audit export`",
-            state.level()
+            state.feature_level()
         ))
     };
-    target.write_bare(snapshot)?;
-    Ok(Saved { coverage: Some(window), problem })
+    target.write_snapshot_only(snapshot)?;
+    Ok(SavedAuditRecords { coverage: Some(window), problem })
 }
 
-async fn save_chain(
-    context: &Context,
-    cluster: &Cluster,
-    sink: &mut sealed::Sink,
-    state: &State,
+async fn save_with_audit_log(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    sink: &mut backup_encryption::BackupFileWriter,
+    state: &ReplicatedState,
     snapshot: &[u8],
-) -> Result<Saved, BackupError> {
-    let mut writer = Writer::new(BufWriter::new(sink), state.level(), snapshot, state.audit())?;
-    let bar = progress::count(context.out, "audit records", *writer.wanted().end());
+) -> Result<SavedAuditRecords, BackupError> {
+    let mut writer = StateBackupWriter::new(
+        BufWriter::new(sink),
+        state.feature_level(),
+        snapshot,
+        state.audit(),
+    )?;
+    let bar = progress::count_bar(context.out, "audit records", *writer.remaining_range().end());
     let failure = copy_records(cluster, &mut writer, |number| bar.set_position(number)).await;
     bar.finish_and_clear();
     let failure = failure?;
@@ -246,25 +255,25 @@ async fn save_chain(
         Some(error) => [vec![error.what], error.causes].concat().join(": "),
         None => "none of the reachable coordinators has these records".to_owned(),
     });
-    Ok(Saved { coverage: Some(coverage), problem })
+    Ok(SavedAuditRecords { coverage: Some(coverage), problem })
 }
 
 /// Copies the records before the window. Where a stream breaks, another node continues it. Returns the
 /// error that ended the copy early, if one did.
 async fn copy_records(
-    cluster: &Cluster,
-    writer: &mut Writer<'_, impl io::Write>,
+    cluster: &ClusterClient,
+    writer: &mut StateBackupWriter<'_, impl io::Write>,
     reached: impl Fn(u64),
 ) -> Result<Option<CliError>, BackupError> {
     let mut fruitless_count = 0;
     loop {
-        let (from, last) = writer.wanted().into_inner();
+        let (from, last) = writer.remaining_range().into_inner();
         let request = v1::ListAuditRequest { from, limit: last + 1 - from, last: 0 };
         let (mut fatal, mut has_ended) = (None, false);
         let copied = audit::stream(cluster, request, |record| {
             reached(record.number);
             has_ended = record.number >= last;
-            fatal = writer.add(&record_in(record)?).err();
+            fatal = writer.add(&record_from_proto(record)?).err();
             // Only an error stops the stream.
             match fatal.is_some() || has_ended {
                 true => Err(CliError::internal("the copy has ended")),
@@ -273,7 +282,8 @@ async fn copy_records(
         });
         let failure = copied.await.err().filter(|_| !has_ended);
         fatal.map_or(Ok(()), Err)?;
-        fruitless_count = if *writer.wanted().start() > from { 0 } else { fruitless_count + 1 };
+        fruitless_count =
+            if *writer.remaining_range().start() > from { 0 } else { fruitless_count + 1 };
         if failure.is_none() || fruitless_count >= cluster.nodes().len() {
             return Ok(failure);
         }
@@ -281,16 +291,22 @@ async fn copy_records(
     }
 }
 
-fn report(context: &Context, path: &Path, bytes: u64, header: &v1::BackupHeader, saved: &Saved) {
+fn print_summary(
+    context: &CommandContext,
+    path: &Path,
+    bytes: u64,
+    header: &v1::BackupHeader,
+    saved: &SavedAuditRecords,
+) {
     if let Some(problem) = &saved.problem {
-        let missing = saved.coverage.as_ref().map(|it| named(&it.missing));
+        let missing = saved.coverage.as_ref().map(|it| describe_gaps(&it.missing));
         let missing = missing.unwrap_or_else(|| "all but the newest 10,000 records".to_owned());
         context
             .out
             .note(&format!("warning: the backup is missing {missing} of the audit log: {problem}"));
     }
     let revision = header.stamp.map(|stamp| stamp.revision).unwrap_or_default();
-    context.out.value(
+    context.out.print(
         || {
             let mut audit =
                 saved.coverage.as_ref().map_or(json!({ "complete": false }), coverage_json);
@@ -310,17 +326,17 @@ fn report(context: &Context, path: &Path, bytes: u64, header: &v1::BackupHeader,
 }
 
 /// The audit records of a backup, for programs.
-pub fn coverage_json(coverage: &Coverage) -> Value {
-    let Coverage { kept_from, last, missing } = coverage;
+pub fn coverage_json(coverage: &AuditCoverage) -> Value {
+    let AuditCoverage { kept_from, last, missing } = coverage;
     json!({ "complete": missing.is_empty(), "kept_from": kept_from, "last": last, "missing": missing })
 }
 
 /// The audit records of a backup, for operators.
-pub fn coverage_text(coverage: &Coverage) -> String {
-    let Coverage { kept_from, last, missing } = coverage;
+pub fn coverage_text(coverage: &AuditCoverage) -> String {
+    let AuditCoverage { kept_from, last, missing } = coverage;
     let held = match missing.is_empty() {
         true => format!("records {kept_from} to {last}"),
-        false => format!("INCOMPLETE, up to record {last} but missing {}", named(missing)),
+        false => format!("INCOMPLETE, up to record {last} but missing {}", describe_gaps(missing)),
     };
     match kept_from {
         ..=1 => held,

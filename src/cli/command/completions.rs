@@ -4,8 +4,8 @@ use clap::CommandFactory;
 use clap_complete::Shell;
 
 use crate::args::Cli;
-use crate::context::Context;
-use crate::error::Outcome;
+use crate::context::CommandContext;
+use crate::error::CliResult;
 
 /// Options of `completions`.
 #[derive(Debug, clap::Args)]
@@ -17,7 +17,7 @@ pub struct Args {
 }
 
 /// Prints the script.
-pub fn run(_context: &Context, args: &Args) -> Outcome {
+pub fn run(_context: &CommandContext, args: &Args) -> CliResult {
     clap_complete::generate(args.shell, &mut Cli::command(), "regent", &mut std::io::stdout());
     Ok(())
 }

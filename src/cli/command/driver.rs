@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use regent_cli_base::driver::parse_settings;
-use regent_driver::check::{Check, Failure, Options};
+use regent_driver::check::{CheckFailure, CheckOptions, ContractCheck};
 use serde_json::{Value, json};
 
-use crate::context::{Context, Stop};
-use crate::error::{CliError, Outcome};
+use crate::context::{CommandContext, ShutdownSignals};
+use crate::error::{CliError, CliResult};
 
 /// The verbs of `driver`.
 #[derive(Debug, clap::Subcommand)]
@@ -39,7 +39,7 @@ pub struct CheckArgs {
 }
 
 /// Runs it.
-pub async fn run(context: &Context, verb: Verb) -> Outcome {
+pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     match verb {
         Verb::Check(args) => check(context, args).await,
         Verb::Valkey => {
@@ -50,29 +50,29 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
     }
 }
 
-async fn check(context: &Context, args: CheckArgs) -> Outcome {
-    let CheckArgs { settings, patience, command } = args;
-    let options = Options { command, settings, patience };
-    let (mut stop, mut passed) = (Stop::listen()?, Vec::new());
-    let mut tell = |check: Check| {
+async fn check(context: &CommandContext, args: CheckArgs) -> CliResult {
+    let CheckArgs { settings, patience: timeout, command } = args;
+    let options = CheckOptions { command, settings, timeout };
+    let (mut stop, mut passed) = (ShutdownSignals::listen()?, Vec::new());
+    let mut tell = |check: ContractCheck| {
         context.out.note(&format!("passed {}: {}", check.name, check.rule));
         passed.push(check.name);
     };
     let outcome = tokio::select! {
         outcome = regent_driver::check::run(&options, &mut tell) => outcome,
-        () = stop.told() => return Err(CliError::refused("the check was interrupted")),
+        () = stop.recv() => return Err(CliError::refused("the check was interrupted")),
     };
     match outcome {
         Ok(()) => {
             let page = || format!("the driver passed all {} checks", passed.len());
-            context.out.value(|| json!({ "passed": passed, "failed": null }), page);
+            context.out.print(|| json!({ "passed": passed, "failed": null }), page);
             Ok(())
         }
-        Err(Failure::Broken { check, why }) => {
+        Err(CheckFailure::Broken { check, why }) => {
             if context.out.is_json() {
                 context
                     .out
-                    .value(|| json!({ "passed": passed, "failed": check.name }), String::new);
+                    .print(|| json!({ "passed": passed, "failed": check.name }), String::new);
             }
             Err(CliError::refused(format!("failed {}: {}", check.name, check.rule))
                 .because(why)
@@ -81,7 +81,7 @@ async fn check(context: &Context, args: CheckArgs) -> Outcome {
                      stderr",
                 ))
         }
-        Err(error @ Failure::Setup(_)) => {
+        Err(error @ CheckFailure::Setup(_)) => {
             Err(CliError::internal("cannot run the check").caused_by(error))
         }
     }

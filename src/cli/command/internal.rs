@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use clap::CommandFactory as _;
-use regent_files::{Atomic, Flush};
+use regent_files::{AtomicWrite, Flush};
 
 use crate::args::Cli;
-use crate::context::{Context, Stop};
-use crate::error::{Context as _, Outcome};
+use crate::context::{CommandContext, ShutdownSignals};
+use crate::error::{CliResult, ErrorContext as _};
 use crate::reference;
 
 /// The hidden verbs.
@@ -31,10 +31,10 @@ pub enum Verb {
 }
 
 /// Runs one of them.
-pub fn run(_context: &Context, verb: &Verb) -> Outcome {
+pub fn run(_context: &CommandContext, verb: &Verb) -> CliResult {
     match verb {
         Verb::CliDocs => print!("{}", reference::markdown()),
-        Verb::Man { dir } => clap_mangen::generate_to(preformatted(Cli::command()), dir)
+        Verb::Man { dir } => clap_mangen::generate_to(indent_examples(Cli::command()), dir)
             .or_usage(|| format!("cannot write to {}", dir.display()))?,
         Verb::Install { dir, .. } => {
             install(dir).or_usage(|| format!("cannot write to {}", dir.display()))?;
@@ -44,11 +44,11 @@ pub fn run(_context: &Context, verb: &Verb) -> Outcome {
 }
 
 /// Runs a verb, and then waits for SIGTERM.
-pub(crate) async fn run_and_stay(context: &Context, verb: &Verb) -> Outcome {
+pub(crate) async fn run_and_wait_for_signal(context: &CommandContext, verb: &Verb) -> CliResult {
     // The first process of a container loses each signal that comes before its handler.
-    let mut stop = Stop::listen()?;
+    let mut stop = ShutdownSignals::listen()?;
     run(context, verb)?;
-    stop.told().await;
+    stop.recv().await;
     Ok(())
 }
 
@@ -58,13 +58,14 @@ fn install(dir: &Path) -> std::io::Result<()> {
     if std::fs::read(&target).is_ok_and(|found| found == program) {
         return Ok(());
     }
-    Atomic { mode: 0o755, flush: Flush::Nothing, ..Atomic::PUBLIC }.replace(&target, &program)
+    AtomicWrite { mode: 0o755, flush: Flush::Nothing, ..AtomicWrite::PUBLIC }
+        .replace(&target, &program)
 }
 
 /// `man` joins the lines of a paragraph, unless they begin with a space. Examples must keep their lines.
-fn preformatted(verb: clap::Command) -> clap::Command {
+fn indent_examples(verb: clap::Command) -> clap::Command {
     let help = verb.get_after_help().map(ToString::to_string);
-    let verb = verb.mut_subcommands(preformatted);
+    let verb = verb.mut_subcommands(indent_examples);
     let Some(help) = help else { return verb };
     verb.after_help(help.lines().map(|line| format!(" {line}\n")).collect::<String>())
 }

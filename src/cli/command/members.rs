@@ -5,21 +5,21 @@ use std::time::Duration;
 
 use regent_core::state::version::REGIONS_LEVEL;
 use regent_core::timing::Timing;
-use regent_rpc::convert::cluster::timing_out;
+use regent_rpc::convert::cluster::timing_to_proto;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
-use super::restore::load;
-use crate::connect::Cluster;
-use crate::context::Context;
+use super::restore::load_coordinator_config;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
 use crate::duration;
-use crate::error::Outcome;
-use crate::render::table::Table;
+use crate::error::CliResult;
+use crate::render::table::TextTable;
 use crate::render::{json, text};
 
 /// How long the leader may take to add what it alone knows to a list.
-const LEADER_PATIENCE: Duration = Duration::from_secs(2);
+const LEADER_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
@@ -38,7 +38,7 @@ start the coordinator with `join = true` and an empty data directory. Make it a 
 caught up. A coordinator whose disk was lost or reverted to an older state needs a new ID: remove
 the old one, and add a new one.
 ")]
-    Add(Add),
+    Add(AddMemberArgs),
     /// Make a learner a voting coordinator, after it has caught up
     #[command(name = "make-voter", alias = "promote")]
     Promote {
@@ -81,7 +81,7 @@ because a coordinator stops if its profile is slower than the cluster's timing.
 pub struct SetTiming {
     /// Use the Raft timing of this predefined profile
     #[arg(long, value_enum)]
-    pub profile: Option<Profile>,
+    pub profile: Option<TimingProfileArg>,
     /// Use the Raft timing from this coordinator configuration file, if it sets the profile
     /// `custom`
     #[arg(long, value_name = "NODE.TOML")]
@@ -90,7 +90,7 @@ pub struct SetTiming {
 
 /// A profile with a name of its own.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-pub enum Profile {
+pub enum TimingProfileArg {
     /// Coordinators in the zones of one region
     Lan,
     /// Coordinators in one building
@@ -100,22 +100,22 @@ pub enum Profile {
 }
 
 impl SetTiming {
-    fn timing(&self) -> Outcome<Timing> {
+    fn timing(&self) -> CliResult<Timing> {
         if let Some(path) = &self.config {
-            return Ok(load(path)?.timing());
+            return Ok(load_coordinator_config(path)?.timing());
         }
         Ok(match self.profile {
-            Some(Profile::Fast) => Timing::FAST,
-            Some(Profile::Wan) => Timing::WAN,
+            Some(TimingProfileArg::Fast) => Timing::FAST,
+            Some(TimingProfileArg::Wan) => Timing::WAN,
             // One of the two is required.
-            Some(Profile::Lan) | None => Timing::LAN,
+            Some(TimingProfileArg::Lan) | None => Timing::LAN,
         })
     }
 }
 
 /// Options of `members add`.
 #[derive(Debug, clap::Args)]
-pub struct Add {
+pub struct AddMemberArgs {
     /// gRPC address of the new coordinator
     #[arg(long, value_name = "HOST:PORT")]
     pub address: String,
@@ -137,20 +137,20 @@ pub struct Add {
 }
 
 /// Runs one of them.
-pub async fn run(context: &Context, verb: Verb) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
+pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
     match verb {
         Verb::List => list(context, &cluster).await,
         Verb::Add(add) => self::add(context, &cluster, add).await,
         Verb::Promote { node, replaces } => {
             if replaces > 0 {
-                crate::level::needs_level(&cluster, "--replaces", REGIONS_LEVEL).await?;
+                crate::level::require_level(&cluster, "--replaces", REGIONS_LEVEL).await?;
             }
             let what = format!("make coordinator {node} a voter");
             let request = v1::PromoteMemberRequest { node, replaces };
             let answer = cluster.call_once(&what, method::PROMOTE_MEMBER, &request).await?;
             let value = || json!({ "node": node, "stamp": json::stamp(&answer.stamp) });
-            context.out.value(value, || format!("coordinator {node} is now a voter"));
+            context.out.print(value, || format!("coordinator {node} is now a voter"));
             Ok(())
         }
         Verb::Remove { node } => {
@@ -158,7 +158,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
             let request = v1::RemoveMemberRequest { node };
             let answer = cluster.call_once(&what, method::REMOVE_MEMBER, &request).await?;
             let value = || json!({ "node": node, "stamp": json::stamp(&answer.stamp) });
-            context.out.value(value, || {
+            context.out.print(value, || {
                 format!("coordinator {node} was removed from the cluster; stop its process")
             });
             Ok(())
@@ -170,18 +170,18 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
                 .await?;
             let leader = answer.leader;
             let value = || json!({ "leader": leader, "stamp": json::stamp(&answer.stamp) });
-            context.out.value(value, || format!("coordinator {leader} is now the leader"));
+            context.out.print(value, || format!("coordinator {leader} is now the leader"));
             Ok(())
         }
         Verb::SetTiming(to) => set_timing(context, &cluster, to.timing()?).await,
     }
 }
 
-async fn list(context: &Context, cluster: &Cluster) -> Outcome {
+async fn list(context: &CommandContext, cluster: &ClusterClient) -> CliResult {
     let mut answer = cluster
         .call("list the coordinators", method::LIST_MEMBERS, &v1::ListMembersRequest {})
         .await?;
-    if let Some(better) = from_the_leader(cluster, &answer).await {
+    if let Some(better) = list_from_leader(cluster, &answer).await {
         answer = better;
     }
     let members = &answer.members;
@@ -194,8 +194,8 @@ async fn list(context: &Context, cluster: &Cluster) -> Outcome {
         },
         || {
             let mut table =
-                Table::new(["id", "role", "behind", "address", "http", "location", "label"])
-                    .fitted();
+                TextTable::new(["id", "role", "behind", "address", "http", "location", "label"])
+                    .fit_to_screen();
             for member in members {
                 let role = match (member.leader, member.voter) {
                     (true, _) => "leader",
@@ -220,8 +220,8 @@ async fn list(context: &Context, cluster: &Cluster) -> Outcome {
 
 /// The same list with how far behind each member is, which the leader alone knows. Best effort: it
 /// may have an address that cannot be reached from here.
-async fn from_the_leader(
-    cluster: &Cluster,
+async fn list_from_leader(
+    cluster: &ClusterClient,
     answer: &v1::ListMembersResponse,
 ) -> Option<v1::ListMembersResponse> {
     if answer.members.iter().any(|member| member.behind.is_some()) {
@@ -230,25 +230,34 @@ async fn from_the_leader(
     let leader = answer.members.iter().find(|member| member.leader)?;
     let (_, channel) = cluster.node_at(&leader.address).ok()?;
     let asked = method::LIST_MEMBERS.call(channel, &v1::ListMembersRequest {});
-    let patience = cluster.settings().timeout.min(LEADER_PATIENCE);
+    let patience = cluster.settings().timeout.min(LEADER_QUERY_TIMEOUT);
     Some(tokio::time::timeout(patience, asked).await.ok()?.ok()?.into_inner())
 }
 
-async fn set_timing(context: &Context, cluster: &Cluster, timing: Timing) -> Outcome {
-    let request =
-        v1::SetTimingRequest { request: cluster.request(), timing: Some(timing_out(&timing)) };
+async fn set_timing(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    timing: Timing,
+) -> CliResult {
+    let request = v1::SetTimingRequest {
+        request: cluster.next_request_id(),
+        timing: Some(timing_to_proto(&timing)),
+    };
     let answer = cluster.call("change the timing", method::SET_TIMING, &request).await?;
     let least = answer.least_ttl_ms;
     let value = || json!({ "least_ttl_ms": least, "stamp": json::stamp(&answer.stamp) });
-    context.out.value(value, || {
-        format!("the timing was changed; the minimum TTL is now {}", duration::human(least))
+    context.out.print(value, || {
+        format!(
+            "the timing was changed; the minimum TTL is now {}",
+            duration::format_rounded(least)
+        )
     });
     Ok(())
 }
 
-async fn add(context: &Context, cluster: &Cluster, add: Add) -> Outcome {
+async fn add(context: &CommandContext, cluster: &ClusterClient, add: AddMemberArgs) -> CliResult {
     let request = v1::AddMemberRequest {
-        request: cluster.request(),
+        request: cluster.next_request_id(),
         address: add.address.clone(),
         http_address: add.http_address,
         locality: Some(v1::Locality { region: add.region, zone: add.zone, host: add.host }),
@@ -257,7 +266,7 @@ async fn add(context: &Context, cluster: &Cluster, add: Add) -> Outcome {
     let what = format!("add the coordinator at {}", add.address);
     let answer = cluster.call(&what, method::ADD_MEMBER, &request).await?;
     let node = answer.node;
-    context.out.value(
+    context.out.print(
         || json!({ "node": node, "stamp": json::stamp(&answer.stamp) }),
         || {
             format!(

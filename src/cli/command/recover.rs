@@ -8,11 +8,11 @@ use regent_core::id::NodeId;
 use regent_node::recover::{RecoverError, RecoverOptions, RecoverReport, recover};
 use serde_json::{Value, json};
 
-use super::restore::{checked, load, local_user};
-use crate::context::Context;
+use super::restore::{load_coordinator_config, local_user, validate_hold_grants};
+use crate::context::CommandContext;
 use crate::duration;
-use crate::error::{CliError, Outcome};
-use crate::render::table::Table;
+use crate::error::{CliError, CliResult};
+use crate::render::table::TextTable;
 
 /// Options of `recover-quorum`.
 #[derive(Debug, clap::Args)]
@@ -53,18 +53,18 @@ pub struct Args {
 }
 
 /// Looks, and acts if told to.
-pub async fn run(context: &Context, args: Args) -> Outcome {
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let options = RecoverOptions {
-        config: load(&args.config)?,
+        config: load_coordinator_config(&args.config)?,
         although_reachable: args.although_reachable.into_iter().map(NodeId).collect(),
         above: args.above_incarnation,
-        hold: args.hold_grants.map(checked).transpose()?,
+        hold: args.hold_grants.map(validate_hold_grants).transpose()?,
         reason: args.reason,
         by: local_user(),
         dry_run: !args.yes,
     };
-    let report = recover(&options).await.map_err(from_recover)?;
-    context.out.value(|| as_json(&report), || as_text(&report));
+    let report = recover(&options).await.map_err(to_cli_error)?;
+    context.out.print(|| as_json(&report), || as_text(&report));
     let unnamed: Vec<NodeId> = report
         .reachable
         .iter()
@@ -73,11 +73,11 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         .collect();
     match unnamed.is_empty() {
         true => Ok(()),
-        false => Err(from_recover(RecoverError::Reachable(unnamed))),
+        false => Err(to_cli_error(RecoverError::Reachable(unnamed))),
     }
 }
 
-fn from_recover(error: RecoverError) -> CliError {
+fn to_cli_error(error: RecoverError) -> CliError {
     let what = "cannot recover the coordinators' quorum";
     let base = match &error {
         RecoverError::Config(_) => CliError::usage(what),
@@ -114,13 +114,13 @@ fn as_json(report: &RecoverReport) -> Value {
         "grants_held_ms": report.grants_held_ms,
         "services_unadopted": report.services,
         "quarantined": report.quarantined,
-        "kept_in": report.kept_in,
+        "kept_in": report.old_log_dir,
         "written": report.written,
     })
 }
 
 fn as_text(report: &RecoverReport) -> String {
-    let mut table = Table::pairs();
+    let mut table = TextTable::pairs();
     let dropped: Vec<String> = report
         .dropped
         .iter()
@@ -140,8 +140,8 @@ fn as_text(report: &RecoverReport) -> String {
     table.pair("cluster generation", format!("{} becomes {}", report.from, report.to));
     table.pair("sessions invalidated", report.sessions);
     table.pair("longest session TTL", format!("{} ms", report.longest_ttl_ms));
-    table.pair("new leases wait for TTL", duration::human(report.grants_held_ms));
-    if report.grants_held_ms < report.owed_ms {
+    table.pair("new leases wait for TTL", duration::format_rounded(report.grants_held_ms));
+    if report.grants_held_ms < report.outstanding_ttl_ms {
         let risk = "the wait is too short: old lease holders may still be active when new leases \
             are granted. Specify a longer wait with --hold-grants";
         table.pair("warning", risk);
@@ -151,7 +151,7 @@ fn as_text(report: &RecoverReport) -> String {
         true => format!(
             "recovered; the old Raft log is saved in {}\nstart this coordinator, then add the \
              others with: regent members add",
-            report.kept_in.display()
+            report.old_log_dir.display()
         ),
         false => "nothing was written; add --yes to recover".to_owned(),
     };

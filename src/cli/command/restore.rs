@@ -6,18 +6,20 @@ use std::io::Read;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use regent_core::authz::{Principal, Role};
+use regent_core::authz::{AccessRole, Principal};
 use regent_core::limits::MAX_TTL_MS;
 use regent_node::config::{ConfigError, NodeConfig};
-use regent_node::restore::{Parts, RestoreError, RestoreOptions, RestoreReport, restore_from};
+use regent_node::restore::{
+    RestoreError, RestoreOptions, RestoreReport, RestoreScope, restore_from,
+};
 use serde_json::{Value, json};
 
 use super::backup::{coverage_json, coverage_text};
-use crate::context::Context;
+use crate::context::CommandContext;
 use crate::duration;
-use crate::error::{CliError, Outcome};
+use crate::error::{CliError, CliResult};
 use crate::render::progress;
-use crate::render::table::Table;
+use crate::render::table::TextTable;
 
 /// Options of `restore-state`.
 #[derive(Debug, clap::Args)]
@@ -71,36 +73,37 @@ pub struct Args {
 }
 
 /// Checks, and writes if told to.
-pub async fn run(context: &Context, args: Args) -> Outcome {
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let options = RestoreOptions {
         backup: args.from.clone(),
-        config: load(&args.config)?,
+        config: load_coordinator_config(&args.config)?,
         above: args.above_incarnation,
-        hold: args.hold_grants.map(checked).transpose()?,
+        hold: args.hold_grants.map(validate_hold_grants).transpose()?,
         reason: args.reason,
         by: local_user(),
         dry_run: !args.yes,
     };
-    let parts = if args.state_only { Parts::StateOnly } else { Parts::All };
-    let mut opened = crate::sealed::open(&args.from, args.identity.as_deref())?;
-    let unreadable = |source| from_restore(RestoreError::Read { path: args.from.clone(), source });
+    let parts = if args.state_only { RestoreScope::StateOnly } else { RestoreScope::All };
+    let mut opened = crate::backup_encryption::open(&args.from, args.identity.as_deref())?;
+    let unreadable = |source| to_cli_error(RestoreError::Read { path: args.from.clone(), source });
     let mut file = File::open(&args.from).map_err(unreadable)?;
     // An encrypted file is hardly longer than its content.
-    let bar = progress::bytes(context.out, "restore", file.metadata().map_err(unreadable)?.len());
+    let bar =
+        progress::byte_bar(context.out, "restore", file.metadata().map_err(unreadable)?.len());
     let backup: &mut (dyn Read + Send) = match &mut opened {
         Some(opened) => opened,
         None => &mut file,
     };
     let report = restore_from(&options, bar.wrap_read(backup), parts).await;
     bar.finish_and_clear();
-    let refusal = opened.and_then(|opened| opened.refusal(&args.from));
-    let report = report.map_err(|error| refusal.unwrap_or_else(|| from_restore(error)))?;
-    context.out.value(|| as_json(&report), || as_text(&report));
+    let refusal = opened.and_then(|opened| opened.decryption_error(&args.from));
+    let report = report.map_err(|error| refusal.unwrap_or_else(|| to_cli_error(error)))?;
+    context.out.print(|| as_json(&report), || as_text(&report));
     Ok(())
 }
 
 /// A wait before the first grants that the cluster accepts.
-pub fn checked(hold: Duration) -> Outcome<Duration> {
+pub fn validate_hold_grants(hold: Duration) -> CliResult<Duration> {
     if hold <= Duration::from_millis(MAX_TTL_MS) {
         return Ok(hold);
     }
@@ -109,12 +112,12 @@ pub fn checked(hold: Duration) -> Outcome<Duration> {
 }
 
 /// Reads a node's configuration for a verb that works on its data directory.
-pub fn load(path: &std::path::Path) -> Outcome<NodeConfig> {
-    NodeConfig::load(path).map_err(|error| unusable(path, error))
+pub fn load_coordinator_config(path: &std::path::Path) -> CliResult<NodeConfig> {
+    NodeConfig::load(path).map_err(|error| config_error(path, error))
 }
 
 /// Every problem of a configuration, each with its fix.
-pub fn unusable(path: &std::path::Path, error: ConfigError) -> CliError {
+pub fn config_error(path: &std::path::Path, error: ConfigError) -> CliError {
     let base = CliError::usage(format!("cannot use {}", path.display()));
     match error {
         ConfigError::Problems(problems) => {
@@ -127,10 +130,10 @@ pub fn unusable(path: &std::path::Path, error: ConfigError) -> CliError {
 /// The principal for the audit chain. There is no certificate here, only the machine's own user.
 pub fn local_user() -> Principal {
     let user = ["SUDO_USER", "LOGNAME", "USER"].iter().find_map(|name| std::env::var(name).ok());
-    Principal::new(Role::Admin, format!("local/{}", user.as_deref().unwrap_or("unknown")))
+    Principal::new(AccessRole::Admin, format!("local/{}", user.as_deref().unwrap_or("unknown")))
 }
 
-fn from_restore(error: RestoreError) -> CliError {
+fn to_cli_error(error: RestoreError) -> CliError {
     let what = "cannot restore the coordinators' state";
     let base = match &error {
         RestoreError::Read { .. } | RestoreError::Damaged { .. } => CliError::usage(what)
@@ -169,15 +172,15 @@ fn as_json(report: &RestoreReport) -> Value {
 }
 
 fn as_text(report: &RestoreReport) -> String {
-    let mut table = Table::pairs();
+    let mut table = TextTable::pairs();
     table.pair("cluster", &report.cluster);
     table.pair("up to revision", report.revision);
     table.pair("cluster generation", format!("{} becomes {}", report.from, report.to));
     table.pair("first coordinator", report.node);
     table.pair("sessions invalidated", report.sessions);
     table.pair("longest session TTL", format!("{} ms", report.longest_ttl_ms));
-    table.pair("new leases wait for TTL", duration::human(report.grants_held_ms));
-    if report.grants_held_ms < report.owed_ms {
+    table.pair("new leases wait for TTL", duration::format_rounded(report.grants_held_ms));
+    if report.grants_held_ms < report.outstanding_ttl_ms {
         let risk = "the wait is too short: old lease holders may still be active when new leases \
             are granted. Specify a longer wait with --hold-grants";
         table.pair("warning", risk);

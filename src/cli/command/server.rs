@@ -7,9 +7,9 @@ use regent_node::run::{RunError, load_tls};
 use regent_node::telemetry::{self, TelemetryConfig};
 use serde_json::json;
 
-use super::restore::{load, unusable};
-use crate::context::{Context, Stop};
-use crate::error::{CliError, Outcome};
+use super::restore::{config_error, load_coordinator_config};
+use crate::context::{CommandContext, ShutdownSignals};
+use crate::error::{CliError, CliResult};
 
 /// Options of `server`.
 #[derive(Debug, clap::Args)]
@@ -61,8 +61,8 @@ pub struct Args {
 
 impl Args {
     /// The file with the flags over it.
-    fn resolve(&self) -> Outcome<NodeConfig> {
-        let mut config = load(&self.config)?;
+    fn resolve(&self) -> CliResult<NodeConfig> {
+        let mut config = load_coordinator_config(&self.config)?;
         if let Some(listen) = &self.listen_grpc {
             config.listen.grpc.clone_from(listen);
         }
@@ -72,40 +72,40 @@ impl Args {
         if let Some(dir) = &self.data_dir {
             config.data_dir.clone_from(dir);
         }
-        config.check().map_err(|error| unusable(&self.config, error))?;
+        config.check().map_err(|error| config_error(&self.config, error))?;
         Ok(config)
     }
 }
 
 /// Checks, or runs the node.
-pub async fn run(context: &Context, args: Args) -> Outcome {
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let config = args.resolve()?;
     if args.check {
         return check(context, &args, &config);
     }
     // This comes before the start of the node, so that no signal is missed.
-    let mut stop = Stop::listen()?;
-    let logging = logging(&args, &config, context.globals.verbose);
+    let mut stop = ShutdownSignals::listen()?;
+    let logging = telemetry_config(&args, &config, context.globals.verbose);
     let telemetry = telemetry::init(&logging)
         .map_err(|error| CliError::usage("cannot set up logging").caused_by(error))?;
     if let Ok(tls) = load_tls(&config) {
-        super::flaws::warn(super::flaws::of_node(&config, &tls));
+        super::config_checks::log_warnings(super::config_checks::check_coordinator(&config, &tls));
     }
     let outcome = regent_node::run::run(config, async move {
-        stop.told().await;
+        stop.recv().await;
         // The second signal means it: what is under way is left to the log.
         tokio::spawn(async move {
-            stop.told().await;
-            std::process::exit(i32::from(crate::error::Kind::Internal.exit_code()));
+            stop.recv().await;
+            std::process::exit(i32::from(crate::error::CliErrorKind::Internal.exit_code()));
         });
     })
     .await;
     // Flushing traces blocks; its own thread must not delay the end by more than its bound.
     let _ = tokio::task::spawn_blocking(|| telemetry.shutdown()).await;
-    outcome.map_err(from_run)
+    outcome.map_err(to_cli_error)
 }
 
-fn logging(args: &Args, config: &NodeConfig, verbose: u8) -> TelemetryConfig {
+fn telemetry_config(args: &Args, config: &NodeConfig, verbose: u8) -> TelemetryConfig {
     let level = match verbose {
         0 => format!("{:?}", config.log.level).to_lowercase(),
         1 => "debug".to_owned(),
@@ -121,7 +121,7 @@ fn logging(args: &Args, config: &NodeConfig, verbose: u8) -> TelemetryConfig {
     }
 }
 
-fn check(context: &Context, args: &Args, config: &NodeConfig) -> Outcome {
+fn check(context: &CommandContext, args: &Args, config: &NodeConfig) -> CliResult {
     let tls = load_tls(config).map_err(|error| match error {
         RunError::WrongCertificate { found, node, .. } => {
             CliError::usage("the certificate does not belong to this coordinator")
@@ -130,9 +130,13 @@ fn check(context: &Context, args: &Args, config: &NodeConfig) -> Outcome {
         }
         error => CliError::usage("cannot use the coordinator's certificates").caused_by(error),
     })?;
-    super::flaws::refuse(context, &args.config, super::flaws::of_node(config, &tls))?;
+    super::config_checks::fail_on_errors(
+        context,
+        &args.config,
+        super::config_checks::check_coordinator(config, &tls),
+    )?;
     let file = args.config.display();
-    context.out.value(
+    context.out.print(
         || json!({ "config": args.config, "ok": true, "node": config.node_id.0 }),
         || {
             format!(
@@ -144,7 +148,7 @@ fn check(context: &Context, args: &Args, config: &NodeConfig) -> Outcome {
     Ok(())
 }
 
-fn from_run(error: RunError) -> CliError {
+fn to_cli_error(error: RunError) -> CliError {
     let what = "the coordinator cannot run";
     let hint = match &error {
         RunError::Listen { .. } => {

@@ -27,54 +27,61 @@
 //! - [`terms`]: the part of an instruction that this right depends on. [`hold_record`]: how it survives a
 //!   restart (K10).
 
+pub mod agent_state;
 mod backoff;
-pub mod calm;
+pub mod clone_space;
 pub mod conditions;
-pub mod deeds;
-mod done;
+pub mod disk_stall;
 mod engines;
+pub mod fencer_timeout;
 mod flushes;
 pub mod hold;
 pub mod hold_record;
+pub mod host_shutdown;
+pub mod idle_polling;
 pub mod instruct;
-pub mod leave;
-pub mod local;
-pub mod lowered;
+pub mod local_state;
+pub mod lowered_commits;
 pub mod machine;
 pub mod messages;
-pub mod notebook;
+mod missing_stream;
 pub mod outside;
 pub mod ownership;
-pub mod patience;
 pub mod pause;
+pub mod read_grace;
 pub mod relay;
 pub mod reports;
-pub mod rest;
 pub mod retention;
 pub mod right;
-pub mod room;
-mod seen;
+mod server_state;
 pub mod slots;
-mod starved;
-pub mod steady;
+pub mod snapshot;
 pub mod step;
-mod step_words;
+mod step_display;
+pub mod step_effects;
+mod step_result;
 pub mod streams;
 pub mod terms;
 #[cfg(test)]
 pub(crate) mod tests;
-pub mod world;
 
-pub use conditions::{Cause, Conditions, Feeling};
-pub use done::Done;
-pub use hold::Hold;
-pub use local::{Found, Local, LogView, SILENT_MS, Seen, SeenReceiver};
-pub use lowered::{Lowered, LoweredSession, Override, Wanted};
-pub use notebook::{Notebook, Pledge};
-pub use pause::Pausing;
-pub use reports::Reports;
-pub use rest::pace;
-pub use right::{Naming, Right, may_stay_shut};
-pub use step::{Step, next};
-pub use terms::Terms;
-pub use world::{Aim, Data, Halt, Lag, OnDisk, World};
+pub use agent_state::{AgentState, FencePromise};
+pub use conditions::{CommitWaitCause, HealthProbeResult, InstanceConditions};
+pub use disk_stall::renewal_schedule_for_stall;
+pub use hold::FailsafeLimitTracker;
+pub use local_state::{
+    DataDirContents, LocalInstanceState, LogView, STREAM_SILENT_MS, ServerSnapshot,
+    WalReceiverSnapshot,
+};
+pub use lowered_commits::{
+    LoweredSession, LoweredSessionScan, RequiredLockout, SyncCommitOverride,
+};
+pub use pause::PauseState;
+pub use reports::RenewalReports;
+pub use right::{PrimaryValidity, WritePermission, may_run_locked_out};
+pub use snapshot::{
+    DataDirState, ExternalFollowAction, HaltLevel, InstanceSnapshot, RpoLag, StartupRole,
+};
+pub use step::{AgentStep, next_step};
+pub use step_result::StepResult;
+pub use terms::PrimaryTerms;

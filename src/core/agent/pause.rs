@@ -14,36 +14,37 @@ use crate::mutant::{Mutant, leaves_out};
 
 /// What an agent knows of a pause at one instant.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pausing {
+pub struct PauseState {
     /// The pause it was told of.
-    pub told: Option<Revision>,
+    pub announced: Option<Revision>,
     /// The pause that the newest renewal names which is known to be in the log.
     pub committed: Option<Revision>,
     /// The pause for which the fencer was told to give its deadline up, and has not answered yet: it may
     /// have none any more.
-    pub posted: Option<Revision>,
+    pub disarm_requested: Option<Revision>,
     /// Something runs under the fencer, and it has no deadline.
-    pub unbounded: bool,
+    pub runs_without_deadline: bool,
     /// The newest pause the fencer obeyed; 0: none ever.
-    pub obeyed: Revision,
+    pub last_disarmed_for: Revision,
 }
 
-impl Pausing {
+impl PauseState {
     /// What renewals are to name.
-    pub fn says(&self) -> Option<Revision> {
-        let still = (self.unbounded && self.obeyed.0 > 0).then_some(self.obeyed);
-        self.told.or(self.posted).or(still)
+    pub fn pause_to_report(&self) -> Option<Revision> {
+        let still = (self.runs_without_deadline && self.last_disarmed_for.0 > 0)
+            .then_some(self.last_disarmed_for);
+        self.announced.or(self.disarm_requested).or(still)
     }
 
     /// The pause for which the fencer may lose its deadline, and is not to get a later one.
-    pub fn may_disarm(&self) -> Option<Revision> {
+    pub fn pause_to_disarm_for(&self) -> Option<Revision> {
         let any = leaves_out(Mutant::PauseCommitted);
-        self.told.filter(|pause| any || self.committed == Some(*pause))
+        self.announced.filter(|pause| any || self.committed == Some(*pause))
     }
 
     /// Whether what runs may go on without any lease: the pause was obeyed, and stands.
-    pub fn is_free(&self) -> bool {
-        self.unbounded && self.told == Some(self.obeyed)
+    pub fn is_in_effect(&self) -> bool {
+        self.runs_without_deadline && self.announced == Some(self.last_disarmed_for)
     }
 }
 
@@ -56,20 +57,30 @@ mod tests {
     #[test]
     fn the_way_into_a_pause_and_out_of_it() {
         let pause = Some(Revision(7));
-        let told = Pausing { told: pause, ..Pausing::default() };
-        assert_eq!((told.says(), told.may_disarm(), told.is_free()), (pause, None, false));
-        let committed = Pausing { committed: pause, ..told };
-        assert_eq!((committed.may_disarm(), committed.is_free()), (pause, false));
-        let unanswered = Pausing { told: None, posted: pause, ..committed };
-        assert_eq!((unanswered.says(), unanswered.may_disarm()), (pause, None));
-        let free = Pausing { unbounded: true, obeyed: Revision(7), ..committed };
-        assert_eq!((free.says(), free.is_free()), (pause, true));
-        let over = Pausing { told: None, ..free };
-        assert_eq!((over.says(), over.may_disarm(), over.is_free()), (pause, None, false));
-        let armed = Pausing { unbounded: false, ..over };
-        assert_eq!(armed.says(), None);
-        let again = Pausing { told: Some(Revision(9)), ..over };
-        assert_eq!((again.says(), again.may_disarm()), (Some(Revision(9)), None));
+        let told = PauseState { announced: pause, ..PauseState::default() };
+        assert_eq!(
+            (told.pause_to_report(), told.pause_to_disarm_for(), told.is_in_effect()),
+            (pause, None, false)
+        );
+        let committed = PauseState { committed: pause, ..told };
+        assert_eq!((committed.pause_to_disarm_for(), committed.is_in_effect()), (pause, false));
+        let unanswered = PauseState { announced: None, disarm_requested: pause, ..committed };
+        assert_eq!((unanswered.pause_to_report(), unanswered.pause_to_disarm_for()), (pause, None));
+        let free =
+            PauseState { runs_without_deadline: true, last_disarmed_for: Revision(7), ..committed };
+        assert_eq!((free.pause_to_report(), free.is_in_effect()), (pause, true));
+        let over = PauseState { announced: None, ..free };
+        assert_eq!(
+            (over.pause_to_report(), over.pause_to_disarm_for(), over.is_in_effect()),
+            (pause, None, false)
+        );
+        let armed = PauseState { runs_without_deadline: false, ..over };
+        assert_eq!(armed.pause_to_report(), None);
+        let again = PauseState { announced: Some(Revision(9)), ..over };
+        assert_eq!(
+            (again.pause_to_report(), again.pause_to_disarm_for()),
+            (Some(Revision(9)), None)
+        );
     }
 
     /// Agent, fencer and log, with every renewal and every message as late as they please.
@@ -90,10 +101,17 @@ mod tests {
     }
 
     impl World {
-        fn pausing(&self) -> Pausing {
+        fn pausing(&self) -> PauseState {
             let committed = self.heard.and_then(|(_, pause)| pause);
-            let (told, posted, (unbounded, obeyed)) = (self.told, self.posted, self.status);
-            Pausing { told, committed, posted, unbounded, obeyed }
+            let (announced, disarm_requested, (runs_without_deadline, last_disarmed_for)) =
+                (self.told, self.posted, self.status);
+            PauseState {
+                announced,
+                committed,
+                disarm_requested,
+                runs_without_deadline,
+                last_disarmed_for,
+            }
         }
 
         fn step(&mut self, what: u8, at: u64) {
@@ -103,7 +121,7 @@ mod tests {
                 1 => self.told = None,
                 2 => {
                     self.number += 1;
-                    self.sent.push((self.number, pausing.says()));
+                    self.sent.push((self.number, pausing.pause_to_report()));
                 }
                 3 if !self.sent.is_empty() => {
                     let one = self.sent.remove(at as usize % self.sent.len());
@@ -111,12 +129,12 @@ mod tests {
                 }
                 4 => self.heard = self.log,
                 5 => {
-                    if let Some(pause) = pausing.may_disarm() {
+                    if let Some(pause) = pausing.pause_to_disarm_for() {
                         self.posted = Some(pause);
                         self.posts.push_back(self.posted);
                     }
                 }
-                6 if pausing.may_disarm().is_none() => self.posts.push_back(None),
+                6 if pausing.pause_to_disarm_for().is_none() => self.posts.push_back(None),
                 7 => match self.posts.pop_front() {
                     Some(Some(pause)) => self.fencer = (true, pause),
                     Some(None) => self.fencer.0 = false,

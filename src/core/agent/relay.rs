@@ -4,41 +4,41 @@
 //! each way back to the primary compares the histories (D16), and a fence detaches it as any other.
 
 use crate::id::InstanceName;
-use crate::time::{Micros, Reading};
+use crate::time::{ClockReading, Micros};
 
 /// A standby tries a relay that has sent nothing again after this long.
-const TRY_AGAIN: Micros = Micros::from_ms(20_000);
+const RETRY_RELAY_AFTER: Micros = Micros::from_ms(20_000);
 
 /// The relay of one standby.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Relay {
+pub struct RelayState {
     /// The relay from which the standby is to stream now.
-    pub wanted: Option<InstanceName>,
+    pub desired: Option<InstanceName>,
     /// The relay that the running server's settings name.
     pub in_use: Option<InstanceName>,
-    failed: Option<(InstanceName, Reading)>,
+    failed: Option<(InstanceName, ClockReading)>,
 }
 
-impl Relay {
+impl RelayState {
     /// Whether the standby has no reason to return to the primary.
-    pub(super) fn goes_on(&self) -> bool {
-        self.wanted.is_some() && self.in_use.is_some()
+    pub(super) fn stays_on_relay(&self) -> bool {
+        self.desired.is_some() && self.in_use.is_some()
     }
 
     /// Decides whether the standby uses the relay that it is `told`.
-    pub(super) fn judge(
+    pub(super) fn update(
         &mut self,
-        told: Option<InstanceName>,
-        runs: bool,
+        assigned: Option<InstanceName>,
+        is_running: bool,
         is_streamless: bool,
-        now: Reading,
+        now: ClockReading,
     ) {
-        let Self { wanted, in_use, failed } = self;
-        in_use.take_if(|_| !runs);
-        failed.take_if(|(_, at)| now.since(*at) >= TRY_AGAIN);
+        let Self { desired, in_use, failed } = self;
+        in_use.take_if(|_| !is_running);
+        failed.take_if(|(_, at)| now.since(*at) >= RETRY_RELAY_AFTER);
         if let Some(relay) = in_use.take_if(|_| is_streamless) {
             *failed = Some((relay, now));
         }
-        *wanted = told.filter(|it| failed.as_ref().is_none_or(|(relay, _)| relay != it));
+        *desired = assigned.filter(|it| failed.as_ref().is_none_or(|(relay, _)| relay != it));
     }
 }

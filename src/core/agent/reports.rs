@@ -3,42 +3,47 @@
 
 use std::collections::VecDeque;
 
-use super::hold::Limit;
+use super::hold::FailsafeLimit;
 use crate::id::RenewalNumber;
 use crate::role::{HolderInstant, HolderReport};
-use crate::time::Reading;
+use crate::time::ClockReading;
 
 /// Reports of renewals without an answer that are remembered; a holder clock remembers as many.
-const MAX_SENT: usize = 64;
+const MAX_UNANSWERED: usize = 64;
 
 /// The reports of one session.
 #[derive(Debug, Default)]
-pub struct Reports {
-    carries: Option<HolderReport>,
-    sent: VecDeque<(RenewalNumber, HolderReport)>,
+pub struct RenewalReports {
+    next_report: Option<HolderReport>,
+    unanswered: VecDeque<(RenewalNumber, HolderReport)>,
     committed: Option<HolderReport>,
 }
 
-impl Reports {
+impl RenewalReports {
     /// Renewals say this from now on; `sent` is filled in with each.
-    pub fn carry(&mut self, report: Option<HolderReport>) {
-        self.carries = report;
+    pub fn set_next_report(&mut self, report: Option<HolderReport>) {
+        self.next_report = report;
     }
 
     /// Renewal `number` is about to leave: what it is to say.
-    pub fn sent(&mut self, number: RenewalNumber, now: Reading) -> Option<HolderReport> {
-        let report = HolderReport { sent: HolderInstant(now.boottime_us), ..self.carries.clone()? };
-        if self.sent.len() == MAX_SENT {
-            self.sent.pop_front();
+    pub fn record_sent(
+        &mut self,
+        number: RenewalNumber,
+        now: ClockReading,
+    ) -> Option<HolderReport> {
+        let report =
+            HolderReport { sent: HolderInstant(now.boottime_us), ..self.next_report.clone()? };
+        if self.unanswered.len() == MAX_UNANSWERED {
+            self.unanswered.pop_front();
         }
-        self.sent.push_back((number, report.clone()));
+        self.unanswered.push_back((number, report.clone()));
         Some(report)
     }
 
     /// Renewal `number` is in the log, and so none before it can come there any more.
-    pub fn committed(&mut self, number: RenewalNumber) {
-        let known = self.sent.partition_point(|(of, _)| *of <= number);
-        for (of, report) in self.sent.drain(..known) {
+    pub fn record_committed(&mut self, number: RenewalNumber) {
+        let known = self.unanswered.partition_point(|(of, _)| *of <= number);
+        for (of, report) in self.unanswered.drain(..known) {
             if of == number {
                 self.committed = Some(report);
             }
@@ -47,10 +52,11 @@ impl Reports {
 
     /// The shortest hold limit among the renewals that can still be the last one in the log. `None`: that is
     /// not known, because none was answered, or unanswered ones were forgotten.
-    pub fn promised(&self) -> Option<Limit> {
-        let committed = self.committed.as_ref().filter(|_| self.sent.len() < MAX_SENT)?;
-        let open = self.sent.iter().map(|(_, report)| report).chain(&self.carries);
-        open.chain([committed]).map(|report| Limit::of_ms(report.hold_limit_ms)).min()
+    pub fn shortest_promised_limit(&self) -> Option<FailsafeLimit> {
+        let committed =
+            self.committed.as_ref().filter(|_| self.unanswered.len() < MAX_UNANSWERED)?;
+        let open = self.unanswered.iter().map(|(_, report)| report).chain(&self.next_report);
+        open.chain([committed]).map(|report| FailsafeLimit::from_ms(report.hold_limit_ms)).min()
     }
 
     /// What the newest renewal said that is known to be in the log.
@@ -59,28 +65,31 @@ impl Reports {
     }
 
     /// That report, without a copy.
-    pub(super) fn in_log(&self) -> Option<&HolderReport> {
+    pub(super) fn last_committed_ref(&self) -> Option<&HolderReport> {
         self.committed.as_ref()
     }
 
     /// Whether each renewal that can still be the last one in the log has the promises of the next one.
-    pub fn is_settled(&self) -> bool {
-        let (Some(committed), Some(next)) = (&self.committed, &self.carries) else { return false };
-        let mut open = self.sent.iter().map(|(_, report)| report).chain([committed]);
-        self.sent.len() < MAX_SENT && open.all(|report| report.promises == next.promises)
+    pub fn are_promises_settled(&self) -> bool {
+        let (Some(committed), Some(next)) = (&self.committed, &self.next_report) else {
+            return false;
+        };
+        let mut open = self.unanswered.iter().map(|(_, report)| report).chain([committed]);
+        self.unanswered.len() < MAX_UNANSWERED
+            && open.all(|report| report.promises == next.promises)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use crate::id::Revision;
-    use crate::role::{Armed, MachineBoot};
+    use crate::role::{FencerGuarantee, MachineBoot};
 
     use super::*;
 
     fn report(pause: Option<u64>) -> HolderReport {
         HolderReport {
-            armed: Armed::Armed,
+            armed: FencerGuarantee::Armed,
             boot: MachineBoot(1),
             sent: HolderInstant(0),
             watermark: None,
@@ -94,21 +103,24 @@ mod tests {
 
     #[test]
     fn what_is_committed_is_what_exactly_the_answered_renewal_said() {
-        let mut reports = Reports::default();
-        let at = |us| Reading { boottime_us: us, raw_us: 0 };
-        assert_eq!(reports.sent(RenewalNumber(1), at(5)), None);
-        reports.carry(Some(report(None)));
-        assert_eq!(reports.sent(RenewalNumber(2), at(7)).map(|it| it.sent), Some(HolderInstant(7)));
-        reports.carry(Some(report(Some(9))));
-        reports.sent(RenewalNumber(3), at(8));
-        reports.committed(RenewalNumber(1));
+        let mut reports = RenewalReports::default();
+        let at = |us| ClockReading { boottime_us: us, raw_us: 0 };
+        assert_eq!(reports.record_sent(RenewalNumber(1), at(5)), None);
+        reports.set_next_report(Some(report(None)));
+        assert_eq!(
+            reports.record_sent(RenewalNumber(2), at(7)).map(|it| it.sent),
+            Some(HolderInstant(7))
+        );
+        reports.set_next_report(Some(report(Some(9))));
+        reports.record_sent(RenewalNumber(3), at(8));
+        reports.record_committed(RenewalNumber(1));
         assert_eq!(reports.last_committed(), None);
-        reports.committed(RenewalNumber(2));
+        reports.record_committed(RenewalNumber(2));
         assert_eq!(reports.last_committed().and_then(|it| it.pause), None);
-        reports.committed(RenewalNumber(3));
+        reports.record_committed(RenewalNumber(3));
         assert_eq!(reports.last_committed().and_then(|it| it.pause), Some(Revision(9)));
         // An answer that was delayed on its way changes nothing.
-        reports.committed(RenewalNumber(2));
+        reports.record_committed(RenewalNumber(2));
         assert_eq!(reports.last_committed().and_then(|it| it.pause), Some(Revision(9)));
     }
 }

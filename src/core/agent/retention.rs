@@ -14,12 +14,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::time::{Micros, Reading};
+use crate::time::{ClockReading, Micros};
 
 /// The usual segment of WAL. A slot that keeps less frees no file.
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// The WAL of a busy primary during the checkpoint that removes the old files.
-const MOST_RESERVE_BYTES: u64 = 4 << 30;
+const MAX_RESERVE_BYTES: u64 = 4 << 30;
 /// Half of the spare room that the plan of a restore or an upgrade demands beside its copy.
 const COPY_RESERVE_BYTES: u64 = 128 << 20;
 /// A standby whose stream has just broken connects again within this time.
@@ -29,32 +29,32 @@ const REPORTED_FOR: Micros = Micros::from_ms(900_000);
 
 /// One file system, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Space {
+pub struct DiskSpace {
     /// Its size.
     pub total: u64,
     /// What the server may still write.
     pub free: u64,
 }
 
-impl Space {
+impl DiskSpace {
     /// Below this much free room, slots are given up.
-    fn reserve(self) -> u64 {
-        (self.total / 4).min(MOST_RESERVE_BYTES)
+    fn reserve_bytes(self) -> u64 {
+        (self.total / 4).min(MAX_RESERVE_BYTES)
     }
 
-    fn is_tight(self) -> bool {
-        self.free < 2 * self.reserve()
+    fn is_low(self) -> bool {
+        self.free < 2 * self.reserve_bytes()
     }
 
     /// Whether a restore or an upgrade must abort, so that its copy and its slots leave the disk.
-    pub fn ends_copies(self) -> bool {
+    pub fn must_abort_staged_copies(self) -> bool {
         self.free < (self.total / 8).min(COPY_RESERVE_BYTES)
     }
 }
 
 /// What a slot keeps WAL for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub enum SlotPurpose {
     /// An instance of the service.
     Standby,
     /// The other site of a pair.
@@ -67,47 +67,47 @@ pub enum Purpose {
 
 /// A slot that keeps WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Keeper {
+pub struct RetainingSlot {
     /// Its name.
     pub name: String,
     /// Its purpose.
-    pub purpose: Purpose,
+    pub purpose: SlotPurpose,
     /// A stream uses it now.
     pub is_active: bool,
     /// The distance from its position to the end of the WAL.
-    pub bytes: u64,
+    pub retained_bytes: u64,
 }
 
 /// The reasons for which a server keeps WAL.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Retention {
+pub struct WalRetention {
     /// The slots.
-    pub keepers: Vec<Keeper>,
+    pub slots: Vec<RetainingSlot>,
     /// The WAL that stays without any slot: for `wal_keep_size`, or for the archiver.
-    pub anyway_bytes: u64,
+    pub baseline_bytes: u64,
 }
 
 /// The slots that were given up last.
 #[derive(Clone, Debug)]
-struct GivenUp {
-    at: Reading,
+struct DroppedSlots {
+    at: ClockReading,
     names: Vec<String>,
     detail: String,
 }
 
 /// Judges the slots of one server, look after look.
 #[derive(Clone, Debug, Default)]
-pub struct Watch {
+pub struct RetentionMonitor {
     /// When the slot of each standby was last seen in use.
-    streamed: BTreeMap<String, Reading>,
+    last_active_at: BTreeMap<String, ClockReading>,
     warning: Option<String>,
-    given_up: Option<GivenUp>,
+    last_dropped: Option<DroppedSlots>,
 }
 
-impl Watch {
+impl RetentionMonitor {
     /// Whether the next look needs the slots. With enough room, the server is asked nothing.
-    pub fn needs_slots(&self, space: Space) -> bool {
-        space.is_tight() || self.given_up.is_some()
+    pub fn needs_slots(&self, space: DiskSpace) -> bool {
+        space.is_low() || self.last_dropped.is_some()
     }
 
     /// Whether a slot is filling the disk, so that the next look should come soon.
@@ -116,51 +116,63 @@ impl Watch {
     }
 
     /// The sentence of the condition `slot_fills_disk`, while it holds.
-    pub fn detail(&self) -> Option<String> {
-        self.warning.clone().or_else(|| self.given_up.as_ref().map(|it| it.detail.clone()))
+    pub fn condition_message(&self) -> Option<String> {
+        self.warning.clone().or_else(|| self.last_dropped.as_ref().map(|it| it.detail.clone()))
     }
 
     /// Returns the slots to give up. `space` is the disk of the WAL.
-    pub fn look(&mut self, space: Space, retention: &Retention, now: Reading) -> Vec<Keeper> {
-        let Retention { keepers, anyway_bytes } = retention;
-        self.streamed.retain(|_, at| now.since(*at) < RECONNECTS_WITHIN);
-        let streams = keepers.iter().filter(|it| it.purpose == Purpose::Standby && it.is_active);
-        self.streamed.extend(streams.map(|it| (it.name.clone(), now)));
-        self.given_up.take_if(|it| {
-            let is_back = |one: &Keeper| {
-                it.names.contains(&one.name) && one.bytes < anyway_bytes + SEGMENT_BYTES
+    pub fn check_slots(
+        &mut self,
+        space: DiskSpace,
+        retention: &WalRetention,
+        now: ClockReading,
+    ) -> Vec<RetainingSlot> {
+        let WalRetention { slots, baseline_bytes } = retention;
+        self.last_active_at.retain(|_, at| now.since(*at) < RECONNECTS_WITHIN);
+        let streams = slots.iter().filter(|it| it.purpose == SlotPurpose::Standby && it.is_active);
+        self.last_active_at.extend(streams.map(|it| (it.name.clone(), now)));
+        self.last_dropped.take_if(|it| {
+            let is_back = |one: &RetainingSlot| {
+                it.names.contains(&one.name) && one.retained_bytes < baseline_bytes + SEGMENT_BYTES
             };
-            now.since(it.at) >= REPORTED_FOR || keepers.iter().any(is_back)
+            now.since(it.at) >= REPORTED_FOR || slots.iter().any(is_back)
         });
 
-        let may_go = |it: &Keeper| {
-            it.purpose != Purpose::Other && !it.is_active && !self.streamed.contains_key(&it.name)
+        let may_drop = |it: &RetainingSlot| {
+            it.purpose != SlotPurpose::Other
+                && !it.is_active
+                && !self.last_active_at.contains_key(&it.name)
         };
-        let frees = |it: &Keeper, beyond: u64, least: u64| {
-            it.bytes.saturating_sub(beyond) >= least.max(SEGMENT_BYTES)
+        let frees = |it: &RetainingSlot, beyond: u64, least: u64| {
+            it.retained_bytes.saturating_sub(beyond) >= least.max(SEGMENT_BYTES)
         };
-        let most = keepers.iter().max_by_key(|it| (it.bytes, !may_go(it)));
-        let most = most.filter(|it| space.is_tight() && frees(it, *anyway_bytes, space.free / 4));
-        let warning = most.map(|it| warning(it, may_go(it), space));
+        let most = slots.iter().max_by_key(|it| (it.retained_bytes, !may_drop(it)));
+        let most = most.filter(|it| space.is_low() && frees(it, *baseline_bytes, space.free / 4));
+        let warning = most.map(|it| format_slot_warning(it, may_drop(it), space));
 
         // On a disk that is always rather full, a slot may still take half of what was free.
-        let stays = keepers.iter().filter(|it| !may_go(it)).map(|it| it.bytes);
-        let stays = stays.fold(*anyway_bytes, u64::max);
-        let goes = |it: &&Keeper| {
-            space.free < space.reserve() && may_go(it) && frees(it, stays, space.free)
+        let stays = slots.iter().filter(|it| !may_drop(it)).map(|it| it.retained_bytes);
+        let stays = stays.fold(*baseline_bytes, u64::max);
+        let goes = |it: &&RetainingSlot| {
+            space.free < space.reserve_bytes() && may_drop(it) && frees(it, stays, space.free)
         };
-        let going = keepers.iter().filter(goes).cloned().collect();
+        let going = slots.iter().filter(goes).cloned().collect();
         self.warning = warning;
         going
     }
 
     /// These slots are dropped. Returns the sentence that says so.
-    pub fn gave_up(&mut self, gone: &[Keeper], space: Space, now: Reading) -> Option<String> {
-        let most = gone.iter().max_by_key(|it| it.bytes)?;
+    pub fn record_dropped(
+        &mut self,
+        gone: &[RetainingSlot],
+        space: DiskSpace,
+        now: ClockReading,
+    ) -> Option<String> {
+        let most = gone.iter().max_by_key(|it| it.retained_bytes)?;
         let then = match most.purpose {
-            Purpose::Site => "the other site will have to load this site's data again",
-            Purpose::Upgrade => "the upgrade is aborted",
-            Purpose::Standby | Purpose::Other => {
+            SlotPurpose::Site => "the other site will have to load this site's data again",
+            SlotPurpose::Upgrade => "the upgrade is aborted",
+            SlotPurpose::Standby | SlotPurpose::Other => {
                 "its standby will catch up from the archive or be cloned again"
             }
         };
@@ -176,31 +188,31 @@ impl Watch {
         );
         let names = gone.iter().map(|it| it.name.clone()).collect();
         self.warning = None;
-        self.given_up = Some(GivenUp { at: now, names, detail: detail.clone() });
+        self.last_dropped = Some(DroppedSlots { at: now, names, detail: detail.clone() });
         Some(detail)
     }
 }
 
-fn warning(keeper: &Keeper, may_go: bool, space: Space) -> String {
-    let advice = match (keeper.purpose, may_go) {
-        (Purpose::Standby, true) => {
+fn format_slot_warning(slot: &RetainingSlot, may_drop: bool, space: DiskSpace) -> String {
+    let advice = match (slot.purpose, may_drop) {
+        (SlotPurpose::Standby, true) => {
             "start the slot's standby or enlarge the disk, or the agent will drop the slot"
         }
-        (Purpose::Site, true) => {
+        (SlotPurpose::Site, true) => {
             "repair replication to the other site or enlarge the disk, or the agent will drop the \
              slot"
         }
-        (Purpose::Upgrade, _) => "enlarge the disk, or the upgrade will be aborted",
-        (Purpose::Standby | Purpose::Site, false) => {
+        (SlotPurpose::Upgrade, _) => "enlarge the disk, or the upgrade will be aborted",
+        (SlotPurpose::Standby | SlotPurpose::Site, false) => {
             "replication through the slot is too slow; enlarge the disk, or lower \
              max_slot_wal_keep_size"
         }
-        (Purpose::Other, _) => {
+        (SlotPurpose::Other, _) => {
             "let the slot's client catch up, drop the slot on the primary, or lower \
              max_slot_wal_keep_size"
         }
     };
-    let (name, kept, free) = (&keeper.name, keeper.bytes >> 20, space.free >> 20);
+    let (name, kept, free) = (&slot.name, slot.retained_bytes >> 20, space.free >> 20);
     format!(
         "replication slot {name} keeps {kept} MiB of WAL, and {free} MiB are left on the disk: \
          {advice}"
@@ -210,26 +222,26 @@ fn warning(keeper: &Keeper, may_go: bool, space: Space) -> String {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::Purpose::{Other, Site, Standby, Upgrade};
+    use super::SlotPurpose::{Other, Site, Standby, Upgrade};
     use super::*;
 
-    fn at(seconds: u64) -> Reading {
-        Reading { boottime_us: seconds * 1_000_000, raw_us: seconds * 1_000_000 }
+    fn at(seconds: u64) -> ClockReading {
+        ClockReading { boottime_us: seconds * 1_000_000, raw_us: seconds * 1_000_000 }
     }
 
-    fn space(total_mib: u64, free_mib: u64) -> Space {
-        Space { total: total_mib << 20, free: free_mib << 20 }
+    fn space(total_mib: u64, free_mib: u64) -> DiskSpace {
+        DiskSpace { total: total_mib << 20, free: free_mib << 20 }
     }
 
     /// Slots with the names `s0`, `s1` and so on, beside 256 MiB that stay anyway.
-    fn kept(slots: &[(Purpose, bool, u64)]) -> Retention {
-        let one = |(at, &(purpose, is_active, mib)): (usize, &(Purpose, bool, u64))| Keeper {
-            name: format!("s{at}"),
-            purpose,
-            is_active,
-            bytes: mib << 20,
+    fn kept(slots: &[(SlotPurpose, bool, u64)]) -> WalRetention {
+        let one = |(at, &(purpose, is_active, mib)): (usize, &(SlotPurpose, bool, u64))| {
+            RetainingSlot { name: format!("s{at}"), purpose, is_active, retained_bytes: mib << 20 }
         };
-        Retention { keepers: slots.iter().enumerate().map(one).collect(), anyway_bytes: 256 << 20 }
+        WalRetention {
+            slots: slots.iter().enumerate().map(one).collect(),
+            baseline_bytes: 256 << 20,
+        }
     }
 
     #[test]
@@ -251,32 +263,36 @@ mod tests {
             (space(1 << 20, 5_000), vec![(Standby, false, 15_000)], "", true),
             (space(1 << 20, 4_000), vec![(Standby, false, 15_000)], "s0", true),
         ] {
-            let mut watch = Watch::default();
-            let found = watch.look(disk, &kept(&slots), at(0));
+            let mut watch = RetentionMonitor::default();
+            let found = watch.check_slots(disk, &kept(&slots), at(0));
             let found = found.into_iter().map(|it| it.name).collect::<Vec<_>>().join(" ");
-            assert_eq!((&*found, watch.detail().is_some()), (going, warns), "{disk:?} {slots:?}");
+            assert_eq!(
+                (&*found, watch.condition_message().is_some()),
+                (going, warns),
+                "{disk:?} {slots:?}"
+            );
         }
     }
 
     #[test]
     fn a_standby_that_connects_again_keeps_its_slot() {
-        let (mut watch, disk) = (Watch::default(), space(700, 100));
-        assert!(watch.look(disk, &kept(&[(Standby, true, 500)]), at(0)).is_empty());
-        assert!(watch.look(disk, &kept(&[(Standby, false, 500)]), at(4)).is_empty());
-        assert_eq!(watch.look(disk, &kept(&[(Standby, false, 500)]), at(5)).len(), 1);
+        let (mut watch, disk) = (RetentionMonitor::default(), space(700, 100));
+        assert!(watch.check_slots(disk, &kept(&[(Standby, true, 500)]), at(0)).is_empty());
+        assert!(watch.check_slots(disk, &kept(&[(Standby, false, 500)]), at(4)).is_empty());
+        assert_eq!(watch.check_slots(disk, &kept(&[(Standby, false, 500)]), at(5)).len(), 1);
     }
 
     #[test]
     fn a_slot_that_was_given_up_is_reported_until_its_user_is_back_or_for_a_while() {
         for (slots, seconds) in [(vec![(Standby, true, 0)], 2), (Vec::new(), 900)] {
-            let (mut watch, roomy) = (Watch::default(), space(700, 600));
-            let gone = watch.look(space(700, 100), &kept(&[(Standby, false, 500)]), at(0));
-            watch.gave_up(&gone, space(700, 100), at(0));
-            watch.look(roomy, &kept(&[]), at(1));
-            assert!(watch.detail().unwrap().contains("slot s0 because only 100 MiB"));
+            let (mut watch, roomy) = (RetentionMonitor::default(), space(700, 600));
+            let gone = watch.check_slots(space(700, 100), &kept(&[(Standby, false, 500)]), at(0));
+            watch.record_dropped(&gone, space(700, 100), at(0));
+            watch.check_slots(roomy, &kept(&[]), at(1));
+            assert!(watch.condition_message().unwrap().contains("slot s0 because only 100 MiB"));
             assert!(watch.needs_slots(roomy));
-            watch.look(roomy, &kept(&slots), at(seconds));
-            assert_eq!((watch.detail(), watch.needs_slots(roomy)), (None, false));
+            watch.check_slots(roomy, &kept(&slots), at(seconds));
+            assert_eq!((watch.condition_message(), watch.needs_slots(roomy)), (None, false));
         }
     }
 }

@@ -6,67 +6,68 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Terms;
+use super::PrimaryTerms;
 use crate::id::{Epoch, RenewalNumber, Revision};
-use crate::lease::Rules;
+use crate::lease::ClockMargins;
 use crate::mutant::{Mutant, leaves_out};
-use crate::spec::Mode;
-use crate::time::{Micros, Reading};
+use crate::spec::ReplicationMode;
+use crate::time::{ClockReading, Micros};
 
 /// How long before the end of its right an instance begins to shut its clients out: its fencer ends
 /// everything at that end.
-pub const CLOSE_LEAD: Micros = Micros::from_ms(400);
+pub const CLIENT_LOCKOUT_LEAD: Micros = Micros::from_ms(400);
 
 /// A deadline for the fencer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Arm {
+pub struct FencerDeadline {
     /// Epoch of the lease.
     pub epoch: Epoch,
     /// The renewal that was acknowledged, or the agent's number of the certificate; never falls
     /// inside an epoch.
     pub number: RenewalNumber,
     /// Absolute, on both clocks of this machine; whichever is reached first counts.
-    pub until: Reading,
+    pub until: ClockReading,
 }
 
 /// The rights of an instance that leads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Right {
+pub struct WritePermission {
     /// Until when the confirmed lease lasts, as the holder's clock says.
-    pub lease: Option<Reading>,
+    pub lease: Option<ClockReading>,
     /// The newest certificate: when its first byte was sent, and the set it returned under.
-    pub certificate: Option<(Reading, Revision)>,
+    pub quorum_confirmation: Option<(ClockReading, Revision)>,
     /// In lease mode: the end of the newest certificate of the witnesses (K7).
-    pub witnessed: Option<Reading>,
+    pub witnessed_until: Option<ClockReading>,
 }
 
 /// Whether a primary that is shut to clients may run without a deadline (K): only where a session
 /// that slipped through while it was shut is never answered, because its commits wait for standbys.
 /// In lease mode, or after a set that waits for no standby, such a session would be acknowledged after
 /// the next epoch began (S1): there the fencer's deadline stands.
-pub fn may_stay_shut(terms: &Terms, may_hold: bool) -> bool {
-    terms.holds && terms.mode == Mode::Quorum && may_hold || leaves_out(Mutant::ShutKeepsDeadline)
+pub fn may_run_locked_out(terms: &PrimaryTerms, may_hold: bool) -> bool {
+    terms.holds && terms.mode == ReplicationMode::Quorum && may_hold
+        || leaves_out(Mutant::ShutKeepsDeadline)
 }
 
 /// For how long an agent may name its instance the primary, judged anew at each question (S8):
 /// what was true when its loop last turned may be over while that waits for a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Naming {
+pub enum PrimaryValidity {
     /// It serves nothing.
     #[default]
     Never,
     /// Until its right ends.
-    Until(Reading),
+    Until(ClockReading),
     /// A pause of its service lets it serve without a right.
     Paused,
 }
 
-impl Naming {
+impl PrimaryValidity {
     /// What one that leads may do at `now`, whose right lasts until `until`; `is_free`: its fencer goes by
     /// a pause (E5). Too late to shut clients out in time is too late to serve.
-    pub fn decide(until: Option<Reading>, is_free: bool, now: Reading) -> Self {
+    pub fn decide(until: Option<ClockReading>, is_free: bool, now: ClockReading) -> Self {
         match until {
-            Some(until) if now.plus(CLOSE_LEAD).is_before(until) => Self::Until(until),
+            Some(until) if now.plus(CLIENT_LOCKOUT_LEAD).is_before(until) => Self::Until(until),
             _ if is_free => Self::Paused,
             _ => Self::Never,
         }
@@ -78,7 +79,7 @@ impl Naming {
     }
 
     /// Whether it may be named now.
-    pub fn holds(self, now: Reading) -> bool {
+    pub fn is_valid_at(self, now: ClockReading) -> bool {
         match self {
             Self::Never => false,
             Self::Until(until) => now.is_before(until) || leaves_out(Mutant::NamingEnds),
@@ -87,39 +88,40 @@ impl Naming {
     }
 }
 
-impl Right {
+impl WritePermission {
     /// A synchronous commit, begun at `sent`, returned under the set. Older ones change nothing, and
     /// none does once the agent knows of a fence or a refusal (K).
-    pub fn certified(&mut self, sent: Reading, set: Revision, latched: bool) {
+    pub fn record_quorum_confirmation(&mut self, sent: ClockReading, set: Revision, latched: bool) {
         if latched {
             return;
         }
         let rises = self
-            .certificate
+            .quorum_confirmation
             .is_none_or(|(at, _)| sent.boottime_us >= at.boottime_us && sent.raw_us >= at.raw_us);
         if rises {
-            self.certificate = Some((sent, set));
+            self.quorum_confirmation = Some((sent, set));
         }
     }
 
     /// Until when writes may be served; `None`: not at all. `unprotected`: commits may wait for
     /// no standby, so that a certificate proves nothing.
-    pub fn until(
+    pub fn valid_until(
         &self,
-        terms: &Terms,
+        terms: &PrimaryTerms,
         set: Option<Revision>,
         unprotected: bool,
         fence_budget_ms: u64,
-        now: Reading,
-    ) -> Option<Reading> {
-        let holds = terms.certifies() && !unprotected;
-        let certificate =
-            self.certificate.filter(|(_, of)| holds && Some(*of) == set).map(|(sent, _)| {
-                let lasts = Rules::LAW.short(terms.ttl_ms);
+        now: ClockReading,
+    ) -> Option<ClockReading> {
+        let holds = terms.allows_quorum_confirmation() && !unprotected;
+        let certificate = self.quorum_confirmation.filter(|(_, of)| holds && Some(*of) == set).map(
+            |(sent, _)| {
+                let lasts = ClockMargins::PRODUCTION.shortened_ttl(terms.ttl_ms);
                 sent.plus(lasts.saturating_sub(Micros::from_ms(fence_budget_ms)))
-            });
-        let ends = [self.lease, certificate, self.witnessed].into_iter().flatten();
-        ends.filter(|until| now.is_before(*until)).reduce(Reading::later)
+            },
+        );
+        let ends = [self.lease, certificate, self.witnessed_until].into_iter().flatten();
+        ends.filter(|until| now.is_before(*until)).reduce(ClockReading::later)
     }
 }
 
@@ -129,18 +131,29 @@ mod tests {
 
     #[test]
     fn what_is_decided_in_time_to_shut_clients_out_is_named_until_the_right_ends_and_no_longer() {
-        let until = Reading::at_us(1_000_000);
-        let decide = |at, is_free| Naming::decide(Some(until), is_free, Reading::at_us(at));
-        assert_eq!(decide(599_999, false), Naming::Until(until));
-        assert_eq!(decide(600_000, false), Naming::Never, "too late to shut clients out in time");
-        assert_eq!(decide(600_000, true), Naming::Paused);
-        assert_eq!(Naming::decide(None, false, Reading::at_us(1)), Naming::Never);
+        let until = ClockReading::at_us(1_000_000);
+        let decide =
+            |at, is_free| PrimaryValidity::decide(Some(until), is_free, ClockReading::at_us(at));
+        assert_eq!(decide(599_999, false), PrimaryValidity::Until(until));
+        assert_eq!(
+            decide(600_000, false),
+            PrimaryValidity::Never,
+            "too late to shut clients out in time"
+        );
+        assert_eq!(decide(600_000, true), PrimaryValidity::Paused);
+        assert_eq!(
+            PrimaryValidity::decide(None, false, ClockReading::at_us(1)),
+            PrimaryValidity::Never
+        );
         let named = decide(0, false);
-        assert!(named.holds(Reading::at_us(999_999)));
+        assert!(named.is_valid_at(ClockReading::at_us(999_999)));
         // One clock that has reached the end is enough.
         for (boottime_us, raw_us) in [(1_000_000, 5), (5, 1_000_000)] {
-            assert!(!named.holds(Reading { boottime_us, raw_us }));
+            assert!(!named.is_valid_at(ClockReading { boottime_us, raw_us }));
         }
-        assert!(Naming::Paused.holds(until) && !Naming::Never.holds(Reading::at_us(0)));
+        assert!(
+            PrimaryValidity::Paused.is_valid_at(until)
+                && !PrimaryValidity::Never.is_valid_at(ClockReading::at_us(0))
+        );
     }
 }

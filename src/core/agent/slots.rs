@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 
 /// One slot, as the server shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Slot {
+pub struct SlotStatus {
     /// Its name.
     pub name: String,
     /// It keeps WAL for a stream, and not changes for a logical subscriber.
@@ -28,23 +28,23 @@ pub struct Slot {
     /// A stream uses it now.
     pub is_active: bool,
     /// It was invalidated: the WAL it stands for is gone, or it was idle for too long.
-    pub is_lost: bool,
+    pub is_invalidated: bool,
     /// It keeps WAL.
-    pub holds_wal: bool,
+    pub retains_wal: bool,
 }
 
 /// What is to be done, in this order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Changes {
+pub struct SlotChanges {
     /// These go.
-    pub drop: Vec<String>,
+    pub to_drop: Vec<String>,
     /// These are made, some of them anew.
-    pub make: Vec<String>,
+    pub to_create: Vec<String>,
     /// These are needed, and what has the name is no slot for a standby.
-    pub taken: Vec<String>,
+    pub name_conflicts: Vec<String>,
 }
 
-impl Changes {
+impl SlotChanges {
     /// Whether all is as it is to be.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
@@ -53,33 +53,34 @@ impl Changes {
 
 /// Compares the slots of an instance with those that it is to have: one of each name in `wanted`. `made`:
 /// those that Regent made here.
-pub fn changes(
-    wanted: &BTreeSet<String>,
+pub fn plan_slot_changes(
+    desired: &BTreeSet<String>,
     made: &BTreeSet<String>,
     in_recovery: bool,
-    slots: &[Slot],
-) -> Changes {
-    let mut changes = Changes::default();
-    for name in wanted {
+    slots: &[SlotStatus],
+) -> SlotChanges {
+    let mut changes = SlotChanges::default();
+    for name in desired {
         match slots.iter().find(|slot| slot.name == *name) {
-            None => changes.make.push(name.clone()),
-            Some(slot) if !slot.is_physical => changes.taken.push(name.clone()),
+            None => changes.to_create.push(name.clone()),
+            Some(slot) if !slot.is_physical => changes.name_conflicts.push(name.clone()),
             Some(slot) if slot.is_active => {}
             // A lost one is of no use, whatever made it.
             Some(slot)
-                if slot.is_lost || (in_recovery && slot.holds_wal && made.contains(name)) =>
+                if slot.is_invalidated
+                    || (in_recovery && slot.retains_wal && made.contains(name)) =>
             {
-                changes.drop.push(name.clone());
-                changes.make.push(name.clone());
+                changes.to_drop.push(name.clone());
+                changes.to_create.push(name.clone());
             }
             Some(_) => {}
         }
     }
-    let gone = |slot: &&Slot| {
+    let gone = |slot: &&SlotStatus| {
         let is_ours = slot.is_physical && made.contains(&slot.name);
-        is_ours && !slot.is_active && !wanted.contains(&slot.name)
+        is_ours && !slot.is_active && !desired.contains(&slot.name)
     };
-    changes.drop.extend(slots.iter().filter(gone).map(|slot| slot.name.clone()));
+    changes.to_drop.extend(slots.iter().filter(gone).map(|slot| slot.name.clone()));
     changes
 }
 
@@ -92,13 +93,13 @@ mod tests {
     }
 
     /// Letters: `l` logical, `a` active, `x` lost, `w` holds WAL.
-    fn slot(name: &str, what: &str) -> Slot {
-        Slot {
+    fn slot(name: &str, what: &str) -> SlotStatus {
+        SlotStatus {
             name: name.to_owned(),
             is_physical: !what.contains('l'),
             is_active: what.contains('a'),
-            is_lost: what.contains('x'),
-            holds_wal: what.contains('w'),
+            is_invalidated: what.contains('x'),
+            retains_wal: what.contains('w'),
         }
     }
 
@@ -115,15 +116,22 @@ mod tests {
         ] {
             for (in_recovery, expected) in [(false, on_primary), (true, on_standby)] {
                 let slots = [slot("s", what)];
-                let done = changes(&set(&["s"]), &set(&["s"]), in_recovery, &slots);
-                let all = [("drop", &done.drop), ("make", &done.make), ("taken", &done.taken)];
+                let done = plan_slot_changes(&set(&["s"]), &set(&["s"]), in_recovery, &slots);
+                let all = [
+                    ("drop", &done.to_drop),
+                    ("make", &done.to_create),
+                    ("taken", &done.name_conflicts),
+                ];
                 let found =
                     all.iter().filter(|(_, names)| !names.is_empty()).map(|(word, _)| *word);
                 assert_eq!(found.collect::<Vec<_>>(), expected, "{what:?} {in_recovery}");
                 // Done once, nothing is left to do.
-                if done.taken.is_empty() {
-                    let after = [slot("s", if done.make.is_empty() { what } else { "" })];
-                    assert!(changes(&set(&["s"]), &set(&["s"]), in_recovery, &after).is_empty());
+                if done.name_conflicts.is_empty() {
+                    let after = [slot("s", if done.to_create.is_empty() { what } else { "" })];
+                    assert!(
+                        plan_slot_changes(&set(&["s"]), &set(&["s"]), in_recovery, &after)
+                            .is_empty()
+                    );
                 }
             }
         }
@@ -139,11 +147,14 @@ mod tests {
         ];
         let made = set(&["gone", "gone_and_used", "regent_cdc"]);
         for in_recovery in [false, true] {
-            let done = changes(&set(&["new"]), &made, in_recovery, &slots);
-            assert_eq!((done.drop, done.make), (vec!["gone".to_owned()], vec!["new".to_owned()]));
+            let done = plan_slot_changes(&set(&["new"]), &made, in_recovery, &slots);
+            assert_eq!(
+                (done.to_drop, done.to_create),
+                (vec!["gone".to_owned()], vec!["new".to_owned()])
+            );
         }
         // A slot of people that has such a name keeps its WAL, wherever it is.
-        let done = changes(&set(&["regent_backup"]), &set(&[]), true, &slots[2..3]);
+        let done = plan_slot_changes(&set(&["regent_backup"]), &set(&[]), true, &slots[2..3]);
         assert!(done.is_empty());
     }
 }

@@ -1,16 +1,18 @@
 //! The next step of an instance (protocol.md D, E): one function, one `match` per order.
 
-use super::notebook::{Notebook, Pledge};
-use super::world::{Aim, Data, Halt, Lag, OnDisk, World};
+use super::agent_state::{AgentState, FencePromise};
+use super::snapshot::{
+    DataDirState, ExternalFollowAction, HaltLevel, InstanceSnapshot, RpoLag, StartupRole,
+};
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::lineage::HistoryName;
-use crate::role::observe::Run;
-use crate::role::{Order, Position, Proof, SyncSet};
+use crate::role::observe::ServerRunState;
+use crate::role::{DesiredRole, FenceAckKind, Position, SyncSet};
 
 /// What to do next. Each is idempotent, and ends with a look at the world.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum AgentStep {
     /// Nothing: wait for news.
     Rest,
     /// Nothing, because of this.
@@ -27,7 +29,7 @@ pub enum Step {
     /// Find out where the WAL of a database that is down ends.
     FindEnd,
     /// Write the promise down, then send it.
-    Pledge(Pledge),
+    Pledge(FencePromise),
     /// Send what is pledged: the log does not have it.
     SendReceipt,
     /// Erase the upstream on disk and end the walreceiver.
@@ -93,33 +95,41 @@ pub enum Step {
 }
 
 /// What comes next in this world.
-pub fn next(notebook: &Notebook, world: &World) -> Step {
-    if !world.accepted && !world.is_running() {
+pub fn next_step(agent_state: &AgentState, instance: &InstanceSnapshot) -> AgentStep {
+    if !instance.is_start_accepted && !instance.is_running() {
         // B: nothing of an instance starts before its counter was judged in this boot.
-        return Step::Rest;
+        return AgentStep::Rest;
     }
-    if matches!(world.run, Run::Rebuilding) {
-        return Step::Rest;
+    if matches!(instance.run, ServerRunState::Rebuilding) {
+        return AgentStep::Rest;
     }
-    if let Some(step) = halt(world) {
+    if let Some(step) = step_for_halt(instance) {
         return step;
     }
-    let Some(directive) = &notebook.directive else { return Step::Rest };
+    let Some(directive) = &agent_state.directive else { return AgentStep::Rest };
     match &directive.order {
-        Order::Wait if world.aim != Aim::None => copy(world),
+        DesiredRole::Wait if instance.external_action != ExternalFollowAction::None => {
+            step_for_external_standby(instance)
+        }
         // The first grant compares all copies: one that is down says how far it reaches, too.
-        Order::Wait => match (&world.data, world.run) {
-            (Data::Present(_), Run::Down) if world.position.is_none() => Step::FindEnd,
-            _ => Step::Rest,
+        DesiredRole::Wait => match (&instance.data, instance.run) {
+            (DataDirState::Present(_), ServerRunState::Down) if instance.position.is_none() => {
+                AgentStep::FindEnd
+            }
+            _ => AgentStep::Rest,
         },
-        Order::Lead { set } => lead(notebook, world, directive.epoch, set),
-        Order::Follow { upstream } => follow(world, directive.epoch, upstream),
-        Order::Detach { fence } => detach(notebook, world, *fence),
-        Order::Fetch { fence, from, upto } => fetch(notebook, world, *fence, from, upto),
-        Order::Stop { fence } => stop(notebook, world, *fence, false),
-        Order::Resign { fence } => stop(notebook, world, *fence, true),
-        Order::Quarantined if world.is_running() => Step::Kill,
-        Order::Quarantined => Step::Stuck(
+        DesiredRole::Lead { set } => {
+            step_to_become_primary(agent_state, instance, directive.epoch, set)
+        }
+        DesiredRole::Follow { upstream } => step_for_standby(instance, directive.epoch, upstream),
+        DesiredRole::Detach { fence } => step_to_detach(agent_state, instance, *fence),
+        DesiredRole::Fetch { fence, from, upto } => {
+            step_to_fetch_wal(agent_state, instance, *fence, from, upto)
+        }
+        DesiredRole::Stop { fence } => step_to_stop_primary(agent_state, instance, *fence, false),
+        DesiredRole::Resign { fence } => step_to_stop_primary(agent_state, instance, *fence, true),
+        DesiredRole::Quarantined if instance.is_running() => AgentStep::Kill,
+        DesiredRole::Quarantined => AgentStep::Stuck(
             "quarantined: Regent no longer trusts the data of this \
             instance; see docs/runbooks.md before you clone it again",
         ),
@@ -127,207 +137,283 @@ pub fn next(notebook: &Notebook, world: &World) -> Step {
 }
 
 /// R2. A primary stays one on disk, so that it starts again as after a restart if the cutover is given up.
-pub(super) fn halt(world: &World) -> Option<Step> {
-    Some(match (world.halt, world.run) {
-        (Halt::No, _) => return None,
-        (_, Run::Down | Run::Stopping) => Step::Rest,
-        (Halt::Unknown, _) => return None,
-        (Halt::Clients, Run::Primary) if world.open || !world.shut => Step::Close,
-        (Halt::Clients, _) => Step::Rest,
-        (Halt::Server, Run::Primary) if world.answers => Step::RestartPrimary,
-        (Halt::Server, _) => Step::Kill,
+pub(super) fn step_for_halt(instance: &InstanceSnapshot) -> Option<AgentStep> {
+    Some(match (instance.halt, instance.run) {
+        (HaltLevel::No, _) => return None,
+        (_, ServerRunState::Down | ServerRunState::Stopping) => AgentStep::Rest,
+        (HaltLevel::Unknown, _) => return None,
+        (HaltLevel::Clients, ServerRunState::Primary)
+            if instance.accepts_clients || !instance.has_locked_out_clients =>
+        {
+            AgentStep::Close
+        }
+        (HaltLevel::Clients, _) => AgentStep::Rest,
+        (HaltLevel::Server, ServerRunState::Primary) if instance.is_responsive => {
+            AgentStep::RestartPrimary
+        }
+        (HaltLevel::Server, _) => AgentStep::Kill,
     })
 }
 
 /// D, candidate; E4.
-fn lead(notebook: &Notebook, world: &World, epoch: Epoch, set: &SyncSet) -> Step {
-    let leads = notebook.led == epoch;
-    match (&world.data, world.run) {
-        (Data::Empty, _) => Step::Stuck("cannot become primary: there is no database"),
-        (Data::Broken, _) => Step::Stuck("cannot become primary: the database is broken"),
-        (_, Run::Starting | Run::Stopping | Run::Rebuilding) => Step::Rest,
-        (_, Run::Primary) if !leads => match world.holds_lease {
-            true => Step::NoteLead(epoch),
-            false => Step::Kill,
+fn step_to_become_primary(
+    agent_state: &AgentState,
+    instance: &InstanceSnapshot,
+    epoch: Epoch,
+    set: &SyncSet,
+) -> AgentStep {
+    let leads = agent_state.led == epoch;
+    match (&instance.data, instance.run) {
+        (DataDirState::Empty, _) => AgentStep::Stuck("cannot become primary: there is no database"),
+        (DataDirState::Broken, _) => {
+            AgentStep::Stuck("cannot become primary: the database is broken")
+        }
+        (_, ServerRunState::Starting | ServerRunState::Stopping | ServerRunState::Rebuilding) => {
+            AgentStep::Rest
+        }
+        (_, ServerRunState::Primary) if !leads => match instance.holds_lease {
+            true => AgentStep::NoteLead(epoch),
+            false => AgentStep::Kill,
         },
-        (_, Run::Primary) => serve(world, epoch, set),
-        (_, Run::Standby) if !world.answers => Step::Rest,
+        (_, ServerRunState::Primary) => step_for_running_primary(instance, epoch, set),
+        (_, ServerRunState::Standby) if !instance.is_responsive => AgentStep::Rest,
         // The grant may come during a fetch.
-        (Data::Present(OnDisk::Standby(Some(_))), Run::Standby) => Step::Detach,
+        (DataDirState::Present(StartupRole::Standby(Some(_))), ServerRunState::Standby) => {
+            AgentStep::Detach
+        }
         // A session that reads would write once recovery is over, before the epoch does. Neither this
         // nor the names need the lease: they go on while its confirmation is on its way.
-        (_, Run::Standby) if !world.shut => Step::ShutReaders,
-        (_, Run::Standby)
-            if lacks_names(world, set) && !leaves_out(Mutant::NamesBeforePromotion) =>
+        (_, ServerRunState::Standby) if !instance.has_locked_out_clients => AgentStep::ShutReaders,
+        (_, ServerRunState::Standby)
+            if needs_sync_names(instance, set) && !leaves_out(Mutant::NamesBeforePromotion) =>
         {
-            Step::SetNames(set.clone())
+            AgentStep::SetNames(set.clone())
         }
         // C8: nothing before the renewal of this very grant was acknowledged.
-        _ if !world.holds_lease => Step::Stuck("the coordinators have not confirmed the lease yet"),
-        _ if !leads => Step::NoteLead(epoch),
-        (Data::Present(OnDisk::Primary), Run::Down) if lacks_names(world, set) => {
-            Step::SetNames(set.clone())
+        _ if !instance.holds_lease => {
+            AgentStep::Stuck("the coordinators have not confirmed the lease yet")
         }
-        (Data::Present(OnDisk::Primary), Run::Down) => Step::StartPrimary,
-        (Data::Present(OnDisk::Standby(_)), Run::Down) => Step::StartStandby(None),
-        (_, Run::Standby) if world.timeline == 0 => Step::Stuck(
+        _ if !leads => AgentStep::NoteLead(epoch),
+        (DataDirState::Present(StartupRole::Primary), ServerRunState::Down)
+            if needs_sync_names(instance, set) =>
+        {
+            AgentStep::SetNames(set.clone())
+        }
+        (DataDirState::Present(StartupRole::Primary), ServerRunState::Down) => {
+            AgentStep::StartPrimary
+        }
+        (DataDirState::Present(StartupRole::Standby(_)), ServerRunState::Down) => {
+            AgentStep::StartStandby(None)
+        }
+        (_, ServerRunState::Standby) if instance.timeline == 0 => AgentStep::Stuck(
             "cannot promote yet: the coordinators have not assigned the new timeline \
                 ID",
         ),
-        (_, Run::Standby) => Step::Promote(world.timeline),
+        (_, ServerRunState::Standby) => AgentStep::Promote(instance.timeline),
     }
 }
 
 /// The names of the set are not in place yet: before anything is acknowledged under them they are.
-fn lacks_names(world: &World, set: &SyncSet) -> bool {
-    world.names != Some(set.revision)
+fn needs_sync_names(instance: &InstanceSnapshot, set: &SyncSet) -> bool {
+    instance.configured_sync_set != Some(set.revision)
 }
 
 /// A primary under its epoch.
-fn serve(world: &World, epoch: Epoch, set: &SyncSet) -> Step {
-    if world.open && (!world.may_serve || world.strange) {
-        return Step::Close;
+fn step_for_running_primary(instance: &InstanceSnapshot, epoch: Epoch, set: &SyncSet) -> AgentStep {
+    if instance.accepts_clients && (!instance.may_serve || instance.is_sync_config_tampered) {
+        return AgentStep::Close;
     }
-    if !world.may_serve && world.shut_long {
-        return Step::Withdraw;
+    if !instance.may_serve && instance.has_long_lockout {
+        return AgentStep::Withdraw;
     }
     // Opening needs no session of the agent's, which the server may refuse. Without this epoch in the
     // WAL, new clients could be acknowledged under the names of an earlier set.
-    if world.open && world.ajar && world.written >= epoch {
-        return Step::Open;
+    if instance.accepts_clients && instance.needs_access_rewrite && instance.written_epoch >= epoch
+    {
+        return AgentStep::Open;
     }
-    if !world.answers {
+    if !instance.is_responsive {
         // The restart may be the cure.
-        return if world.restarts && world.holds_lease { Step::RestartPrimary } else { Step::Rest };
+        return if instance.is_restart_requested && instance.holds_lease {
+            AgentStep::RestartPrimary
+        } else {
+            AgentStep::Rest
+        };
     }
-    let is_exposed = world.was_open && world.written >= epoch;
-    let must_block = world.lag == Lag::Over || world.lag == Lag::Near && world.names.is_none();
-    if is_exposed && !world.blocked && must_block {
-        return Step::Block;
+    let is_exposed = instance.has_admitted_clients && instance.written_epoch >= epoch;
+    let must_block = instance.rpo_lag == RpoLag::Over
+        || instance.rpo_lag == RpoLag::Near && instance.configured_sync_set.is_none();
+    if is_exposed && !instance.are_commits_blocked && must_block {
+        return AgentStep::Block;
     }
     // A standby that finds no slot does not stream, and then nothing is acknowledged.
-    if !world.has_slots {
-        return Step::EnsureSlots;
+    if !instance.has_slots {
+        return AgentStep::EnsureSlots;
     }
-    if let Some(step) = confirm(world, epoch, set, is_exposed) {
+    if let Some(step) = step_to_confirm_sync_set(instance, epoch, set, is_exposed) {
         return step;
     }
     // P3: the disk may say that this site owns what the other one owns by now.
-    if !world.open && world.gated.is_some_and(|gated| gated < epoch) {
-        return Step::SetGates(epoch);
+    if !instance.accepts_clients && instance.write_gates_epoch.is_some_and(|gated| gated < epoch) {
+        return AgentStep::SetGates(epoch);
     }
     // The epoch is written and a commit has returned under the set: clients need not wait for the log
     // to hear of it.
-    if !world.open && world.may_serve && !world.strange {
-        return if world.lag == Lag::Within || world.blocked { Step::Open } else { Step::Block };
+    if !instance.accepts_clients && instance.may_serve && !instance.is_sync_config_tampered {
+        return if instance.rpo_lag == RpoLag::Within || instance.are_commits_blocked {
+            AgentStep::Open
+        } else {
+            AgentStep::Block
+        };
     }
-    if world.open && world.lowered {
-        return Step::ShutOut;
+    if instance.accepts_clients && instance.must_enforce_sync_commit {
+        return AgentStep::ShutOut;
     }
-    if world.promoted < epoch || world.unrouted {
-        return Step::ReportPromoted(epoch);
+    if instance.promoted_epoch < epoch || instance.are_routes_closed {
+        return AgentStep::ReportPromoted(epoch);
     }
-    let is_in_force = world.in_force == Some(set.revision);
-    if is_in_force && world.covered != Some(set.revision) && !set.is_degraded() {
-        return Step::ReportCovered(set.revision);
+    let is_in_force = instance.effective_sync_set == Some(set.revision);
+    if is_in_force && instance.covered_sync_set != Some(set.revision) && !set.is_degraded() {
+        return AgentStep::ReportCovered(set.revision);
     }
-    if world.restarts && world.holds_lease { Step::RestartPrimary } else { Step::Rest }
+    if instance.is_restart_requested && instance.holds_lease {
+        AgentStep::RestartPrimary
+    } else {
+        AgentStep::Rest
+    }
 }
 
 /// The next step until the epoch is written, and a commit has returned under the set. New names end a block.
-fn confirm(world: &World, epoch: Epoch, set: &SyncSet, is_exposed: bool) -> Option<Step> {
-    if world.blocked && world.lag != Lag::Within && !leaves_out(Mutant::BlockLasts) {
-        (world.written < epoch)
-            .then_some(Step::Stuck("commits are waiting for a standby in another region"))
-    } else if lacks_names(world, set) && is_exposed && world.halt == Halt::Unknown {
+fn step_to_confirm_sync_set(
+    instance: &InstanceSnapshot,
+    epoch: Epoch,
+    set: &SyncSet,
+    is_exposed: bool,
+) -> Option<AgentStep> {
+    if instance.are_commits_blocked
+        && instance.rpo_lag != RpoLag::Within
+        && !leaves_out(Mutant::BlockLasts)
+    {
+        (instance.written_epoch < epoch)
+            .then_some(AgentStep::Stuck("commits are waiting for a standby in another region"))
+    } else if needs_sync_names(instance, set) && is_exposed && instance.halt == HaltLevel::Unknown {
         // An earlier start of the agent may have left a block, and no node has named the policy yet.
-        Some(Step::Rest)
-    } else if lacks_names(world, set) {
-        Some(Step::SetNames(set.clone()))
-    } else if world.written < epoch {
-        Some(Step::WriteEpoch(epoch))
+        Some(AgentStep::Rest)
+    } else if needs_sync_names(instance, set) {
+        Some(AgentStep::SetNames(set.clone()))
+    } else if instance.written_epoch < epoch {
+        Some(AgentStep::WriteEpoch(epoch))
     } else {
-        (world.in_force != Some(set.revision)).then_some(Step::ConfirmSet(set.revision))
+        (instance.effective_sync_set != Some(set.revision))
+            .then_some(AgentStep::ConfirmSet(set.revision))
     }
 }
 
-fn follow(world: &World, epoch: Epoch, upstream: &InstanceName) -> Step {
-    if *upstream == world.me {
-        return Step::Stuck("cannot replicate: the upstream is this instance itself");
+fn step_for_standby(
+    instance: &InstanceSnapshot,
+    epoch: Epoch,
+    upstream: &InstanceName,
+) -> AgentStep {
+    if *upstream == instance.me {
+        return AgentStep::Stuck("cannot replicate: the upstream is this instance itself");
     }
-    match (&world.data, world.run) {
-        (_, Run::Primary) => Step::Kill,
+    match (&instance.data, instance.run) {
+        (_, ServerRunState::Primary) => AgentStep::Kill,
         // A standby that starts without an upstream may wait for WAL that only an upstream has.
-        (Data::Present(OnDisk::Standby(None)), Run::Starting) => Step::Kill,
-        (_, Run::Starting) if world.renews => Step::Kill,
-        (_, Run::Starting | Run::Stopping | Run::Rebuilding) => Step::Rest,
-        (Data::Present(_), Run::Down) if world.renews => Step::Clone(upstream.clone()),
-        (_, Run::Standby) if world.renews && !world.answers => Step::Kill,
-        (_, Run::Standby) if world.renews => Step::Restart(upstream.clone()),
-        (Data::Empty | Data::Broken, Run::Standby) => Step::Kill,
-        (Data::Empty | Data::Broken, Run::Down) => Step::Clone(upstream.clone()),
-        (Data::Present(OnDisk::Primary), Run::Down) => Step::CloseOnDisk,
-        (Data::Present(_), Run::Down) => match world.diverged {
-            None => Step::Compare(upstream.clone()),
-            Some(true) => Step::Rewind(upstream.clone()),
-            Some(false) => Step::StartStandby(Some(upstream.clone())),
+        (DataDirState::Present(StartupRole::Standby(None)), ServerRunState::Starting) => {
+            AgentStep::Kill
+        }
+        (_, ServerRunState::Starting) if instance.is_reinit_requested => AgentStep::Kill,
+        (_, ServerRunState::Starting | ServerRunState::Stopping | ServerRunState::Rebuilding) => {
+            AgentStep::Rest
+        }
+        (DataDirState::Present(_), ServerRunState::Down) if instance.is_reinit_requested => {
+            AgentStep::Clone(upstream.clone())
+        }
+        (_, ServerRunState::Standby) if instance.is_reinit_requested && !instance.is_responsive => {
+            AgentStep::Kill
+        }
+        (_, ServerRunState::Standby) if instance.is_reinit_requested => {
+            AgentStep::Restart(upstream.clone())
+        }
+        (DataDirState::Empty | DataDirState::Broken, ServerRunState::Standby) => AgentStep::Kill,
+        (DataDirState::Empty | DataDirState::Broken, ServerRunState::Down) => {
+            AgentStep::Clone(upstream.clone())
+        }
+        (DataDirState::Present(StartupRole::Primary), ServerRunState::Down) => {
+            AgentStep::CloseOnDisk
+        }
+        (DataDirState::Present(_), ServerRunState::Down) => match instance.diverged {
+            None => AgentStep::Compare(upstream.clone()),
+            Some(true) => AgentStep::Rewind(upstream.clone()),
+            Some(false) => AgentStep::StartStandby(Some(upstream.clone())),
         },
-        (Data::Present(_), Run::Standby) => {
-            if world.diverged == Some(true) {
-                return Step::Kill;
+        (DataDirState::Present(_), ServerRunState::Standby) => {
+            if instance.diverged == Some(true) {
+                return AgentStep::Kill;
             }
             // The restart may be the cure of each step below that fails.
-            if world.restarts && !world.expected {
-                return Step::Restart(upstream.clone());
+            if instance.is_restart_requested && !instance.is_likely_next_primary {
+                return AgentStep::Restart(upstream.clone());
             }
-            if !world.answers {
-                return Step::Rest;
+            if !instance.is_responsive {
+                return AgentStep::Rest;
             }
-            if world.is_cut {
-                return match world.upstream() {
-                    Some(None) => Step::Stuck("a drill has interrupted replication"),
-                    _ => Step::Detach,
+            if instance.is_replication_cut {
+                return match instance.upstream() {
+                    Some(None) => AgentStep::Stuck("a drill has interrupted replication"),
+                    _ => AgentStep::Detach,
                 };
             }
-            let set = world.upstream().is_some_and(|on_disk| on_disk.as_ref() == Some(upstream));
+            let set = instance.upstream().is_some_and(|on_disk| on_disk.as_ref() == Some(upstream));
             // The comparison needs an upstream that answers, and clients do not wait for that.
-            let keeps_out = world.streamless && !world.open && !world.greets;
-            if !(set || world.relay.goes_on() && world.open) {
-                return if keeps_out { Step::Greet } else { Step::Follow(upstream.clone()) };
+            let keeps_out =
+                instance.is_streamless && !instance.accepts_clients && !instance.allows_login_only;
+            if !(set || instance.relay.stays_on_relay() && instance.accepts_clients) {
+                return if keeps_out {
+                    AgentStep::Greet
+                } else {
+                    AgentStep::Follow(upstream.clone())
+                };
             }
-            if !world.has_slots {
-                return Step::EnsureSlots;
+            if !instance.has_slots {
+                return AgentStep::EnsureSlots;
             }
             // Its history may be another one, which can only be told when it is down.
-            if world.starved && world.diverged.is_none() {
-                return Step::Kill;
+            if instance.is_stuck_without_stream && instance.diverged.is_none() {
+                return AgentStep::Kill;
             }
-            let idle = match world.asks_upstream && world.diverged.is_none() {
-                true => Step::AskUpstream(upstream.clone()),
-                false => Step::Rest,
+            let idle = match instance.is_upstream_probe_due && instance.diverged.is_none() {
+                true => AgentStep::AskUpstream(upstream.clone()),
+                false => AgentStep::Rest,
             };
             // A switchover that waits for its primary to stop: what comes before a promotion is done.
-            if world.expected {
-                return if world.shut { Step::Rest } else { Step::ShutReaders };
+            if instance.is_likely_next_primary {
+                return if instance.has_locked_out_clients {
+                    AgentStep::Rest
+                } else {
+                    AgentStep::ShutReaders
+                };
             }
             // Its data ages, and it could not be promoted as it is. It acknowledges commits meanwhile.
-            if world.low {
-                return Step::Restart(upstream.clone());
+            if instance.has_too_low_settings {
+                return AgentStep::Restart(upstream.clone());
             }
             // The primary's slot has a position only after a stream from there.
-            let may_relay = world.open && (world.streams || world.relay.goes_on());
-            if let Some(relay) = world.relay.wanted.as_ref().filter(|_| may_relay)
-                && world.relay.in_use.as_ref() != Some(relay)
+            let may_relay = instance.accepts_clients
+                && (instance.is_streaming || instance.relay.stays_on_relay());
+            if let Some(relay) = instance.relay.desired.as_ref().filter(|_| may_relay)
+                && instance.relay.in_use.as_ref() != Some(relay)
             {
-                return Step::Relay(relay.clone());
+                return AgentStep::Relay(relay.clone());
             }
             // Readers. They stay until it is to be promoted, also while it has no upstream. They come
             // in when it streams from a primary: before that its WAL may reach further than the epoch's.
-            let reads = world.streams && world.promoted >= epoch;
-            match world.open {
-                true if world.ajar => Step::Open,
-                false if reads => Step::Open,
-                false if keeps_out => Step::Greet,
+            let reads = instance.is_streaming && instance.promoted_epoch >= epoch;
+            match instance.accepts_clients {
+                true if instance.needs_access_rewrite => AgentStep::Open,
+                false if reads => AgentStep::Open,
+                false if keeps_out => AgentStep::Greet,
                 _ => idle,
             }
         }
@@ -335,161 +421,219 @@ fn follow(world: &World, epoch: Epoch, upstream: &InstanceName) -> Step {
 }
 
 /// O: a copy of an outside primary. Readers stay while the source is away.
-fn copy(world: &World) -> Step {
-    match (&world.aim, &world.data, world.run) {
-        (Aim::Follow(host), ..) => match follow(world, Epoch::NONE, host) {
-            // A rewind would need more rights at the source, and a checkpoint there.
-            Step::Rewind(host) => Step::Clone(host),
-            step => step,
-        },
-        (Aim::None | Aim::Unknown, ..) => Step::Rest,
-        (_, _, Run::Primary) => Step::Kill,
-        (_, Data::Empty | Data::Broken, _) => Step::Stuck(
+fn step_for_external_standby(instance: &InstanceSnapshot) -> AgentStep {
+    match (&instance.external_action, &instance.data, instance.run) {
+        (ExternalFollowAction::Follow(host), ..) => {
+            match step_for_standby(instance, Epoch::NONE, host) {
+                // A rewind would need more rights at the source, and a checkpoint there.
+                AgentStep::Rewind(host) => AgentStep::Clone(host),
+                step => step,
+            }
+        }
+        (ExternalFollowAction::None | ExternalFollowAction::Unknown, ..) => AgentStep::Rest,
+        (_, _, ServerRunState::Primary) => AgentStep::Kill,
+        (_, DataDirState::Empty | DataDirState::Broken, _) => AgentStep::Stuck(
             "cannot clone: the agent has found no usable primary among the external \
                 hosts in follow.hosts",
         ),
-        (_, Data::Present(OnDisk::Primary), Run::Down) => Step::CloseOnDisk,
-        (_, _, Run::Down) => Step::StartStandby(None),
-        (Aim::Leave, Data::Present(OnDisk::Standby(Some(_))), Run::Starting) => Step::Kill,
-        (_, _, Run::Starting | Run::Stopping | Run::Rebuilding) => Step::Rest,
-        _ if !world.answers => Step::Rest,
-        (Aim::Leave | Aim::End, ..) if world.has_receiver || world.upstream() != Some(&None) => {
-            Step::Detach
+        (_, DataDirState::Present(StartupRole::Primary), ServerRunState::Down) => {
+            AgentStep::CloseOnDisk
         }
-        (Aim::End, ..) if !world.replayed => Step::Replay,
-        _ if !world.open || world.ajar => Step::Open,
-        _ => Step::Rest,
+        (_, _, ServerRunState::Down) => AgentStep::StartStandby(None),
+        (
+            ExternalFollowAction::Leave,
+            DataDirState::Present(StartupRole::Standby(Some(_))),
+            ServerRunState::Starting,
+        ) => AgentStep::Kill,
+        (
+            _,
+            _,
+            ServerRunState::Starting | ServerRunState::Stopping | ServerRunState::Rebuilding,
+        ) => AgentStep::Rest,
+        _ if !instance.is_responsive => AgentStep::Rest,
+        (ExternalFollowAction::Leave | ExternalFollowAction::End, ..)
+            if instance.has_receiver || instance.upstream() != Some(&None) =>
+        {
+            AgentStep::Detach
+        }
+        (ExternalFollowAction::End, ..) if !instance.has_replayed_all => AgentStep::Replay,
+        _ if !instance.accepts_clients || instance.needs_access_rewrite => AgentStep::Open,
+        _ => AgentStep::Rest,
     }
 }
 
 /// D, detach: first the receipt that it acknowledges nothing any more, then how far it got.
-fn detach(notebook: &Notebook, world: &World, fence: Revision) -> Step {
-    let pledged = notebook.pledge.as_ref().filter(|pledge| pledge.fence == fence);
-    if world.run == Run::Primary {
-        return Step::Kill;
+fn step_to_detach(
+    agent_state: &AgentState,
+    instance: &InstanceSnapshot,
+    fence: Revision,
+) -> AgentStep {
+    let stored_promise = agent_state.promise.as_ref().filter(|promise| promise.fence == fence);
+    if instance.run == ServerRunState::Primary {
+        return AgentStep::Kill;
     }
-    let detached = !world.has_receiver
-        && match &world.data {
-            Data::Present(on_disk) => *on_disk == OnDisk::Standby(None),
+    let detached = !instance.has_receiver
+        && match &instance.data {
+            DataDirState::Present(on_disk) => *on_disk == StartupRole::Standby(None),
             // What is not a database acknowledges nothing.
-            Data::Empty | Data::Broken => !world.is_running(),
+            DataDirState::Empty | DataDirState::Broken => !instance.is_running(),
         };
     if !detached {
-        return match world.run {
-            Run::Down => Step::CloseOnDisk,
-            Run::Standby if world.answers => Step::Detach,
+        return match instance.run {
+            ServerRunState::Down => AgentStep::CloseOnDisk,
+            ServerRunState::Standby if instance.is_responsive => AgentStep::Detach,
             // It answers no query, so it cannot be asked: what does not run has no walreceiver.
-            Run::Standby | Run::Starting => Step::Kill,
-            Run::Primary | Run::Stopping | Run::Rebuilding => Step::Rest,
+            ServerRunState::Standby | ServerRunState::Starting => AgentStep::Kill,
+            ServerRunState::Primary | ServerRunState::Stopping | ServerRunState::Rebuilding => {
+                AgentStep::Rest
+            }
         };
     }
-    match pledged {
+    match stored_promise {
         None => {
             // It has replayed everything by now: one receipt says both.
-            let is_recruit = world.run == Run::Standby && world.answers && world.replayed;
-            let (proof, position) = match world.position.filter(|_| is_recruit) {
-                Some(end) => (Proof::Recruited, Some(end)),
-                None => (Proof::Detached, None),
+            let is_recruit = instance.run == ServerRunState::Standby
+                && instance.is_responsive
+                && instance.has_replayed_all;
+            let (proof, position) = match instance.position.filter(|_| is_recruit) {
+                Some(end) => (FenceAckKind::Recruited, Some(end)),
+                None => (FenceAckKind::Detached, None),
             };
-            Step::Pledge(Pledge { fence, proof, position, is_proven: true })
+            AgentStep::Pledge(FencePromise { fence, proof, position, is_proven: true })
         }
-        Some(pledge) if pledge.proof == Proof::Detached => match world.run {
-            Run::Down if matches!(world.data, Data::Present(_)) => Step::StartStandby(None),
-            Run::Standby if world.answers && world.replayed => {
-                let (proof, position) = (Proof::Recruited, world.position);
-                Step::Pledge(Pledge { fence, proof, position, is_proven: true })
+        Some(promise) if promise.proof == FenceAckKind::Detached => match instance.run {
+            ServerRunState::Down if matches!(instance.data, DataDirState::Present(_)) => {
+                AgentStep::StartStandby(None)
             }
-            Run::Standby if world.answers => Step::Replay,
-            _ => send_if_missing(world, pledge, Step::Rest),
+            ServerRunState::Standby if instance.is_responsive && instance.has_replayed_all => {
+                let (proof, position) = (FenceAckKind::Recruited, instance.position);
+                AgentStep::Pledge(FencePromise { fence, proof, position, is_proven: true })
+            }
+            ServerRunState::Standby if instance.is_responsive => AgentStep::Replay,
+            _ => resend_ack_if_missing(instance, promise, AgentStep::Rest),
         },
-        Some(pledge) => match world.run {
-            Run::Down => send_if_missing(world, pledge, Step::StartStandby(None)),
+        Some(promise) => match instance.run {
+            ServerRunState::Down => {
+                resend_ack_if_missing(instance, promise, AgentStep::StartStandby(None))
+            }
             // It was sent when it was written; what comes before a promotion does not wait for its answer.
-            Run::Standby if world.answers && world.expected && !world.shut => Step::ShutReaders,
-            _ => send_if_missing(world, pledge, Step::Rest),
+            ServerRunState::Standby
+                if instance.is_responsive
+                    && instance.is_likely_next_primary
+                    && !instance.has_locked_out_clients =>
+            {
+                AgentStep::ShutReaders
+            }
+            _ => resend_ack_if_missing(instance, promise, AgentStep::Rest),
         },
     }
 }
 
 /// D, fetch: stream from a recruit that is ahead, then detach once more and say how far it reaches; a
 /// receipt may only rise.
-fn fetch(
-    notebook: &Notebook,
-    world: &World,
+fn step_to_fetch_wal(
+    agent_state: &AgentState,
+    instance: &InstanceSnapshot,
     fence: Revision,
     from: &InstanceName,
     upto: &Position,
-) -> Step {
-    let Some(pledge) = notebook.pledge.as_ref().filter(|pledge| pledge.fence == fence) else {
-        return Step::Stuck(
+) -> AgentStep {
+    let Some(promise) = agent_state.promise.as_ref().filter(|promise| promise.fence == fence)
+    else {
+        return AgentStep::Stuck(
             "cannot fetch WAL: this standby has not detached from the old primary for this \
              failover",
         );
     };
-    if pledge.position.is_some_and(|own| own.covers(upto)) {
-        return send_if_missing(world, pledge, Step::Rest);
+    if promise.position.is_some_and(|own| own.covers(upto)) {
+        return resend_ack_if_missing(instance, promise, AgentStep::Rest);
     }
-    let is_here = world.received.is_some_and(|at| at.covers(upto));
-    match (world.run, world.upstream()) {
-        (Run::Standby, _) if !world.answers => Step::Rest,
-        (Run::Standby, Some(Some(at))) if at == from && is_here => Step::Detach,
-        (Run::Standby, Some(Some(at))) if at == from => Step::Rest,
-        (Run::Standby, Some(None)) if world.replayed && world.position > pledge.position => {
-            let (proof, position) = (Proof::Recruited, world.position);
-            Step::Pledge(Pledge { fence, proof, position, is_proven: true })
+    let is_here = instance.received.is_some_and(|at| at.covers(upto));
+    match (instance.run, instance.upstream()) {
+        (ServerRunState::Standby, _) if !instance.is_responsive => AgentStep::Rest,
+        (ServerRunState::Standby, Some(Some(at))) if at == from && is_here => AgentStep::Detach,
+        (ServerRunState::Standby, Some(Some(at))) if at == from => AgentStep::Rest,
+        (ServerRunState::Standby, Some(None))
+            if instance.has_replayed_all && instance.position > promise.position =>
+        {
+            let (proof, position) = (FenceAckKind::Recruited, instance.position);
+            AgentStep::Pledge(FencePromise { fence, proof, position, is_proven: true })
         }
-        (Run::Standby, Some(None)) if is_here && !world.replayed => Step::Replay,
-        (Run::Standby, _) if world.diverged == Some(true) => Step::Stuck(
+        (ServerRunState::Standby, Some(None)) if is_here && !instance.has_replayed_all => {
+            AgentStep::Replay
+        }
+        (ServerRunState::Standby, _) if instance.diverged == Some(true) => AgentStep::Stuck(
             "cannot fetch WAL: this standby has WAL that the source standby does not have",
         ),
-        (Run::Standby, _) => Step::Follow(from.clone()),
+        (ServerRunState::Standby, _) => AgentStep::Follow(from.clone()),
         // D16: only `Follow` compares.
-        (Run::Down, _) => Step::StartStandby(None),
-        (Run::Primary, _) => Step::Kill,
-        (Run::Starting | Run::Stopping | Run::Rebuilding, _) => Step::Rest,
+        (ServerRunState::Down, _) => AgentStep::StartStandby(None),
+        (ServerRunState::Primary, _) => AgentStep::Kill,
+        (ServerRunState::Starting | ServerRunState::Stopping | ServerRunState::Rebuilding, _) => {
+            AgentStep::Rest
+        }
     }
 }
 
 /// D, stop and resign: no process, closed on disk, then the receipt.
-fn stop(notebook: &Notebook, world: &World, fence: Revision, in_order: bool) -> Step {
-    let pledged = notebook.pledge.as_ref().filter(|pledge| pledge.fence == fence);
-    match world.run {
-        Run::Down => {}
-        Run::Stopping if in_order => return Step::Rest,
-        Run::Primary if in_order && world.answers => return Step::ShutDown,
-        _ => return Step::Kill,
+fn step_to_stop_primary(
+    agent_state: &AgentState,
+    instance: &InstanceSnapshot,
+    fence: Revision,
+    in_order: bool,
+) -> AgentStep {
+    let stored_promise = agent_state.promise.as_ref().filter(|promise| promise.fence == fence);
+    match instance.run {
+        ServerRunState::Down => {}
+        ServerRunState::Stopping if in_order => return AgentStep::Rest,
+        ServerRunState::Primary if in_order && instance.is_responsive => {
+            return AgentStep::ShutDown;
+        }
+        _ => return AgentStep::Kill,
     }
-    let closed = match &world.data {
-        Data::Present(on_disk) => *on_disk == OnDisk::Standby(None),
-        Data::Empty | Data::Broken => true,
+    let closed = match &instance.data {
+        DataDirState::Present(on_disk) => *on_disk == StartupRole::Standby(None),
+        DataDirState::Empty | DataDirState::Broken => true,
     };
     if !closed {
-        return Step::CloseOnDisk;
+        return AgentStep::CloseOnDisk;
     }
-    match pledged {
+    match stored_promise {
         // Where its WAL ends is found out later: the old primary's end must not wait for that.
-        Some(pledge) if world.position > pledge.position && pledge.proof == Proof::Stopped => {
-            let (proof, position) = (Proof::Stopped, world.position);
-            Step::Pledge(Pledge { fence, proof, position, is_proven: pledge.is_proven })
+        Some(promise)
+            if instance.position > promise.position && promise.proof == FenceAckKind::Stopped =>
+        {
+            let (proof, position) = (FenceAckKind::Stopped, instance.position);
+            AgentStep::Pledge(FencePromise { fence, proof, position, is_proven: promise.is_proven })
         }
-        Some(pledge) => {
-            let unknown = world.position.is_none() && matches!(world.data, Data::Present(_));
-            let then = if unknown { Step::FindEnd } else { Step::Rest };
-            send_if_missing(world, pledge, then)
+        Some(promise) => {
+            let unknown =
+                instance.position.is_none() && matches!(instance.data, DataDirState::Present(_));
+            let then = if unknown { AgentStep::FindEnd } else { AgentStep::Rest };
+            resend_ack_if_missing(instance, promise, then)
         }
         None => {
-            let resigns = in_order && world.shut_down && world.position.is_some();
-            let proof = if resigns { Proof::Resigned } else { Proof::Stopped };
-            let position = world.position;
-            Step::Pledge(Pledge { fence, proof, position, is_proven: world.proven })
+            let resigns = in_order && instance.was_shut_down_cleanly && instance.position.is_some();
+            let proof = if resigns { FenceAckKind::Resigned } else { FenceAckKind::Stopped };
+            let position = instance.position;
+            AgentStep::Pledge(FencePromise {
+                fence,
+                proof,
+                position,
+                is_proven: instance.is_stop_proven,
+            })
         }
     }
 }
 
 /// The receipt again, while the log does not have it.
-fn send_if_missing(world: &World, pledge: &Pledge, otherwise: Step) -> Step {
-    let has = world.committed.is_some_and(|(fence, proof, position)| {
-        fence == pledge.fence && (proof, position) >= (pledge.proof, pledge.position)
+fn resend_ack_if_missing(
+    instance: &InstanceSnapshot,
+    promise: &FencePromise,
+    otherwise: AgentStep,
+) -> AgentStep {
+    let has = instance.committed_fence_ack.is_some_and(|(fence, proof, position)| {
+        fence == promise.fence && (proof, position) >= (promise.proof, promise.position)
     });
-    if has { otherwise } else { Step::SendReceipt }
+    if has { otherwise } else { AgentStep::SendReceipt }
 }

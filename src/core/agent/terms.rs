@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use super::messages::Instruction;
 use crate::id::{InstanceName, Revision};
-use crate::spec::{CoordinatorLoss, LoweredSync, Mode, Policy};
+use crate::spec::{CoordinatorLoss, LoweredSync, Policy, ReplicationMode};
 
 /// The terms under which one instance is primary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
+pub struct PrimaryTerms {
     /// Whether commits wait for standbys.
-    pub mode: Mode,
+    pub mode: ReplicationMode,
     /// The policy's `ttl_ms`.
     pub ttl_ms: u64,
     /// The primary may continue without the coordinators (protocol.md K).
@@ -51,9 +51,9 @@ pub struct FencerPause {
     pub number: Revision,
 }
 
-impl Terms {
+impl PrimaryTerms {
     /// The terms of a policy, for a service that is not paused and has no hard RPO.
-    pub fn of_policy(policy: &Policy) -> Self {
+    pub fn from_policy(policy: &Policy) -> Self {
         Self {
             mode: policy.mode,
             ttl_ms: policy.ttl_ms,
@@ -67,17 +67,17 @@ impl Terms {
     }
 
     /// The terms that an instruction gives to the instance `me`.
-    pub fn of(told: &Instruction, me: &InstanceName) -> Self {
-        let policy = &told.spec.policy;
-        let unpaused = Self::of_policy(policy);
-        let rpo_ms = policy.placement.hard_rpo_ms().filter(|_| !told.is_rpo_lifted);
-        let standbys = || told.spec.remote_heirs(me).cloned().collect();
-        let disarms = policy.deadline_in_pause().is_none() && told.site.is_none();
+    pub fn from_instruction(instruction: &Instruction, me: &InstanceName) -> Self {
+        let policy = &instruction.spec.policy;
+        let unpaused = Self::from_policy(policy);
+        let rpo_ms = policy.placement.hard_rpo_ms().filter(|_| !instruction.is_rpo_lifted);
+        let standbys = || instruction.spec.remote_successors(me).cloned().collect();
+        let disarms = policy.deadline_in_pause().is_none() && instruction.site.is_none();
         Self {
-            hold_limit_ms: if told.paused.is_some() { 0 } else { unpaused.hold_limit_ms },
+            hold_limit_ms: if instruction.paused.is_some() { 0 } else { unpaused.hold_limit_ms },
             hard_rpo: rpo_ms.map(|ms| HardRpo { ms, standbys: standbys() }),
-            is_paused: told.paused.is_some(),
-            disarms_for: told
+            is_paused: instruction.paused.is_some(),
+            disarms_for: instruction
                 .paused
                 .filter(|_| disarms)
                 .map(|since| FencerPause { since, number: since }),
@@ -91,7 +91,7 @@ impl Terms {
     /// backup. An equal number would let the agent believe that the fencer is already disarmed for this
     /// pause, which is true only for an agent that has just started. `before` are the terms that these
     /// replace.
-    pub fn number_pause(&mut self, before: Option<&Self>, obeyed: Revision) {
+    pub fn assign_pause_number(&mut self, before: Option<&Self>, obeyed: Revision) {
         let Some(pause) = &mut self.disarms_for else { return };
         match before.and_then(|it| it.disarms_for).filter(|known| known.since == pause.since) {
             Some(known) => *pause = known,
@@ -104,8 +104,8 @@ impl Terms {
 
     /// Whether a commit that the sync set has acknowledged can replace the lease (K1). During a pause it
     /// always can, so that the coordinators can be stopped under every policy.
-    pub fn certifies(&self) -> bool {
-        self.mode == Mode::Quorum && (self.holds || self.is_paused)
+    pub fn allows_quorum_confirmation(&self) -> bool {
+        self.mode == ReplicationMode::Quorum && (self.holds || self.is_paused)
     }
 }
 
@@ -115,11 +115,11 @@ mod tests {
 
     #[test]
     fn a_pause_gets_a_number_that_the_fencer_accepts_and_keeps_it() {
-        let unpaused = Terms::of_policy(&Policy::default_for(Mode::Quorum));
-        let number = |before: Option<&Terms>, obeyed| {
+        let unpaused = PrimaryTerms::from_policy(&Policy::default_for(ReplicationMode::Quorum));
+        let number = |before: Option<&PrimaryTerms>, obeyed| {
             let pause = FencerPause { since: Revision(7), number: Revision(7) };
-            let mut terms = Terms { disarms_for: Some(pause), ..unpaused.clone() };
-            terms.number_pause(before, Revision(obeyed));
+            let mut terms = PrimaryTerms { disarms_for: Some(pause), ..unpaused.clone() };
+            terms.assign_pause_number(before, Revision(obeyed));
             (terms.disarms_for.map(|it| it.number.0), terms)
         };
         assert_eq!(number(Some(&unpaused), 6).0, Some(7));

@@ -3,7 +3,7 @@
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::alert::{AlertSeverity, Message, Symptom};
+use crate::alert::{AlertMessage, AlertSeverity, Symptom};
 use crate::id::Revision;
 use crate::state::version::{ALERTS_LEVEL, PROBLEMS_LEVEL};
 
@@ -18,7 +18,7 @@ pub enum AlertCommand {
         #[n(1)]
         severity: AlertSeverity,
         #[n(2)]
-        message: Message,
+        message: AlertMessage,
     },
     /// Makes an alert critical.
     #[n(1)]
@@ -26,7 +26,7 @@ pub enum AlertCommand {
         #[n(0)]
         id: Revision,
         #[n(1)]
-        message: Message,
+        message: AlertMessage,
     },
     /// These symptoms are gone. If they were the last, the alert resolves with this message.
     #[n(2)]
@@ -36,7 +36,7 @@ pub enum AlertCommand {
         #[n(1)]
         symptoms: Vec<Symptom>,
         #[n(2)]
-        message: Message,
+        message: AlertMessage,
     },
     /// The receiver gets the notifications from now on.
     #[n(3)]
@@ -68,7 +68,7 @@ pub enum AlertCommand {
         #[n(1)]
         severity: AlertSeverity,
         #[n(2)]
-        message: Message,
+        message: AlertMessage,
     },
 }
 

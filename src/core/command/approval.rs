@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::Revision;
 use crate::reason::Reason;
-use crate::state::role::question::Say;
+use crate::state::role::approval_request::VoteChoice;
 use crate::state::version::APPROVALS_LEVEL;
 
 /// A command on one approval request of a service or a pair.
@@ -19,7 +19,7 @@ pub enum ApprovalCommand {
         approval: Revision,
         /// The answer.
         #[n(1)]
-        say: Say,
+        say: VoteChoice,
         /// Why.
         #[n(2)]
         reason: Reason,
@@ -40,7 +40,7 @@ impl ApprovalCommand {
         }
     }
 
-    pub(super) const fn attempt(&self) -> &'static str {
+    pub(super) const fn audit_action(&self) -> &'static str {
         match self {
             Self::Vote { .. } => "approval.answer",
             Self::AskAgain { .. } => "approval.open",

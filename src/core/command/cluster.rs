@@ -3,12 +3,12 @@
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::authz::Verb;
+use crate::authz::Permission;
 use crate::id::{Incarnation, NodeId, Nonce};
 use crate::reason::Reason;
 use crate::state::bindings::Binding;
 use crate::state::recovery::TierTargets;
-use crate::state::version::{DRILLS_LEVEL, FIRST_FEATURE_LEVEL, RIGHTS_LEVEL};
+use crate::state::version::{ACCESS_CONTROL_LEVEL, DRILLS_LEVEL, FIRST_FEATURE_LEVEL};
 use crate::timing::Timing;
 
 /// The cluster row, the members, and records that no table holds.
@@ -71,7 +71,7 @@ pub enum ClusterCommand {
     #[n(6)]
     RecordAct {
         #[n(0)]
-        verb: Verb,
+        verb: Permission,
         #[n(1)]
         resource: String,
         #[n(2)]
@@ -83,7 +83,7 @@ pub enum ClusterCommand {
     #[n(7)]
     RecordRefusals {
         #[n(0)]
-        refusals: Vec<Refusal>,
+        refusals: Vec<RefusedAttempt>,
     },
     /// The leader waited until no holder of the life before `incarnation` can believe in its lease:
     /// elections are granted again.
@@ -123,11 +123,11 @@ impl ClusterCommand {
             | Self::RecordRefusals { .. }
             | Self::OpenGrants { .. } => FIRST_FEATURE_LEVEL,
             Self::SetTargets { .. } => DRILLS_LEVEL,
-            Self::Bind { .. } => RIGHTS_LEVEL,
+            Self::Bind { .. } => ACCESS_CONTROL_LEVEL,
         }
     }
 
-    pub(super) fn attempt(&self) -> &'static str {
+    pub(super) fn audit_action(&self) -> &'static str {
         match self {
             Self::Bootstrap { .. } => "cluster.bootstrap",
             Self::BeginIncarnation { .. } => "cluster.incarnation",
@@ -146,13 +146,13 @@ impl ClusterCommand {
 
 /// One refused attempt, for the audit chain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Refusal {
+pub struct RefusedAttempt {
     /// The caller, as its certificate said.
     #[n(0)]
     pub by: String,
     /// What was tried.
     #[n(1)]
-    pub verb: Verb,
+    pub verb: Permission,
     /// On what.
     #[n(2)]
     pub resource: String,

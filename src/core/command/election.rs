@@ -82,7 +82,7 @@ impl ElectionCommand {
         }
     }
 
-    pub(super) fn attempt(&self) -> &'static str {
+    pub(super) fn audit_action(&self) -> &'static str {
         match self {
             Self::Campaign { .. } => "election.campaign",
             Self::Resign { .. } | Self::ResignEpoch { .. } => "election.resign",

@@ -2,12 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Command;
+use super::StateCommand;
 use crate::authz::Principal;
 use crate::id::{ClientId, ElectionName, Serial, ServiceName};
 use crate::limits::MAX_ENTRY_BYTES;
-use crate::state::version::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL, NUMBERED_LEVEL};
-use crate::state::{legacy, numbered};
+use crate::state::version::{CBOR_ENCODING_LEVEL, FEATURE_LEVEL, FIRST_FEATURE_LEVEL};
+use crate::state::{cbor_codec, legacy};
 use crate::time::WallMs;
 
 /// Highest version of [`Entry`] and everything in it; an entry carries the one its command needs
@@ -22,7 +22,7 @@ const MAX_NUMBERED_BYTES: usize = MAX_ENTRY_BYTES - 4_096;
 
 /// One log entry's content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct CommandEntry {
     /// What it takes to read it: at most [`ENTRY_VERSION`] of the proposer. It must stay the first
     /// field in every release: it is read before anything else is believed.
     pub version: u16,
@@ -31,17 +31,17 @@ pub struct Entry {
     /// The caller; the node that took the request vouches for it.
     pub by: Principal,
     /// For deduplication: a command sent again is answered with the first one's reply.
-    pub request: Option<Request>,
+    pub request: Option<IdempotencyKey>,
     /// What the command touches. It stands outside `body` so that an entry whose body cannot be
     /// read quarantines that one service and nothing else.
-    pub scope: Scope,
+    pub scope: EntryScope,
     /// A [`Command`]. `version` says in which encoding.
     pub body: Vec<u8>,
 }
 
 /// Which attempt of which client lane a command is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Request {
+pub struct IdempotencyKey {
     /// The lane.
     pub client: ClientId,
     /// Its number in the lane.
@@ -50,7 +50,7 @@ pub struct Request {
 
 /// What an entry may touch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Scope {
+pub enum EntryScope {
     /// Cluster-wide tables.
     Cluster,
     /// One service and its partitions.
@@ -61,9 +61,14 @@ pub enum Scope {
     Sessions,
 }
 
-impl Entry {
+impl CommandEntry {
     /// Encodes `command` in the oldest form that can carry it. A cluster at any higher level applies it too.
-    pub fn new(at: WallMs, by: Principal, request: Option<Request>, command: &Command) -> Self {
+    pub fn new(
+        at: WallMs,
+        by: Principal,
+        request: Option<IdempotencyKey>,
+        command: &StateCommand,
+    ) -> Self {
         Self::at_level(FIRST_FEATURE_LEVEL, at, by, request, command)
     }
 
@@ -72,15 +77,15 @@ impl Entry {
         level: u32,
         at: WallMs,
         by: Principal,
-        request: Option<Request>,
-        command: &Command,
+        request: Option<IdempotencyKey>,
+        command: &StateCommand,
     ) -> Self {
         let least = command.level();
-        let is_new = numbered::is_used_at(least.into());
-        let body = (is_new || numbered::is_used_at(level)).then(|| numbered::encode(command));
+        let is_new = cbor_codec::is_used_at(least.into());
+        let body = (is_new || cbor_codec::is_used_at(level)).then(|| cbor_codec::encode(command));
         // The positional form is shorter. A command that fitted into an entry below this level still does.
         let (version, body) = match body.filter(|it| is_new || it.len() <= MAX_NUMBERED_BYTES) {
-            Some(body) => (least.max(NUMBERED_LEVEL as u16), body),
+            Some(body) => (least.max(CBOR_ENCODING_LEVEL as u16), body),
             None => (least, legacy::command::encode(command)),
         };
         Self { version, at, by, request, scope: command.scope(), body }
@@ -103,11 +108,11 @@ impl Entry {
     ///
     /// # Errors
     /// The decoder's own error.
-    pub fn command(&self) -> Result<Command, postcard::Error> {
-        if !numbered::is_used_at(self.version.into()) {
+    pub fn command(&self) -> Result<StateCommand, postcard::Error> {
+        if !cbor_codec::is_used_at(self.version.into()) {
             return legacy::command::decode(&self.body);
         }
-        match numbered::decode(&self.body) {
+        match cbor_codec::decode(&self.body) {
             Ok((command, 0)) => Ok(command),
             _ => Err(postcard::Error::DeserializeBadEncoding),
         }

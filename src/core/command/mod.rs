@@ -21,22 +21,23 @@ use serde::{Deserialize, Serialize};
 
 pub use self::alert::AlertCommand;
 pub use self::approval::ApprovalCommand;
-pub use self::cluster::{ClusterCommand, Refusal};
+pub use self::cluster::{ClusterCommand, RefusedAttempt};
 pub use self::election::ElectionCommand;
-pub use self::entry::{ENTRY_VERSION, Entry, Request, Scope};
-pub use self::operations::{DrillCommand, MoveCommand, WindowCommand, WorkCommand};
+pub use self::entry::{CommandEntry, ENTRY_VERSION, EntryScope, IdempotencyKey};
+pub use self::operations::{DrillCommand, MaintenanceCommand, MoveCommand, WindowCommand};
 pub use self::role::RoleCommand;
 pub use self::service::{ServiceCommand, SpecCommand};
 pub use self::session::{
-    FullRenewal, Lapsed, PlacedPromises, PlacedReports, Renewal, SessionCommand, UnusedGrant,
+    ExpiredSession, IndexedPromises, IndexedReports, Renewal, RenewalWithReport, SessionCommand,
+    UnusedGrant,
 };
 pub use self::verify::VerifyCommand;
 use crate::id::{ElectionName, Revision, ServiceName};
-use crate::role::Armed;
+use crate::role::FencerGuarantee;
 use crate::state::cutover::CutoverChange;
 use crate::state::pair::PairChange;
 use crate::state::version::{
-    PAIRS_LEVEL, RECOVERY_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL, VERIFY_LEVEL,
+    DISASTER_RECOVERY_LEVEL, PAIRS_LEVEL, REGIONS_LEVEL, RENEWAL_REPORTS_LEVEL, VERIFY_LEVEL,
 };
 
 /// A condition on the row a command changes.
@@ -56,7 +57,7 @@ pub enum Expect {
 
 /// Everything that can change the state, with one variant for each family of commands.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Command {
+pub enum StateCommand {
     /// The cluster row, the members, and records that no table holds.
     #[n(0)]
     Cluster(#[n(0)] ClusterCommand),
@@ -77,7 +78,7 @@ pub enum Command {
     Role(#[n(0)] ServiceName, #[n(1)] RoleCommand),
     /// A restart, reload or reinit of the instances of one service.
     #[n(6)]
-    Work(#[n(0)] ServiceName, #[n(1)] WorkCommand),
+    Work(#[n(0)] ServiceName, #[n(1)] MaintenanceCommand),
     /// Evacuations and failbacks.
     #[n(7)]
     Move(#[n(0)] MoveCommand),
@@ -104,19 +105,21 @@ pub enum Command {
     Alert(#[n(0)] AlertCommand),
 }
 
-impl Command {
+impl StateCommand {
     /// The entry for a batch of renewals in a cluster at this feature level: reports travel only where
     /// every member can read them.
-    pub fn renew(batch: &[FullRenewal], feature_level: u32) -> Self {
-        let (renewals, mut reports) = FullRenewal::split(batch);
-        if feature_level < REPORTS_LEVEL {
+    pub fn renew(batch: &[RenewalWithReport], feature_level: u32) -> Self {
+        let (renewals, mut reports) = RenewalWithReport::split(batch);
+        if feature_level < RENEWAL_REPORTS_LEVEL {
             reports.clear();
         }
         // Without its promises, a report would say that the primary ends with its lease (K7).
-        reports.retain(|(_, report)| report.promises.is_none() || feature_level >= RECOVERY_LEVEL);
+        reports.retain(|(_, report)| {
+            report.promises.is_none() || feature_level >= DISASTER_RECOVERY_LEVEL
+        });
         for (_, report) in &mut reports {
             // A weak fencer keeps no hold limit (K5).
-            if feature_level < REGIONS_LEVEL || report.armed == Armed::Weak {
+            if feature_level < REGIONS_LEVEL || report.armed == FencerGuarantee::Weak {
                 report.hold_limit_ms = 0;
             }
         }
@@ -147,30 +150,30 @@ impl Command {
     }
 
     /// The name of the attempt in the audit record of a refusal.
-    pub(crate) fn attempt(&self) -> &'static str {
+    pub(crate) fn audit_action(&self) -> &'static str {
         match self {
-            Self::Cluster(command) => command.attempt(),
-            Self::Session(command) => command.attempt(),
-            Self::Election(_, command) => command.attempt(),
-            Self::Spec(command) => command.attempt(),
-            Self::Service(_, command) => command.attempt(),
-            Self::Role(_, command) => command.attempt(),
-            Self::Work(_, command) => command.attempt(),
-            Self::Move(command) => command.attempt(),
-            Self::Window(command) => command.attempt(),
-            Self::Drill(command) => command.attempt(),
+            Self::Cluster(command) => command.audit_action(),
+            Self::Session(command) => command.audit_action(),
+            Self::Election(_, command) => command.audit_action(),
+            Self::Spec(command) => command.audit_action(),
+            Self::Service(_, command) => command.audit_action(),
+            Self::Role(_, command) => command.audit_action(),
+            Self::Work(_, command) => command.audit_action(),
+            Self::Move(command) => command.audit_action(),
+            Self::Window(command) => command.audit_action(),
+            Self::Drill(command) => command.audit_action(),
             Self::Pair(_, change) => change.attempt(),
             Self::Cutover(_, change) => change.attempt(),
-            Self::Approval(_, command) => command.attempt(),
-            Self::Verify(_, command) => command.attempt(),
+            Self::Approval(_, command) => command.audit_action(),
+            Self::Verify(_, command) => command.audit_action(),
             Self::Alert(_) => "alert",
         }
     }
 
     /// What this command may touch.
-    pub fn scope(&self) -> Scope {
+    pub fn scope(&self) -> EntryScope {
         match self {
-            Self::Spec(command) => Scope::Service(command.spec().name.clone()),
+            Self::Spec(command) => EntryScope::Service(command.spec().name.clone()),
             Self::Service(service, _)
             | Self::Role(service, _)
             | Self::Work(service, _)
@@ -178,14 +181,14 @@ impl Command {
             | Self::Pair(service, _)
             | Self::Approval(service, _)
             | Self::Verify(service, _)
-            | Self::Cutover(service, _) => Scope::Service(service.clone()),
-            Self::Election(election, _) => Scope::Election(election.clone()),
-            Self::Session(_) => Scope::Sessions,
+            | Self::Cutover(service, _) => EntryScope::Service(service.clone()),
+            Self::Election(election, _) => EntryScope::Election(election.clone()),
+            Self::Session(_) => EntryScope::Sessions,
             Self::Cluster(_)
             | Self::Move(MoveCommand::Begin { .. } | MoveCommand::Steer { .. })
             | Self::Alert(_)
             | Self::Window(_)
-            | Self::Drill(_) => Scope::Cluster,
+            | Self::Drill(_) => EntryScope::Cluster,
         }
     }
 }

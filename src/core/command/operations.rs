@@ -5,26 +5,26 @@ use std::collections::BTreeSet;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::drill::{Measured, Plan};
+use crate::drill::{DrillMeasurements, DrillPlan};
 use crate::id::{Epoch, InstanceName, Nonce, Revision, ServiceName};
 use crate::reason::Reason;
-use crate::role::{Turn, WorkKind};
+use crate::role::{MaintenanceKind, RestartTurn};
 use crate::state::drills;
-use crate::state::moves::{Steer, Wish};
-use crate::state::permits::Purpose;
+use crate::state::moves::{MoveControl, MoveRequest};
+use crate::state::permits::PermitPurpose;
 use crate::state::version::{
-    DRILLS_LEVEL, PERMITS_LEVEL, RECOVERY_LEVEL, REGIONS_LEVEL, UPKEEP_LEVEL,
+    DISASTER_RECOVERY_LEVEL, DRILLS_LEVEL, MAINTENANCE_LEVEL, PERMITS_LEVEL, REGIONS_LEVEL,
 };
 use crate::state::windows::{WindowKind, WindowSpec};
 
 /// A restart, reload or reinit of the instances of one service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum WorkCommand {
+pub enum MaintenanceCommand {
     /// Operators ask for work on instances; on none: on all.
     #[n(0)]
     Begin {
         #[n(0)]
-        kind: WorkKind,
+        kind: MaintenanceKind,
         #[n(1)]
         instances: BTreeSet<InstanceName>,
         #[n(2)]
@@ -38,7 +38,7 @@ pub enum WorkCommand {
         #[n(1)]
         done: BTreeSet<InstanceName>,
         #[n(2)]
-        turn: Turn,
+        turn: RestartTurn,
     },
     /// Work is given up.
     #[n(2)]
@@ -52,7 +52,7 @@ pub enum WorkCommand {
     #[n(3)]
     Force {
         #[n(0)]
-        kind: WorkKind,
+        kind: MaintenanceKind,
         #[n(1)]
         instances: BTreeSet<InstanceName>,
         #[n(2)]
@@ -64,7 +64,7 @@ pub enum WorkCommand {
         #[n(0)]
         instance: InstanceName,
         #[n(1)]
-        purpose: Purpose,
+        purpose: PermitPurpose,
         #[n(2)]
         seen: Epoch,
         #[n(3)]
@@ -88,17 +88,17 @@ pub enum WorkCommand {
     },
 }
 
-impl WorkCommand {
+impl MaintenanceCommand {
     pub(super) fn level(&self) -> u32 {
         match self {
-            Self::Begin { .. } | Self::Advance { .. } | Self::End { .. } => UPKEEP_LEVEL,
+            Self::Begin { .. } | Self::Advance { .. } | Self::End { .. } => MAINTENANCE_LEVEL,
             Self::Force { .. } | Self::Permit { .. } | Self::Revoke { .. } | Self::Hold { .. } => {
                 PERMITS_LEVEL
             }
         }
     }
 
-    pub(super) fn attempt(&self) -> &'static str {
+    pub(super) fn audit_action(&self) -> &'static str {
         match self {
             Self::Begin { .. } | Self::Force { .. } => "work.begin",
             Self::Advance { .. } | Self::Hold { .. } => "work.advance",
@@ -116,7 +116,7 @@ pub enum MoveCommand {
     #[n(0)]
     Begin {
         #[n(0)]
-        wish: Box<Wish>,
+        wish: Box<MoveRequest>,
     },
     /// The leader begins the role change of one service of a move.
     #[n(1)]
@@ -138,7 +138,7 @@ pub enum MoveCommand {
         #[n(0)]
         id: Revision,
         #[n(1)]
-        steer: Steer,
+        steer: MoveControl,
         #[n(2)]
         reason: Reason,
     },
@@ -151,7 +151,7 @@ impl MoveCommand {
         }
     }
 
-    pub(super) fn attempt(&self) -> &'static str {
+    pub(super) fn audit_action(&self) -> &'static str {
         match self {
             Self::Begin { .. } => "move.begin",
             Self::Step { .. } => "move.step",
@@ -192,12 +192,14 @@ pub enum WindowCommand {
 impl WindowCommand {
     pub(super) fn level(&self) -> u32 {
         match self {
-            Self::Add { spec } if matches!(spec.kind, WindowKind::Drill(_)) => RECOVERY_LEVEL,
+            Self::Add { spec } if matches!(spec.kind, WindowKind::Drill(_)) => {
+                DISASTER_RECOVERY_LEVEL
+            }
             Self::Add { .. } | Self::End { .. } | Self::Run { .. } => DRILLS_LEVEL,
         }
     }
 
-    pub(super) fn attempt(&self) -> &'static str {
+    pub(super) fn audit_action(&self) -> &'static str {
         match self {
             Self::Add { .. } => "window.add",
             Self::End { .. } => "window.end",
@@ -213,7 +215,7 @@ pub enum DrillCommand {
     #[n(0)]
     Begin {
         #[n(0)]
-        plan: Box<Plan>,
+        plan: Box<DrillPlan>,
         #[n(1)]
         probe: Nonce,
         #[n(2)]
@@ -227,7 +229,7 @@ pub enum DrillCommand {
         #[n(1)]
         seen: Revision,
         #[n(2)]
-        turn: drills::Turn,
+        turn: drills::DrillTransition,
     },
     /// The probe of a drill reports its figures.
     #[n(2)]
@@ -237,7 +239,7 @@ pub enum DrillCommand {
         #[n(1)]
         probe: Nonce,
         #[n(2)]
-        measured: Box<Measured>,
+        measured: Box<DrillMeasurements>,
     },
     /// An operator ends a drill; with `stays` the primary does not go home.
     #[n(3)]
@@ -259,7 +261,7 @@ impl DrillCommand {
         }
     }
 
-    pub(super) fn attempt(&self) -> &'static str {
+    pub(super) fn audit_action(&self) -> &'static str {
         match self {
             Self::Begin { .. } => "drill.begin",
             Self::Advance { .. } => "drill.advance",

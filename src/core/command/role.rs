@@ -5,16 +5,19 @@ use std::collections::BTreeSet;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::Lapsed;
+use super::ExpiredSession;
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::reason::Reason;
 use crate::role::lineage::HistoryName;
 use crate::role::outside::TakeoverStep;
-use crate::role::{AgentStart, FenceKind, Loss, Lsn, Phase, Position, Receipt, StopInstant};
-use crate::state::role::question::{Override, Question, Say};
+use crate::role::{
+    AgentStart, DataLoss, FenceKind, Lsn, Position, Receipt, RoleChangePhase, StopInstant,
+};
+use crate::state::role::approval_request::{ApprovalProposal, OverridableRule, VoteChoice};
 use crate::state::version::{
-    ANNEX_LEVEL, DRAIN_LEVEL, DRILLS_LEVEL, ENGINES_LEVEL, EVIDENCE_LEVEL, PREPARE_LEVEL,
-    RECOVERY_LEVEL, REGIONS_LEVEL, RELAYS_LEVEL, REPORTS_LEVEL, ROLES_LEVEL, UPKEEP_LEVEL,
+    DISASTER_RECOVERY_LEVEL, DRILLS_LEVEL, ENGINES_LEVEL, EVIDENCE_LEVEL, MAINTENANCE_LEVEL,
+    PREPARED_SWITCHOVER_LEVEL, REGIONS_LEVEL, RELAYS_LEVEL, RENEWAL_REPORTS_LEVEL, ROLES_LEVEL,
+    ROUTER_DRAIN_LEVEL, SERVICE_EXTRAS_LEVEL,
 };
 
 /// The role of one service (protocol.md B, D, G, H).
@@ -143,7 +146,7 @@ pub enum RoleCommand {
         #[n(0)]
         fence: Revision,
         #[n(1)]
-        last: Lapsed,
+        last: ExpiredSession,
         #[n(2)]
         limit_ms: u64,
     },
@@ -173,7 +176,7 @@ pub enum RoleCommand {
         #[n(1)]
         candidate: InstanceName,
         #[n(2)]
-        loss: Loss,
+        loss: DataLoss,
         #[n(3)]
         approval: Option<Revision>,
     },
@@ -220,7 +223,7 @@ pub enum RoleCommand {
         #[n(0)]
         operation: Revision,
         #[n(1)]
-        phase: Phase,
+        phase: RoleChangePhase,
     },
     /// Asks people.
     #[n(21)]
@@ -230,7 +233,7 @@ pub enum RoleCommand {
         #[n(1)]
         candidate: InstanceName,
         #[n(2)]
-        loss: Loss,
+        loss: DataLoss,
         #[n(3)]
         without_out: bool,
         #[n(4)]
@@ -248,11 +251,12 @@ pub enum RoleCommand {
     },
     /// Asks people about an operation, before its fence or under it.
     #[n(23)]
-    AskPeople {
+    #[serde(rename = "AskPeople")]
+    RequestApproval {
         #[n(0)]
         operation: Revision,
         #[n(1)]
-        question: Box<Question>,
+        question: Box<ApprovalProposal>,
     },
     /// One person's answer to a question.
     #[n(24)]
@@ -260,7 +264,7 @@ pub enum RoleCommand {
         #[n(0)]
         approval: Revision,
         #[n(1)]
-        say: Say,
+        say: VoteChoice,
         #[n(2)]
         reason: Reason,
     },
@@ -370,9 +374,9 @@ impl RoleCommand {
     pub(super) fn level(&self) -> u32 {
         match self {
             Self::AcceptStart { level: None, .. } => ROLES_LEVEL,
-            Self::AcceptStart { level: Some(_), .. } => ANNEX_LEVEL,
+            Self::AcceptStart { level: Some(_), .. } => SERVICE_EXTRAS_LEVEL,
             Self::RecordReceipt { stopped: None, .. } => ROLES_LEVEL,
-            Self::RecordReceipt { stopped: Some(_), .. } => REPORTS_LEVEL,
+            Self::RecordReceipt { stopped: Some(_), .. } => RENEWAL_REPORTS_LEVEL,
             Self::GrantFirst { .. }
             | Self::OpenFence { .. }
             | Self::CutStandbys { .. }
@@ -387,17 +391,19 @@ impl RoleCommand {
             | Self::OpenApproval { .. }
             | Self::AnswerApproval { .. }
             | Self::SetPause { .. } => ROLES_LEVEL,
-            Self::PlanSwitchover { .. } => PREPARE_LEVEL,
-            Self::AskPeople { question, .. } if question.overrides.contains(&Override::Policy) => {
-                RECOVERY_LEVEL
+            Self::PlanSwitchover { .. } => PREPARED_SWITCHOVER_LEVEL,
+            Self::RequestApproval { question, .. }
+                if question.overrides.contains(&OverridableRule::Policy) =>
+            {
+                DISASTER_RECOVERY_LEVEL
             }
             Self::AskFirst { excess: Some(_), .. } => EVIDENCE_LEVEL,
-            Self::AskFirst { .. } | Self::TakeOver { .. } => RECOVERY_LEVEL,
+            Self::AskFirst { .. } | Self::TakeOver { .. } => DISASTER_RECOVERY_LEVEL,
             Self::PlanFailover { .. }
             | Self::LapseHold { .. }
             | Self::BeginHook { .. }
             | Self::EndHook { .. }
-            | Self::AskPeople { .. }
+            | Self::RequestApproval { .. }
             | Self::CastVote { .. } => REGIONS_LEVEL,
             Self::RecordHistory { .. } => ENGINES_LEVEL,
             Self::ChooseRelays { .. } => RELAYS_LEVEL,
@@ -405,14 +411,14 @@ impl RoleCommand {
             | Self::OutwaitFormer { .. }
             | Self::SkipTimeline { .. }
             | Self::RecordProtection { .. } => EVIDENCE_LEVEL,
-            Self::PlanToRegion { .. } => ANNEX_LEVEL,
+            Self::PlanToRegion { .. } => SERVICE_EXTRAS_LEVEL,
             Self::HoldBack { .. } => DRILLS_LEVEL,
-            Self::CloseRoutes { .. } => DRAIN_LEVEL,
-            Self::ReplaceInstance { .. } => UPKEEP_LEVEL,
+            Self::CloseRoutes { .. } => ROUTER_DRAIN_LEVEL,
+            Self::ReplaceInstance { .. } => MAINTENANCE_LEVEL,
         }
     }
 
-    pub(super) fn attempt(&self) -> &'static str {
+    pub(super) fn audit_action(&self) -> &'static str {
         match self {
             Self::AcceptStart { .. } => "agent.start",
             Self::GrantFirst { .. } => "role.first",
@@ -439,7 +445,7 @@ impl RoleCommand {
             Self::RecordProtection { .. } => "role.commits",
             Self::RecordPromotion { .. } => "role.promoted",
             Self::AdvanceOperation { .. } => "operation.advance",
-            Self::OpenApproval { .. } | Self::AskPeople { .. } => "approval.open",
+            Self::OpenApproval { .. } | Self::RequestApproval { .. } => "approval.open",
             Self::AnswerApproval { .. } | Self::CastVote { .. } => "approval.answer",
             Self::TakeOver { .. } => "service.takeover",
             Self::SetPause { .. } => "service.pause",

@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 use super::Expect;
 use crate::id::{Epoch, InstanceName, PartitionName, Revision};
 use crate::reason::Reason;
-use crate::spec::{ServiceSpec, Settings};
+use crate::spec::{ServiceSettings, ServiceSpec};
 use crate::state::recovery::{MeasuredLoss, Outage};
-use crate::state::role::aftermath::Closed;
+use crate::state::role::aftermath::ResolvedAftermath;
 use crate::state::version::{
-    DRILLS_LEVEL, FIRST_FEATURE_LEVEL, MAPS_LEVEL, MEASURES_LEVEL, PROBLEMS_LEVEL, REGIONS_LEVEL,
-    RIGHTS_LEVEL, UPKEEP_LEVEL,
+    ACCESS_CONTROL_LEVEL, DRILLS_LEVEL, FIRST_FEATURE_LEVEL, LOSS_MEASUREMENT_LEVEL,
+    MAINTENANCE_LEVEL, PROBLEMS_LEVEL, REGIONS_LEVEL, USER_NAME_MAPS_LEVEL,
 };
 
 /// The declaration of a service, which names the service itself.
@@ -23,7 +23,7 @@ pub enum SpecCommand {
         #[n(0)]
         spec: Box<ServiceSpec>,
         #[n(1)]
-        settings: Option<Box<Settings>>,
+        settings: Option<Box<ServiceSettings>>,
         #[n(2)]
         expect: Expect,
     },
@@ -41,7 +41,7 @@ pub enum SpecCommand {
         #[n(0)]
         spec: Box<ServiceSpec>,
         #[n(1)]
-        settings: Box<Settings>,
+        settings: Box<ServiceSettings>,
         #[n(2)]
         reason: Reason,
     },
@@ -58,7 +58,7 @@ impl SpecCommand {
     pub(super) fn level(&self) -> u32 {
         match self {
             Self::Put { spec, .. } | Self::Allow { spec, .. }
-                if spec.engine == crate::spec::Engine::Driver =>
+                if spec.engine == crate::spec::EngineKind::Driver =>
             {
                 crate::state::version::ENGINES_LEVEL
             }
@@ -66,16 +66,16 @@ impl SpecCommand {
             | Self::Allow { spec, settings, .. }
                 if settings.ident.is_some() =>
             {
-                spec.policy.level().max(MAPS_LEVEL)
+                spec.policy.level().max(USER_NAME_MAPS_LEVEL)
             }
             Self::Put { spec, settings: None, .. } => spec.policy.level(),
-            Self::Put { spec, settings: Some(_), .. } => spec.policy.level().max(UPKEEP_LEVEL),
+            Self::Put { spec, settings: Some(_), .. } => spec.policy.level().max(MAINTENANCE_LEVEL),
             Self::AllowPolicy { .. } => REGIONS_LEVEL,
-            Self::Allow { .. } => RIGHTS_LEVEL,
+            Self::Allow { .. } => ACCESS_CONTROL_LEVEL,
         }
     }
 
-    pub(super) fn attempt(&self) -> &'static str {
+    pub(super) fn audit_action(&self) -> &'static str {
         match self {
             Self::Put { .. } => "service.put",
             Self::AllowPolicy { .. } | Self::Allow { .. } => "policy.allow",
@@ -129,7 +129,7 @@ pub enum ServiceCommand {
         #[n(0)]
         operation: Option<Revision>,
         #[n(1)]
-        closed: Closed,
+        closed: ResolvedAftermath,
         #[n(2)]
         reason: Reason,
     },
@@ -142,12 +142,12 @@ impl ServiceCommand {
                 FIRST_FEATURE_LEVEL
             }
             Self::RecordOutage { .. } => DRILLS_LEVEL,
-            Self::BeginRecord | Self::RecordLoss { .. } => MEASURES_LEVEL,
+            Self::BeginRecord | Self::RecordLoss { .. } => LOSS_MEASUREMENT_LEVEL,
             Self::Acknowledge { .. } => PROBLEMS_LEVEL,
         }
     }
 
-    pub(super) fn attempt(&self) -> &'static str {
+    pub(super) fn audit_action(&self) -> &'static str {
         match self {
             Self::Delete { .. } => "service.delete",
             Self::ReleaseQuarantine { .. } => "service.release",

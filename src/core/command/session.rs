@@ -4,8 +4,10 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ElectionName, Epoch, Nonce, RenewalNumber, Revision, SessionId};
-use crate::role::{HolderReport, Promises};
-use crate::state::version::{FIRST_FEATURE_LEVEL, RECOVERY_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL};
+use crate::role::{HolderReport, WitnessPromises};
+use crate::state::version::{
+    DISASTER_RECOVERY_LEVEL, FIRST_FEATURE_LEVEL, REGIONS_LEVEL, RENEWAL_REPORTS_LEVEL,
+};
 
 /// Sessions, and through them the leases that they hold.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -31,7 +33,7 @@ pub enum SessionCommand {
         #[n(0)]
         renewals: Vec<Renewal>,
         #[n(1)]
-        reports: PlacedReports,
+        reports: IndexedReports,
     },
     /// The client ends its session; its leases go to the next at once.
     #[n(2)]
@@ -45,7 +47,7 @@ pub enum SessionCommand {
     #[n(3)]
     Expire {
         #[n(0)]
-        lapsed: Vec<Lapsed>,
+        lapsed: Vec<ExpiredSession>,
     },
     /// The leader saw these grants unused for the grant timeout (C8); ends their sessions, unless
     /// they confirmed another grant that is in force.
@@ -61,12 +63,12 @@ impl SessionCommand {
         match self {
             Self::Renew { reports, .. } if reports.is_empty() => FIRST_FEATURE_LEVEL,
             Self::Renew { reports, .. } if reports.iter().any(|(_, it)| it.promises.is_some()) => {
-                RECOVERY_LEVEL
+                DISASTER_RECOVERY_LEVEL
             }
             Self::Renew { reports, .. } if reports.iter().any(|(_, it)| it.hold_limit_ms > 0) => {
                 REGIONS_LEVEL
             }
-            Self::Renew { .. } => REPORTS_LEVEL,
+            Self::Renew { .. } => RENEWAL_REPORTS_LEVEL,
             Self::Open { .. }
             | Self::Close { .. }
             | Self::Expire { .. }
@@ -74,7 +76,7 @@ impl SessionCommand {
         }
     }
 
-    pub(super) fn attempt(&self) -> &'static str {
+    pub(super) fn audit_action(&self) -> &'static str {
         match self {
             Self::Open { .. } => "session.open",
             Self::Renew { .. } => "session.renew",
@@ -108,7 +110,7 @@ pub struct Renewal {
 
 /// A renewal on its way to the log, with what it says of the role that its session holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FullRenewal {
+pub struct RenewalWithReport {
     /// As every session sends it.
     pub renewal: Renewal,
     /// Of the holder of a role. Boxed: a batch holds thousands that have none.
@@ -116,14 +118,14 @@ pub struct FullRenewal {
 }
 
 /// Reports beside renewals, each with the place of its renewal; places rise.
-pub type PlacedReports = Vec<(u32, HolderReport)>;
+pub type IndexedReports = Vec<(u32, HolderReport)>;
 
 /// The promises of such reports, which their positional form lacks.
-pub type PlacedPromises = Vec<(u32, Promises)>;
+pub type IndexedPromises = Vec<(u32, WitnessPromises)>;
 
-impl FullRenewal {
+impl RenewalWithReport {
     /// The promises of a batch.
-    pub fn promises(batch: &[Self]) -> PlacedPromises {
+    pub fn promises(batch: &[Self]) -> IndexedPromises {
         let of = |(full, place): (&Self, u32)| {
             Some((place, full.report.as_ref()?.promises.as_deref()?.clone()))
         };
@@ -131,23 +133,23 @@ impl FullRenewal {
     }
 
     /// Puts them back.
-    pub fn add_promises(batch: &mut [Self], promises: PlacedPromises) {
+    pub fn add_promises(batch: &mut [Self], promises: IndexedPromises) {
         for (place, promises) in promises {
             if let Some(report) = batch.get_mut(place as usize).and_then(|it| it.report.as_mut()) {
-                report.promises = promises.boxed();
+                report.promises = promises.into_boxed_option();
             }
         }
     }
 
     /// The two lists that a batch travels as.
-    pub fn split(batch: &[Self]) -> (Vec<Renewal>, PlacedReports) {
+    pub fn split(batch: &[Self]) -> (Vec<Renewal>, IndexedReports) {
         let report = |(full, place): (&Self, u32)| Some((place, full.report.as_deref()?.clone()));
         let reports = batch.iter().zip(0u32..).filter_map(report).collect();
         (batch.iter().map(|full| full.renewal).collect(), reports)
     }
 
     /// The batch of two lists; a report of a place that is not there is dropped.
-    pub fn join(renewals: Vec<Renewal>, reports: PlacedReports) -> Vec<Self> {
+    pub fn join(renewals: Vec<Renewal>, reports: IndexedReports) -> Vec<Self> {
         let mut batch: Vec<Self> = renewals.into_iter().map(Self::from).collect();
         for (place, report) in reports {
             if let Some(full) = batch.get_mut(place as usize) {
@@ -158,7 +160,7 @@ impl FullRenewal {
     }
 }
 
-impl From<Renewal> for FullRenewal {
+impl From<Renewal> for RenewalWithReport {
     fn from(renewal: Renewal) -> Self {
         Self { renewal, report: None }
     }
@@ -166,7 +168,7 @@ impl From<Renewal> for FullRenewal {
 
 /// A session the leader believes lapsed, and the renewal it saw last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Lapsed {
+pub struct ExpiredSession {
     /// Which session.
     #[n(0)]
     pub session: SessionId,

@@ -7,7 +7,7 @@ use crate::limits::{MAX_ENTRY_BYTES, MAX_RENEWALS_PER_ENTRY};
 use crate::reason::Reason;
 use crate::role::{HolderInstant, HolderReport, Lsn, Position, Watermark};
 use crate::state::legacy::command::encode;
-use crate::state::version::NUMBERED_LEVEL;
+use crate::state::version::CBOR_ENCODING_LEVEL;
 use crate::time::WallMs;
 
 fn renewal() -> Renewal {
@@ -22,7 +22,7 @@ fn renewal() -> Renewal {
 
 fn report() -> HolderReport {
     HolderReport {
-        armed: crate::role::Armed::Armed,
+        armed: crate::role::FencerGuarantee::Armed,
         boot: crate::role::MachineBoot(u64::MAX),
         sent: crate::role::HolderInstant(3_600_000_000),
         watermark: None,
@@ -36,20 +36,20 @@ fn report() -> HolderReport {
 
 #[test]
 fn renewals_without_a_report_cost_what_they_always_did_and_one_with_it_a_few_bytes() {
-    let size = |batch: &[FullRenewal], level| {
-        let command = Command::renew(batch, level);
+    let size = |batch: &[RenewalWithReport], level| {
+        let command = StateCommand::renew(batch, level);
         (encode(&command).len(), command.level())
     };
-    let plain: Vec<FullRenewal> = (0..1_000).map(|_| renewal().into()).collect();
+    let plain: Vec<RenewalWithReport> = (0..1_000).map(|_| renewal().into()).collect();
     let mut one = plain.clone();
     one[700].report = Some(Box::new(report()));
-    assert_eq!(size(&plain, REPORTS_LEVEL), size(&plain, 1));
-    let (renewals, reports) = FullRenewal::split(&one);
-    assert_eq!(FullRenewal::join(renewals, reports), one);
-    let ((many, level), (more, new)) = (size(&plain, 1), size(&one, REPORTS_LEVEL));
+    assert_eq!(size(&plain, RENEWAL_REPORTS_LEVEL), size(&plain, 1));
+    let (renewals, reports) = RenewalWithReport::split(&one);
+    assert_eq!(RenewalWithReport::join(renewals, reports), one);
+    let ((many, level), (more, new)) = (size(&plain, 1), size(&one, RENEWAL_REPORTS_LEVEL));
     assert_eq!((level, new), (1, 3));
     assert!(more - many < 30, "{more} {many}");
-    assert_eq!(size(&one, REPORTS_LEVEL - 1), (many, 1), "a member could not read it");
+    assert_eq!(size(&one, RENEWAL_REPORTS_LEVEL - 1), (many, 1), "a member could not read it");
 }
 
 #[test]
@@ -57,37 +57,37 @@ fn a_command_keeps_the_number_under_which_it_is_in_old_logs() {
     let election = || "a".parse().expect("a name");
     let (session, nonce, expect) = (SessionId(3), Nonce(4), Expect::Any);
     let epoch = Epoch { incarnation: 1, revision: Revision(2) };
-    let number = |command: &Command| encode(command)[0];
-    let resign = Command::Election(election(), ElectionCommand::Resign { session, nonce });
+    let number = |command: &StateCommand| encode(command)[0];
+    let resign = StateCommand::Election(election(), ElectionCommand::Resign { session, nonce });
     assert_eq!(encode(&resign), [18, 1, b'a', 3, 4]);
-    assert_eq!(number(&Command::Election(election(), ElectionCommand::Delete { expect })), 21);
+    assert_eq!(number(&StateCommand::Election(election(), ElectionCommand::Delete { expect })), 21);
     let under =
-        Command::Election(election(), ElectionCommand::ResignEpoch { session, nonce, epoch });
+        StateCommand::Election(election(), ElectionCommand::ResignEpoch { session, nonce, epoch });
     assert_eq!(number(&under), 22);
     let service = || "s".parse().expect("a name");
     let pause =
-        Command::Role(service(), RoleCommand::SetPause { paused: true, reason: Reason::NONE });
+        StateCommand::Role(service(), RoleCommand::SetPause { paused: true, reason: Reason::NONE });
     assert_eq!((number(&pause), pause.level()), (39, 2));
-    let full = FullRenewal { renewal: renewal(), report: Some(Box::new(report())) };
-    let holders = Command::renew(&[renewal().into(), full], REPORTS_LEVEL);
+    let full = RenewalWithReport { renewal: renewal(), report: Some(Box::new(report())) };
+    let holders = StateCommand::renew(&[renewal().into(), full], RENEWAL_REPORTS_LEVEL);
     assert_eq!((number(&holders), holders.level()), (40, 3));
     let (seen, reason) = (epoch, String::new());
-    let plan = Command::Role(
+    let plan = StateCommand::Role(
         service(),
         RoleCommand::PlanSwitchover { to: None, seen, reason: reason.into() },
     );
     assert_eq!((number(&plan), plan.level()), (42, 4));
     let (service, work) = (service(), Revision(1));
-    let end = Command::Work(service, WorkCommand::End { work, reason: Reason::NONE });
+    let end = StateCommand::Work(service, MaintenanceCommand::End { work, reason: Reason::NONE });
     assert_eq!((number(&end), end.level()), (47, 9));
     let service = || "s".parse().expect("a name");
     let candidate = "i".parse().expect("a name");
-    assert_eq!(number(&Command::Role(service(), RoleCommand::GrantFirst { candidate })), 25);
+    assert_eq!(number(&StateCommand::Role(service(), RoleCommand::GrantFirst { candidate })), 25);
     let by = Principal::cluster();
-    assert_eq!(Entry::new(WallMs(0), by.clone(), None, &pause).version, 2);
-    assert_eq!(Entry::new(WallMs(0), by, None, &resign).version, 1);
+    assert_eq!(CommandEntry::new(WallMs(0), by.clone(), None, &pause).version, 2);
+    assert_eq!(CommandEntry::new(WallMs(0), by, None, &resign).version, 1);
     let incarnation = Incarnation { counter: 1, id: 7 };
-    assert_eq!(number(&Command::Cluster(ClusterCommand::OpenGrants { incarnation })), 23);
+    assert_eq!(number(&StateCommand::Cluster(ClusterCommand::OpenGrants { incarnation })), 23);
 }
 
 #[test]
@@ -115,10 +115,15 @@ fn a_batch_of_renewals_that_fitted_into_a_positional_entry_still_fits() {
         ..report()
     };
     for (report, version) in [(None, 18), (Some(Box::new(report)), 11)] {
-        let batch = vec![FullRenewal { renewal, report }; MAX_RENEWALS_PER_ENTRY];
-        let command = Command::renew(&batch, NUMBERED_LEVEL);
-        let entry =
-            Entry::at_level(NUMBERED_LEVEL, WallMs(1), Principal::cluster(), None, &command);
+        let batch = vec![RenewalWithReport { renewal, report }; MAX_RENEWALS_PER_ENTRY];
+        let command = StateCommand::renew(&batch, CBOR_ENCODING_LEVEL);
+        let entry = CommandEntry::at_level(
+            CBOR_ENCODING_LEVEL,
+            WallMs(1),
+            Principal::cluster(),
+            None,
+            &command,
+        );
         assert!(entry.encode().len() <= MAX_ENTRY_BYTES, "{} bytes", entry.encode().len());
         assert_eq!(entry.version, version);
         assert!(entry.command() == Ok(command));

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::Revision;
 use crate::reason::Reason;
-use crate::verify::{Effort, Headway};
+use crate::verify::{VerifyEffort, VerifyProgress};
 
 /// The verification of one service or pair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -14,7 +14,7 @@ pub enum VerifyCommand {
     #[n(0)]
     Begin {
         #[n(0)]
-        effort: Effort,
+        effort: VerifyEffort,
         #[n(1)]
         reason: Reason,
     },
@@ -24,7 +24,7 @@ pub enum VerifyCommand {
         #[n(0)]
         id: Revision,
         #[n(1)]
-        headway: Box<Headway>,
+        headway: Box<VerifyProgress>,
     },
     /// An operator or the leader aborts it.
     #[n(2)]
@@ -37,7 +37,7 @@ pub enum VerifyCommand {
 }
 
 impl VerifyCommand {
-    pub(super) fn attempt(&self) -> &'static str {
+    pub(super) fn audit_action(&self) -> &'static str {
         match self {
             Self::Begin { .. } => "verify.begin",
             Self::Report { .. } => "verify.report",

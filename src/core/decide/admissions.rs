@@ -3,20 +3,20 @@
 //! The agent does not wait for that record: a repair must be possible without nodes.
 
 use super::Decision;
-use super::health::Health;
-use crate::authz::Verb;
-use crate::command::{ClusterCommand, Command};
+use super::health::ServiceHealth;
+use crate::authz::Permission;
+use crate::command::{ClusterCommand, StateCommand};
 use crate::role::condition::ConditionKind;
 
 /// The reason of each such record.
-const WHY: &str = "regent agent admit";
+const AUDIT_REASON: &str = "regent agent admit";
 /// Covers the age of a report, and the difference between two leaders' clocks.
 const SLACK_MS: u64 = 15_000;
 
 /// Proposes a record for each reported admission that has none since its beginning.
-pub(super) fn record(health: &Health<'_>, decision: &mut Decision) {
+pub(super) fn propose_audit_records(health: &ServiceHealth<'_>, decision: &mut Decision) {
     for instance in health.spec.instances.iter().map(|it| &it.name) {
-        let seen = health.seen(instance);
+        let seen = health.fresh_report(instance);
         let Some(admitted) = seen.and_then(|it| it.condition(ConditionKind::RepairAdmitted)) else {
             continue;
         };
@@ -27,8 +27,9 @@ pub(super) fn record(health: &Health<'_>, decision: &mut Decision) {
             continue;
         }
         let text = format!("{resource}: {}; recording that in the audit log", admitted.detail);
-        let (verb, outcome) = (Verb::InstanceSpeak, admitted.detail.clone());
-        let act = ClusterCommand::RecordAct { verb, resource, outcome, reason: WHY.into() };
-        decision.propose(Command::Cluster(act), text);
+        let (verb, outcome) = (Permission::InstanceSpeak, admitted.detail.clone());
+        let act =
+            ClusterCommand::RecordAct { verb, resource, outcome, reason: AUDIT_REASON.into() };
+        decision.propose(StateCommand::Cluster(act), text);
     }
 }

@@ -6,77 +6,79 @@
 use std::collections::BTreeMap;
 
 use super::Decision;
-use super::forecast::{Event, Fate, Forecaster};
-use super::health::{Health, Tenure};
-use super::roles::{View, flap_control};
-use crate::calendar::Span;
-use crate::command::{Command, DrillCommand, RoleCommand};
-use crate::drill::{Extent, Fault, Step};
+use super::forecast::{ForecastEvent, Forecaster, RoleOutcome};
+use super::health::{LeaderTenure, ServiceHealth};
+use super::roles::{LeaderView, flap_control_reason};
+use crate::calendar::TimeSpan;
+use crate::command::{DrillCommand, RoleCommand, StateCommand};
+use crate::drill::{DrillFault, DrillStep, OutageExtent};
 use crate::id::{InstanceName, Revision};
 use crate::reason;
 use crate::reason::Reason;
-use crate::role::{Loss, Phase};
-use crate::spec::{AskBefore, TooFewSync};
-use crate::state::drills::{Drill, Outcome, Stage, Taken, Turn};
-use crate::state::permits::Answer;
-use crate::state::role::plan;
-use crate::state::version::RECOVERY_LEVEL;
-use crate::time::{Micros, Reading, WallMs};
+use crate::role::{DataLoss, RoleChangePhase};
+use crate::spec::{FailoverApproval, TooFewSync};
+use crate::state::drills::{DrillOutcome, DrillRow, DrillStage, DrillTransition, StartedStep};
+use crate::state::permits::StopCheckResult;
+use crate::state::role::announcement;
+use crate::state::version::DISASTER_RECOVERY_LEVEL;
+use crate::time::{ClockReading, Micros, WallMs};
 
 /// A probe reports twice a second. After this long without a report, nothing guards the drill.
-const PROBE_SILENT: Micros = Micros::from_ms(10_000);
+const PROBE_TIMEOUT: Micros = Micros::from_ms(10_000);
 /// An obstacle counts when it has lasted this long: one late report ends no drill.
-const OBSTACLES_PASS: Micros = Micros::from_ms(3_000);
+const OBSTACLE_GRACE: Micros = Micros::from_ms(3_000);
 /// An agent confirms a fault within this time of its end.
-const CONFIRMED_WITHIN_MS: u64 = 15_000;
+const FAULT_CONFIRM_TIMEOUT_MS: u64 = 15_000;
 /// A step makes the service whole again within this time, and so does the way home.
-const WITHIN_MS: u64 = 900_000;
+const RECOVERY_TIMEOUT_MS: u64 = 900_000;
 /// The probe has this long to count its rows.
-const COUNTED_WITHIN_MS: u64 = 60_000;
+const ROW_COUNT_TIMEOUT_MS: u64 = 60_000;
 /// Between two tries of the way home.
-const HOME_AGAIN_MS: u64 = 30_000;
+const SWITCHBACK_RETRY_MS: u64 = 30_000;
 /// After a stop, a primary that is at home waits this long for its standbys.
-const SETTLES_WITHIN_MS: u64 = 15_000;
+const STANDBY_WAIT_MS: u64 = 15_000;
 /// No drill begins if a freeze opens within this time after its stays.
 const FREEZE_MARGIN_MS: u64 = 120_000;
 
 /// The leader's memory between looks.
 #[derive(Clone, Debug, Default)]
-pub struct Drills {
-    tenure: Tenure,
-    open: BTreeMap<Revision, Memory>,
+pub struct DrillDecider {
+    tenure: LeaderTenure,
+    open: BTreeMap<Revision, DrillTimers>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Memory {
+struct DrillTimers {
     /// The count of the probe's reports, and when it last rose.
-    reported: Option<(u64, Reading)>,
+    last_report: Option<(u64, ClockReading)>,
     /// Since when something is in the way.
-    hindered: Option<Reading>,
+    blocked_since: Option<ClockReading>,
 }
 
-impl Drills {
+impl DrillDecider {
     /// What to propose now. The caller waits for these proposals before it looks again.
-    pub fn decide(&mut self, view: &View<'_>) -> Decision {
+    pub fn decide(&mut self, view: &LeaderView<'_>) -> Decision {
         let (mut decision, before) = (Decision::default(), std::mem::take(&mut self.open));
-        if !self.tenure.has_heard_all(view) {
+        if !self.tenure.is_warmed_up(view) {
             return decision;
         }
-        for (&id, row) in view.state.drills().iter().filter(|(_, row)| row.stage != Stage::Over) {
+        for (&id, row) in
+            view.state.drills().iter().filter(|(_, row)| row.stage != DrillStage::Over)
+        {
             let memory =
                 self.open.entry(id).or_insert(before.get(&id).copied().unwrap_or_default());
-            if memory.reported.is_none_or(|(count, _)| count != row.report_count) {
-                memory.reported = Some((row.report_count, view.now));
+            if memory.last_report.is_none_or(|(count, _)| count != row.report_count) {
+                memory.last_report = Some((row.report_count, view.now));
             }
-            if let Some(command) = unfinished_switchover(view, row) {
+            if let Some(command) = cancel_pending_switchover(view, row) {
                 decision.propose(
                     command,
                     format!("drill {id} is stopping; aborting its announced switchover"),
                 );
-            } else if let Some(turn) = (Look { view, row, memory }).turn() {
+            } else if let Some(turn) = (DrillPass { view, row, memory }).next_transition() {
                 let text = format!("drill {id} of {}: {}", row.plan.service, describe(&turn));
                 decision.propose(
-                    Command::Drill(DrillCommand::Advance { id, seen: row.changed, turn }),
+                    StateCommand::Drill(DrillCommand::Advance { id, seen: row.changed, turn }),
                     text,
                 );
             }
@@ -86,34 +88,42 @@ impl Drills {
 }
 
 /// What keeps a drill from continuing. `None`: it is over, or it only follows its plan.
-pub fn waiting_for(view: &View<'_>, id: Revision) -> Option<Reason> {
+pub fn waiting_for(view: &LeaderView<'_>, id: Revision) -> Option<Reason> {
     let row = view.state.drills().get(&id).filter(|row| !row.plan.is_restore())?;
-    let health = Health::of(view, &row.plan.service).ok()?;
-    Look { view, row, memory: &mut Memory::default() }.can_continue(&health).err()
+    let health = ServiceHealth::of(view, &row.plan.service).ok()?;
+    DrillPass { view, row, memory: &mut DrillTimers::default() }.can_continue(&health).err()
 }
 
-fn describe(turn: &Turn) -> String {
+fn describe(turn: &DrillTransition) -> String {
     match turn {
-        Turn::Start => "starting the drill".to_owned(),
-        Turn::Begin { forecast, .. } => format!("starting the next step; forecast: {forecast}"),
-        Turn::End => "the step has finished".to_owned(),
-        Turn::Lag(ms) => format!("a standby lags by {ms} ms"),
-        Turn::Stop(_, why) => format!("{why}; stopping the drill"),
-        Turn::Arrive(None) => {
+        DrillTransition::Start => "starting the drill".to_owned(),
+        DrillTransition::Begin { forecast, .. } => {
+            format!("starting the next step; forecast: {forecast}")
+        }
+        DrillTransition::End => "the step has finished".to_owned(),
+        DrillTransition::Lag(ms) => format!("a standby lags by {ms} ms"),
+        DrillTransition::Stop(_, why) => format!("{why}; stopping the drill"),
+        DrillTransition::Arrive(None) => {
             "the original primary is the primary again; finishing the drill".to_owned()
         }
-        Turn::Arrive(Some(why)) => format!("cannot switch back to the original primary: {why}"),
+        DrillTransition::Arrive(Some(why)) => {
+            format!("cannot switch back to the original primary: {why}")
+        }
     }
 }
 
 /// A drill that has stopped takes back a switchover that has no fence yet, unless that leads home.
-fn unfinished_switchover(view: &View<'_>, row: &Drill) -> Option<Command> {
+fn cancel_pending_switchover(view: &LeaderView<'_>, row: &DrillRow) -> Option<StateCommand> {
     let (service, last) = (&row.plan.service, row.taken.last()?);
-    let (fence, _) = plan::of(view.state, service, Health::of(view, service).ok()?.role)?;
-    let is_wanted =
-        row.stage == Stage::Steps || row.stage == Stage::Homing && last.step == Step::Home;
-    (fence == last.begun.revision && !is_wanted).then(|| {
-        Command::Role(
+    let (fence, _) = announcement::announced_switchover(
+        view.state,
+        service,
+        ServiceHealth::of(view, service).ok()?.role,
+    )?;
+    let is_required = row.stage == DrillStage::Steps
+        || row.stage == DrillStage::Homing && last.step == DrillStep::Home;
+    (fence == last.begun.revision && !is_required).then(|| {
+        StateCommand::Role(
             service.clone(),
             RoleCommand::CloseFence { fence, reason: reason!(drill_stopped) },
         )
@@ -121,80 +131,80 @@ fn unfinished_switchover(view: &View<'_>, row: &Drill) -> Option<Command> {
 }
 
 /// One drill at one look.
-struct Look<'l> {
-    view: &'l View<'l>,
-    row: &'l Drill,
-    memory: &'l mut Memory,
+struct DrillPass<'l> {
+    view: &'l LeaderView<'l>,
+    row: &'l DrillRow,
+    memory: &'l mut DrillTimers,
 }
 
-impl Look<'_> {
-    fn turn(mut self) -> Option<Turn> {
+impl DrillPass<'_> {
+    fn next_transition(mut self) -> Option<DrillTransition> {
         let is_silent =
-            self.memory.reported.is_some_and(|(_, at)| self.view.now.since(at) >= PROBE_SILENT);
-        let interrupted = |why| Some(Turn::Stop(Outcome::Interrupted, why));
-        match (self.row.stage, Health::of(self.view, &self.row.plan.service)) {
-            (Stage::Homing, Ok(health)) => self.go_home(&health),
-            (Stage::Homing, Err(why)) => Some(Turn::Arrive(Some(why))),
+            self.memory.last_report.is_some_and(|(_, at)| self.view.now.since(at) >= PROBE_TIMEOUT);
+        let interrupted = |why| Some(DrillTransition::Stop(DrillOutcome::Interrupted, why));
+        match (self.row.stage, ServiceHealth::of(self.view, &self.row.plan.service)) {
+            (DrillStage::Homing, Ok(health)) => self.switch_back(&health),
+            (DrillStage::Homing, Err(why)) => Some(DrillTransition::Arrive(Some(why))),
             _ if is_silent => interrupted(reason!(probe_silent)),
             _ if self.row.plan.is_restore() => None,
-            (Stage::Counting, _) if self.age_ms(self.row.since.at) > COUNTED_WITHIN_MS => {
+            (DrillStage::Counting, _) if self.age_ms(self.row.since.at) > ROW_COUNT_TIMEOUT_MS => {
                 interrupted(reason!(probe_cannot_count))
             }
-            (Stage::Counting | Stage::Over, _) => None,
+            (DrillStage::Counting | DrillStage::Over, _) => None,
             (_, Err(why)) => interrupted(why),
-            (Stage::Waiting, Ok(health)) => self.start(&health),
-            (Stage::Steps, Ok(health)) => match (self.incident(), self.row.running()) {
+            (DrillStage::Waiting, Ok(health)) => self.start(&health),
+            (DrillStage::Steps, Ok(health)) => match (self.incident(), self.row.running_step()) {
                 (Some(why), _) => interrupted(why),
-                (None, Some(taken)) => self.follow(&health, taken),
+                (None, Some(taken)) => self.monitor_step(&health, taken),
                 (None, None) => self.next_step(&health),
             },
         }
     }
 
     /// Whether the conditions hold that [`Self::turn`] waits for in this stage.
-    fn can_continue(&self, health: &Health<'_>) -> Result<(), Reason> {
-        let can_begin = || self.is_clear(health).and_then(|()| self.can_finish(health));
-        match (self.row.stage, self.row.running()) {
-            (Stage::Counting | Stage::Over, _) => Ok(()),
-            (Stage::Waiting, _) => self.awaited_turn(health).map_or_else(can_begin, Err),
-            (Stage::Steps, None) => can_begin(),
-            (Stage::Steps, Some(taken)) => {
+    fn can_continue(&self, health: &ServiceHealth<'_>) -> Result<(), Reason> {
+        let can_begin = || self.check_ready(health).and_then(|()| self.can_finish(health));
+        match (self.row.stage, self.row.running_step()) {
+            (DrillStage::Counting | DrillStage::Over, _) => Ok(()),
+            (DrillStage::Waiting, _) => self.start_blocker(health).map_or_else(can_begin, Err),
+            (DrillStage::Steps, None) => can_begin(),
+            (DrillStage::Steps, Some(taken)) => {
                 let instance = &taken.instance;
                 match taken.step {
-                    Step::Stay { .. } => self.is_clear(health),
+                    DrillStep::Stay { .. } => self.check_ready(health),
                     // The fault that the plan has ordered is no obstacle.
-                    _ if self.age_ms(taken.begun.at) < taken.step.least_ms() => Ok(()),
-                    Step::Strike { .. }
+                    _ if self.age_ms(taken.begun.at) < taken.step.min_duration_ms() => Ok(()),
+                    DrillStep::Strike { .. }
                         if health
-                            .seen(instance)
-                            .is_some_and(|it| it.struck != taken.begun.revision) =>
+                            .fresh_report(instance)
+                            .is_some_and(|it| it.last_injected_fault != taken.begun.revision) =>
                     {
                         Err(reason!(fault_unconfirmed, instance))
                     }
                     _ => self.has_recovered(health),
                 }
             }
-            (Stage::Homing, _) => match &self.row.home {
+            (DrillStage::Homing, _) => match &self.row.home {
                 Some((home, _)) if home != health.primary => {
                     health.can_resign()?;
-                    health.is_unfrozen()?;
+                    health.check_not_frozen()?;
                     health.can_switch(home)
                 }
-                _ => health.is_whole(),
+                _ => health.check_fully_healthy(),
             },
         }
     }
 
     /// The other drill or the cooldown that must end before this drill starts.
-    fn awaited_turn(&self, health: &Health<'_>) -> Option<Reason> {
+    fn start_blocker(&self, health: &ServiceHealth<'_>) -> Option<Reason> {
         let other = self.view.state.drills().iter().find(|(_, row)| row.is_active());
         let other = other.map(|(id, _)| reason!(drill_runs, id));
-        other.or_else(|| flap_control(self.view, &health.spec.name))
+        other.or_else(|| flap_control_reason(self.view, &health.spec.name))
     }
 
     /// Whether a step is over. A standby that returns from a role change lags until it has caught up.
-    fn has_recovered(&self, health: &Health<'_>) -> Result<(), Reason> {
-        health.is_whole()?;
+    fn has_recovered(&self, health: &ServiceHealth<'_>) -> Result<(), Reason> {
+        health.check_fully_healthy()?;
         let lag_ms = health.lag_ms();
         if lag_ms > self.row.plan.guards.lag_ms {
             Err(reason!(standby_lags, lag_ms))
@@ -208,12 +218,15 @@ impl Look<'_> {
     }
 
     /// `turn`, or a stop once its obstacle has lasted.
-    fn unless_hindered(&mut self, turn: Result<Option<Turn>, Reason>) -> Option<Turn> {
-        let since = self.memory.hindered.take().unwrap_or(self.view.now);
+    fn stop_if_blocked(
+        &mut self,
+        turn: Result<Option<DrillTransition>, Reason>,
+    ) -> Option<DrillTransition> {
+        let since = self.memory.blocked_since.take().unwrap_or(self.view.now);
         turn.unwrap_or_else(|why| {
-            self.memory.hindered = Some(since);
-            (self.view.now.since(since) >= OBSTACLES_PASS)
-                .then_some(Turn::Stop(Outcome::Interrupted, why))
+            self.memory.blocked_since = Some(since);
+            (self.view.now.since(since) >= OBSTACLE_GRACE)
+                .then_some(DrillTransition::Stop(DrillOutcome::Interrupted, why))
         })
     }
 
@@ -222,54 +235,55 @@ impl Look<'_> {
             || self.row.opening.is_some_and(|it| self.view.wall < it.until)
     }
 
-    fn start(&mut self, health: &Health<'_>) -> Option<Turn> {
-        let refuse = |why| Some(Turn::Stop(Outcome::NotStarted, why));
+    fn start(&mut self, health: &ServiceHealth<'_>) -> Option<DrillTransition> {
+        let refuse = |why| Some(DrillTransition::Stop(DrillOutcome::NotStarted, why));
         if !self.is_in_window() {
             return refuse(reason!(window_closed));
         }
-        if let Some(why) = self.awaited_turn(health) {
-            self.memory.hindered = None;
+        if let Some(why) = self.start_blocker(health) {
+            self.memory.blocked_since = None;
             return if self.row.waits { None } else { refuse(why) };
         }
-        let ready = self.is_clear(health).and_then(|()| self.can_finish(health)).and_then(|()| {
-            let measured = &self.row.measured;
-            match measured.error.as_str() {
-                "" => Ok((measured.acked_count > 0).then_some(Turn::Start)),
-                error => Err(reason!(probe_cannot_write, error)),
-            }
-        });
-        self.unless_hindered(ready)
+        let ready =
+            self.check_ready(health).and_then(|()| self.can_finish(health)).and_then(|()| {
+                let measured = &self.row.measured;
+                match measured.error.as_str() {
+                    "" => Ok((measured.acked_count > 0).then_some(DrillTransition::Start)),
+                    error => Err(reason!(probe_cannot_write, error)),
+                }
+            });
+        self.stop_if_blocked(ready)
     }
 
     /// Whether the service is whole, and people have asked for nothing else.
-    fn is_clear(&self, health: &Health<'_>) -> Result<(), Reason> {
+    fn check_ready(&self, health: &ServiceHealth<'_>) -> Result<(), Reason> {
         let state = self.view.state;
-        health.is_at_rest()?;
-        health.is_unfrozen()?;
+        health.check_stable()?;
+        health.check_not_frozen()?;
         if health.role.paused.is_some() {
             return Err(reason!(service_paused));
         }
         if let Some((id, _)) = state.moves().iter().find(|(_, row)| row.end.is_none()) {
             return Err(reason!(move_runs, id));
         }
-        let upkeep = state.upkeep().get(&health.spec.name);
-        if upkeep.is_some_and(|row| row.open_work().is_some() || row.permit.is_some()) {
+        let maintenance = state.maintenance().get(&health.spec.name);
+        if maintenance.is_some_and(|row| row.running_task().is_some() || row.permit.is_some()) {
             return Err(reason!(work_in_progress));
         }
         if state.cutovers().get(&health.spec.name).is_some_and(|row| row.is_open()) {
             return Err(reason!(cutover_in_progress));
         }
-        health.is_whole()
+        health.check_fully_healthy()
     }
 
     /// Whether the lag is within its guard, no other service has an incident, and the way home is free.
-    fn can_finish(&self, health: &Health<'_>) -> Result<(), Reason> {
+    fn can_finish(&self, health: &ServiceHealth<'_>) -> Result<(), Reason> {
         let (state, plan) = (self.view.state, &self.row.plan);
         if health.lag_ms() > plan.guards.lag_ms {
             return Err(reason!(lag_above_guard, lag_ms = health.lag_ms()));
         }
         let is_failing = |name, role| {
-            plan::failover_of(state, name, role).is_some()
+            announcement::announced_failover(state, name, role).is_some()
                 || role.fence.as_ref().is_some_and(|it| !it.kind.is_planned())
         };
         if let Some((name, _)) = state.roles().iter().find(|(name, role)| is_failing(name, role)) {
@@ -277,12 +291,15 @@ impl Look<'_> {
         }
         let name = self.row.home.as_ref().map_or(health.primary, |(home, _)| home);
         let home = health.spec.instance(name);
-        if !home.is_some_and(|one| health.spec.may_lead(one) && !state.is_closed(&one.locality)) {
+        if !home.is_some_and(|one| {
+            health.spec.can_be_primary(one) && !state.is_in_evacuated_area(&one.locality)
+        }) {
             return Err(reason!(no_way_home, name));
         }
         // A fault can take the role to any instance.
-        let left_ms: u64 = plan.steps.iter().skip(self.row.taken.len()).map(Step::least_ms).sum();
-        let span = Span::of(self.view.wall, left_ms + FREEZE_MARGIN_MS);
+        let left_ms: u64 =
+            plan.steps.iter().skip(self.row.taken.len()).map(DrillStep::min_duration_ms).sum();
+        let span = TimeSpan::starting_at(self.view.wall, left_ms + FREEZE_MARGIN_MS);
         let freeze = health
             .spec
             .instances
@@ -294,70 +311,81 @@ impl Look<'_> {
     fn incident(&self) -> Option<Reason> {
         let (_, started) = self.row.home.as_ref()?;
         let mut all = self.view.state.operations_of(&self.row.plan.service);
-        let (id, row) = all.find(|(id, row)| id > started && !self.row.caused(*id, row))?;
+        let (id, row) =
+            all.find(|(id, row)| id > started && !self.row.caused_operation(*id, row))?;
         Some(reason!(foreign_operation, kind = row.kind.name(), id, why = row.reason))
     }
 
-    fn next_step(&mut self, health: &Health<'_>) -> Option<Turn> {
+    fn next_step(&mut self, health: &ServiceHealth<'_>) -> Option<DrillTransition> {
         let (step, (home, _)) =
             (self.row.plan.steps.get(self.row.taken.len())?, self.row.home.as_ref()?);
-        if !self.is_in_window() && !matches!(step, Step::Home | Step::Stay { .. }) {
-            return Some(Turn::Stop(Outcome::Aborted, reason!(window_has_closed)));
+        if !self.is_in_window() && !matches!(step, DrillStep::Home | DrillStep::Stay { .. }) {
+            return Some(DrillTransition::Stop(DrillOutcome::Aborted, reason!(window_has_closed)));
         }
         let begin = || match step
-            .aim(health.spec, health.primary, home)
-            .and_then(|at| begin(health, step, at))
+            .target_instance(health.spec, health.primary, home)
+            .and_then(|at| begin_step(health, step, at))
         {
             Ok(turn) => turn,
-            Err(why) => Turn::Stop(Outcome::Aborted, reason!(step_unsafe, step, why)),
+            Err(why) => {
+                DrillTransition::Stop(DrillOutcome::Aborted, reason!(step_unsafe, step, why))
+            }
         };
-        let can_finish = |()| if *step == Step::Home { Ok(()) } else { self.can_finish(health) };
-        let turn = self.is_clear(health).and_then(can_finish).map(|()| Some(begin()));
+        let can_finish =
+            |()| if *step == DrillStep::Home { Ok(()) } else { self.can_finish(health) };
+        let turn = self.check_ready(health).and_then(can_finish).map(|()| Some(begin()));
         // The instances of a lost area start and catch up first.
         let ended = self.row.taken.last().and_then(|last| last.ended.as_ref());
-        let returns =
-            self.row.follows_loss() && ended.is_some_and(|(it, _)| self.age_ms(it.at) < WITHIN_MS);
-        if turn.is_err() && returns && !matches!(step, Step::Stay { .. }) {
+        let returns = self.row.follows_area_outage()
+            && ended.is_some_and(|(it, _)| self.age_ms(it.at) < RECOVERY_TIMEOUT_MS);
+        if turn.is_err() && returns && !matches!(step, DrillStep::Stay { .. }) {
             return None;
         }
         // Some reports may still be from before the end of the last step.
-        let is_early = ended.is_some_and(|(it, _)| self.age_ms(it.at) < OBSTACLES_PASS.as_ms());
-        if is_early && matches!(turn, Ok(Some(Turn::Stop(..)))) {
+        let is_early = ended.is_some_and(|(it, _)| self.age_ms(it.at) < OBSTACLE_GRACE.as_ms());
+        if is_early && matches!(turn, Ok(Some(DrillTransition::Stop(..)))) {
             return None;
         }
-        self.unless_hindered(turn)
+        self.stop_if_blocked(turn)
     }
 
-    fn follow(&mut self, health: &Health<'_>, taken: &Taken) -> Option<Turn> {
+    fn monitor_step(
+        &mut self,
+        health: &ServiceHealth<'_>,
+        taken: &StartedStep,
+    ) -> Option<DrillTransition> {
         let (age_ms, least_ms, at) =
-            (self.age_ms(taken.begun.at), taken.step.least_ms(), &taken.instance);
-        let failed = |why| Some(Turn::Stop(Outcome::Aborted, why));
+            (self.age_ms(taken.begun.at), taken.step.min_duration_ms(), &taken.instance);
+        let failed = |why| Some(DrillTransition::Stop(DrillOutcome::Aborted, why));
         let lag_ms = health.lag_ms();
-        let lag = (lag_ms > self.row.worst.lag_ms).then_some(Turn::Lag(lag_ms));
+        let lag = (lag_ms > self.row.worst.lag_ms).then_some(DrillTransition::Lag(lag_ms));
         let operation =
             self.view.state.operations().get(&(health.spec.name.clone(), taken.begun.revision));
         match taken.step {
-            Step::Stay { .. } => {
-                let turn =
-                    self.is_clear(health).map(|()| (age_ms >= least_ms).then_some(Turn::End));
-                return lag.or_else(|| self.unless_hindered(turn));
+            DrillStep::Stay { .. } => {
+                let turn = self
+                    .check_ready(health)
+                    .map(|()| (age_ms >= least_ms).then_some(DrillTransition::End));
+                return lag.or_else(|| self.stop_if_blocked(turn));
             }
-            Step::Strike { .. }
-                if health.seen(at).is_none_or(|seen| seen.struck != taken.begun.revision) =>
+            DrillStep::Strike { .. }
+                if health
+                    .fresh_report(at)
+                    .is_none_or(|seen| seen.last_injected_fault != taken.begun.revision) =>
             {
                 let why = reason!(fault_unconfirmed, instance = at);
-                return failed(why).filter(|_| age_ms > least_ms + CONFIRMED_WITHIN_MS);
+                return failed(why).filter(|_| age_ms > least_ms + FAULT_CONFIRM_TIMEOUT_MS);
             }
-            Step::Lose { answer_seconds, .. }
+            DrillStep::Lose { answer_seconds, .. }
                 if operation.is_some_and(|it| it.to.is_none() && it.approval.is_some()) =>
             {
                 let (row, now) = (operation?, self.view.wall);
-                let waited_ms: u64 = row.approval_spans(now).map(Span::length_ms).sum();
+                let waited_ms: u64 = row.approval_spans(now).map(TimeSpan::length_ms).sum();
                 return match &row.approval.as_ref()?.answer {
                     Some(answer) if !answer.granted => {
                         failed(reason!(drill_denied, by = answer.by))
                     }
-                    _ if row.phase == Phase::GivenUp || age_ms > WITHIN_MS => {
+                    _ if row.phase == RoleChangePhase::GivenUp || age_ms > RECOVERY_TIMEOUT_MS => {
                         failed(reason!(switchover_failed, id = taken.begun.revision, instance = at))
                     }
                     Some(_) => None,
@@ -366,7 +394,7 @@ impl Look<'_> {
                 };
             }
             _ if operation.is_some_and(|it| {
-                it.phase == Phase::GivenUp || it.to.as_ref().is_some_and(|to| to != at)
+                it.phase == RoleChangePhase::GivenUp || it.to.as_ref().is_some_and(|to| to != at)
             }) =>
             {
                 return failed(reason!(
@@ -378,86 +406,93 @@ impl Look<'_> {
             _ => {}
         }
         match self.has_recovered(health) {
-            Ok(()) => lag.or(Some(Turn::End)),
-            Err(why) => failed(reason!(not_recovered, why)).filter(|_| age_ms > WITHIN_MS),
+            Ok(()) => lag.or(Some(DrillTransition::End)),
+            Err(why) => {
+                failed(reason!(not_recovered, why)).filter(|_| age_ms > RECOVERY_TIMEOUT_MS)
+            }
         }
     }
 
     /// Whether the newest role change has been in its present phase for longer than a passing obstacle.
-    fn is_operation_old(&self, health: &Health<'_>) -> bool {
+    fn is_operation_old(&self, health: &ServiceHealth<'_>) -> bool {
         let newest = self.view.state.operations_of(&health.spec.name).next_back();
         let entered = newest.and_then(|(_, row)| row.history.last());
-        entered.is_none_or(|(.., at)| self.age_ms(*at) >= OBSTACLES_PASS.as_ms())
+        entered.is_none_or(|(.., at)| self.age_ms(*at) >= OBSTACLE_GRACE.as_ms())
     }
 
-    fn go_home(&self, health: &Health<'_>) -> Option<Turn> {
+    fn switch_back(&self, health: &ServiceHealth<'_>) -> Option<DrillTransition> {
         let ((home, _), last) = (self.row.home.as_ref()?, self.row.taken.last()?);
         let (waited_ms, since_last_ms) =
             (self.age_ms(self.row.since.at), self.age_ms(last.begun.at));
         // A fault that was ordered just before the stop may still come.
-        let may_strike = matches!(last.step, Step::Strike { .. })
-            && since_last_ms < last.step.least_ms() + CONFIRMED_WITHIN_MS
-            && health.seen(&last.instance).is_none_or(|seen| seen.struck != last.begun.revision);
+        let may_strike = matches!(last.step, DrillStep::Strike { .. })
+            && since_last_ms < last.step.min_duration_ms() + FAULT_CONFIRM_TIMEOUT_MS
+            && health
+                .fresh_report(&last.instance)
+                .is_none_or(|seen| seen.last_injected_fault != last.begun.revision);
         // Each new primary is closed for a moment. One that stays closed must not keep the service away.
         let is_stuck_away = health.primary != home && self.is_operation_old(health);
-        let is_ready = if is_stuck_away { health.can_resign() } else { health.is_at_rest() };
+        let is_ready = if is_stuck_away { health.can_resign() } else { health.check_stable() };
         let next = is_ready.and_then(|()| {
             if health.primary == home {
-                return Ok(match health.is_whole() {
-                    Ok(()) => Some(Turn::Arrive(None)),
-                    Err(why) if self.row.outcome.is_none() => {
-                        (waited_ms > WITHIN_MS).then_some(Turn::Stop(Outcome::Aborted, why))
-                    }
-                    Err(_) => (waited_ms.min(since_last_ms) > SETTLES_WITHIN_MS)
-                        .then_some(Turn::Arrive(None)),
+                return Ok(match health.check_fully_healthy() {
+                    Ok(()) => Some(DrillTransition::Arrive(None)),
+                    Err(why) if self.row.outcome.is_none() => (waited_ms > RECOVERY_TIMEOUT_MS)
+                        .then_some(DrillTransition::Stop(DrillOutcome::Aborted, why)),
+                    Err(_) => (waited_ms.min(since_last_ms) > STANDBY_WAIT_MS)
+                        .then_some(DrillTransition::Arrive(None)),
                 });
             }
-            health.is_unfrozen()?;
+            health.check_not_frozen()?;
             health.can_switch(home)?;
-            if waited_ms > WITHIN_MS
-                || self.row.running().is_some() && since_last_ms < HOME_AGAIN_MS
+            if waited_ms > RECOVERY_TIMEOUT_MS
+                || self.row.running_step().is_some() && since_last_ms < SWITCHBACK_RETRY_MS
             {
                 return Err(reason!(no_switchover_home, home));
             }
             // The switchover itself waits for a standby that lags.
-            Ok(Some(Turn::Begin {
+            Ok(Some(DrillTransition::Begin {
                 instance: home.clone(),
                 seen: health.role.epoch,
                 forecast: reason!(becomes_primary, home),
             }))
         });
-        next.unwrap_or_else(|why| (waited_ms > WITHIN_MS).then_some(Turn::Arrive(Some(why))))
-            .filter(|_| !may_strike)
+        next.unwrap_or_else(|why| {
+            (waited_ms > RECOVERY_TIMEOUT_MS).then_some(DrillTransition::Arrive(Some(why)))
+        })
+        .filter(|_| !may_strike)
     }
 }
 
 /// V4: an area may go if the candidate is ready, and its commits return without that area.
-fn may_lose(
-    health: &Health<'_>,
-    extent: Extent,
+fn check_area_outage(
+    health: &ServiceHealth<'_>,
+    extent: OutageExtent,
     to: &InstanceName,
     unprotected: bool,
 ) -> Result<String, Reason> {
-    let Health { view, spec, primary, .. } = *health;
-    let area = extent.around(spec, primary)?;
+    let ServiceHealth { view, spec, primary, .. } = *health;
+    let area = extent.area_of(spec, primary)?;
     let is_lost =
-        |name: &InstanceName| spec.instance(name).is_some_and(|it| area.holds(&it.locality));
-    if let Answer::Waits(why) = health.may_stop_now(primary) {
+        |name: &InstanceName| spec.instance(name).is_some_and(|it| area.contains(&it.locality));
+    if let StopCheckResult::Waits(why) = health.may_stop_now(primary) {
         return Err(why);
     }
     health.can_switch(to)?;
     let degrades = unprotected && spec.policy.on_too_few_sync == TooFewSync::Degrade;
     // The drill stops only the instances of the area, and none of its coordinators.
-    let events = [Event::Down(area.clone()), Event::Promoted(to.clone())];
-    let forecast = Forecaster::new(view, &events, &[], None).of(&spec.name);
+    let events = [ForecastEvent::Down(area.clone()), ForecastEvent::Promoted(to.clone())];
+    let forecast = Forecaster::new(view, &events, &[], None).predict(&spec.name);
     match forecast.blocker {
         Some(why) if why != reason!(blocked_by_sync_set) => return Err(why),
-        None if degrades || !forecast.degrades => {}
+        None if degrades || !forecast.degrades_to_async => {}
         _ => return Err(reason!(lacks_standbys_outside, to, area)),
     }
-    let annex = view.state.annexes().get(&spec.name).cloned().unwrap_or_default();
+    let extras = view.state.extras().get(&spec.name).cloned().unwrap_or_default();
     let mut lost = spec.instances.iter().map(|one| &one.name).filter(|name| is_lost(name));
-    if let Some(instance) = lost.find(|name| !annex.knows(name, RECOVERY_LEVEL)) {
+    if let Some(instance) =
+        lost.find(|name| !extras.agent_supports_level(name, DISASTER_RECOVERY_LEVEL))
+    {
         return Err(reason!(agent_cannot_stay_down, instance));
     }
     let asks = if spec.needs_approvers(primary, to) { " after an approval" } else { "" };
@@ -465,43 +500,62 @@ fn may_lose(
 }
 
 /// A step begins only if its forecast needs no person, loses nothing, and leaves a primary that takes writes.
-fn begin(health: &Health<'_>, step: &Step, instance: InstanceName) -> Result<Turn, Reason> {
+fn begin_step(
+    health: &ServiceHealth<'_>,
+    step: &DrillStep,
+    instance: InstanceName,
+) -> Result<DrillTransition, Reason> {
     let (at, primary) = (instance.clone(), health.primary);
-    if let (Step::Strike { .. }, Answer::Waits(why)) = (step, health.may_stop_now(&at)) {
+    if let (DrillStep::Strike { .. }, StopCheckResult::Waits(why)) =
+        (step, health.may_stop_now(&at))
+    {
         return Err(why);
     }
     // No fence hook is counted on: a drill must not switch a host off.
-    let foresee = |events: &[Event], fates: &[Fate]| {
-        let it = Forecaster::new(health.view, events, &[], None).of(&health.spec.name);
-        if fates.contains(&it.fate) && it.loss == Loss::NOTHING && it.takes_writes() {
+    let foresee = |events: &[ForecastEvent], fates: &[RoleOutcome]| {
+        let it = Forecaster::new(health.view, events, &[], None).predict(&health.spec.name);
+        if fates.contains(&it.role_outcome) && it.loss == DataLoss::ZERO && it.takes_writes() {
             return Ok(it.to_string());
         }
         Err(it
             .plan
             .last()
-            .filter(|_| it.fate == Fate::Stays)
+            .filter(|_| it.role_outcome == RoleOutcome::Stays)
             .map_or_else(|| it.to_string(), |(_, why)| why.clone()))
     };
     let forecast = match (step, at == *primary) {
-        (Step::Lose { extent, unprotected, .. }, _) => {
-            may_lose(health, *extent, &at, *unprotected)?
+        (DrillStep::Lose { extent, unprotected, .. }, _) => {
+            check_area_outage(health, *extent, &at, *unprotected)?
         }
         // Where each failover asks, the agent starts the server again in its place.
-        (Step::Strike { fault: Fault::Kill, .. }, true) => {
-            let asks = health.spec.heirs(primary).all(|to| health.spec.asks_between(primary, to));
-            let restarts = asks && health.spec.policy.asks_before() != AskBefore::Never;
-            foresee(&[Event::Crash(at)], &[if restarts { Fate::Stays } else { Fate::Changes }])?
+        (DrillStep::Strike { fault: DrillFault::Kill, .. }, true) => {
+            let asks = health
+                .spec
+                .successors(primary)
+                .all(|to| health.spec.policy_requires_approval(primary, to));
+            let restarts =
+                asks && health.spec.policy.failover_approval() != FailoverApproval::Never;
+            foresee(
+                &[ForecastEvent::Crash(at)],
+                &[if restarts { RoleOutcome::Stays } else { RoleOutcome::Changes }],
+            )?
         }
-        (Step::Strike { fault: Fault::Kill | Fault::CutReplication { .. }, .. }, false) => {
-            foresee(&[Event::Kill(at)], &[Fate::Stays])?
-        }
-        (Step::Strike { .. }, true) => {
-            foresee(&[Event::Cut(at, step.least_ms())], &[Fate::Stays, Fate::Changes])?
-        }
-        (Step::Strike { .. }, false) => {
+        (
+            DrillStep::Strike {
+                fault: DrillFault::Kill | DrillFault::CutReplication { .. }, ..
+            },
+            false,
+        ) => foresee(&[ForecastEvent::Kill(at)], &[RoleOutcome::Stays])?,
+        (DrillStep::Strike { .. }, true) => foresee(
+            &[ForecastEvent::Cut(at, step.min_duration_ms())],
+            &[RoleOutcome::Stays, RoleOutcome::Changes],
+        )?,
+        (DrillStep::Strike { .. }, false) => {
             // Its agent gives no receipt while it is cut off, and no order can end that.
-            let failure =
-                foresee(&[Event::Kill(at), Event::Crash(primary.clone())], &[Fate::Changes]);
+            let failure = foresee(
+                &[ForecastEvent::Kill(at), ForecastEvent::Crash(primary.clone())],
+                &[RoleOutcome::Changes],
+            );
             failure.map_err(|why| {
                 format!(
                     "the step would be unsafe if the primary failed \
@@ -513,8 +567,8 @@ fn begin(health: &Health<'_>, step: &Step, instance: InstanceName) -> Result<Tur
         (_, true) => format!("{primary} stays primary"),
         (_, false) => {
             health.can_switch(&at)?;
-            foresee(&[Event::Switchover(at)], &[Fate::Changes])?
+            foresee(&[ForecastEvent::Switchover(at)], &[RoleOutcome::Changes])?
         }
     };
-    Ok(Turn::Begin { instance, seen: health.role.epoch, forecast: forecast.into() })
+    Ok(DrillTransition::Begin { instance, seen: health.role.epoch, forecast: forecast.into() })
 }

@@ -1,12 +1,13 @@
 //! What the leader proposes, against a real state.
 
 use super::*;
-use crate::authz::{Principal, Role};
+use crate::authz::{AccessRole, Principal};
 use crate::command::{
-    ClusterCommand, ElectionCommand, Entry, Renewal, RoleCommand, SessionCommand, SpecCommand,
+    ClusterCommand, CommandEntry, ElectionCommand, Renewal, RoleCommand, SessionCommand,
+    SpecCommand,
 };
 use crate::id::{Incarnation, Locality, Nonce, RenewalNumber, Revision};
-use crate::lease::Rules;
+use crate::lease::ClockMargins;
 use crate::limits::MAX_GRANTS_PER_ENTRY;
 use crate::reason::Reason;
 use crate::reply::Reply;
@@ -17,15 +18,15 @@ const TTL_MS: u64 = 10_000;
 /// `(ttl + margin)·(1+rho)`, rounded up to milliseconds.
 const LONG_MS: u64 = 10_353;
 
-fn at(ms: u64) -> Reading {
-    Reading::at_us(ms * 1_000)
+fn at(ms: u64) -> ClockReading {
+    ClockReading::at_us(ms * 1_000)
 }
 
 /// A leader: state, clocks and memory fed alike.
 struct Leader {
-    state: State,
+    state: ReplicatedState,
     clock: NodeClock,
-    expiry: Expiry,
+    expiry: ExpiryDecider,
     term: Option<u64>,
     skew: SkewVerdict,
 }
@@ -33,15 +34,15 @@ struct Leader {
 impl Leader {
     fn new() -> Self {
         let mut leader = Self {
-            state: State::default(),
-            clock: NodeClock::new(Rules::LAW),
-            expiry: Expiry::new(),
+            state: ReplicatedState::default(),
+            clock: NodeClock::new(ClockMargins::PRODUCTION),
+            expiry: ExpiryDecider::new(),
             term: Some(3),
             skew: SkewVerdict::Agrees,
         };
         leader.run(
             0,
-            &Command::Cluster(ClusterCommand::Bootstrap {
+            &StateCommand::Cluster(ClusterCommand::Bootstrap {
                 incarnation: Incarnation { counter: 1, id: 9 },
                 cluster: "lab".into(),
                 timing: Timing::LAN,
@@ -51,13 +52,13 @@ impl Leader {
         leader
     }
 
-    fn run(&mut self, now_ms: u64, command: &Command) -> Reply {
-        self.run_as(&Principal::new(Role::Client, "ann"), now_ms, command)
+    fn run(&mut self, now_ms: u64, command: &StateCommand) -> Reply {
+        self.run_as(&Principal::new(AccessRole::Client, "ann"), now_ms, command)
     }
 
-    fn run_as(&mut self, by: &Principal, now_ms: u64, command: &Command) -> Reply {
+    fn run_as(&mut self, by: &Principal, now_ms: u64, command: &StateCommand) -> Reply {
         let by = by.clone();
-        let entry = Entry::new(WallMs(0), by, None, command).encode();
+        let entry = CommandEntry::new(WallMs(0), by, None, command).encode();
         let applied = self.state.apply(self.state.revision().next(), &entry);
         let sessions = self.state.sessions();
         let now = at(now_ms);
@@ -69,7 +70,8 @@ impl Leader {
     }
 
     fn decide(&mut self, now_ms: u64) -> Decision {
-        let view = View { state: &self.state, term: self.term, skew: self.skew, now: at(now_ms) };
+        let view =
+            ExpiryView { state: &self.state, term: self.term, skew: self.skew, now: at(now_ms) };
         self.expiry.decide(&view, &mut self.clock)
     }
 
@@ -82,7 +84,7 @@ impl Leader {
     fn open(&mut self, now_ms: u64, renew_interval_ms: u64) -> SessionId {
         let reply = self.run(
             now_ms,
-            &Command::Session(SessionCommand::Open {
+            &StateCommand::Session(SessionCommand::Open {
                 ttl_ms: TTL_MS,
                 renew_interval_ms,
                 fence_budget_ms: 250,
@@ -97,7 +99,7 @@ impl Leader {
     fn campaign(&mut self, now_ms: u64, election: &str, session: SessionId) -> Reply {
         self.run(
             now_ms,
-            &Command::Election(
+            &StateCommand::Election(
                 election.parse().expect("a name"),
                 ElectionCommand::Campaign {
                     session,
@@ -120,7 +122,7 @@ impl Leader {
         };
         self.run(
             now_ms,
-            &Command::Session(SessionCommand::Renew {
+            &StateCommand::Session(SessionCommand::Renew {
                 renewals: vec![renewal],
                 reports: Vec::new(),
             }),
@@ -141,17 +143,20 @@ fn granted(reply: &Reply) -> Epoch {
 #[test]
 fn the_leader_rests_only_while_nothing_can_become_due() {
     let rests = |it: &Leader, ms| {
-        may_rest(&View { state: &it.state, term: it.term, skew: it.skew, now: at(ms) }, &it.clock)
+        can_idle(
+            &ExpiryView { state: &it.state, term: it.term, skew: it.skew, now: at(ms) },
+            &it.clock,
+        )
     };
     let mut leader = Leader::new();
     let session = leader.open(0, 500);
-    assert!(rests(&leader, LONG_MS - REST_MS - 1));
-    assert!(!rests(&leader, LONG_MS - REST_MS));
+    assert!(rests(&leader, LONG_MS - IDLE_HORIZON_MS - 1));
+    assert!(!rests(&leader, LONG_MS - IDLE_HORIZON_MS));
     let epoch = granted(&leader.campaign(100, "e", session));
     assert!(!rests(&leader, 100));
     leader.renew(200, session, 1, epoch.revision);
     assert!(rests(&leader, 200));
-    leader.skew = SkewVerdict::Differs { against: 2, peers: 2 };
+    leader.skew = SkewVerdict::Differs { disagreeing: 2, peers: 2 };
     assert!(!rests(&leader, 200));
 }
 
@@ -162,8 +167,8 @@ fn a_session_that_lapsed_is_expired_by_the_renewal_that_was_seen() {
     leader.renew(1_000, session, 4, Revision(0));
     assert_eq!(leader.decide(1_000 + LONG_MS - 1).commands, []);
     let decision = leader.decide(1_000 + LONG_MS);
-    let lapsed = vec![Lapsed { session, seen: RenewalNumber(4) }];
-    assert_eq!(decision.commands, [Command::Session(SessionCommand::Expire { lapsed })]);
+    let lapsed = vec![ExpiredSession { session, seen: RenewalNumber(4) }];
+    assert_eq!(decision.commands, [StateCommand::Session(SessionCommand::Expire { lapsed })]);
     assert!(decision.report[0].acted, "{:?}", decision.report);
 }
 
@@ -200,7 +205,7 @@ fn nothing_is_proposed_without_a_term_or_in_one_whose_clocks_lag_behind_the_stat
 fn a_node_that_a_majority_contradicts_abstains_and_then_starts_its_timers_anew() {
     let mut leader = Leader::new();
     let session = leader.open(0, 500);
-    leader.skew = SkewVerdict::Differs { against: 2, peers: 2 };
+    leader.skew = SkewVerdict::Differs { disagreeing: 2, peers: 2 };
     let decision = leader.decide(LONG_MS);
     assert_eq!(decision.commands, []);
     assert!(decision.report[0].text.contains("2 of 2 other coordinators"), "{:?}", decision.report);
@@ -209,8 +214,8 @@ fn a_node_that_a_majority_contradicts_abstains_and_then_starts_its_timers_anew()
     assert_eq!(leader.decide(LONG_MS + 40).commands, []);
     assert_eq!(leader.decide(2 * LONG_MS).commands, []);
     let decision = leader.decide(2 * LONG_MS + 40);
-    let lapsed = vec![Lapsed { session, seen: RenewalNumber(0) }];
-    assert_eq!(decision.commands, [Command::Session(SessionCommand::Expire { lapsed })]);
+    let lapsed = vec![ExpiredSession { session, seen: RenewalNumber(0) }];
+    assert_eq!(decision.commands, [StateCommand::Session(SessionCommand::Expire { lapsed })]);
 }
 
 #[test]
@@ -225,7 +230,7 @@ fn a_grant_that_nobody_confirms_goes_to_the_next_after_the_timeout() {
     let election: ElectionName = "e".parse().expect("a name");
     assert_eq!(
         decision.commands,
-        [Command::Session(SessionCommand::ExpireGrants {
+        [StateCommand::Session(SessionCommand::ExpireGrants {
             unused: vec![UnusedGrant { election, epoch }]
         })]
     );
@@ -263,7 +268,7 @@ fn one_that_leads_on_a_confirmed_grant_is_left_to_its_ttl_until_it_resigns() {
     );
     leader.run(
         2_500,
-        &Command::Election(
+        &StateCommand::Election(
             "a".parse().expect("a name"),
             ElectionCommand::Resign { session, nonce: Nonce(1) },
         ),
@@ -286,7 +291,7 @@ fn a_new_leader_finds_the_unconfirmed_grants_in_the_state() {
     let mut leader = Leader::new();
     let session = leader.open(0, 500);
     leader.campaign(100, "e", session);
-    leader.expiry = Expiry::new();
+    leader.expiry = ExpiryDecider::new();
     leader.term = Some(4);
     assert_eq!(leader.decide(5_000).commands, [], "it gets the timeout again");
     assert_eq!(leader.decide(7_000).commands.len(), 1);
@@ -313,7 +318,7 @@ fn the_death_of_all_clients_is_worked_off_in_bounded_entries() {
     let mut sizes = Vec::new();
     for tick in 0..4 {
         for command in leader.decide(LONG_MS + 20 * tick).commands {
-            let Command::Session(SessionCommand::Expire { lapsed }) = &command else {
+            let StateCommand::Session(SessionCommand::Expire { lapsed }) = &command else {
                 panic!("{command:?}")
             };
             sizes.push(lapsed.len());
@@ -332,7 +337,7 @@ fn reborn() -> (Leader, Incarnation) {
     let reason = Reason::from("restored");
     leader.run(
         0,
-        &Command::Cluster(ClusterCommand::BeginIncarnation {
+        &StateCommand::Cluster(ClusterCommand::BeginIncarnation {
             incarnation,
             reason,
             hold_ms: Some(TTL_MS),
@@ -352,7 +357,7 @@ fn a_new_life_grants_once_nobody_can_believe_in_a_lease_of_the_life_before() {
     leader.renew(5_000, session, 1, Revision(0));
     assert_eq!(leader.decide(5_000 + LONG_MS - 1).commands, []);
     let due = leader.decide(5_000 + LONG_MS).commands;
-    assert_eq!(due[0], Command::Cluster(ClusterCommand::OpenGrants { incarnation }));
+    assert_eq!(due[0], StateCommand::Cluster(ClusterCommand::OpenGrants { incarnation }));
     assert_eq!(leader.holder("db"), None);
     leader.run(5_000 + LONG_MS, &due[0]);
     assert_eq!(leader.holder("db"), Some(session));
@@ -363,16 +368,16 @@ fn a_new_life_grants_once_nobody_can_believe_in_a_lease_of_the_life_before() {
 #[test]
 fn a_clock_that_was_doubted_and_one_that_runs_away_open_nothing_early() {
     let (mut leader, incarnation) = reborn();
-    let open = Command::Cluster(ClusterCommand::OpenGrants { incarnation });
+    let open = StateCommand::Cluster(ClusterCommand::OpenGrants { incarnation });
     leader.decide(0);
-    leader.skew = SkewVerdict::Differs { against: 2, peers: 2 };
+    leader.skew = SkewVerdict::Differs { disagreeing: 2, peers: 2 };
     assert_eq!(leader.decide(LONG_MS).commands, []);
     leader.skew = SkewVerdict::Agrees;
     leader.decide(LONG_MS + 1_000);
     assert!(!leader.decide(2 * LONG_MS).commands.contains(&open), "counted anew (C9)");
     // A host that was moved: one of its clocks jumps, and no peer is there to doubt it.
-    let jumped = Reading { boottime_us: 9_000_000_000, ..at(2 * LONG_MS) };
-    let view = View { state: &leader.state, term: Some(3), skew: leader.skew, now: jumped };
+    let jumped = ClockReading { boottime_us: 9_000_000_000, ..at(2 * LONG_MS) };
+    let view = ExpiryView { state: &leader.state, term: Some(3), skew: leader.skew, now: jumped };
     let decided = leader.expiry.decide(&view, &mut leader.clock).commands;
     assert!(!decided.contains(&open), "the shorter of the two clocks counts: {decided:?}");
     assert!(leader.decide(2 * LONG_MS + 1_000).commands.contains(&open));
@@ -394,17 +399,17 @@ fn many_who_wait_are_granted_in_several_entries() {
     let first = leader.decide(LONG_MS).commands[0].clone();
     leader.run(LONG_MS, &first);
     assert_eq!(held(&leader), MAX_GRANTS_PER_ENTRY);
-    assert!(leader.state.grants_held_ms() > 0, "one still waits");
+    assert!(leader.state.grant_delay_ms() > 0, "one still waits");
     assert_eq!(leader.decide(LONG_MS + 1).commands[0], first);
     leader.run(LONG_MS + 1, &first);
     assert_eq!(held(&leader), MAX_GRANTS_PER_ENTRY + 1);
-    assert_eq!(leader.state.grants_held_ms(), 0);
+    assert_eq!(leader.state.grant_delay_ms(), 0);
 }
 
 /// The agent of the only instance starts over a new session with this ttl, or says so again.
 fn agent_starts(leader: &mut Leader, now_ms: u64, ttl_ms: u64, boot: u64) -> SessionId {
-    let by = Principal::new(Role::Agent, "s/a");
-    let open = Command::Session(SessionCommand::Open {
+    let by = Principal::new(AccessRole::Agent, "s/a");
+    let open = StateCommand::Session(SessionCommand::Open {
         ttl_ms,
         renew_interval_ms: 300,
         fence_budget_ms: 250,
@@ -425,14 +430,14 @@ fn agent_starts(leader: &mut Leader, now_ms: u64, ttl_ms: u64, boot: u64) -> Ses
             position: Some(Default::default()),
             out_of_recovery: true,
         }),
-        fencer: crate::role::Armed::Armed,
+        fencer: crate::role::FencerGuarantee::Armed,
         run: Nonce(1),
     });
     let (service, instance) = (name("s"), name("a"));
     let reply = leader.run_as(
         &by,
         now_ms,
-        &Command::Role(service, RoleCommand::AcceptStart { instance, start, level: None }),
+        &StateCommand::Role(service, RoleCommand::AcceptStart { instance, start, level: None }),
     );
     assert!(matches!(reply, Reply::StartAccepted { .. }), "{reply:?}");
     session
@@ -452,7 +457,7 @@ fn role_renews(leader: &mut Leader, now_ms: u64, session: SessionId) {
         known_grant: lease.expect("a lease").lease_revision,
     };
     let report = crate::role::HolderReport {
-        armed: crate::role::Armed::Armed,
+        armed: crate::role::FencerGuarantee::Armed,
         boot: Default::default(),
         sent: crate::role::HolderInstant(now_ms * 1_000),
         watermark: None,
@@ -463,17 +468,21 @@ fn role_renews(leader: &mut Leader, now_ms: u64, session: SessionId) {
         promises: None,
     };
     let reports = vec![(0, report)];
-    let reply = leader
-        .run(now_ms, &Command::Session(SessionCommand::Renew { renewals: vec![renewal], reports }));
+    let reply = leader.run(
+        now_ms,
+        &StateCommand::Session(SessionCommand::Renew { renewals: vec![renewal], reports }),
+    );
     let Reply::Renewed { outcomes, .. } = reply else { panic!("{reply:?}") };
     assert!(matches!(outcomes[0], crate::reply::RenewalOutcome::Extended { .. }));
 }
 
 #[test]
 fn a_role_is_waited_for_as_long_as_the_longest_ttl_that_its_holder_was_promised() {
-    use crate::spec::{Engine, InstanceSpec, Mode, Policy, ServiceSpec, TopologyKind};
+    use crate::spec::{
+        EngineKind, InstanceSpec, Policy, ReplicationMode, ServiceSpec, TopologyKind,
+    };
     let mut leader = Leader::new();
-    leader.run(0, &Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: 3 }));
+    leader.run(0, &StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to: 3 }));
     let instance = InstanceSpec {
         name: name("a"),
         locality: Locality::default(),
@@ -483,15 +492,15 @@ fn a_role_is_waited_for_as_long_as_the_longest_ttl_that_its_holder_was_promised(
     let spec = Box::new(ServiceSpec {
         name: name("s"),
         description: String::new(),
-        engine: Engine::Postgres,
+        engine: EngineKind::Postgres,
         topology: TopologyKind::ActivePassive,
         instances: vec![instance],
         partitions: Vec::new(),
-        policy: Policy { ttl_ms: TTL_MS, ..Policy::default_for(Mode::Lease) },
+        policy: Policy { ttl_ms: TTL_MS, ..Policy::default_for(ReplicationMode::Lease) },
     });
     let declared = leader.run(
         0,
-        &Command::Spec(SpecCommand::Put {
+        &StateCommand::Spec(SpecCommand::Put {
             spec,
             expect: crate::command::Expect::Any,
             settings: None,
@@ -499,7 +508,8 @@ fn a_role_is_waited_for_as_long_as_the_longest_ttl_that_its_holder_was_promised(
     );
     assert!(matches!(declared, Reply::Done { .. }), "{declared:?}");
     let first = agent_starts(&mut leader, 0, TTL_MS, 0);
-    let first_grant = Command::Role(name("s"), RoleCommand::GrantFirst { candidate: name("a") });
+    let first_grant =
+        StateCommand::Role(name("s"), RoleCommand::GrantFirst { candidate: name("a") });
     granted(&leader.run(0, &first_grant));
     role_renews(&mut leader, 0, first);
     // The policy was shortened: the same start renews under 3 s, and its fencer still has 10 s.
@@ -511,7 +521,10 @@ fn a_role_is_waited_for_as_long_as_the_longest_ttl_that_its_holder_was_promised(
         assert_eq!(leader.decide(1_000 + LONG_MS - 1).commands, [], "renewed: {renewed}");
     }
     let seen = RenewalNumber(1);
-    let lapsed = vec![Lapsed { session: second, seen }];
+    let lapsed = vec![ExpiredSession { session: second, seen }];
     let late = 1_000 + LONG_MS + 600;
-    assert_eq!(leader.decide(late).commands, [Command::Session(SessionCommand::Expire { lapsed })]);
+    assert_eq!(
+        leader.decide(late).commands,
+        [StateCommand::Session(SessionCommand::Expire { lapsed })]
+    );
 }

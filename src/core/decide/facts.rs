@@ -3,74 +3,80 @@
 
 use std::collections::BTreeMap;
 
-use super::replay::{LAGGING_BYTES, Pace, ReplayTime, Standstill};
-use crate::agent::calm::{BEAT, CALL_WITHIN, SILENT_AFTER, STANDBY_REST};
+use super::replay::{LAGGING_BYTES, ReplayRate, ReplayStallDetector, ReplayTime};
+use crate::agent::idle_polling::{
+    SILENT_AFTER, STANDBY_IDLE_INTERVAL, TICK_INTERVAL, WAKE_UP_TIMEOUT,
+};
 use crate::id::{InstanceName, Revision, ServiceName};
-use crate::role::lineage::Extent;
-use crate::role::observe::{Observation, Run};
-use crate::role::{CompleteProof, Loss, Position};
-use crate::time::{Micros, Reading};
+use crate::role::lineage::DataExtent;
+use crate::role::observe::{Observation, ServerRunState};
+use crate::role::{CompletenessProof, DataLoss, Position};
+use crate::time::{ClockReading, Micros};
 
 /// What is known of one instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fact {
+pub struct InstanceFact {
     /// What its agent said last.
     pub observation: Observation,
     /// When that reached a node, on this leader's clock: a relay's delay is subtracted.
-    pub heard: Reading,
+    pub received_at: ClockReading,
     /// Since when its agent's stream is gone; `None`: it is there.
-    pub lost: Option<Reading>,
+    pub disconnected_at: Option<ClockReading>,
     /// When the leader first called the agent after that report.
-    pub called: Option<Reading>,
+    pub wake_sent_at: Option<ClockReading>,
 }
 
 /// What is known of all.
 #[derive(Clone, Debug, Default)]
-pub struct Facts {
-    rows: BTreeMap<ServiceName, Known>,
-    routers: BTreeMap<ServiceName, Routers>,
+pub struct LeaderFacts {
+    rows: BTreeMap<ServiceName, ServiceFacts>,
+    routers: BTreeMap<ServiceName, RouterProgress>,
     /// How often something new was heard, of any service.
-    news: u64,
+    change_count: u64,
     /// Each service, by the count at its last news.
-    newest: BTreeMap<u64, ServiceName>,
+    services_by_change: BTreeMap<u64, ServiceName>,
 }
 
 /// What is known of one service.
 #[derive(Clone, Debug, Default)]
-struct Known {
-    instances: BTreeMap<InstanceName, Fact>,
+struct ServiceFacts {
+    instances: BTreeMap<InstanceName, InstanceFact>,
     /// The standbys that have WAL to replay.
-    replays: BTreeMap<InstanceName, Pace>,
+    replays: BTreeMap<InstanceName, ReplayRate>,
     /// The same standbys, and those with a small backlog.
-    standstills: BTreeMap<InstanceName, Standstill>,
+    standstills: BTreeMap<InstanceName, ReplayStallDetector>,
     /// See [`Facts::commits_wait`].
     commits_wait: BTreeMap<InstanceName, bool>,
     /// The last known position of each server whose newest report has none.
     former_positions: BTreeMap<InstanceName, Position>,
     /// The highest position that each instance has reported, and when it last rose.
-    advances: BTreeMap<InstanceName, (Position, Option<Reading>)>,
+    advances: BTreeMap<InstanceName, (Position, Option<ClockReading>)>,
     /// When this leader got the first report of any instance.
-    first_heard: Option<Reading>,
+    first_report_at: Option<ClockReading>,
     /// The count of [`Facts::news`] at its last news.
-    news: u64,
+    last_change: u64,
 }
 
-impl Known {
+impl ServiceFacts {
     /// A server that has crashed reports no lowered setting any more, so its last answer is kept.
-    fn note_commits(&mut self, instance: &InstanceName, seen: &Observation) {
-        match seen.run {
-            Run::Primary if seen.position.is_some() => {
-                self.commits_wait.insert(instance.clone(), seen.tampered.is_empty());
+    fn record_commit_mode(&mut self, instance: &InstanceName, seen: &Observation) {
+        match seen.run_state {
+            ServerRunState::Primary if seen.position.is_some() => {
+                self.commits_wait.insert(instance.clone(), seen.sync_commit_tampering.is_empty());
             }
             // The agent cannot query its server, so it would not notice a lowered setting.
-            Run::Primary => self.commits_wait.retain(|name, waits| name != instance || !*waits),
-            Run::Standby | Run::Rebuilding => _ = self.commits_wait.remove(instance),
-            Run::Down | Run::Starting | Run::Stopping => {}
+            ServerRunState::Primary => {
+                self.commits_wait.retain(|name, waits| name != instance || !*waits)
+            }
+            ServerRunState::Standby | ServerRunState::Rebuilding => {
+                _ = self.commits_wait.remove(instance)
+            }
+            ServerRunState::Down | ServerRunState::Starting | ServerRunState::Stopping => {}
         }
     }
 
     /// Must be called before `seen` replaces the previous report.
-    fn note_advance(&mut self, instance: &InstanceName, seen: &Observation, heard: Reading) {
+    fn record_advance(&mut self, instance: &InstanceName, seen: &Observation, heard: ClockReading) {
         let Some(position) = seen.position else { return };
         // The primary may have reported this position already (`advance_standbys`).
         let previous = self.instances.get(instance).and_then(|it| it.observation.position);
@@ -85,13 +91,18 @@ impl Known {
     /// A primary reports how far its standbys have flushed. Without that, a resting standby would seem to lag
     /// by the age of its report.
     fn advance_standbys(&mut self, primary: &InstanceName, seen: &Observation) {
-        for sender in seen.senders.iter().filter(|it| it.streams) {
-            let Some(Fact { observation: own, .. }) = self.instances.get_mut(&sender.to) else {
+        for sender in seen.senders.iter().filter(|it| it.is_streaming) {
+            let Some(InstanceFact { observation: own, .. }) =
+                self.instances.get_mut(&sender.standby)
+            else {
                 continue;
             };
-            let follows = own.receiver.as_ref().is_some_and(|it| it.from.as_ref() == Some(primary));
-            if let Some(position) = own.position.as_mut().filter(|_| follows && own.rest_ms > 0) {
-                position.end = position.end.max(sender.flushed);
+            let follows =
+                own.receiver.as_ref().is_some_and(|it| it.upstream.as_ref() == Some(primary));
+            if let Some(position) =
+                own.position.as_mut().filter(|_| follows && own.idle_interval_ms > 0)
+            {
+                position.end = position.end.max(sender.flush_lsn);
             }
         }
     }
@@ -99,30 +110,30 @@ impl Known {
 
 /// The routers that follow the routes of a service, at any node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Routers {
+pub struct RouterProgress {
     /// The newest revision that each of them has applied.
     pub applied: Vec<Revision>,
     /// Nodes that did not answer: their routers are not known.
-    pub silent_nodes: usize,
+    pub silent_coordinators: usize,
 }
 
-impl Routers {
+impl RouterProgress {
     /// How many have applied what was decided at `revision`.
-    pub fn have(&self, revision: Revision) -> usize {
+    pub fn applied_count(&self, revision: Revision) -> usize {
         self.applied.iter().filter(|applied| **applied >= revision).count()
     }
 
     /// Whether that share of them has, in percent.
-    pub fn share_has(&self, revision: Revision, percent: u32) -> bool {
-        let (all, have) = (self.applied.len() as u64, self.have(revision) as u64);
-        self.silent_nodes == 0 && have * 100 >= all * u64::from(percent)
+    pub fn has_share_applied(&self, revision: Revision, percent: u32) -> bool {
+        let (all, have) = (self.applied.len() as u64, self.applied_count(revision) as u64);
+        self.silent_coordinators == 0 && have * 100 >= all * u64::from(percent)
     }
 }
 
-impl Facts {
+impl LeaderFacts {
     /// A copy of the reports of one service.
     #[must_use]
-    pub fn only_of(&self, service: &ServiceName) -> Self {
+    pub fn copy_for_service(&self, service: &ServiceName) -> Self {
         let own =
             self.rows.get_key_value(service).map(|(name, known)| (name.clone(), known.clone()));
         Self { rows: own.into_iter().collect(), ..Self::default() }
@@ -131,14 +142,16 @@ impl Facts {
     /// The time that a standby needs for the WAL that it has not replayed, at its recent rate. `None`: it
     /// has next to none, or its replay does not advance.
     pub fn replay_ms(&self, service: &ServiceName, instance: &InstanceName) -> Option<u64> {
-        let bytes = self.of(service, instance)?.observation.replay_lag_bytes;
-        self.rows.get(service)?.replays.get(instance)?.time_ms(bytes)
+        let bytes = self.latest_report(service, instance)?.observation.replay_lag_bytes;
+        self.rows.get(service)?.replays.get(instance)?.estimate_ms(bytes)
     }
 
     /// The same time for a forecast, which must tell a short replay from one that may never end.
     pub(super) fn replay_time(&self, service: &ServiceName, instance: &InstanceName) -> ReplayTime {
         let standstill = self.rows.get(service).and_then(|known| known.standstills.get(instance));
-        let bytes = self.of(service, instance).map_or(0, |fact| fact.observation.replay_lag_bytes);
+        let bytes = self
+            .latest_report(service, instance)
+            .map_or(0, |fact| fact.observation.replay_lag_bytes);
         match (self.replay_ms(service, instance), standstill) {
             // One record can take many seconds, so an earlier rate is still the best estimate.
             (Some(ms), _) => ReplayTime::Ms(ms),
@@ -149,7 +162,11 @@ impl Facts {
 
     /// When this leader first heard of the newest WAL position of an instance. `None`: it has not seen that
     /// position advance.
-    pub fn advanced_at(&self, service: &ServiceName, instance: &InstanceName) -> Option<Reading> {
+    pub fn advanced_at(
+        &self,
+        service: &ServiceName,
+        instance: &InstanceName,
+    ) -> Option<ClockReading> {
         self.rows.get(service)?.advances.get(instance)?.1
     }
 
@@ -163,117 +180,157 @@ impl Facts {
     /// receipts of standbys prove nothing about commits that did not wait for them, for example under
     /// `synchronous_commit = off`. So the loss is unknown if the primary has reported such commits. The log
     /// knows that too, except below feature level 20 and for a report that arrives after the fence.
-    pub fn loss_to_name(
+    pub fn loss_to_declare(
         &self,
         service: &ServiceName,
         primary: &InstanceName,
-        complete: CompleteProof,
-        loss: Loss,
-    ) -> Loss {
+        complete: CompletenessProof,
+        loss: DataLoss,
+    ) -> DataLoss {
         let skipped_standbys = self.commits_wait(service, primary) == Some(false);
-        if complete == CompleteProof::Recruits && skipped_standbys { Loss::default() } else { loss }
+        if complete == CompletenessProof::Recruits && skipped_standbys {
+            DataLoss::default()
+        } else {
+            loss
+        }
     }
 
     /// An observation arrived; `age` is how long relays had it.
-    pub fn observed(
+    pub fn record_observation(
         &mut self,
         service: &ServiceName,
         instance: &InstanceName,
         observation: Observation,
         age: Micros,
-        now: Reading,
+        now: ClockReading,
     ) {
-        let heard = now.minus(age);
+        let received_at = now.minus(age);
         let known = self.rows.entry(service.clone()).or_default();
-        known.first_heard.get_or_insert(now);
+        known.first_report_at.get_or_insert(now);
         known.advance_standbys(instance, &observation);
-        if known.instances.get(instance).is_none_or(|fact| fact.heard.since(heard) == Micros(0)) {
-            known.note_commits(instance, &observation);
-            known.note_advance(instance, &observation, heard);
+        if known
+            .instances
+            .get(instance)
+            .is_none_or(|fact| fact.received_at.since(received_at) == Micros(0))
+        {
+            known.record_commit_mode(instance, &observation);
+            known.record_advance(instance, &observation, received_at);
         }
-        match Pace::after(known.replays.get(instance), &observation, heard) {
-            Some(pace) => drop(known.replays.insert(instance.clone(), pace)),
+        match ReplayRate::after_report(known.replays.get(instance), &observation, received_at) {
+            Some(replay_rate) => drop(known.replays.insert(instance.clone(), replay_rate)),
             None => drop(known.replays.remove(instance)),
         }
-        match Standstill::after(known.standstills.get(instance), &observation, heard) {
+        match ReplayStallDetector::after_report(
+            known.standstills.get(instance),
+            &observation,
+            received_at,
+        ) {
             Some(standstill) => drop(known.standstills.insert(instance.clone(), standstill)),
             None => drop(known.standstills.remove(instance)),
         }
         let is_news = match known.instances.get_mut(instance) {
-            Some(fact) if fact.heard.since(heard) > Micros(0) => false,
+            Some(fact) if fact.received_at.since(received_at) > Micros(0) => false,
             Some(fact) => {
                 // What a relay still had from before the break does not undo it.
-                let lost = fact.lost.filter(|at| at.since(heard) > Micros(0));
-                let is_news = observation.is_news(&fact.observation) || lost != fact.lost;
-                let called = fact.called.filter(|at| heard.is_before(*at));
-                match [&fact.observation, &observation].map(|it| it.position.map(Extent::of)) {
-                    [Some(Extent::Known(was)), None | Some(Extent::Unknown)] => {
+                let disconnected_at =
+                    fact.disconnected_at.filter(|at| at.since(received_at) > Micros(0));
+                let is_news = observation.has_significant_change(&fact.observation)
+                    || disconnected_at != fact.disconnected_at;
+                let wake_sent_at = fact.wake_sent_at.filter(|at| received_at.is_before(*at));
+                match [&fact.observation, &observation]
+                    .map(|it| it.position.map(DataExtent::from_position))
+                {
+                    [Some(DataExtent::Known(was)), None | Some(DataExtent::Unknown)] => {
                         known.former_positions.insert(instance.clone(), was);
                     }
-                    [_, None | Some(Extent::Unknown)] => {}
+                    [_, None | Some(DataExtent::Unknown)] => {}
                     _ => _ = known.former_positions.remove(instance),
                 }
-                *fact = Fact { observation, heard, lost, called };
+                *fact = InstanceFact { observation, received_at, disconnected_at, wake_sent_at };
                 is_news
             }
             None => {
-                let fact = Fact { observation, heard, lost: None, called: None };
+                let fact = InstanceFact {
+                    observation,
+                    received_at,
+                    disconnected_at: None,
+                    wake_sent_at: None,
+                };
                 known.instances.insert(instance.clone(), fact);
                 true
             }
         };
         if is_news {
-            self.note_news(service);
+            self.record_change(service);
         }
     }
 
     /// The leader calls the agents of a service (Q3).
-    pub fn called(&mut self, service: &ServiceName, now: Reading) {
+    pub fn record_wake_call(&mut self, service: &ServiceName, now: ClockReading) {
         let known = self.rows.get_mut(service).into_iter();
         for fact in known.flat_map(|known| known.instances.values_mut()) {
-            fact.called.get_or_insert(now);
+            fact.wake_sent_at.get_or_insert(now);
         }
     }
 
     /// The agent's stream ended or broke.
-    pub fn lost(&mut self, service: &ServiceName, instance: &InstanceName, now: Reading) {
+    pub fn record_disconnect(
+        &mut self,
+        service: &ServiceName,
+        instance: &InstanceName,
+        now: ClockReading,
+    ) {
         let Some(known) = self.rows.get_mut(service) else { return };
-        if let Some(fact) = known.instances.get_mut(instance).filter(|fact| fact.lost.is_none()) {
-            fact.lost = Some(now);
-            self.note_news(service);
+        if let Some(fact) =
+            known.instances.get_mut(instance).filter(|fact| fact.disconnected_at.is_none())
+        {
+            fact.disconnected_at = Some(now);
+            self.record_change(service);
         }
     }
 
-    fn note_news(&mut self, service: &ServiceName) {
+    fn record_change(&mut self, service: &ServiceName) {
         let Some(known) = self.rows.get_mut(service) else { return };
-        self.news += 1;
-        let name = self.newest.remove(&std::mem::replace(&mut known.news, self.news));
-        self.newest.insert(self.news, name.unwrap_or_else(|| service.clone()));
+        self.change_count += 1;
+        let name = self
+            .services_by_change
+            .remove(&std::mem::replace(&mut known.last_change, self.change_count));
+        self.services_by_change.insert(self.change_count, name.unwrap_or_else(|| service.clone()));
     }
 
     /// The services with news since [`Self::news`] was `count`.
-    pub(super) fn with_news_since(&self, count: u64) -> impl Iterator<Item = &ServiceName> {
-        self.newest.range(count.saturating_add(1)..).map(|(_, name)| name)
+    pub(super) fn services_changed_since(&self, count: u64) -> impl Iterator<Item = &ServiceName> {
+        self.services_by_change.range(count.saturating_add(1)..).map(|(_, name)| name)
     }
 
     /// Whether another instance reports that the host of this one refuses its connections.
-    pub fn is_refused(&self, service: &ServiceName, instance: &InstanceName, now: Reading) -> bool {
-        let fresh = self.all_of(service).filter(|fact| is_fresh(fact, now));
-        fresh.flat_map(|it| &it.observation.sights).any(|it| it.instance == *instance && it.refused)
+    pub fn is_refused(
+        &self,
+        service: &ServiceName,
+        instance: &InstanceName,
+        now: ClockReading,
+    ) -> bool {
+        let fresh = self.service_reports(service).filter(|fact| is_fresh(fact, now));
+        fresh
+            .flat_map(|it| &it.observation.peer_probes)
+            .any(|it| it.instance == *instance && it.refused)
     }
 
     /// Rises with each word that changes more than positions and ages.
-    pub fn news(&self) -> u64 {
-        self.news
+    pub fn change_count(&self) -> u64 {
+        self.change_count
     }
 
     /// The same, for one service.
-    pub(super) fn news_of(&self, service: &ServiceName) -> u64 {
-        self.rows.get(service).map_or(0, |known| known.news)
+    pub(super) fn last_change_of(&self, service: &ServiceName) -> u64 {
+        self.rows.get(service).map_or(0, |known| known.last_change)
     }
 
     /// What is known of each instance of a service.
-    pub(super) fn all_of(&self, service: &ServiceName) -> impl Iterator<Item = &Fact> {
+    pub(super) fn service_reports(
+        &self,
+        service: &ServiceName,
+    ) -> impl Iterator<Item = &InstanceFact> {
         self.rows.get(service).into_iter().flat_map(|known| known.instances.values())
     }
 
@@ -282,15 +339,19 @@ impl Facts {
         &self,
         service: &ServiceName,
         instance: &InstanceName,
-        now: Reading,
+        now: ClockReading,
     ) -> Micros {
-        let heard = self.of(service, instance).map(|fact| fact.heard);
-        let since = heard.or_else(|| self.rows.get(service)?.first_heard);
+        let heard = self.latest_report(service, instance).map(|fact| fact.received_at);
+        let since = heard.or_else(|| self.rows.get(service)?.first_report_at);
         since.map_or(Micros(0), |since| now.since(since))
     }
 
     /// What is known of one instance.
-    pub fn of(&self, service: &ServiceName, instance: &InstanceName) -> Option<&Fact> {
+    pub fn latest_report(
+        &self,
+        service: &ServiceName,
+        instance: &InstanceName,
+    ) -> Option<&InstanceFact> {
         self.rows.get(service)?.instances.get(instance)
     }
 
@@ -301,8 +362,13 @@ impl Facts {
         service: &ServiceName,
         instance: &InstanceName,
     ) -> Option<Position> {
-        match self.of(service, instance)?.observation.position.map(Extent::of) {
-            Some(Extent::Known(position)) => Some(position),
+        match self
+            .latest_report(service, instance)?
+            .observation
+            .position
+            .map(DataExtent::from_position)
+        {
+            Some(DataExtent::Known(position)) => Some(position),
             _ => self.rows.get(service)?.former_positions.get(instance).copied(),
         }
     }
@@ -317,123 +383,133 @@ impl Facts {
         let from = seen
             .receiver
             .as_ref()?
-            .from
+            .upstream
             .as_ref()
-            .filter(|it| *it != primary && seen.follows(it))?;
-        self.of(service, from)?.observation.follows(primary).then_some(from)
+            .filter(|it| *it != primary && seen.is_following(it))?;
+        self.latest_report(service, from)?.observation.is_following(primary).then_some(from)
     }
 
     /// Whether `seen` streams from `primary`, or from a relay that does.
-    pub fn is_fed(
+    pub fn receives_wal_from(
         &self,
         service: &ServiceName,
         seen: &Observation,
         primary: &InstanceName,
     ) -> bool {
-        seen.follows(primary) || self.relay_of(service, seen, primary).is_some()
+        seen.is_following(primary) || self.relay_of(service, seen, primary).is_some()
     }
 
     /// The routers that follow the routes of a service now.
-    pub fn followed(&mut self, service: &ServiceName, routers: Routers) {
+    pub fn record_routers(&mut self, service: &ServiceName, routers: RouterProgress) {
         self.routers.insert(service.clone(), routers);
     }
 
     /// The routers that follow the routes of a service; `None`: not asked for yet.
-    pub fn routers(&self, service: &ServiceName) -> Option<&Routers> {
+    pub fn routers(&self, service: &ServiceName) -> Option<&RouterProgress> {
         self.routers.get(service)
     }
 
     /// Only the routers of these services are waited for from here on.
-    pub fn followed_only(&mut self, is_awaited: impl Fn(&ServiceName) -> bool) {
+    pub fn retain_routers(&mut self, is_awaited: impl Fn(&ServiceName) -> bool) {
         self.routers.retain(|service, _| is_awaited(service));
     }
 
     /// Another node leads: what is known here is forgotten.
     pub fn clear(&mut self) {
         self.rows.clear();
-        self.newest.clear();
+        self.services_by_change.clear();
         self.routers.clear();
     }
 
     /// A service is gone.
     pub fn forget(&mut self, service: &ServiceName) {
         if let Some(known) = self.rows.remove(service) {
-            self.newest.remove(&known.news);
+            self.services_by_change.remove(&known.last_change);
         }
         self.routers.remove(service);
     }
 }
 
-impl Fact {
+impl InstanceFact {
     /// How long ago it was heard.
-    pub fn age(&self, now: Reading) -> Micros {
-        now.since(self.heard)
+    pub fn age(&self, now: ClockReading) -> Micros {
+        now.since(self.received_at)
     }
 
     /// The age above which the agent is silent. A rest adds to it, until the agent misses a call (Q3).
-    pub fn silent_after(&self) -> Micros {
-        let rest = Micros::from_ms(self.observation.rest_ms.min(STANDBY_REST.as_ms()));
-        if rest <= BEAT {
+    pub fn silence_timeout(&self) -> Micros {
+        let rest =
+            Micros::from_ms(self.observation.idle_interval_ms.min(STANDBY_IDLE_INTERVAL.as_ms()));
+        if rest <= TICK_INTERVAL {
             return SILENT_AFTER;
         }
         let longest = rest.saturating_add(SILENT_AFTER);
-        let answer = self.called.map(|at| at.since(self.heard).saturating_add(CALL_WITHIN));
+        let answer =
+            self.wake_sent_at.map(|at| at.since(self.received_at).saturating_add(WAKE_UP_TIMEOUT));
         answer.unwrap_or(longest).clamp(SILENT_AFTER, longest)
     }
 
     /// Whether the report only counts because its agent rests.
-    pub fn is_presumed(&self, now: Reading) -> bool {
-        self.lost.is_none() && SILENT_AFTER < self.age(now) && self.age(now) <= self.silent_after()
+    pub fn is_presumed_fresh(&self, now: ClockReading) -> bool {
+        self.disconnected_at.is_none()
+            && SILENT_AFTER < self.age(now)
+            && self.age(now) <= self.silence_timeout()
     }
 }
 
 /// Whether an agent has been heard lately enough for its words to count.
-pub fn is_fresh(fact: &Fact, now: Reading) -> bool {
-    fact.lost.is_none() && fact.age(now) <= fact.silent_after()
+pub fn is_fresh(fact: &InstanceFact, now: ClockReading) -> bool {
+    fact.disconnected_at.is_none() && fact.age(now) <= fact.silence_timeout()
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::role::observe::Run;
+    use crate::role::observe::ServerRunState;
 
     const MS: fn(u64) -> Micros = Micros::from_ms;
 
-    fn at(ms: u64) -> Reading {
-        Reading::at_us(ms * 1_000)
+    fn at(ms: u64) -> ClockReading {
+        ClockReading::at_us(ms * 1_000)
     }
 
-    fn seen(run: Run) -> Observation {
-        Observation { run, ..Observation::default() }
+    fn seen(run_state: ServerRunState) -> Observation {
+        Observation { run_state, ..Observation::default() }
     }
 
     #[test]
     fn a_report_that_was_delayed_on_its_way_replaces_no_newer_one() {
         let (service, a) = ("s".parse().unwrap(), "a".parse().unwrap());
-        let mut facts = Facts::default();
-        facts.observed(&service, &a, seen(Run::Primary), MS(0), at(1_000));
-        facts.observed(&service, &a, seen(Run::Down), MS(300), at(1_100));
-        assert_eq!(facts.of(&service, &a).unwrap().observation.run, Run::Primary);
-        facts.observed(&service, &a, seen(Run::Down), MS(50), at(1_100));
-        let fact = facts.of(&service, &a).unwrap();
-        assert_eq!((fact.observation.run, fact.age(at(1_200))), (Run::Down, MS(150)));
+        let mut facts = LeaderFacts::default();
+        facts.record_observation(&service, &a, seen(ServerRunState::Primary), MS(0), at(1_000));
+        facts.record_observation(&service, &a, seen(ServerRunState::Down), MS(300), at(1_100));
+        assert_eq!(
+            facts.latest_report(&service, &a).unwrap().observation.run_state,
+            ServerRunState::Primary
+        );
+        facts.record_observation(&service, &a, seen(ServerRunState::Down), MS(50), at(1_100));
+        let fact = facts.latest_report(&service, &a).unwrap();
+        assert_eq!(
+            (fact.observation.run_state, fact.age(at(1_200))),
+            (ServerRunState::Down, MS(150))
+        );
     }
 
     #[test]
     fn a_lost_stream_is_back_only_with_a_report_of_after_the_loss() {
         let (service, a) = ("s".parse().unwrap(), "a".parse().unwrap());
-        let mut facts = Facts::default();
-        facts.lost(&service, &a, at(900));
-        assert_eq!(facts.of(&service, &a), None, "nothing was ever heard of it");
-        facts.observed(&service, &a, seen(Run::Primary), MS(0), at(1_000));
-        facts.lost(&service, &a, at(1_100));
-        facts.lost(&service, &a, at(1_200));
-        let lost = |facts: &Facts| facts.of(&service, &a).unwrap().lost;
+        let mut facts = LeaderFacts::default();
+        facts.record_disconnect(&service, &a, at(900));
+        assert_eq!(facts.latest_report(&service, &a), None, "nothing was ever heard of it");
+        facts.record_observation(&service, &a, seen(ServerRunState::Primary), MS(0), at(1_000));
+        facts.record_disconnect(&service, &a, at(1_100));
+        facts.record_disconnect(&service, &a, at(1_200));
+        let lost = |facts: &LeaderFacts| facts.latest_report(&service, &a).unwrap().disconnected_at;
         assert_eq!(lost(&facts), Some(at(1_100)), "since the first word of it");
-        facts.observed(&service, &a, seen(Run::Primary), MS(100), at(1_150));
+        facts.record_observation(&service, &a, seen(ServerRunState::Primary), MS(100), at(1_150));
         assert_eq!(lost(&facts), Some(at(1_100)), "a relay had it from before");
-        facts.observed(&service, &a, seen(Run::Primary), MS(0), at(1_250));
+        facts.record_observation(&service, &a, seen(ServerRunState::Primary), MS(0), at(1_250));
         assert_eq!(lost(&facts), None);
     }
 }

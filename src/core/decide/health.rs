@@ -3,23 +3,23 @@
 use std::collections::BTreeSet;
 
 use super::facts::is_fresh;
-use super::view::View;
+use super::view::LeaderView;
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::condition::ConditionKind;
-use crate::role::observe::{Observation, Probe, Run};
+use crate::role::observe::{LoginProbeResult, Observation, ServerRunState};
 use crate::role::{Lsn, Position, Watermark};
-use crate::spec::{Mode, ServiceSpec};
-use crate::state::role::judge::electable;
-use crate::state::role::plan;
+use crate::spec::{ReplicationMode, ServiceSpec};
+use crate::state::role::announcement;
+use crate::state::role::grant_checks::check_promotable;
 use crate::state::role::row::ServiceRole;
-use crate::time::{Micros, Reading};
+use crate::time::{ClockReading, Micros};
 
 /// A new leader hears all agents within this time. Before, it would take a healthy instance for silent.
-const HEARD_WITHIN: Micros = Micros::from_ms(2_000);
+const LEADER_WARMUP: Micros = Micros::from_ms(2_000);
 /// Conditions that stand in the way of no role change.
-const HARMLESS: [ConditionKind; 21] = [
+const HARMLESS_CONDITIONS: [ConditionKind; 21] = [
     ConditionKind::CatalogDiffers,
     ConditionKind::PeerUnreachable,
     ConditionKind::BackupDamaged,
@@ -45,29 +45,29 @@ const HARMLESS: [ConditionKind; 21] = [
 
 /// Since when this node leads, and in which term.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Tenure(Option<(u64, Reading)>);
+pub(super) struct LeaderTenure(Option<(u64, ClockReading)>);
 
-impl Tenure {
+impl LeaderTenure {
     /// Whether it has led for long enough to read silence.
-    pub fn has_heard_all(&mut self, view: &View<'_>) -> bool {
+    pub fn is_warmed_up(&mut self, view: &LeaderView<'_>) -> bool {
         if self.0.map(|(term, _)| term) != view.term {
             self.0 = view.term.map(|term| (term, view.now));
         }
-        self.0.is_some_and(|(_, since)| view.now.since(since) >= HEARD_WITHIN)
+        self.0.is_some_and(|(_, since)| view.now.since(since) >= LEADER_WARMUP)
     }
 }
 
 /// One service with a primary, at one look.
 #[derive(Clone, Copy)]
-pub(super) struct Health<'v> {
-    pub view: &'v View<'v>,
+pub(super) struct ServiceHealth<'v> {
+    pub view: &'v LeaderView<'v>,
     pub spec: &'v ServiceSpec,
     pub role: &'v ServiceRole,
     pub primary: &'v InstanceName,
 }
 
-impl<'v> Health<'v> {
-    pub fn of(view: &'v View<'v>, name: &ServiceName) -> Result<Self, Reason> {
+impl<'v> ServiceHealth<'v> {
+    pub fn of(view: &'v LeaderView<'v>, name: &ServiceName) -> Result<Self, Reason> {
         let service = view.state.services().get(name).ok_or(reason!(service_undeclared))?;
         if service.quarantine.is_some() {
             return Err(reason!(service_in_quarantine));
@@ -78,13 +78,13 @@ impl<'v> Health<'v> {
     }
 
     /// The report of an agent that is heard.
-    pub fn seen(&self, name: &InstanceName) -> Option<&'v Observation> {
-        let fact = self.view.facts.of(&self.spec.name, name)?;
+    pub fn fresh_report(&self, name: &InstanceName) -> Option<&'v Observation> {
+        let fact = self.view.facts.latest_report(&self.spec.name, name)?;
         is_fresh(fact, self.view.now).then_some(&fact.observation)
     }
 
     /// The primary's watermarks, the oldest first.
-    pub fn marks(&self) -> &'v [Watermark] {
+    pub fn watermarks(&self) -> &'v [Watermark] {
         let last =
             self.view.state.holders().get(&self.spec.name).and_then(|row| row.renewal.as_ref());
         last.filter(|last| last.epoch == self.role.epoch).map_or(&[], |last| &last.marks)
@@ -92,35 +92,39 @@ impl<'v> Health<'v> {
 
     /// The age of the oldest watermark that `at` lacks. It is exact to one renewal.
     pub fn behind_ms(&self, at: Position) -> u64 {
-        let lacks = self.marks().iter().find(|mark| !at.covers(&mark.at));
+        let lacks = self.watermarks().iter().find(|mark| !at.covers(&mark.at));
         lacks
-            .zip(self.marks().last())
+            .zip(self.watermarks().last())
             .map_or(0, |(lacks, newest)| newest.sampled.since(lacks.sampled).as_ms())
     }
 
     /// The longest replay lag among the standbys that are heard.
     pub fn lag_ms(&self) -> u64 {
-        let seen = self.spec.instances.iter().filter_map(|one| self.seen(&one.name));
+        let seen = self.spec.instances.iter().filter_map(|one| self.fresh_report(&one.name));
         seen.filter_map(|seen| self.replay_lag_ms(seen)).max().unwrap_or(0)
     }
 
     /// The replay lag of one standby; `None`: it is none, or it is delayed on purpose.
     pub fn replay_lag_ms(&self, seen: &Observation) -> Option<u64> {
-        let at = seen.position.filter(|_| seen.run == Run::Standby && !seen.is_delayed())?;
+        let at = seen
+            .position
+            .filter(|_| seen.run_state == ServerRunState::Standby && !seen.is_delayed())?;
         let end = Lsn(at.end.0.saturating_sub(seen.replay_lag_bytes));
         Some(self.behind_ms(Position { end, ..at }))
     }
 
     /// Whether an instance does its part.
-    pub fn works(&self, name: &InstanceName) -> Result<(), Reason> {
-        let seen = self.seen(name).ok_or_else(|| reason!(not_heard, name))?;
-        if let Some(found) = seen.conditions.iter().find(|it| !HARMLESS.contains(&it.kind)) {
+    pub fn check_instance(&self, name: &InstanceName) -> Result<(), Reason> {
+        let seen = self.fresh_report(name).ok_or_else(|| reason!(not_heard, name))?;
+        if let Some(found) =
+            seen.conditions.iter().find(|it| !HARMLESS_CONDITIONS.contains(&it.kind))
+        {
             return Err(reason!(instance_impaired, name, detail = found.detail));
         }
-        match (name == self.primary, seen.run) {
-            (true, Run::Primary) if self.role.routes_open => Ok(()),
-            (false, Run::Standby)
-                if self.view.facts.is_fed(&self.spec.name, seen, self.primary)
+        match (name == self.primary, seen.run_state) {
+            (true, ServerRunState::Primary) if self.role.routes_open => Ok(()),
+            (false, ServerRunState::Standby)
+                if self.view.facts.receives_wal_from(&self.spec.name, seen, self.primary)
                     || seen.is_delayed() =>
             {
                 Ok(())
@@ -133,60 +137,68 @@ impl<'v> Health<'v> {
     /// The role change that is announced or fenced.
     pub fn open_role_change(&self) -> Option<Revision> {
         let fenced = self.role.fence.as_ref().map(|fence| fence.operation);
-        fenced.or_else(|| plan::unfenced(self.view.state, &self.spec.name, self.role))
+        fenced.or_else(|| {
+            announcement::announced_operation_id(self.view.state, &self.spec.name, self.role)
+        })
     }
 
     /// Whether the primary runs, and no role change is open.
-    pub fn is_at_rest(&self) -> Result<(), Reason> {
+    pub fn check_stable(&self) -> Result<(), Reason> {
         if let Some(id) = self.open_role_change() {
             return Err(reason!(operation_open, id));
         }
-        match self.seen(self.primary) {
-            Some(seen) if seen.run == Run::Primary && self.role.routes_open => Ok(()),
-            _ => self.works(self.primary),
+        match self.fresh_report(self.primary) {
+            Some(seen) if seen.run_state == ServerRunState::Primary && self.role.routes_open => {
+                Ok(())
+            }
+            _ => self.check_instance(self.primary),
         }
     }
 
     /// Whether the primary runs, but cannot open for clients because too few synchronous standbys stream from
     /// it. That is so after a promotion, or a restart of the server or of its agent, until the first commit
     /// returns (D8, E4).
-    pub fn cannot_open(&self) -> bool {
-        let (Some(seen), Some(set)) = (self.seen(self.primary), &self.role.set) else {
+    pub fn is_awaiting_sync_standbys(&self) -> bool {
+        let (Some(seen), Some(set)) = (self.fresh_report(self.primary), &self.role.set) else {
             return false;
         };
-        let stream_count = set.members.iter().filter(|name| seen.feeds(name)).count();
-        seen.run == Run::Primary && seen.serving != self.role.epoch && stream_count < set.k as usize
+        let stream_count = set.members.iter().filter(|name| seen.is_streaming_to(name)).count();
+        seen.run_state == ServerRunState::Primary
+            && seen.serving_epoch != self.role.epoch
+            && stream_count < set.k as usize
     }
 
     /// Whether the primary could resign in a switchover now. It need not have opened for that.
     pub fn can_resign(&self) -> Result<(), Reason> {
-        match self.open_role_change().is_none() && self.cannot_open() {
+        match self.open_role_change().is_none() && self.is_awaiting_sync_standbys() {
             true => Ok(()),
-            false => self.is_at_rest(),
+            false => self.check_stable(),
         }
     }
 
     /// Whether the primary serves, and has no fault of its own. Its commits may wait for standbys.
-    pub fn is_primary_sound(&self) -> bool {
+    pub fn is_primary_healthy(&self) -> bool {
         let is_excused = |kind| {
-            HARMLESS.contains(&kind)
+            HARMLESS_CONDITIONS.contains(&kind)
                 || matches!(kind, ConditionKind::CommitsWait | ConditionKind::RpoBlocks)
         };
         self.role.lease.is_some()
-            && self.seen(self.primary).is_some_and(|seen| {
-                seen.run == Run::Primary
-                    && seen.serving == self.role.epoch
-                    && !matches!(seen.probe, Probe::Failed { .. })
+            && self.fresh_report(self.primary).is_some_and(|seen| {
+                seen.run_state == ServerRunState::Primary
+                    && seen.serving_epoch == self.role.epoch
+                    && !matches!(seen.probe, LoginProbeResult::Failed { .. })
                     && seen.conditions.iter().all(|it| is_excused(it.kind))
             })
     }
 
     /// Whether all instances do their parts, and the sync set holds each standby that it should.
-    pub fn is_whole(&self) -> Result<(), Reason> {
-        self.is_at_rest()?;
+    pub fn check_fully_healthy(&self) -> Result<(), Reason> {
+        self.check_stable()?;
         let names = self.spec.instances.iter().map(|one| &one.name);
-        names.filter(|name| !self.is_kept_down(name)).try_for_each(|name| self.works(name))?;
-        let peers = self.peers(self.primary, |name| !self.is_kept_down(name));
+        names
+            .filter(|name| !self.is_kept_down(name))
+            .try_for_each(|name| self.check_instance(name))?;
+        let peers = self.sync_candidates(self.primary, |name| !self.is_kept_down(name));
         match &self.role.set {
             Some(set) if !peers.is_empty() && (set.members != peers || !self.role.is_covered()) => {
                 Err(reason!(set_changes))
@@ -197,12 +209,12 @@ impl<'v> Health<'v> {
 
     /// Whether a drill keeps this instance down.
     pub fn is_kept_down(&self, name: &InstanceName) -> bool {
-        let annex = self.view.state.annexes().get(&self.spec.name);
-        annex.is_some_and(|it| it.keeps_down(self.spec, self.role, name))
+        let extras = self.view.state.extras().get(&self.spec.name);
+        extras.is_some_and(|it| it.is_stopped_by_drill(self.spec, self.role, name))
     }
 
     /// The standbys that could acknowledge for `primary`.
-    pub fn peers(
+    pub fn sync_candidates(
         &self,
         primary: &InstanceName,
         is_there: impl Fn(&InstanceName) -> bool,
@@ -210,46 +222,56 @@ impl<'v> Health<'v> {
         let barred = self
             .view
             .state
-            .upkeep()
+            .maintenance()
             .get(&self.spec.name)
             .map(|row| row.settings.never_sync())
             .unwrap_or_default();
-        let all = self.spec.peers(primary).map(|one| &one.name);
+        let all = self.spec.sync_candidates(primary).map(|one| &one.name);
         all.filter(|name| !barred.contains(name) && is_there(name)).cloned().collect()
     }
 
     /// Whether commits of `primary` would find as many standbys as the policy wants.
-    pub fn has_standbys(
+    pub fn has_enough_standbys(
         &self,
         primary: &InstanceName,
         is_there: impl Fn(&InstanceName) -> bool,
     ) -> bool {
-        self.spec.policy.mode == Mode::Lease
-            || self.spec.are_enough(&self.spec.policy, primary, &self.peers(primary, is_there))
+        self.spec.policy.mode == ReplicationMode::Lease
+            || self.spec.has_enough_sync_standbys(
+                &self.spec.policy,
+                primary,
+                &self.sync_candidates(primary, is_there),
+            )
     }
 
     /// Whether a switchover to `to` can begin now, a freeze aside.
     pub fn can_switch(&self, to: &InstanceName) -> Result<(), Reason> {
         self.can_resign()?;
-        self.works(to)?;
-        electable(self.spec, self.role, to)?;
+        self.check_instance(to)?;
+        check_promotable(self.spec, self.role, to)?;
         if self.role.paused.is_some() {
             return Err(reason!(service_paused));
         }
-        if self.spec.instance(to).is_some_and(|one| self.view.state.is_closed(&one.locality)) {
+        if self
+            .spec
+            .instance(to)
+            .is_some_and(|one| self.view.state.is_in_evacuated_area(&one.locality))
+        {
             return Err(reason!(in_evacuated_area, to));
         }
-        if !self.has_standbys(to, |name| name == self.primary || self.works(name).is_ok()) {
+        if !self.has_enough_standbys(to, |name| {
+            name == self.primary || self.check_instance(name).is_ok()
+        }) {
             return Err(reason!(would_lack_standbys, to));
         }
         Ok(())
     }
 
     /// Whether no freeze covers the service now.
-    pub fn is_unfrozen(&self) -> Result<(), Reason> {
+    pub fn check_not_frozen(&self) -> Result<(), Reason> {
         self.view
             .state
-            .freeze_of(&self.spec.name, self.view.wall)
+            .active_freeze(&self.spec.name, self.view.wall)
             .map_or(Ok(()), |freeze| Err(reason!(freeze_holds, freeze)))
     }
 }

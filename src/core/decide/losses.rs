@@ -2,26 +2,26 @@
 //! It also ends what a failover has left open, as soon as the facts do.
 
 use super::Decision;
-use super::health::Health;
-use crate::command::{Command, ServiceCommand};
+use super::health::ServiceHealth;
+use crate::command::{ServiceCommand, StateCommand};
 use crate::id::{InstanceName, Revision};
 use crate::reason;
-use crate::role::observe::{Discarded, Observation, Run};
+use crate::role::observe::{DiscardedCommits, Observation, ServerRunState};
 use crate::state::recovery::MeasuredLoss;
-use crate::state::role::aftermath::{Aftermath, Closed};
+use crate::state::role::aftermath::{FailoverAftermath, ResolvedAftermath};
 
 /// Proposes each reported loss that the log lacks.
-pub(super) fn record(health: &Health<'_>, decision: &mut Decision) {
+pub(super) fn record_losses(health: &ServiceHealth<'_>, decision: &mut Decision) {
     let name = &health.spec.name;
     for instance in health.spec.instances.iter().map(|it| &it.name) {
-        let rewound = health.seen(instance).and_then(|it| it.discarded.clone());
+        let rewound = health.fresh_report(instance).and_then(|it| it.discarded.clone());
         let Some(discarded) = rejoined_without_loss(health, instance).or(rewound) else { continue };
-        let operation = operation_of(health, instance, discarded.timeline);
+        let operation = operation_of_fork(health, instance, discarded.timeline);
         let loss = MeasuredLoss { instance: instance.clone(), operation, discarded };
         if !health.view.state.measured_losses(name).iter().any(|it| it.is_same_rewind(&loss)) {
-            let text = format!("{name}: {}", loss.sentence());
+            let text = format!("{name}: {}", loss.describe());
             let command = ServiceCommand::RecordLoss { loss: Box::new(loss) };
-            decision.propose(Command::Service(name.clone(), command), text);
+            decision.propose(StateCommand::Service(name.clone(), command), text);
         }
     }
 }
@@ -30,18 +30,24 @@ pub(super) fn record(health: &Health<'_>, decision: &mut Decision) {
 ///
 /// Only the fork of the current primary is accepted. The log does not know which operation caused an older
 /// fork, and a primary's WAL also ends at the fork after every switchover.
-fn rejoined_without_loss(health: &Health<'_>, instance: &InstanceName) -> Option<Discarded> {
+fn rejoined_without_loss(
+    health: &ServiceHealth<'_>,
+    instance: &InstanceName,
+) -> Option<DiscardedCommits> {
     let (state, name) = (health.view.state, &health.spec.name);
-    let fork = health.seen(instance)?.ended_at_fork?;
+    let fork = health.fresh_report(instance)?.ended_at_fork?;
     health.role.promoted.filter(|it| it.timeline == fork.timeline)?;
-    let id = operation_of(health, instance, fork.timeline)?;
-    let open = state.aftermath(name).iter().find(|it| it.operation == id && it.loss.is_some())?;
+    let id = operation_of_fork(health, instance, fork.timeline)?;
+    let open = state
+        .unresolved_failovers(name)
+        .iter()
+        .find(|it| it.operation == id && it.loss.is_some())?;
     let is_original = open.from.name() == Some(instance)
         && open.disk.is_some()
-        && open.is_at_old_primary(health.role.instances.get(instance)?);
+        && open.is_on_old_primary_disk(health.role.instances.get(instance)?);
     // If another instance had WAL beyond the fork, the old primary had it too, and has lost it since.
     let is_disproved = state.measured_losses(name).iter().any(|it| it.operation == Some(id));
-    (is_original && !is_disproved).then(|| Discarded {
+    (is_original && !is_disproved).then(|| DiscardedCommits {
         fork: fork.at,
         timeline: fork.timeline,
         count: 0,
@@ -51,19 +57,21 @@ fn rejoined_without_loss(health: &Health<'_>, instance: &InstanceName) -> Option
 }
 
 /// Ends a waived fence when the old primary reports, and a loss that was measured as none.
-pub(super) fn close(health: &Health<'_>, decision: &mut Decision) {
+pub(super) fn close_resolved_problems(health: &ServiceHealth<'_>, decision: &mut Decision) {
     let (state, name) = (health.view.state, &health.spec.name);
-    for open in state.aftermath(name) {
-        let Aftermath { operation: id, from, waived_by, loss, .. } = open;
+    for open in state.unresolved_failovers(name) {
+        let FailoverAftermath { operation: id, from, waived_by, loss, .. } = open;
         // No report can speak for a primary whose name is unknown.
         let Some(from) = from.name() else { continue };
         let is_original =
-            health.role.instances.get(from).is_some_and(|it| open.is_at_old_primary(it));
-        let report = health.seen(from).filter(|_| is_original);
-        let is_ended = |seen: &Observation| match seen.run {
-            Run::Standby | Run::Rebuilding | Run::Down => true,
-            Run::Primary => from == health.primary && seen.serving == health.role.epoch,
-            Run::Starting | Run::Stopping => false,
+            health.role.instances.get(from).is_some_and(|it| open.is_on_old_primary_disk(it));
+        let report = health.fresh_report(from).filter(|_| is_original);
+        let is_ended = |seen: &Observation| match seen.run_state {
+            ServerRunState::Standby | ServerRunState::Rebuilding | ServerRunState::Down => true,
+            ServerRunState::Primary => {
+                from == health.primary && seen.serving_epoch == health.role.epoch
+            }
+            ServerRunState::Starting | ServerRunState::Stopping => false,
         };
         let is_whole = |it: &MeasuredLoss| {
             let is_its = it.operation == Some(*id) && it.instance == *from;
@@ -76,21 +84,26 @@ pub(super) fn close(health: &Health<'_>, decision: &mut Decision) {
             (true, reason!(old_primary_reports, from))
         } else if loss.is_some() && state.measured_losses(name).iter().any(is_whole) {
             (false, reason!(rewind_found_no_loss, from))
-        } else if loss.is_some() && row.is_some_and(|row| state.is_of_drill(name, *id, row)) {
+        } else if loss.is_some() && row.is_some_and(|row| state.is_caused_by_drill(name, *id, row))
+        {
             (false, reason!(drill_needs_no_acknowledgement))
         } else {
             continue;
         };
         let text = format!("{name}: {reason}; closing the problem that failover {id} left open");
-        let (operation, closed) = (Some(*id), Closed { fence, loss: !fence });
+        let (operation, closed) = (Some(*id), ResolvedAftermath { fence, loss: !fence });
         let command = ServiceCommand::Acknowledge { operation, closed, reason };
-        decision.propose(Command::Service(name.clone(), command), text);
+        decision.propose(StateCommand::Service(name.clone(), command), text);
     }
 }
 
 /// The log knows only the present primary's timeline. An older fork is of the newest failover if that
 /// replaced this very instance, and else of no known operation.
-fn operation_of(health: &Health<'_>, instance: &InstanceName, timeline: u32) -> Option<Revision> {
+fn operation_of_fork(
+    health: &ServiceHealth<'_>,
+    instance: &InstanceName,
+    timeline: u32,
+) -> Option<Revision> {
     let all = health.view.state.operations_of(&health.spec.name);
     let mut granted = all.filter(|(_, row)| row.epoch.is_some());
     let found = if health.role.promoted.is_some_and(|it| it.timeline == timeline) {

@@ -12,14 +12,14 @@ pub mod doctor;
 pub mod drills;
 pub mod expiry;
 pub mod facts;
+pub mod failsafe_routes;
 pub mod forecast;
+pub mod futile_failover;
 mod health;
-pub mod held_routes;
 mod losses;
 pub mod moves;
 pub mod outages;
 pub mod pairs;
-pub mod pointless;
 mod replay;
 pub mod roles;
 pub mod schedule;
@@ -31,27 +31,27 @@ pub mod voters;
 
 use std::fmt;
 
-use crate::command::Command;
+use crate::command::StateCommand;
 use crate::id::ServiceName;
 
-pub use expiry::Expiry;
-pub use facts::Facts;
-pub use roles::Roles;
+pub use expiry::ExpiryDecider;
+pub use facts::LeaderFacts;
+pub use roles::RoleDecider;
 
 /// What to propose, and why.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Decision {
     /// In this order; each stands alone.
-    pub commands: Vec<Command>,
+    pub commands: Vec<StateCommand>,
     /// For logs, and for the question why nothing happened.
-    pub report: Vec<Line>,
+    pub report: Vec<DecisionLine>,
     /// The services whose resting agents must report at once. The caller tells [`Facts::called`].
-    pub calls: Vec<ServiceName>,
+    pub services_to_wake: Vec<ServiceName>,
 }
 
 /// One line of a report.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Line {
+pub struct DecisionLine {
     /// Whether something was proposed because of this.
     pub acted: bool,
     /// A whole sentence.
@@ -59,17 +59,17 @@ pub struct Line {
 }
 
 impl Decision {
-    fn propose(&mut self, command: Command, text: String) {
+    fn propose(&mut self, command: StateCommand, text: String) {
         self.commands.push(command);
-        self.say(true, text);
+        self.explain(true, text);
     }
 
-    fn say(&mut self, acted: bool, text: String) {
-        self.report.push(Line { acted, text });
+    fn explain(&mut self, acted: bool, text: String) {
+        self.report.push(DecisionLine { acted, text });
     }
 }
 
-impl fmt::Display for Line {
+impl fmt::Display for DecisionLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
     }

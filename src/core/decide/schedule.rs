@@ -1,39 +1,42 @@
 //! Switchovers that wait for their time. One that cannot begin in its window is dropped, with the reason.
 
 use super::Decision;
-use super::health::{Health, Tenure};
-use super::roles::View;
-use crate::calendar::When;
-use crate::command::{Command, WindowCommand};
+use super::health::{LeaderTenure, ServiceHealth};
+use super::roles::LeaderView;
+use crate::calendar::WindowSchedule;
+use crate::command::{StateCommand, WindowCommand};
 use crate::reason;
 use crate::state::windows::WindowKind;
 
 /// The leader's memory between looks.
 #[derive(Clone, Debug, Default)]
-pub struct Schedule(Tenure);
+pub struct SwitchoverScheduler(LeaderTenure);
 
-impl Schedule {
+impl SwitchoverScheduler {
     /// What to propose now. The caller waits for these proposals before it looks again.
-    pub fn decide(&mut self, view: &View<'_>) -> Decision {
+    pub fn decide(&mut self, view: &LeaderView<'_>) -> Decision {
         let mut decision = Decision::default();
-        if !self.0.has_heard_all(view) {
+        if !self.0.is_warmed_up(view) {
             return decision;
         }
         for (&id, row) in view.state.windows().iter().filter(|(_, row)| row.end.is_none()) {
-            let (WindowKind::Switchover { from, to, overrides_freeze }, When::Once(span), [name]) =
-                (&row.spec.kind, &row.spec.when, &row.spec.selector.services[..])
+            let (
+                WindowKind::Switchover { from, to, overrides_freeze },
+                WindowSchedule::Once(span),
+                [name],
+            ) = (&row.spec.kind, &row.spec.when, &row.spec.selector.services[..])
             else {
                 continue;
             };
             if view.wall < span.from {
                 continue;
             }
-            let health = Health::of(view, name);
+            let health = ServiceHealth::of(view, name);
             let other =
                 health.as_ref().ok().map(|it| it.primary).filter(|primary| *primary != from);
             let ready = health.and_then(|it| {
                 if !overrides_freeze {
-                    it.is_unfrozen()?;
+                    it.check_not_frozen()?;
                 }
                 // If none is ready, the best one says what is in the way.
                 let best = to.choose(it.spec, from, |one| it.can_switch(&one.name).is_ok());
@@ -44,7 +47,8 @@ impl Schedule {
                 (Some(other), ..) => format!("the primary is {other} now, and was {from}"),
                 (None, Ok((to, seen)), true) => {
                     let text = format!("{name}: starting the scheduled switchover {id} to {to}");
-                    decision.propose(Command::Window(WindowCommand::Run { id, to, seen }), text);
+                    decision
+                        .propose(StateCommand::Window(WindowCommand::Run { id, to, seen }), text);
                     continue;
                 }
                 (None, Err(_), true) => continue,
@@ -53,7 +57,10 @@ impl Schedule {
             };
             let text = format!("{name}: dropping the scheduled switchover {id}: {why}");
             decision.propose(
-                Command::Window(WindowCommand::End { id, reason: reason!(window_dropped, why) }),
+                StateCommand::Window(WindowCommand::End {
+                    id,
+                    reason: reason!(window_dropped, why),
+                }),
                 text,
             );
         }

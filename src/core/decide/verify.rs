@@ -1,31 +1,31 @@
 //! Verifications that the policy asks for, and the end of those whose primary has changed.
 
 use super::Decision;
-use super::health::{Health, Tenure};
-use super::roles::View;
-use crate::command::{Command, VerifyCommand};
+use super::health::{LeaderTenure, ServiceHealth};
+use super::roles::LeaderView;
+use crate::command::{StateCommand, VerifyCommand};
 use crate::id::{Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::FenceKind;
 use crate::spec::VerifyPolicy;
-use crate::state::verification::{Ending, Verification};
+use crate::state::verification::{Verification, VerificationOutcome};
 use crate::time::WallMs;
-use crate::verify::Effort;
+use crate::verify::VerifyEffort;
 
 /// A verification that is due waits this long for all standbys to stream. After a failover, the rewound
 /// primary is the copy that most needs a comparison.
-const STANDBYS_WITHIN_MS: u64 = 600_000;
+const STANDBY_WAIT_MS: u64 = 600_000;
 /// The most verifications that the leader has open at a time. Services often share hosts and disks.
-const MAX_OPEN: usize = 4;
+const MAX_CONCURRENT_VERIFICATIONS: usize = 4;
 
 /// The leader's memory between looks.
 #[derive(Clone, Debug, Default)]
-pub struct Verifications(Tenure);
+pub struct VerificationScheduler(LeaderTenure);
 
-impl Verifications {
+impl VerificationScheduler {
     /// What to propose now. The caller waits for these proposals before it looks again.
-    pub fn decide(&mut self, view: &View<'_>) -> Decision {
+    pub fn decide(&mut self, view: &LeaderView<'_>) -> Decision {
         let (mut decision, state) = (Decision::default(), view.state);
         let mut open = 0;
         for (subject, row) in state.verifications().iter().filter(|(_, row)| row.end.is_none()) {
@@ -34,10 +34,10 @@ impl Verifications {
                 let (id, reason) = (row.id, reason!(primary_changed));
                 let text = format!("{subject}: {reason}; aborting verification {id}");
                 let abort = VerifyCommand::Abort { id, reason };
-                decision.propose(Command::Verify(subject.clone(), abort), text);
+                decision.propose(StateCommand::Verify(subject.clone(), abort), text);
             }
         }
-        if !self.0.has_heard_all(view) || open >= MAX_OPEN {
+        if !self.0.is_warmed_up(view) || open >= MAX_CONCURRENT_VERIFICATIONS {
             return decision;
         }
         let services = state.services().iter().filter(|(_, row)| row.spec.policy.verify.is_some());
@@ -45,30 +45,30 @@ impl Verifications {
         let pairs = state.pairs().iter().map(|(name, pair)| (name, &pair.spec.sites[..]));
         let due = services.chain(pairs).find_map(|(subject, sites)| {
             let last = state.verifications().get(subject).map(|row| &**row);
-            let found = sites.iter().find_map(|site| due(view, site, last))?;
-            state.why_no_verification(subject).is_none().then_some((subject, found))
+            let found = sites.iter().find_map(|site| due_verification(view, site, last))?;
+            state.verification_blocker(subject).is_none().then_some((subject, found))
         });
         if let Some((subject, (effort, reason))) = due {
             let text = format!("{subject}: starting a verification because of {reason}");
             let begin = VerifyCommand::Begin { effort, reason };
-            decision.propose(Command::Verify(subject.clone(), begin), text);
+            decision.propose(StateCommand::Verify(subject.clone(), begin), text);
         }
         decision
     }
 }
 
 /// Why the policy of `site` asks for a verification after `last`.
-fn due(
-    view: &View<'_>,
+fn due_verification(
+    view: &LeaderView<'_>,
     site: &ServiceName,
     last: Option<&Verification>,
-) -> Option<(Effort, Reason)> {
-    let health = Health::of(view, site).ok()?;
+) -> Option<(VerifyEffort, Reason)> {
+    let health = ServiceHealth::of(view, site).ok()?;
     let VerifyPolicy { every_ms, after_failover, effort } = health.spec.policy.verify?;
     let failover = newest_failover(view, site)
         .filter(|(id, _)| after_failover && last.is_none_or(|last| last.id < *id));
     let changed = |last: &&Verification| match &last.end {
-        Some((Ending::Aborted(why), _)) => *why == reason!(primary_changed),
+        Some((VerificationOutcome::Aborted(why), _)) => *why == reason!(primary_changed),
         _ => false,
     };
     let (since, reason) = match (failover, last) {
@@ -82,14 +82,14 @@ fn due(
         }
     };
     let waited_ms = since.map_or(Some(0), |since| view.wall.0.checked_sub(since.0))?;
-    let all_work = health.spec.instances.iter().all(|one| health.works(&one.name).is_ok());
+    let all_work = health.spec.instances.iter().all(|one| health.check_instance(&one.name).is_ok());
     let is_cut_over = view.state.cutovers().get(site).is_some_and(|row| row.is_open());
-    let may_begin = health.is_at_rest().is_ok() && !is_cut_over;
-    (may_begin && (all_work || waited_ms >= STANDBYS_WITHIN_MS)).then_some((effort, reason))
+    let may_begin = health.check_stable().is_ok() && !is_cut_over;
+    (may_begin && (all_work || waited_ms >= STANDBY_WAIT_MS)).then_some((effort, reason))
 }
 
 /// The newest failover that has granted the role, and its beginning.
-fn newest_failover(view: &View<'_>, site: &ServiceName) -> Option<(Revision, WallMs)> {
+fn newest_failover(view: &LeaderView<'_>, site: &ServiceName) -> Option<(Revision, WallMs)> {
     let keys = (site.clone(), Revision(0))..=(site.clone(), Revision(u64::MAX));
     view.state.operations().range(keys).rev().find_map(|((_, id), row)| {
         let is_failover = matches!(row.kind, FenceKind::Failover { .. }) && row.epoch.is_some();

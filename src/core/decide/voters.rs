@@ -2,21 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use super::roles::heir;
+use super::roles::preferred_successor;
 use crate::id::{Locality, NodeId, Shared};
 use crate::mutant::{Mutant, leaves_out};
-use crate::spec::Survive;
-use crate::state::State;
-use crate::time::{Micros, Reading};
+use crate::spec::SurvivalTarget;
+use crate::state::ReplicatedState;
+use crate::time::{ClockReading, Micros};
 
 /// A preferred voter takes over after it has been up to date for this long, without a role change.
-const CALM: Micros = Micros::from_ms(30_000);
+const TRANSFER_DELAY: Micros = Micros::from_ms(30_000);
 /// The same where the leader's area is evacuated.
-const CALM_TO_LEAVE: Micros = Micros::from_ms(500);
+const EVACUATION_TRANSFER_DELAY: Micros = Micros::from_ms(500);
 /// A node hands over for a preference at most this often, so a weak region cannot make the leadership swing.
-const AGAIN_AFTER: Micros = Micros::from_ms(600_000);
+const TRANSFER_INTERVAL: Micros = Micros::from_ms(600_000);
 /// The same where its area is evacuated.
-const LEAVE_AGAIN_AFTER: Micros = Micros::from_ms(10_000);
+const EVACUATION_TRANSFER_INTERVAL: Micros = Micros::from_ms(10_000);
 
 /// One voter.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,9 +24,9 @@ pub struct Voter {
     /// Its id.
     pub node: NodeId,
     /// Where it is.
-    pub place: Locality,
+    pub locality: Locality,
     /// It is the leader.
-    pub leads: bool,
+    pub is_leader: bool,
     /// It answers, and has the log.
     pub is_current: bool,
 }
@@ -35,22 +35,22 @@ pub struct Voter {
 ///
 /// # Errors
 /// The area whose loss would end all decisions.
-pub fn survive<'a>(
-    goal: Survive,
+pub fn check_majority_survives<'a>(
+    goal: SurvivalTarget,
     places: impl Iterator<Item = &'a Locality>,
 ) -> Result<(), String> {
     let (mut areas, mut all) = (BTreeMap::<String, usize>::new(), 0_usize);
     for Locality { region, zone, .. } in places {
         let area = match goal {
-            Survive::Instance => return Ok(()),
-            Survive::Zone if zone.is_empty() => {
+            SurvivalTarget::Instance => return Ok(()),
+            SurvivalTarget::Zone if zone.is_empty() => {
                 return Err("a voting coordinator has no zone configured".to_owned());
             }
-            Survive::Region if region.is_empty() => {
+            SurvivalTarget::Region if region.is_empty() => {
                 return Err("a voting coordinator has no region configured".to_owned());
             }
-            Survive::Zone => format!("zone {region}/{zone}"),
-            Survive::Region => format!("region {region}"),
+            SurvivalTarget::Zone => format!("zone {region}/{zone}"),
+            SurvivalTarget::Region => format!("region {region}"),
         };
         *areas.entry(area).or_default() += 1;
         all += 1;
@@ -68,32 +68,33 @@ pub fn survive<'a>(
 /// How many services would need a failover if the host or the zone of a voter failed. An election would
 /// delay each of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Stake {
+pub struct ColocatedPrimaries {
     /// The primaries on its host.
     pub host: usize,
     /// The primaries in its zone.
     pub zone: usize,
     /// The standbys there that a failover would promote. They only choose among equals.
-    pub heirs: usize,
+    pub candidates: usize,
 }
 
-impl Stake {
+impl ColocatedPrimaries {
     /// The stake of each voter.
-    pub fn of_all(state: &State, voters: &[Voter]) -> BTreeMap<NodeId, Self> {
+    pub fn per_voter(state: &ReplicatedState, voters: &[Voter]) -> BTreeMap<NodeId, Self> {
         let mut all = BTreeMap::<_, Self>::new();
         for (name, role) in state.roles() {
             let Some(spec) = state.services().get(name).map(|row| &row.spec) else { continue };
             let Some(primary) = role.holder.as_ref().and_then(|it| spec.instance(it)) else {
                 continue;
             };
-            let heir = heir(spec, role);
-            for Voter { node, place, .. } in voters {
+            let heir = preferred_successor(spec, role);
+            for Voter { node, locality, .. } in voters {
                 let (stake, shared) =
-                    (all.entry(*node).or_default(), place.shares(&primary.locality));
+                    (all.entry(*node).or_default(), locality.shares(&primary.locality));
                 stake.host += usize::from(shared == Shared::Host);
                 stake.zone += usize::from(shared >= Shared::Zone);
-                stake.heirs +=
-                    usize::from(heir.is_some_and(|it| place.shares(&it.locality) >= Shared::Zone));
+                stake.candidates += usize::from(
+                    heir.is_some_and(|it| locality.shares(&it.locality) >= Shared::Zone),
+                );
             }
         }
         all
@@ -108,37 +109,42 @@ impl Stake {
 }
 
 /// The least is the best: a voter in an open area, and in the first of the `preferred` regions.
-fn rank(one: &Voter, preferred: &[String], is_closed: impl Fn(&Locality) -> bool) -> (bool, usize) {
-    let rank = preferred.iter().position(|region| *region == one.place.region);
-    (is_closed(&one.place), rank.unwrap_or(usize::MAX))
+fn placement_rank(
+    one: &Voter,
+    preferred: &[String],
+    is_closed: impl Fn(&Locality) -> bool,
+) -> (bool, usize) {
+    let rank = preferred.iter().position(|region| *region == one.locality.region);
+    (is_closed(&one.locality), rank.unwrap_or(usize::MAX))
 }
 
 /// The current voter that is best placed to follow a leader that stops. `None`: no current one is better
 /// placed than another.
 pub fn successor(
     voters: &[Voter],
-    stakes: &BTreeMap<NodeId, Stake>,
+    colocated: &BTreeMap<NodeId, ColocatedPrimaries>,
     preferred: &[String],
     is_closed: impl Fn(&Locality) -> bool,
 ) -> Option<NodeId> {
-    let place = |one: &&Voter| (rank(one, preferred, &is_closed), stakes.get(&one.node));
-    let current = voters.iter().filter(|one| one.is_current && !one.leads);
+    let place =
+        |one: &&Voter| (placement_rank(one, preferred, &is_closed), colocated.get(&one.node));
+    let current = voters.iter().filter(|one| one.is_current && !one.is_leader);
     let (best, worst) = current.clone().min_by_key(place).zip(current.max_by_key(place))?;
     (place(&best) < place(&worst)).then_some(best.node)
 }
 
 /// When the leader hands over by itself.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Seat {
+pub struct LeaderPlacement {
     /// The voter that is better placed, and since when it is ready.
-    better: Option<(NodeId, Reading)>,
-    handed_over: Option<Reading>,
+    better_voter: Option<(NodeId, ClockReading)>,
+    last_transfer_at: Option<ClockReading>,
 }
 
-impl Seat {
+impl LeaderPlacement {
     /// Whether the last decision has found a voter that is better placed.
-    pub fn has_better(&self) -> bool {
-        self.better.is_some()
+    pub fn has_better_voter(&self) -> bool {
+        self.better_voter.is_some()
     }
 
     /// The voter to hand over to now, and why. `voters` is empty while this node does not lead, or a role
@@ -148,54 +154,60 @@ impl Seat {
         voters: &[Voter],
         preferred: &[String],
         is_closed: impl Fn(&Locality) -> bool,
-        now: Reading,
+        now: ClockReading,
     ) -> Option<(NodeId, &'static str)> {
-        self.decide_with(voters, &BTreeMap::new(), preferred, is_closed, now)
+        self.decide_avoiding_primaries(voters, &BTreeMap::new(), preferred, is_closed, now)
     }
 
     /// The same, and the leader also leaves primaries for a voter of its own region. It does that only while
     /// all voters are current: without a spare one, the loss of any voter ends all failovers.
-    pub fn decide_with(
+    pub fn decide_avoiding_primaries(
         &mut self,
         voters: &[Voter],
-        stakes: &BTreeMap<NodeId, Stake>,
+        colocated: &BTreeMap<NodeId, ColocatedPrimaries>,
         preferred: &[String],
         is_closed: impl Fn(&Locality) -> bool,
-        now: Reading,
+        now: ClockReading,
     ) -> Option<(NodeId, &'static str)> {
-        let before = self.better.take();
-        let rank = |one: &Voter| rank(one, preferred, &is_closed);
-        let stake = |one: &Voter| stakes.get(&one.node).copied().unwrap_or_default();
-        let leader = voters.iter().find(|one| one.leads)?;
+        let before = self.better_voter.take();
+        let rank = |one: &Voter| placement_rank(one, preferred, &is_closed);
+        let stake = |one: &Voter| colocated.get(&one.node).copied().unwrap_or_default();
+        let leader = voters.iter().find(|one| one.is_leader)?;
         let is_apart = |one: &Voter| {
-            one.place.region == leader.place.region
+            one.locality.region == leader.locality.region
                 && stake(one).is_far_below(stake(leader))
-                && voters.iter().all(|it| it.leads || it.is_current)
+                && voters.iter().all(|it| it.is_leader || it.is_current)
         };
         let better = voters.iter().filter(|one| {
-            one.is_current && !is_closed(&one.place) && (rank(one) < rank(leader) || is_apart(one))
+            one.is_current
+                && !is_closed(&one.locality)
+                && (rank(one) < rank(leader) || is_apart(one))
         });
         let best = better.min_by_key(|one| (rank(one), stake(one), one.node))?;
-        let (calm, again, why) = if is_closed(&leader.place) {
-            (CALM_TO_LEAVE, LEAVE_AGAIN_AFTER, "the leader's zone or region is evacuated")
+        let (delay, again, why) = if is_closed(&leader.locality) {
+            (
+                EVACUATION_TRANSFER_DELAY,
+                EVACUATION_TRANSFER_INTERVAL,
+                "the leader's zone or region is evacuated",
+            )
         } else if rank(best) < rank(leader) {
-            (CALM, AGAIN_AFTER, "leader_regions prefers another region")
+            (TRANSFER_DELAY, TRANSFER_INTERVAL, "leader_regions prefers another region")
         } else {
             (
-                CALM,
-                AGAIN_AFTER,
+                TRANSFER_DELAY,
+                TRANSFER_INTERVAL,
                 "the leader shares a host or a zone with primaries, so one failure \
                 could stop both",
             )
         };
         let best = best.node;
         let since = before.filter(|(node, _)| *node == best).map_or(now, |(_, since)| since);
-        self.better = Some((best, since));
-        let is_calm = now.since(since) >= calm || leaves_out(Mutant::SeatAfterCalm);
-        if !is_calm || self.handed_over.is_some_and(|at| now.since(at) < again) {
+        self.better_voter = Some((best, since));
+        let has_waited = now.since(since) >= delay || leaves_out(Mutant::LeaderMovesWhenIdle);
+        if !has_waited || self.last_transfer_at.is_some_and(|at| now.since(at) < again) {
             return None;
         }
-        self.handed_over = Some(now);
+        self.last_transfer_at = Some(now);
         Some((best, why))
     }
 }
@@ -208,8 +220,12 @@ pub(super) mod tests {
     pub fn voters(regions: &str) -> Vec<Voter> {
         let voter = |(id, region): (u64, &str)| Voter {
             node: NodeId(id),
-            place: Locality { region: region.into(), zone: format!("z{id}"), host: String::new() },
-            leads: id == 1,
+            locality: Locality {
+                region: region.into(),
+                zone: format!("z{id}"),
+                host: String::new(),
+            },
+            is_leader: id == 1,
             is_current: true,
         };
         (1..).zip(regions.split(' ')).map(voter).collect()
@@ -217,22 +233,29 @@ pub(super) mod tests {
 
     #[test]
     pub fn only_three_regions_of_which_none_has_half_survive_a_region() {
-        let meets = |goal, regions| survive(goal, voters(regions).iter().map(|one| &one.place));
+        let meets = |goal, regions| {
+            check_majority_survives(goal, voters(regions).iter().map(|one| &one.locality))
+        };
         for regions in ["eu us ap", "eu eu us us ap"] {
-            assert_eq!(meets(Survive::Region, regions), Ok(()));
+            assert_eq!(meets(SurvivalTarget::Region, regions), Ok(()));
         }
         for regions in ["eu eu us", "eu eu us us", "eu eu us ap", "eu eu eu us ap", "eu  us"] {
-            assert!(meets(Survive::Region, regions).is_err(), "{regions}");
-            assert_eq!(meets(Survive::Zone, regions), Ok(()));
+            assert!(meets(SurvivalTarget::Region, regions).is_err(), "{regions}");
+            assert_eq!(meets(SurvivalTarget::Zone, regions), Ok(()));
         }
     }
 
     #[test]
     pub fn the_leader_goes_to_a_preferred_region_after_a_calm_time_unless_it_is_closed() {
-        let (mut seat, all, eu) = (Seat::default(), voters("us eu ap"), ["eu".to_owned()]);
+        let (mut seat, all, eu) =
+            (LeaderPlacement::default(), voters("us eu ap"), ["eu".to_owned()]);
         let mut at = |s: u64, voters: &[Voter], closed: &str| {
-            let to =
-                seat.decide(voters, &eu, |it| it.region == closed, Reading::at_us(s * 1_000_000));
+            let to = seat.decide(
+                voters,
+                &eu,
+                |it| it.region == closed,
+                ClockReading::at_us(s * 1_000_000),
+            );
             to.map(|(node, _)| node.0)
         };
         assert_eq!([at(0, &all, ""), at(29, &[], ""), at(30, &all, "")], [None; 3]);
@@ -245,12 +268,20 @@ pub(super) mod tests {
 
     /// Where the first voter hands over to, if each has these primaries on its host and in its zone.
     fn leaves(voters: &[Voter], counts: [(usize, usize); 3], preferred: &str) -> Option<u64> {
-        let stake =
-            |(id, (host, zone))| (NodeId(id), Stake { host, zone, heirs: usize::from(id == 2) });
-        let (mut seat, stakes) = (Seat::default(), (1..).zip(counts).map(stake).collect());
+        let stake = |(id, (host, zone))| {
+            (NodeId(id), ColocatedPrimaries { host, zone, candidates: usize::from(id == 2) })
+        };
+        let (mut seat, colocated) =
+            (LeaderPlacement::default(), (1..).zip(counts).map(stake).collect());
         let mut at = |s: u64| {
-            let now = Reading::at_us(s * 1_000_000);
-            seat.decide_with(voters, &stakes, &[preferred.to_owned()], |_| false, now)
+            let now = ClockReading::at_us(s * 1_000_000);
+            seat.decide_avoiding_primaries(
+                voters,
+                &colocated,
+                &[preferred.to_owned()],
+                |_| false,
+                now,
+            )
         };
         assert_eq!([at(0), at(29)], [None; 2]);
         at(30).map(|(node, _)| node.0)
@@ -258,11 +289,12 @@ pub(super) mod tests {
 
     #[test]
     fn a_leader_that_stops_hands_over_to_the_voter_that_is_best_placed() {
-        let beside = Stake { host: 1, zone: 1, heirs: 0 };
-        let stakes = [(NodeId(2), beside), (NodeId(3), Stake::default())].into();
-        let next = |regions, stakes| successor(&voters(regions), stakes, &["eu".into()], |_| false);
-        assert_eq!(next("eu eu eu", &stakes), Some(NodeId(3)));
-        assert_eq!(next("eu eu us", &stakes), Some(NodeId(2)));
+        let beside = ColocatedPrimaries { host: 1, zone: 1, candidates: 0 };
+        let colocated = [(NodeId(2), beside), (NodeId(3), ColocatedPrimaries::default())].into();
+        let next =
+            |regions, colocated| successor(&voters(regions), colocated, &["eu".into()], |_| false);
+        assert_eq!(next("eu eu eu", &colocated), Some(NodeId(3)));
+        assert_eq!(next("eu eu us", &colocated), Some(NodeId(2)));
         assert_eq!(next("eu eu eu", &BTreeMap::new()), None);
     }
 

@@ -11,21 +11,21 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::Rules;
+use super::ClockMargins;
 use crate::command::Renewal;
 use crate::id::{Epoch, Nonce, RenewalNumber, Revision, SessionId};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reply::RenewalOutcome;
-use crate::time::{Micros, Reading};
+use crate::time::{ClockReading, Micros};
 
 /// Q6: the longest time between two renewals at [`Pace::Rare`].
-pub const RARE_INTERVAL: Micros = Micros::from_ms(9_340);
+pub const IDLE_STANDBY_RENEW_INTERVAL: Micros = Micros::from_ms(9_340);
 
 /// Transmissions remembered. At ten renewals per ttl this is six ttls: an answer to an older one
 /// could not make the lease valid any more.
-const MAX_SENT: usize = 64;
+const MAX_PENDING_RENEWALS: usize = 64;
 /// Epochs given up one by one that are remembered; beyond that everything below the oldest is over.
-const MAX_GIVEN_UP: usize = 1_024;
+const MAX_RESIGNED_EPOCHS: usize = 1_024;
 
 /// What a session is, as its opening was answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub struct HolderSession {
 
 /// What came back for a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum RenewalReply {
     /// A committed entry judged it.
     Outcome(RenewalOutcome),
     /// The node did not pass it on (C5): send a new one.
@@ -73,7 +73,7 @@ pub enum VoidReason {
 
 /// What may be said of one epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum EpochStatus {
     /// No acknowledged renewal has named it yet (C8): wait, do not act.
     Unconfirmed,
     /// Act, until [`HolderClock::valid_until`].
@@ -85,14 +85,14 @@ pub enum Standing {
 
 /// When renewals are due.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Pace {
+pub enum RenewalRate {
     /// At the interval of the session.
     #[default]
     Usual,
     /// Sooner.
     Soon,
     /// Not before then: the lease grows old meanwhile.
-    Rest(Reading),
+    Rest(ClockReading),
     /// Less than half as often, for a session that holds nothing and expects no grant. If such a session
     /// expires, its client only has to open another one.
     Idle,
@@ -106,266 +106,281 @@ pub enum Pace {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Sent {
+struct RenewalTransmission {
     number: RenewalNumber,
-    at: Reading,
-    named: Revision,
+    sent_at: ClockReading,
+    known_grant: Revision,
 }
 
 /// The holder's clock of one session.
 #[derive(Clone, Debug)]
 pub struct HolderClock {
-    of: HolderSession,
-    length: Micros,
+    session: HolderSession,
+    usable_ttl: Micros,
     /// First transmissions not yet known to be outdated, by rising number.
-    sent: VecDeque<Sent>,
+    pending_renewals: VecDeque<RenewalTransmission>,
     last_number: RenewalNumber,
-    last_sent: Option<Reading>,
+    last_sent_at: Option<ClockReading>,
     /// The transmission the validity counts from; only ever replaced by a later one.
-    base: Option<Sent>,
-    acked: RenewalNumber,
+    base_renewal: Option<RenewalTransmission>,
+    last_acked: RenewalNumber,
     /// Highest grant heard of; what the next renewal names.
     known_grant: Revision,
     /// Highest grant that the log has said it gave to this very session. Another one of the same client
     /// may be the lease's: naming its grant here is taken, and confirms nothing.
-    given: Revision,
+    session_grant: Revision,
     /// Highest grant an acknowledged renewal has named: those up to here are confirmed.
-    confirmed: Revision,
+    confirmed_grant: Revision,
     /// Everything up to here is over (latch).
-    over_through: Revision,
-    given_up: BTreeSet<Revision>,
+    ended_through: Revision,
+    resigned_grants: BTreeSet<Revision>,
     /// Highest reading seen on each clock: threads may hand readings in out of order.
-    latest: Reading,
-    hurry: bool,
+    latest_reading: ClockReading,
+    is_due_soon: bool,
     /// The next renewal does not wait at all.
-    is_due: bool,
-    pace: Pace,
+    is_due_now: bool,
+    renewal_rate: RenewalRate,
     /// The newest renewal was acknowledged at [`Pace::Rare`], and no node has warned since.
-    is_settled: bool,
+    can_renew_rarely: bool,
     /// Until when the holder takes it that its reports keep the session. No right rests on this.
-    kept_until: Option<Reading>,
-    void: Option<VoidReason>,
+    kept_alive_until: Option<ClockReading>,
+    void_reason: Option<VoidReason>,
 }
 
 impl HolderClock {
     /// A clock for a session just opened; nothing is held.
-    pub fn new(of: HolderSession, rules: Rules) -> Self {
-        let rho_ppm = if leaves_out(Mutant::HolderMargin) { 0 } else { rules.rho_ppm };
-        let budget_ms = if leaves_out(Mutant::FenceBudget) { 0 } else { of.fence_budget_ms };
-        let short = Rules { rho_ppm, ..rules }.short(of.ttl_ms);
-        let length = short.saturating_sub(Micros::from_ms(budget_ms));
+    pub fn new(session: HolderSession, rules: ClockMargins) -> Self {
+        let max_drift_ppm = if leaves_out(Mutant::HolderMargin) { 0 } else { rules.max_drift_ppm };
+        let budget_ms = if leaves_out(Mutant::FenceBudget) { 0 } else { session.fence_budget_ms };
+        let short = ClockMargins { max_drift_ppm, ..rules }.shortened_ttl(session.ttl_ms);
+        let usable_ttl = short.saturating_sub(Micros::from_ms(budget_ms));
         Self {
-            of,
-            length,
-            sent: VecDeque::new(),
+            session,
+            usable_ttl,
+            pending_renewals: VecDeque::new(),
             last_number: RenewalNumber(0),
-            last_sent: None,
-            base: None,
-            acked: RenewalNumber(0),
+            last_sent_at: None,
+            base_renewal: None,
+            last_acked: RenewalNumber(0),
             known_grant: Revision(0),
-            given: Revision(0),
-            confirmed: Revision(0),
-            over_through: Revision(0),
-            given_up: BTreeSet::new(),
-            latest: Reading::default(),
-            hurry: true,
-            is_due: false,
-            pace: Pace::Usual,
-            is_settled: false,
-            kept_until: None,
-            void: None,
+            session_grant: Revision(0),
+            confirmed_grant: Revision(0),
+            ended_through: Revision(0),
+            resigned_grants: BTreeSet::new(),
+            latest_reading: ClockReading::default(),
+            is_due_soon: true,
+            is_due_now: false,
+            renewal_rate: RenewalRate::Usual,
+            can_renew_rarely: false,
+            kept_alive_until: None,
+            void_reason: None,
         }
     }
 
     /// The session this clock belongs to.
     pub fn session(&self) -> &HolderSession {
-        &self.of
+        &self.session
     }
 
     /// The renewal to send now, with a new number. `now` must be read *before* the first byte can
     /// leave; the same renewal may go out again on another connection, it keeps this instant.
-    pub fn next(&mut self, now: Reading) -> Renewal {
+    pub fn next_renewal(&mut self, now: ClockReading) -> Renewal {
         self.last_number = RenewalNumber(self.last_number.0 + 1);
-        let sent = Sent { number: self.last_number, at: now, named: self.known_grant };
-        if self.sent.len() == MAX_SENT {
-            self.sent.pop_front();
+        let sent = RenewalTransmission {
+            number: self.last_number,
+            sent_at: now,
+            known_grant: self.known_grant,
+        };
+        if self.pending_renewals.len() == MAX_PENDING_RENEWALS {
+            self.pending_renewals.pop_front();
         }
-        self.sent.push_back(sent);
-        self.last_sent = Some(now);
-        (self.hurry, self.is_due, self.is_settled) = (false, false, false);
-        let answered_by = now.plus(Micros(self.length.0 / 2));
-        self.kept_until = self.kept_until.map(|until| until.earlier(answered_by));
+        self.pending_renewals.push_back(sent);
+        self.last_sent_at = Some(now);
+        (self.is_due_soon, self.is_due_now, self.can_renew_rarely) = (false, false, false);
+        let answered_by = now.plus(Micros(self.usable_ttl.0 / 2));
+        self.kept_alive_until = self.kept_alive_until.map(|until| until.earlier(answered_by));
         Renewal {
-            session: self.of.session,
-            nonce: self.of.nonce,
+            session: self.session.session,
+            nonce: self.session.nonce,
             number: sent.number,
-            acked: self.acked,
-            known_grant: sent.named,
+            acked: self.last_acked,
+            known_grant: sent.known_grant,
         }
     }
 
     /// When the next renewal is due; `None` once the session is void. It is due at once after a
     /// new grant, because the holder may not act before its answer (C8). After a request to resend it
     /// is due soon, but never in a hot loop.
-    pub fn due_at(&self) -> Option<Reading> {
-        if self.void.is_some() {
+    pub fn next_renewal_at(&self) -> Option<ClockReading> {
+        if self.void_reason.is_some() {
             return None;
         }
-        let interval = self.interval();
-        let wait = match self.pace {
-            _ if self.is_due => Micros(0),
-            _ if self.hurry => Micros(interval.0 / 8),
-            Pace::Soon => Micros(interval.0 / 8),
-            Pace::Idle => Micros(interval.0 * 9 / 4),
-            Pace::Rare(_) if self.is_settled => RARE_INTERVAL,
-            Pace::Seldom(wait) | Pace::Unproving(wait) | Pace::Rare(wait) => {
-                wait.min(Micros::from_ms(self.of.ttl_ms / 2))
+        let interval = self.renew_interval();
+        let wait = match self.renewal_rate {
+            _ if self.is_due_now => Micros(0),
+            _ if self.is_due_soon => Micros(interval.0 / 8),
+            RenewalRate::Soon => Micros(interval.0 / 8),
+            RenewalRate::Idle => Micros(interval.0 * 9 / 4),
+            RenewalRate::Rare(_) if self.can_renew_rarely => IDLE_STANDBY_RENEW_INTERVAL,
+            RenewalRate::Seldom(wait) | RenewalRate::Unproving(wait) | RenewalRate::Rare(wait) => {
+                wait.min(Micros::from_ms(self.session.ttl_ms / 2))
             }
-            Pace::Usual | Pace::Rest(_) => interval,
+            RenewalRate::Usual | RenewalRate::Rest(_) => interval,
         };
-        let due = self.last_sent.map_or(self.latest, |at| at.plus(wait));
-        match self.pace {
-            Pace::Rest(until) => Some(until.later(due)),
+        let due = self.last_sent_at.map_or(self.latest_reading, |at| at.plus(wait));
+        match self.renewal_rate {
+            RenewalRate::Rest(until) => Some(until.later(due)),
             _ => Some(due),
         }
     }
 
-    fn interval(&self) -> Micros {
-        Micros::from_ms(self.of.renew_interval_ms.max(1))
+    fn renew_interval(&self) -> Micros {
+        Micros::from_ms(self.session.renew_interval_ms.max(1))
     }
 
     /// The client sends another message at `now`. A renewal that is due within half an interval becomes
     /// due at once, so that both share a packet. At [`Pace::Seldom`] each one does. Returns whether it did.
-    pub fn send_along(&mut self, now: Reading) -> bool {
-        let soon = now.plus(Micros(self.interval().0 / 2));
-        let with_each = self.is_seldom() && !self.is_settled;
-        let goes = self.due_at().is_some_and(|due| with_each || due.is_before(soon));
-        self.is_due |= goes;
+    pub fn piggyback_renewal(&mut self, now: ClockReading) -> bool {
+        let soon = now.plus(Micros(self.renew_interval().0 / 2));
+        let with_each = self.is_idle_polling() && !self.can_renew_rarely;
+        let goes = self.next_renewal_at().is_some_and(|due| with_each || due.is_before(soon));
+        self.is_due_now |= goes;
         goes
     }
 
     /// Whether it renews at [`Pace::Idle`].
     pub fn is_idle(&self) -> bool {
-        self.pace == Pace::Idle
+        self.renewal_rate == RenewalRate::Idle
     }
 
     /// Whether it renews at a pace of a resting agent.
-    pub fn is_seldom(&self) -> bool {
-        matches!(self.pace, Pace::Seldom(_) | Pace::Unproving(_) | Pace::Rare(_))
+    pub fn is_idle_polling(&self) -> bool {
+        matches!(
+            self.renewal_rate,
+            RenewalRate::Seldom(_) | RenewalRate::Unproving(_) | RenewalRate::Rare(_)
+        )
     }
 
     /// The pace in force.
-    pub fn pace(&self) -> Pace {
-        self.pace
+    pub fn renewal_rate(&self) -> RenewalRate {
+        self.renewal_rate
     }
 
     /// Renews at this pace from now on. Returns whether that is another one.
-    pub fn set_pace(&mut self, pace: Pace) -> bool {
-        let is_other = std::mem::replace(&mut self.pace, pace) != pace;
-        self.is_settled &= !is_other;
+    pub fn set_renewal_rate(&mut self, rate: RenewalRate) -> bool {
+        let is_other = std::mem::replace(&mut self.renewal_rate, rate) != rate;
+        self.can_renew_rarely &= !is_other;
         is_other
     }
 
     /// A node misses another one, which may be the node that takes the reports. Only a renewal shows that.
-    pub fn warned(&mut self) {
-        self.is_settled = false;
+    pub fn handle_coordinator_warning(&mut self) {
+        self.can_renew_rarely = false;
     }
 
     /// Until when the holder takes it that the nodes hear it. It gives no right: see [`Self::valid_until`].
-    pub fn heard_until(&self) -> Option<Reading> {
-        let kept = self.kept_until.filter(|_| self.void.is_none());
-        [self.valid_until(), kept].into_iter().flatten().reduce(Reading::later)
+    pub fn session_alive_until(&self) -> Option<ClockReading> {
+        let kept = self.kept_alive_until.filter(|_| self.void_reason.is_none());
+        [self.valid_until(), kept].into_iter().flatten().reduce(ClockReading::later)
     }
 
     /// Until when the lease would last by a renewal that is sent at `now`.
-    pub fn if_renewed(&self, now: Reading) -> Reading {
-        now.plus(self.length)
+    pub fn valid_until_if_renewed(&self, now: ClockReading) -> ClockReading {
+        now.plus(self.usable_ttl)
     }
 
     /// The answer to renewal `number` arrived. Returns whether the validity was extended.
-    pub fn answered(&mut self, number: RenewalNumber, answer: Answer, now: Reading) -> bool {
-        let now = self.see(now);
+    pub fn handle_reply(
+        &mut self,
+        number: RenewalNumber,
+        answer: RenewalReply,
+        now: ClockReading,
+    ) -> bool {
+        let now = self.advance_to(now);
         match answer {
-            Answer::Resend => {
+            RenewalReply::Resend => {
                 // Only the newest transmission can say that something is still to be done.
-                self.hurry |= number == self.last_number;
+                self.is_due_soon |= number == self.last_number;
                 false
             }
-            Answer::Outcome(RenewalOutcome::Extended { number, grant }) => {
-                self.granted_revision(grant);
-                self.given = self.given.max(grant);
+            RenewalReply::Outcome(RenewalOutcome::Extended { number, grant }) => {
+                self.record_grant_revision(grant);
+                self.session_grant = self.session_grant.max(grant);
                 self.extend(number, now)
             }
             // Not this number but `have` was applied: the very same entry of the log that its own
             // answer would have reported, which may have been lost on the way. Of what was given to
             // this session by then nothing is known but by other answers.
-            Answer::Outcome(RenewalOutcome::NumberStale { have }) => self.extend(have, now),
-            Answer::Outcome(RenewalOutcome::SessionGone) => {
-                self.void(VoidReason::SessionGone);
+            RenewalReply::Outcome(RenewalOutcome::NumberStale { have }) => self.extend(have, now),
+            RenewalReply::Outcome(RenewalOutcome::SessionGone) => {
+                self.invalidate(VoidReason::SessionGone);
                 false
             }
-            Answer::Outcome(RenewalOutcome::NonceStale) => {
-                self.void(VoidReason::NonceStale);
+            RenewalReply::Outcome(RenewalOutcome::NonceStale) => {
+                self.invalidate(VoidReason::NonceStale);
                 false
             }
         }
     }
 
-    fn extend(&mut self, number: RenewalNumber, now: Reading) -> bool {
-        let Ok(at) = self.sent.binary_search_by_key(&number, |sent| sent.number) else {
+    fn extend(&mut self, number: RenewalNumber, now: ClockReading) -> bool {
+        let Ok(at) = self.pending_renewals.binary_search_by_key(&number, |sent| sent.number) else {
             // Never sent, or so long ago that it proves nothing: without its instant of
             // transmission no deadline can be derived.
             return false;
         };
-        let sent = self.sent[at];
-        self.sent.drain(..=at);
-        self.acked = self.acked.max(number);
-        if self.void.is_some() || now.since(sent.at) >= self.length {
+        let sent = self.pending_renewals[at];
+        self.pending_renewals.drain(..=at);
+        self.last_acked = self.last_acked.max(number);
+        if self.void_reason.is_some() || now.since(sent.sent_at) >= self.usable_ttl {
             return false;
         }
         // No report keeps a session that has named a grant, as that of a former primary may have.
-        let is_kept = matches!(self.pace, Pace::Rare(_)) && self.known_grant == Revision(0);
+        let is_kept =
+            matches!(self.renewal_rate, RenewalRate::Rare(_)) && self.known_grant == Revision(0);
         if is_kept && number == self.last_number {
-            self.is_settled = true;
-            self.kept_until = Some(sent.at.plus(RARE_INTERVAL).plus(self.length));
+            self.can_renew_rarely = true;
+            self.kept_alive_until =
+                Some(sent.sent_at.plus(IDLE_STANDBY_RENEW_INTERVAL).plus(self.usable_ttl));
         }
-        let rises = self.base.is_none_or(|base| {
-            sent.at.boottime_us >= base.at.boottime_us && sent.at.raw_us >= base.at.raw_us
+        let rises = self.base_renewal.is_none_or(|base| {
+            sent.sent_at.boottime_us >= base.sent_at.boottime_us
+                && sent.sent_at.raw_us >= base.sent_at.raw_us
         });
         if rises {
-            self.base = Some(sent);
+            self.base_renewal = Some(sent);
         }
         // What was named counts even if the readings did not rise: `base` then ends sooner. It counts as
         // the log counts it: not beyond what this session was given (C8).
-        self.confirmed = self.confirmed.max(sent.named.min(self.given));
+        self.confirmed_grant = self.confirmed_grant.max(sent.known_grant.min(self.session_grant));
         rises
     }
 
     /// A grant was heard of (answer to a campaign, watch). The next renewal names it.
-    pub fn granted(&mut self, epoch: Epoch) {
-        if epoch.incarnation == self.of.incarnation {
-            self.granted_revision(epoch.revision);
+    pub fn record_grant(&mut self, epoch: Epoch) {
+        if epoch.incarnation == self.session.incarnation {
+            self.record_grant_revision(epoch.revision);
         }
     }
 
-    fn granted_revision(&mut self, grant: Revision) {
+    fn record_grant_revision(&mut self, grant: Revision) {
         if grant > self.known_grant {
-            (self.known_grant, self.is_settled, self.kept_until) = (grant, false, None);
-            self.is_due = true;
+            (self.known_grant, self.can_renew_rarely, self.kept_alive_until) = (grant, false, None);
+            self.is_due_now = true;
         }
     }
 
     /// Until when acting is allowed if nothing more is heard; `None`: not at all. It only rises.
-    pub fn valid_until(&self) -> Option<Reading> {
-        match self.void {
+    pub fn valid_until(&self) -> Option<ClockReading> {
+        match self.void_reason {
             Some(_) => None,
-            None => self.base.map(|base| base.at.plus(self.length)),
+            None => self.base_renewal.map(|base| base.sent_at.plus(self.usable_ttl)),
         }
     }
 
     /// When the renewal was sent from which [`Self::valid_until`] counts.
-    pub fn renewed_at(&self) -> Option<Reading> {
-        self.base.map(|base| base.at)
+    pub fn renewed_at(&self) -> Option<ClockReading> {
+        self.base_renewal.map(|base| base.sent_at)
     }
 
     /// Whether this session may act under `epoch` at `now`. The epoch must have been granted to
@@ -373,62 +388,66 @@ impl HolderClock {
     ///
     /// `now` must be read before the act it decides about; an act that takes longer than the fence
     /// budget must ask again.
-    pub fn is_held(&mut self, now: Reading, epoch: Epoch) -> bool {
-        self.standing(now, epoch) == Standing::Held
+    pub fn is_held(&mut self, now: ClockReading, epoch: Epoch) -> bool {
+        self.epoch_status(now, epoch) == EpochStatus::Held
     }
 
     /// What may be said of `epoch` at `now`.
-    pub fn standing(&mut self, now: Reading, epoch: Epoch) -> Standing {
-        self.see(now);
+    pub fn epoch_status(&mut self, now: ClockReading, epoch: Epoch) -> EpochStatus {
+        self.advance_to(now);
         let grant = epoch.revision;
         // A grant is an entry after the one that opened the session.
-        let ours = epoch.incarnation == self.of.incarnation && grant.0 > self.of.session.0;
-        if self.void.is_some()
+        let ours =
+            epoch.incarnation == self.session.incarnation && grant.0 > self.session.session.0;
+        if self.void_reason.is_some()
             || !ours
-            || grant <= self.over_through
-            || self.given_up.contains(&grant)
+            || grant <= self.ended_through
+            || self.resigned_grants.contains(&grant)
         {
-            return Standing::Over;
+            return EpochStatus::Over;
         }
-        if self.base.is_none() || grant > self.confirmed {
-            return Standing::Unconfirmed;
+        if self.base_renewal.is_none() || grant > self.confirmed_grant {
+            return EpochStatus::Unconfirmed;
         }
-        Standing::Held
+        EpochStatus::Held
     }
 
     /// This epoch was resigned, or is about to be: it is not held from here on. To be called
     /// *before* the resignation is sent.
-    pub fn give_up(&mut self, epoch: Epoch) {
-        self.given_up.insert(epoch.revision);
-        if self.given_up.len() > MAX_GIVEN_UP
-            && let Some(oldest) = self.given_up.pop_first()
+    pub fn mark_resigned(&mut self, epoch: Epoch) {
+        self.resigned_grants.insert(epoch.revision);
+        if self.resigned_grants.len() > MAX_RESIGNED_EPOCHS
+            && let Some(oldest) = self.resigned_grants.pop_first()
         {
-            self.over_through = self.over_through.max(oldest);
+            self.ended_through = self.ended_through.max(oldest);
         }
     }
 
     /// Ends everything of this session for good.
-    pub fn void(&mut self, reason: VoidReason) {
-        self.void.get_or_insert(reason);
-        self.base = None;
+    pub fn invalidate(&mut self, reason: VoidReason) {
+        self.void_reason.get_or_insert(reason);
+        self.base_renewal = None;
     }
 
     /// Why the session is over, if it is.
     pub fn void_reason(&self) -> Option<VoidReason> {
-        self.void
+        self.void_reason
     }
 
     /// Notes that it is `now`, and latches what ran out: a deadline that fired never revives.
-    fn see(&mut self, now: Reading) -> Reading {
-        self.latest = Reading {
-            boottime_us: self.latest.boottime_us.max(now.boottime_us),
-            raw_us: self.latest.raw_us.max(now.raw_us),
+    fn advance_to(&mut self, now: ClockReading) -> ClockReading {
+        self.latest_reading = ClockReading {
+            boottime_us: self.latest_reading.boottime_us.max(now.boottime_us),
+            raw_us: self.latest_reading.raw_us.max(now.raw_us),
         };
-        if self.base.is_some_and(|base| self.latest.since(base.at) >= self.length) {
-            self.over_through = self.over_through.max(self.confirmed);
-            self.base = None;
+        if self
+            .base_renewal
+            .is_some_and(|base| self.latest_reading.since(base.sent_at) >= self.usable_ttl)
+        {
+            self.ended_through = self.ended_through.max(self.confirmed_grant);
+            self.base_renewal = None;
         }
-        self.latest
+        self.latest_reading
     }
 }
 

@@ -16,70 +16,73 @@
 use std::collections::BTreeMap;
 
 use crate::id::{NodeId, Nonce};
-use crate::limits::{PAUSE_MARGIN_MS, RHO_ALARM_PPM, RHO_PPM};
-use crate::time::{Micros, Reading};
+use crate::limits::{CLOCK_DRIFT_ALARM_PPM, MAX_CLOCK_DRIFT_PPM, PAUSE_MARGIN_MS};
+use crate::time::{ClockReading, Micros};
 
 /// Rates are compared over at least this long; shorter ones drown in the round trip.
-const RATE_LEAST: Micros = Micros::from_ms(5_000);
+const MIN_RATE_WINDOW: Micros = Micros::from_ms(5_000);
 /// After this long the reference for the rate is taken anew, so that a change shows soon.
-const RATE_WINDOW: Micros = Micros::from_ms(60_000);
+const MAX_RATE_WINDOW: Micros = Micros::from_ms(60_000);
 
 /// One exchange of readings with a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Exchange {
+pub struct ClockExchange {
     /// My clock before the request left.
-    pub sent: Reading,
+    pub sent: ClockReading,
     /// My clock after the answer came.
-    pub received: Reading,
+    pub received: ClockReading,
     /// The peer's clock, read in between.
-    pub peer: Reading,
+    pub peer: ClockReading,
     /// Which start of the peer: a restarted one is not compared with its former self.
     pub nonce: Nonce,
 }
 
 /// Proven difference of two clocks over the time between two exchanges.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Proven {
-    differ: Micros,
+struct ClockDivergence {
+    min_difference: Micros,
     /// The longest that can have passed on my clock.
-    over: Micros,
+    max_elapsed: Micros,
 }
 
-impl Proven {
-    fn between(a: &Exchange, b: &Exchange) -> Self {
+impl ClockDivergence {
+    fn between(a: &ClockExchange, b: &ClockExchange) -> Self {
         let peer = b.peer.since(a.peer);
         let least = b.sent.since(a.received);
         let most = b.received.since(a.sent);
-        let differ = peer.saturating_sub(most).max(least.saturating_sub(peer));
-        Self { differ, over: most }
+        let min_difference = peer.saturating_sub(most).max(least.saturating_sub(peer));
+        Self { min_difference, max_elapsed: most }
     }
 
-    fn ppm(self) -> u64 {
-        let ppm = u128::from(self.differ.0) * 1_000_000 / u128::from(self.over.0.max(1));
+    fn drift_ppm(self) -> u64 {
+        let ppm =
+            u128::from(self.min_difference.0) * 1_000_000 / u128::from(self.max_elapsed.0.max(1));
         u64::try_from(ppm).unwrap_or(u64::MAX)
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Peer {
-    last: Exchange,
+struct PeerClockHistory {
+    last_exchange: ClockExchange,
     /// Where the running rate window began.
-    reference: Exchange,
+    window_start: ClockExchange,
     /// Difference since the exchange before the last one.
-    step: Micros,
+    last_divergence: Micros,
     /// The one before that. A pause between two peers' answers of one round shows with one of them
     /// now and with the other a round later: a jump counts until both must have seen it.
-    step_before: Micros,
+    previous_divergence: Micros,
     /// The largest such difference in the running window. A rate shows in every step, a pause in
     /// one: without this one, a pause within the margin does not look like a rate beyond rho.
-    largest_step: Micros,
+    largest_divergence: Micros,
     /// Proven rate difference of the running window, or of the one before while it is short.
-    ppm: u64,
+    drift_ppm: u64,
 }
 
-impl Peer {
-    fn differs(&self) -> bool {
-        is_jump(self.step) || is_jump(self.step_before) || self.ppm > RHO_PPM
+impl PeerClockHistory {
+    fn is_skewed(&self) -> bool {
+        is_jump(self.last_divergence)
+            || is_jump(self.previous_divergence)
+            || self.drift_ppm > MAX_CLOCK_DRIFT_PPM
     }
 }
 
@@ -95,7 +98,7 @@ pub enum SkewVerdict {
     /// A majority does: propose no expiry; a client's lease is over.
     Differs {
         /// How many peers contradict.
-        against: usize,
+        disagreeing: usize,
         /// Of how many.
         peers: usize,
     },
@@ -104,11 +107,11 @@ pub enum SkewVerdict {
 /// This machine's clock compared with its peers' (for a node: the other voters; for a client: the
 /// nodes).
 #[derive(Clone, Debug, Default)]
-pub struct Skew {
-    peers: BTreeMap<NodeId, Option<Peer>>,
+pub struct SkewDetector {
+    peers: BTreeMap<NodeId, Option<PeerClockHistory>>,
 }
 
-impl Skew {
+impl SkewDetector {
     /// Nothing compared yet.
     pub fn new() -> Self {
         Self::default()
@@ -122,35 +125,49 @@ impl Skew {
 
     /// An exchange with `peer` was completed. Exchanges with one peer are made one after the other.
     /// An exchange with a node that is no peer is ignored.
-    pub fn exchanged(&mut self, peer: NodeId, exchange: Exchange) {
+    pub fn record_exchange(&mut self, peer: NodeId, exchange: ClockExchange) {
         let Some(known) = self.peers.get_mut(&peer) else { return };
-        let fresh = Peer {
-            last: exchange,
-            reference: exchange,
-            step: Micros(0),
-            step_before: Micros(0),
-            largest_step: Micros(0),
-            ppm: 0,
+        let fresh = PeerClockHistory {
+            last_exchange: exchange,
+            window_start: exchange,
+            last_divergence: Micros(0),
+            previous_divergence: Micros(0),
+            largest_divergence: Micros(0),
+            drift_ppm: 0,
         };
-        let Some(before) = known.as_ref().filter(|known| known.last.nonce == exchange.nonce) else {
+        let Some(before) =
+            known.as_ref().filter(|known| known.last_exchange.nonce == exchange.nonce)
+        else {
             *known = Some(fresh);
             return;
         };
-        let step = Proven::between(&before.last, &exchange).differ;
-        let step_before = before.step;
-        if is_jump(step) {
+        let last_divergence =
+            ClockDivergence::between(&before.last_exchange, &exchange).min_difference;
+        let previous_divergence = before.last_divergence;
+        if is_jump(last_divergence) {
             // A jump is not a rate: the window starts after it.
-            *known = Some(Peer { step, step_before, ..fresh });
+            *known = Some(PeerClockHistory { last_divergence, previous_divergence, ..fresh });
             return;
         }
-        let mut window = Proven::between(&before.reference, &exchange);
-        let largest_step = before.largest_step.max(step);
-        window.differ = window.differ.saturating_sub(largest_step);
-        let ppm = if window.over >= RATE_LEAST { window.ppm() } else { before.ppm };
-        *known = Some(if window.over >= RATE_WINDOW {
-            Peer { step, step_before, ppm, ..fresh }
+        let mut window = ClockDivergence::between(&before.window_start, &exchange);
+        let largest_divergence = before.largest_divergence.max(last_divergence);
+        window.min_difference = window.min_difference.saturating_sub(largest_divergence);
+        let drift_ppm = if window.max_elapsed >= MIN_RATE_WINDOW {
+            window.drift_ppm()
         } else {
-            Peer { last: exchange, step, step_before, largest_step, ppm, ..*before }
+            before.drift_ppm
+        };
+        *known = Some(if window.max_elapsed >= MAX_RATE_WINDOW {
+            PeerClockHistory { last_divergence, previous_divergence, drift_ppm, ..fresh }
+        } else {
+            PeerClockHistory {
+                last_exchange: exchange,
+                last_divergence,
+                previous_divergence,
+                largest_divergence,
+                drift_ppm,
+                ..*before
+            }
         });
     }
 
@@ -158,28 +175,28 @@ impl Skew {
     /// peer that never answered counts as not contradicting. So a node that is alone does not
     /// abstain, but it cannot commit an expiry either.
     pub fn verdict(&self) -> SkewVerdict {
-        let against = self.peers.values().flatten().filter(|peer| peer.differs()).count();
+        let disagreeing = self.peers.values().flatten().filter(|peer| peer.is_skewed()).count();
         let peers = self.peers.len();
-        if 2 * against > peers {
-            SkewVerdict::Differs { against, peers }
+        if 2 * disagreeing > peers {
+            SkewVerdict::Differs { disagreeing, peers }
         } else {
             SkewVerdict::Agrees
         }
     }
 
     /// Whether this machine must abstain (C9).
-    pub fn abstains(&self) -> bool {
+    pub fn is_clock_untrusted(&self) -> bool {
         self.verdict() != SkewVerdict::Agrees
     }
 
     /// The highest proven rate difference to any peer, in parts per million; for a metric.
-    pub fn worst_ppm(&self) -> u64 {
-        self.peers.values().flatten().map(|peer| peer.ppm).max().unwrap_or(0)
+    pub fn max_drift_ppm(&self) -> u64 {
+        self.peers.values().flatten().map(|peer| peer.drift_ppm).max().unwrap_or(0)
     }
 
     /// Whether an operator should look at the clocks (0.2 %), long before leases are in danger.
-    pub fn alarms(&self) -> bool {
-        self.worst_ppm() > RHO_ALARM_PPM
+    pub fn is_drift_alarming(&self) -> bool {
+        self.max_drift_ppm() > CLOCK_DRIFT_ALARM_PPM
     }
 }
 

@@ -7,12 +7,12 @@
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
-use super::holder::{Answer, HolderSession};
-use super::{HolderClock, NodeClock, Rules};
+use super::holder::{HolderSession, RenewalReply};
+use super::{ClockMargins, HolderClock, NodeClock};
 use crate::effect::ClockEffect;
 use crate::id::{Epoch, Nonce, Revision, SessionId};
 use crate::reply::RenewalOutcome;
-use crate::time::{Micros, Reading};
+use crate::time::{ClockReading, Micros};
 
 const SESSION: SessionId = SessionId(7);
 const EPOCH: Epoch = Epoch { incarnation: 1, revision: Revision(50) };
@@ -34,14 +34,14 @@ struct Machine {
 }
 
 impl Machine {
-    fn read(&self, real_us: u64) -> Reading {
+    fn read(&self, real_us: u64) -> ClockReading {
         let run = |ppm: i64, stops: &[(u64, u64)]| {
             let lost: u64 =
                 stops.iter().map(|(at, len)| real_us.saturating_sub(*at).min(*len)).sum();
             let ran = i128::from(real_us - lost);
             u64::try_from(ran + ran * i128::from(ppm) / 1_000_000).unwrap()
         };
-        Reading {
+        ClockReading {
             boottime_us: run(self.boot_ppm, &[(self.pause_at, self.pause)]),
             raw_us: run(
                 self.raw_ppm,
@@ -51,7 +51,7 @@ impl Machine {
     }
 
     /// The first real instant at which `reached` is true of this machine's reading.
-    fn first(&self, from: u64, reached: impl Fn(Reading) -> bool) -> u64 {
+    fn first(&self, from: u64, reached: impl Fn(ClockReading) -> bool) -> u64 {
         let (mut low, mut high) = (from, from + 100_000_000);
         while low < high {
             let mid = low + (high - low) / 2;
@@ -85,7 +85,7 @@ struct Story {
 /// What a test may weaken.
 #[derive(Clone, Copy, Debug)]
 struct Weak {
-    rules: Rules,
+    rules: ClockMargins,
     /// The holder takes its time to stop, but does not plan for it.
     ignore_fence_budget: bool,
     /// Counts from the answer instead of the transmission.
@@ -97,7 +97,7 @@ struct Weak {
 }
 
 const SOUND: Weak = Weak {
-    rules: Rules::LAW,
+    rules: ClockMargins::PRODUCTION,
     ignore_fence_budget: false,
     count_from_answer: false,
     no_restart_of_timers: false,
@@ -182,7 +182,7 @@ fn tell(story: &Story, weak: &Weak) -> Instants {
         suspend: 0,
     };
     let mut fastest = NodeClock::new(weak.rules);
-    holder.granted(EPOCH);
+    holder.record_grant(EPOCH);
 
     // Real instants. A later renewal is committed and applied after the ones before.
     let (mut sent_at, mut committed_at, mut applied_at) = (0, 0, 0);
@@ -190,7 +190,7 @@ fn tell(story: &Story, weak: &Weak) -> Instants {
     let mut answers = Vec::new();
     for trip in &story.trips {
         sent_at += trip.gap;
-        let renewal = holder.next(story.holder.read(sent_at));
+        let renewal = holder.next_renewal(story.holder.read(sent_at));
         committed_at = (sent_at + trip.to_commit).max(committed_at + 1);
         applied_at = (committed_at + trip.to_apply).max(applied_at);
         commits.push((committed_at, applied_at));
@@ -217,13 +217,13 @@ fn tell(story: &Story, weak: &Weak) -> Instants {
             Happening::Applied(number) => {
                 let now = story.node.read(at);
                 if weak.believe_at_apply {
-                    node.read_index_answered(now, Revision(0));
+                    node.record_read_index(now, Revision(0));
                 }
                 let effect = [ClockEffect::Renewed(SESSION)];
                 node.apply(index(number), &effect, now, |_| Some(story.ttl_ms));
             }
             Happening::Answered(asked, answer) => {
-                node.read_index_answered(story.node.read(asked), answer);
+                node.record_read_index(story.node.read(asked), answer);
             }
         }
     }
@@ -239,11 +239,11 @@ fn tell(story: &Story, weak: &Weak) -> Instants {
         let number = renewal.number;
         if weak.count_from_answer {
             holder = HolderClock::new(*holder.session(), weak.rules);
-            holder.granted(EPOCH);
-            while holder.next(story.holder.read(at)).number < number {}
+            holder.record_grant(EPOCH);
+            while holder.next_renewal(story.holder.read(at)).number < number {}
         }
         let outcome = RenewalOutcome::Extended { number, grant: EPOCH.revision };
-        holder.answered(number, Answer::Outcome(outcome), story.holder.read(at));
+        holder.handle_reply(number, RenewalReply::Outcome(outcome), story.holder.read(at));
         if holder.is_held(story.holder.read(at), EPOCH) {
             let until = holder.valid_until().unwrap().plus(Micros::from_ms(FENCE_MS));
             // It acts until its own clock, either of them, shows the end.
@@ -255,13 +255,16 @@ fn tell(story: &Story, weak: &Weak) -> Instants {
     }
 
     let named = node
-        .believed_live(SESSION, story.node.read(applied_at))
-        .then(|| story.node.first(applied_at, |now| !node.believed_live(SESSION, now)));
+        .is_known_live(SESSION, story.node.read(applied_at))
+        .then(|| story.node.first(applied_at, |now| !node.is_known_live(SESSION, now)));
     let mut since = applied_at;
     if let Some(after) = story.restart_after {
         since += after;
-        let begin =
-            if weak.no_restart_of_timers { Reading::default() } else { story.node.read(since) };
+        let begin = if weak.no_restart_of_timers {
+            ClockReading::default()
+        } else {
+            story.node.read(since)
+        };
         node.reset(index(commits.len()), [(SESSION, story.ttl_ms)], begin);
     }
     let taken = story.node.first(since, |now| node.may_expire(SESSION, now));
@@ -303,12 +306,18 @@ fn is_caught(weak: Weak) -> bool {
 
 #[test]
 fn a_margin_of_zero_for_the_rates_is_caught() {
-    assert!(is_caught(Weak { rules: Rules { rho_ppm: 0, ..Rules::LAW }, ..SOUND }));
+    assert!(is_caught(Weak {
+        rules: ClockMargins { max_drift_ppm: 0, ..ClockMargins::PRODUCTION },
+        ..SOUND
+    }));
 }
 
 #[test]
 fn a_margin_of_zero_for_pauses_is_caught() {
-    assert!(is_caught(Weak { rules: Rules { pause_margin_ms: 0, ..Rules::LAW }, ..SOUND }));
+    assert!(is_caught(Weak {
+        rules: ClockMargins { pause_margin_ms: 0, ..ClockMargins::PRODUCTION },
+        ..SOUND
+    }));
 }
 
 #[test]
@@ -333,11 +342,11 @@ fn believing_a_renewal_from_its_application_is_caught() {
 
 #[test]
 fn margins_are_rounded_to_the_careful_side() {
-    let rules = Rules { rho_ppm: 10_000, pause_margin_ms: 250 };
-    assert_eq!(rules.short(10_000), Micros::from_ms(9_900));
-    assert_eq!(rules.long(10_000), Micros(10_352_500));
-    let odd = Rules { rho_ppm: 1, pause_margin_ms: 0 };
-    assert_eq!((odd.short(1), odd.long(1)), (Micros(999), Micros(1_001)));
-    assert_eq!(rules.long(u64::MAX), Micros(u64::MAX));
-    assert_eq!(rules.short(0), Micros(0));
+    let rules = ClockMargins { max_drift_ppm: 10_000, pause_margin_ms: 250 };
+    assert_eq!(rules.shortened_ttl(10_000), Micros::from_ms(9_900));
+    assert_eq!(rules.extended_ttl(10_000), Micros(10_352_500));
+    let odd = ClockMargins { max_drift_ppm: 1, pause_margin_ms: 0 };
+    assert_eq!((odd.shortened_ttl(1), odd.extended_ttl(1)), (Micros(999), Micros(1_001)));
+    assert_eq!(rules.extended_ttl(u64::MAX), Micros(u64::MAX));
+    assert_eq!(rules.shortened_ttl(0), Micros(0));
 }

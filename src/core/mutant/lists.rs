@@ -11,7 +11,7 @@ impl Mutant {
         (Self::UncoveredKept, "uncovered-kept"),
         (Self::LossKept, "loss-kept"),
         (Self::CoveredByNewTransaction, "covered-by-new-transaction"),
-        (Self::PledgeSynced, "pledge-synced"),
+        (Self::PromiseSynced, "pledge-synced"),
         (Self::LowerDirectiveRefused, "lower-directive-refused"),
         (Self::StartsJudged, "starts-judged"),
         (Self::HolderMargin, "holder-margin"),
@@ -73,7 +73,7 @@ impl Mutant {
         (Self::DataRegions, "data-regions"),
         (Self::AdminWidens, "admin-widens"),
         (Self::MajorityOutside, "majority-outside"),
-        (Self::SeatAfterCalm, "seat-after-calm"),
+        (Self::LeaderMovesWhenIdle, "seat-after-calm"),
         (Self::CatchUpFirst, "catch-up-first"),
         (Self::StandbysCatchUp, "standbys-catch-up"),
         (Self::LossUntilHoldEnds, "loss-until-hold-ends"),
@@ -135,7 +135,7 @@ impl Mutant {
     ];
 
     /// The rules that only the fault suite leaves out (`jepsen/`).
-    pub const OF_PROCESSES: [(Self, &'static str); 4] = [
+    pub const FAULT_SUITE_MUTANTS: [(Self, &'static str); 4] = [
         (Self::LogSynced, "log-synced"),
         (Self::ReadIndex, "read-index"),
         (Self::WatchResumes, "watch-resumes"),
@@ -143,10 +143,10 @@ impl Mutant {
     ];
 
     /// The rules that the core's tests of other engines notice (`decide/roles/tests/engines/mutants.rs`).
-    pub const OF_OTHER_ENGINES: [Self; 16] = [
+    pub const OTHER_ENGINE_MUTANTS: [Self; 16] = [
         Self::RunningPrimaryAsks,
         Self::SparesUntold,
-        Self::KillsTold,
+        Self::KillsPromotingCandidate,
         Self::ProgramConfirmed,
         Self::BetterCandidateReplaces,
         Self::ChangedDataReplaces,
@@ -164,7 +164,7 @@ impl Mutant {
 
     /// The facts without which the simulator finds an optimistic forecast
     /// (`tests/sim/databases/predictions.rs`).
-    pub const OF_THE_FORECAST: [Self; 6] = [
+    pub const FORECAST_MUTANTS: [Self; 6] = [
         Self::ForecastSeesLag,
         Self::ForecastSeesHosts,
         Self::ForecastSeesStreams,
@@ -174,14 +174,14 @@ impl Mutant {
     ];
 
     /// The rules that tests of a real container's fencer notice (`fencer/tests/mutants.rs`).
-    pub const OF_THE_CONTAINER: [(Self, &'static str); 3] = [
-        (Self::KeeperFindsNone, "keeper-finds-none"),
+    pub const CONTAINER_MUTANTS: [(Self, &'static str); 3] = [
+        (Self::SupervisorFindsNone, "keeper-finds-none"),
         (Self::SameLock, "same-lock"),
         (Self::DoubtPassesOn, "doubt-passes-on"),
     ];
 
     /// The rules that tests of the engine notice (`engine/tests/pg/mutants.rs`, `staging/bundle.rs`).
-    pub const OF_THE_ENGINE: [(Self, &'static str); 4] = [
+    pub const ENGINE_MUTANTS: [(Self, &'static str); 4] = [
         (Self::RelayedName, "relayed-name"),
         (Self::CloneHasMark, "clone-has-mark"),
         (Self::LinksAtCheckpoint, "links-at-checkpoint"),
@@ -190,7 +190,7 @@ impl Mutant {
 
     /// The rules that tests of the core notice (`decide/roles/tests/mutants.rs`). The simulator hunts the
     /// others.
-    pub const OF_THE_CORE: [Self; 81] = [
+    pub const CORE_MUTANTS: [Self; 81] = [
         Self::SourceStayedDown,
         Self::FormerPrimaryFenced,
         Self::WaitsAfterDetach,
@@ -260,7 +260,7 @@ impl Mutant {
         Self::DataRegions,
         Self::AdminWidens,
         Self::MajorityOutside,
-        Self::SeatAfterCalm,
+        Self::LeaderMovesWhenIdle,
         Self::CatchUpFirst,
         Self::StandbysCatchUp,
         Self::LossUntilHoldEnds,
@@ -275,9 +275,13 @@ impl Mutant {
     ];
 
     /// The one with this name.
-    pub fn named(name: &str) -> Option<Self> {
-        let all =
-            [&Self::ALL[..], &Self::OF_PROCESSES, &Self::OF_THE_CONTAINER, &Self::OF_THE_ENGINE];
+    pub fn from_name(name: &str) -> Option<Self> {
+        let all = [
+            &Self::ALL[..],
+            &Self::FAULT_SUITE_MUTANTS,
+            &Self::CONTAINER_MUTANTS,
+            &Self::ENGINE_MUTANTS,
+        ];
         all.into_iter().flatten().find(|(_, known)| *known == name).map(|(mutant, _)| *mutant)
     }
 }

@@ -41,38 +41,39 @@ impl<C> Decode<'_, C> for Reason {
     }
 }
 
-fn read_reason(from: &mut Decoder<'_>, room: usize) -> Result<Reason, decode::Error> {
+fn read_reason(from: &mut Decoder<'_>, depth_left: usize) -> Result<Reason, decode::Error> {
     if from.datatype()? == Type::String {
         return Ok(from.str()?.into());
     }
-    let room = one_less(room)?;
+    let depth_left = descend_one_level(depth_left)?;
     if from.map()? != Some(1) {
         return Err(decode::Error::message("a reason has one code"));
     }
     let code = from.str()?.to_owned();
-    let fields = (0..definite(from.map()?)?)
-        .map(|_| Ok((from.str()?.to_owned(), read_value(from, room)?)))
+    let fields = (0..require_definite_length(from.map()?)?)
+        .map(|_| Ok((from.str()?.to_owned(), read_value(from, depth_left)?)))
         .collect::<Result<Vec<_>, decode::Error>>()?;
     Ok(Reason::received(code, fields))
 }
 
-fn read_value(from: &mut Decoder<'_>, room: usize) -> Result<Value, decode::Error> {
+fn read_value(from: &mut Decoder<'_>, depth_left: usize) -> Result<Value, decode::Error> {
     match from.datatype()? {
         Type::U8 | Type::U16 | Type::U32 | Type::U64 => from.u64().map(Value::Number),
         Type::Array => {
-            let room = one_less(room)?;
-            let values = (0..definite(from.array()?)?).map(|_| read_value(from, room));
+            let depth_left = descend_one_level(depth_left)?;
+            let values =
+                (0..require_definite_length(from.array()?)?).map(|_| read_value(from, depth_left));
             values.collect::<Result<_, _>>().map(Value::List)
         }
-        _ => read_reason(from, room).map(Value::Reason),
+        _ => read_reason(from, depth_left).map(Value::Reason),
     }
 }
 
-fn one_less(room: usize) -> Result<usize, decode::Error> {
-    room.checked_sub(1).ok_or_else(|| decode::Error::message("a reason nests too deeply"))
+fn descend_one_level(depth_left: usize) -> Result<usize, decode::Error> {
+    depth_left.checked_sub(1).ok_or_else(|| decode::Error::message("a reason nests too deeply"))
 }
 
-fn definite(length: Option<u64>) -> Result<u64, decode::Error> {
+fn require_definite_length(length: Option<u64>) -> Result<u64, decode::Error> {
     length.ok_or_else(|| decode::Error::message("a reason names no length"))
 }
 

@@ -38,43 +38,43 @@ impl Value {
 }
 
 /// A type that may stand in a field. A type whose `Display` has prose gives a reason of its own.
-pub trait Field {
+pub trait ReasonField {
     /// The stored value.
     fn value(&self) -> Value;
 }
 
-impl Field for Value {
+impl ReasonField for Value {
     fn value(&self) -> Value {
         self.clone()
     }
 }
 
-impl Field for Reason {
+impl ReasonField for Reason {
     fn value(&self) -> Value {
         Value::Reason(self.clone())
     }
 }
 
-impl<T: Field + ?Sized> Field for &T {
+impl<T: ReasonField + ?Sized> ReasonField for &T {
     fn value(&self) -> Value {
         (**self).value()
     }
 }
 
 /// A figure that may be unknown.
-impl Field for Option<u64> {
+impl ReasonField for Option<u64> {
     fn value(&self) -> Value {
         self.map_or(Value::Reason(crate::reason!(unknown)), Value::Number)
     }
 }
 
-impl<T: Field> Field for [T] {
+impl<T: ReasonField> ReasonField for [T] {
     fn value(&self) -> Value {
-        Value::List(self.iter().map(Field::value).collect())
+        Value::List(self.iter().map(ReasonField::value).collect())
     }
 }
 
-impl<T: Field> Field for Vec<T> {
+impl<T: ReasonField> ReasonField for Vec<T> {
     fn value(&self) -> Value {
         self[..].value()
     }
@@ -82,7 +82,7 @@ impl<T: Field> Field for Vec<T> {
 
 macro_rules! fields_as_number {
     ($($type:ty),+) => {
-        $(impl Field for $type {
+        $(impl ReasonField for $type {
             fn value(&self) -> Value {
                 Value::Number(u64::try_from(*self).unwrap_or(u64::MAX))
             }
@@ -95,7 +95,7 @@ fields_as_number!(u8, u16, u32, u64, usize);
 /// For names and notations, whose `Display` is part of the stored format.
 macro_rules! fields_as_text {
     ($($type:ty),+) => {
-        $(impl $crate::reason::Field for $type {
+        $(impl $crate::reason::ReasonField for $type {
             fn value(&self) -> $crate::reason::Value {
                 $crate::reason::Value::Reason(self.to_string().into())
             }
@@ -110,7 +110,7 @@ fields_as_text!(str, String, char, bool, i32, i64);
 /// For types with prose. Their method `reason` gives the field and today's sentence.
 macro_rules! fields_as_reason {
     ($($type:ty),+) => {
-        $(impl $crate::reason::Field for $type {
+        $(impl $crate::reason::ReasonField for $type {
             fn value(&self) -> $crate::reason::Value {
                 $crate::reason::Value::Reason(self.reason())
             }

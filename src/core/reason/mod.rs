@@ -19,7 +19,7 @@ use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
-pub use field::{Field, Value};
+pub use field::{ReasonField, Value};
 pub(crate) use field::{fields_as_reason, fields_as_text};
 
 /// `reason!(code, field, name = value)` makes a [`Reason`]. Each code has a line in `english.txt`.
@@ -35,10 +35,10 @@ macro_rules! reason {
         )
     };
     (@value $name:ident) => {
-        $crate::reason::Field::value(&$name)
+        $crate::reason::ReasonField::value(&$name)
     };
     (@value $name:ident $value:expr) => {
-        $crate::reason::Field::value(&$value)
+        $crate::reason::ReasonField::value(&$value)
     };
 }
 
@@ -47,72 +47,72 @@ const MAX_DEPTH: usize = 16;
 
 /// A code with fields, or a text from outside.
 #[derive(Clone)]
-pub struct Reason(Form);
+pub struct Reason(ReasonRepr);
 
 #[derive(Clone, PartialEq, Eq)]
-enum Form {
+enum ReasonRepr {
     Text(String),
     /// A code without fields. It needs no allocation, so constants can hold it.
     Bare(&'static str),
-    Coded(Arc<Coded>),
+    Coded(Arc<CodedReason>),
 }
 
 /// A code or the name of a field.
-type Name = Cow<'static, str>;
+type Identifier = Cow<'static, str>;
 
 #[derive(PartialEq, Eq)]
-struct Coded {
-    code: Name,
+struct CodedReason {
+    code: Identifier,
     /// In the order of their names.
-    fields: Vec<(Name, Value)>,
+    fields: Vec<(Identifier, Value)>,
 }
 
 impl Reason {
     /// No reason was given.
-    pub const NONE: Self = Self(Form::Text(String::new()));
+    pub const NONE: Self = Self(ReasonRepr::Text(String::new()));
 
     /// For [`reason!`].
     #[doc(hidden)]
     pub const fn bare(code: &'static str) -> Self {
-        Self(Form::Bare(code))
+        Self(ReasonRepr::Bare(code))
     }
 
     /// For [`reason!`]. A field that would nest too deeply is kept as its recorded sentence.
     #[doc(hidden)]
     pub fn coded<const N: usize>(code: &'static str, fields: [(&'static str, Value); N]) -> Self {
-        Self::of(code.into(), fields.map(|(name, value)| (name.into(), value)).into())
+        Self::from_parts(code.into(), fields.map(|(name, value)| (name.into(), value)).into())
     }
 
     /// A reason that came over the API. Its code may be one of a later release.
     pub fn received(code: String, fields: impl IntoIterator<Item = (String, Value)>) -> Self {
-        Self::of(
+        Self::from_parts(
             code.into(),
             fields.into_iter().map(|(name, value)| (name.into(), value)).collect(),
         )
     }
 
-    fn of(code: Name, mut fields: Vec<(Name, Value)>) -> Self {
+    fn from_parts(code: Identifier, mut fields: Vec<(Identifier, Value)>) -> Self {
         fields.sort_by(|a, b| a.0.cmp(&b.0));
         for (_, value) in fields.iter_mut().filter(|(_, value)| value.depth() >= MAX_DEPTH) {
             value.flatten();
         }
-        Self(Form::Coded(Arc::new(Coded { code, fields })))
+        Self(ReasonRepr::Coded(Arc::new(CodedReason { code, fields })))
     }
 
     /// The code, or `None` for a text.
     pub fn code(&self) -> Option<&str> {
         match &self.0 {
-            Form::Text(_) => None,
-            Form::Bare(code) => Some(code),
-            Form::Coded(coded) => Some(&coded.code),
+            ReasonRepr::Text(_) => None,
+            ReasonRepr::Bare(code) => Some(code),
+            ReasonRepr::Coded(coded) => Some(&coded.code),
         }
     }
 
     /// The fields, in the order of their names.
     pub fn fields(&self) -> impl ExactSizeIterator<Item = (&str, &Value)> {
         let fields = match &self.0 {
-            Form::Coded(coded) => &coded.fields[..],
-            Form::Text(_) | Form::Bare(_) => &[],
+            ReasonRepr::Coded(coded) => &coded.fields[..],
+            ReasonRepr::Text(_) | ReasonRepr::Bare(_) => &[],
         };
         fields.iter().map(|(name, value)| (name.as_ref(), value))
     }
@@ -125,8 +125,10 @@ impl Reason {
     /// The wording that no release changes. The audit chain hashes it, and older releases store it.
     pub fn recorded(&self) -> Cow<'_, str> {
         match &self.0 {
-            Form::Text(text) => Cow::Borrowed(text),
-            Form::Bare(_) | Form::Coded(_) => Cow::Owned(sentence::recorded(self)),
+            ReasonRepr::Text(text) => Cow::Borrowed(text),
+            ReasonRepr::Bare(_) | ReasonRepr::Coded(_) => {
+                Cow::Owned(sentence::render_recorded(self))
+            }
         }
     }
 
@@ -138,7 +140,7 @@ impl Reason {
 
     /// The text from outside, or `None` for a code.
     pub fn as_text(&self) -> Option<&str> {
-        if let Form::Text(text) = &self.0 { Some(text) } else { None }
+        if let ReasonRepr::Text(text) = &self.0 { Some(text) } else { None }
     }
 
     /// Whether the recorded sentence is empty.
@@ -193,7 +195,7 @@ impl PartialEq<String> for Reason {
 
 impl From<String> for Reason {
     fn from(text: String) -> Self {
-        Self(Form::Text(text))
+        Self(ReasonRepr::Text(text))
     }
 }
 
@@ -218,7 +220,7 @@ impl From<&Self> for Reason {
 /// Today's sentence. It is for people, and `apply` must not read it.
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&sentence::today(self))
+        f.pad(&sentence::render_current(self))
     }
 }
 

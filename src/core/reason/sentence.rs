@@ -8,58 +8,62 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::LazyLock;
 
-use super::{Form, Reason, Value};
-use crate::state::legacy::sentences::FROZEN;
+use super::{Reason, ReasonRepr, Value};
+use crate::state::legacy::sentences::FROZEN_TEMPLATES;
 
 /// Templates by their codes.
-pub(crate) type Catalog = BTreeMap<&'static str, &'static str>;
+pub(crate) type TemplateCatalog = BTreeMap<&'static str, &'static str>;
 
 pub(crate) const ENGLISH: &str = include_str!("english.txt");
 
-static RECORDED: LazyLock<Catalog> = LazyLock::new(|| FROZEN.into_iter().flat_map(lines).collect());
-static TODAY: LazyLock<Catalog> =
-    LazyLock::new(|| FROZEN.into_iter().chain([ENGLISH]).flat_map(lines).collect());
+static RECORDED_TEMPLATES: LazyLock<TemplateCatalog> =
+    LazyLock::new(|| FROZEN_TEMPLATES.into_iter().flat_map(parse_templates).collect());
+static CURRENT_TEMPLATES: LazyLock<TemplateCatalog> = LazyLock::new(|| {
+    FROZEN_TEMPLATES.into_iter().chain([ENGLISH]).flat_map(parse_templates).collect()
+});
 
 /// The lines `code = "template"` of a list of sentences.
-pub(crate) fn lines(text: &'static str) -> impl Iterator<Item = (&'static str, &'static str)> {
+pub(crate) fn parse_templates(
+    text: &'static str,
+) -> impl Iterator<Item = (&'static str, &'static str)> {
     text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| {
         let (code, quoted) = line.split_once(" = \"")?;
         Some((code, quoted.strip_suffix('"')?))
     })
 }
 
-pub(super) fn today(reason: &Reason) -> String {
+pub(super) fn render_current(reason: &Reason) -> String {
     #[cfg(any(test, feature = "mutants"))]
     assert!(
         reason.code().is_none() || !guard::is_applying(),
         "apply reads the sentence of {reason:?}"
     );
-    worded(&TODAY, reason)
+    render_with_catalog(&CURRENT_TEMPLATES, reason)
 }
 
-pub(super) fn recorded(reason: &Reason) -> String {
-    worded(&RECORDED, reason)
+pub(super) fn render_recorded(reason: &Reason) -> String {
+    render_with_catalog(&RECORDED_TEMPLATES, reason)
 }
 
 /// For a frozen code without fields, this is its recorded sentence.
 pub(crate) fn recorded_template(reason: &Reason) -> &'static str {
-    reason.code().and_then(|code| RECORDED.get(code).copied()).unwrap_or_default()
+    reason.code().and_then(|code| RECORDED_TEMPLATES.get(code).copied()).unwrap_or_default()
 }
 
 pub(super) fn recorded_value(value: &Value) -> String {
     let mut text = String::new();
-    write_value(&mut text, &RECORDED, value, "");
+    write_value(&mut text, &RECORDED_TEMPLATES, value, "");
     text
 }
 
-pub(super) fn worded(catalog: &Catalog, reason: &Reason) -> String {
+pub(super) fn render_with_catalog(catalog: &TemplateCatalog, reason: &Reason) -> String {
     let mut text = String::new();
     write_reason(&mut text, catalog, reason);
     text
 }
 
-fn write_reason(to: &mut String, catalog: &Catalog, reason: &Reason) {
-    if let Form::Text(text) = &reason.0 {
+fn write_reason(to: &mut String, catalog: &TemplateCatalog, reason: &Reason) {
+    if let ReasonRepr::Text(text) = &reason.0 {
         return to.push_str(text);
     }
     let code = reason.code().unwrap_or_default();
@@ -78,7 +82,7 @@ fn write_reason(to: &mut String, catalog: &Catalog, reason: &Reason) {
     to.push_str(rest);
 }
 
-fn write_fields(to: &mut String, catalog: &Catalog, reason: &Reason) {
+fn write_fields(to: &mut String, catalog: &TemplateCatalog, reason: &Reason) {
     to.push_str(reason.code().unwrap_or_default());
     for (index, (name, value)) in reason.fields().enumerate() {
         to.extend([if index == 0 { " (" } else { ", " }, name, ": "]);
@@ -92,7 +96,7 @@ fn write_fields(to: &mut String, catalog: &Catalog, reason: &Reason) {
 /// The style `?` puts a text in quotes. `# ms|no bound` words a number that may be unknown, and `, |none`
 /// a list that may be empty. `row/rows` follows a number in the singular or the plural.
 /// Any other style is the separator of a list.
-fn write_value(to: &mut String, catalog: &Catalog, value: &Value, style: &str) {
+fn write_value(to: &mut String, catalog: &TemplateCatalog, value: &Value, style: &str) {
     if let Some((known, unknown)) = style.split_once('|') {
         return match value {
             Value::Number(number) => to.push_str(&known.replace('#', &number.to_string())),
@@ -105,7 +109,9 @@ fn write_value(to: &mut String, catalog: &Catalog, value: &Value, style: &str) {
             Some((one, many)) => write!(to, "{number} {}", if *number == 1 { one } else { many }),
             None => write!(to, "{number}"),
         }),
-        Value::Reason(reason) if style == "?" => drop(write!(to, "{:?}", worded(catalog, reason))),
+        Value::Reason(reason) if style == "?" => {
+            drop(write!(to, "{:?}", render_with_catalog(catalog, reason)))
+        }
         Value::Reason(reason) => write_reason(to, catalog, reason),
         Value::List(values) => {
             for (index, value) in values.iter().enumerate() {
@@ -126,16 +132,16 @@ pub(crate) mod guard {
     thread_local!(static IS_APPLYING: Cell<bool> = const { Cell::new(false) });
 
     /// Lives while an entry is applied.
-    pub(crate) struct Applying(());
+    pub(crate) struct ApplyGuard(());
 
-    impl Applying {
+    impl ApplyGuard {
         pub(crate) fn begin() -> Self {
             IS_APPLYING.set(true);
             Self(())
         }
     }
 
-    impl Drop for Applying {
+    impl Drop for ApplyGuard {
         fn drop(&mut self) {
             IS_APPLYING.set(false);
         }

@@ -3,12 +3,12 @@
 
 use proptest::prelude::*;
 
-use super::sentence::{self, Catalog};
+use super::sentence::{self, TemplateCatalog};
 use super::*;
 use crate::reason;
 use crate::reply::{Rejection, Reply};
-use crate::state::legacy::sentences::FROZEN;
-use crate::state::numbered;
+use crate::state::cbor_codec;
+use crate::state::legacy::sentences::FROZEN_TEMPLATES;
 
 const FROZEN_HASH: u64 = 7_244_314_424_480_886_596;
 
@@ -61,31 +61,31 @@ fn a_reworded_reason_keeps_its_stored_bytes_and_its_recorded_sentence() {
     let reason = reason!(needs_operator);
     assert_eq!(reason.to_string(), "an operator must repair it");
     assert_eq!(reason.recorded(), "people have to mend it");
-    assert_eq!(numbered::encode(&reason), b"\xa1\x6eneeds_operator\xa0");
+    assert_eq!(cbor_codec::encode(&reason), b"\xa1\x6eneeds_operator\xa0");
     assert_eq!(postcard::to_stdvec(&reason).unwrap(), b"\x16people have to mend it");
 }
 
 #[test]
 fn each_code_has_one_frozen_sentence_and_one_of_today() {
-    for lists in [&FROZEN[..], &[sentence::ENGLISH]] {
-        let lines = || lists.iter().copied().flat_map(sentence::lines);
+    for lists in [&FROZEN_TEMPLATES[..], &[sentence::ENGLISH]] {
+        let lines = || lists.iter().copied().flat_map(sentence::parse_templates);
         let all = lists.iter().flat_map(|list| list.lines());
         let line_count = all.filter(|line| !line.is_empty() && !line.starts_with('#')).count();
-        assert_eq!(lines().collect::<Catalog>().len(), line_count);
+        assert_eq!(lines().collect::<TemplateCatalog>().len(), line_count);
     }
 }
 
 /// Audit chains and older releases rest on these sentences.
 #[test]
 fn the_frozen_sentences_are_unchanged() {
-    let hash = xxhash_rust::xxh3::xxh3_64(FROZEN.concat().as_bytes());
+    let hash = xxhash_rust::xxh3::xxh3_64(FROZEN_TEMPLATES.concat().as_bytes());
     assert_eq!(hash, FROZEN_HASH, "reword a sentence in english.txt instead");
 }
 
 #[test]
 #[should_panic(expected = "apply reads the sentence")]
 fn a_handler_that_reads_a_sentence_is_noticed() {
-    let _applying = sentence::guard::Applying::begin();
+    let _applying = sentence::guard::ApplyGuard::begin();
     let _ = refusal().to_string();
 }
 
@@ -94,22 +94,22 @@ fn a_reason_that_nests_too_deeply_keeps_its_sentence_and_can_be_read_back() {
     let deep =
         (0..40).fold(refusal(), |inner, _| reason!(several, reasons = [inner, "x".into()][..]));
     assert_eq!(deep, refusal().recorded().into_owned() + &"; x".repeat(40));
-    let (back, _) = numbered::decode::<Reason>(&numbered::encode(&deep)).unwrap();
-    assert_eq!(numbered::encode(&back), numbered::encode(&deep));
+    let (back, _) = cbor_codec::decode::<Reason>(&cbor_codec::encode(&deep)).unwrap();
+    assert_eq!(cbor_codec::encode(&back), cbor_codec::encode(&deep));
 }
 
 #[test]
 fn the_decoder_refuses_endless_nesting() {
     let bytes = b"\xa1\x61c\xa1\x61f".repeat(100_000);
-    assert!(numbered::decode::<Reason>(&bytes).is_err());
+    assert!(cbor_codec::decode::<Reason>(&bytes).is_err());
 }
 
 proptest! {
     #[test]
     fn any_bytes_are_read_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
-        if let Ok((reason, _)) = numbered::decode::<Reason>(&bytes) {
-            let again = numbered::encode(&reason);
-            prop_assert_eq!(numbered::decode::<Reason>(&again).unwrap(), (reason, 0));
+        if let Ok((reason, _)) = cbor_codec::decode::<Reason>(&bytes) {
+            let again = cbor_codec::encode(&reason);
+            prop_assert_eq!(cbor_codec::decode::<Reason>(&again).unwrap(), (reason, 0));
         }
     }
 }
@@ -119,7 +119,7 @@ fn a_forwarded_rejection_keeps_its_codes_and_an_older_node_reads_its_sentence() 
     let reply = Reply::Rejected(Rejection::Poisoned { why: refusal() });
     let (bytes, of_older_leader) = (reply.to_forwarded(), postcard::to_stdvec(&reply).unwrap());
     let read = Reply::from_forwarded(&bytes).unwrap();
-    assert_eq!(numbered::encode(&read), numbered::encode(&reply));
+    assert_eq!(cbor_codec::encode(&read), cbor_codec::encode(&reply));
     assert_eq!(postcard::from_bytes::<Reply>(&bytes).unwrap(), reply);
     assert_eq!(Reply::from_forwarded(&of_older_leader).unwrap(), reply);
 }

@@ -163,7 +163,7 @@ impl ConditionKind {
 
 /// One condition that holds now.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Condition {
+pub struct InstanceCondition {
     /// What is the matter.
     pub kind: ConditionKind,
     /// For how long it has held, in milliseconds.
@@ -172,23 +172,23 @@ pub struct Condition {
     pub detail: String,
     /// For `commits_wait`: a lock blocks the agent's test commit. Clients write to other tables, so
     /// their commits may still succeed.
-    pub is_of_own_commit: bool,
+    pub is_test_commit_locked: bool,
 }
 
 /// How the detail of `commits_wait` begins when a lock blocks the agent's test commit. Release 0.3.0
 /// has no code for that case and recognises this text instead, so the text must not change.
-pub const OWN_COMMIT_WAITS: &str = "the agent's own commit waits for a lock";
+pub const TEST_COMMIT_LOCKED_PREFIX: &str = "the agent's own commit waits for a lock";
 
-impl Condition {
+impl InstanceCondition {
     /// A condition that needs no more than its kind and its sentence.
     pub fn new(kind: ConditionKind, since_ms: u64, detail: impl Into<String>) -> Self {
-        Self { kind, since_ms, detail: detail.into(), is_of_own_commit: false }
+        Self { kind, since_ms, detail: detail.into(), is_test_commit_locked: false }
     }
 }
 
 /// Whether an instance with these conditions gets the role only when no other instance can have it.
 /// It holds the data, but clients could not write to it.
-pub fn bars(conditions: &[Condition]) -> bool {
+pub fn is_last_resort_candidate(conditions: &[InstanceCondition]) -> bool {
     use ConditionKind::{ApplicationRefused, ClientsShutOut, HostStops};
     conditions.iter().any(|it| matches!(it.kind, ClientsShutOut | ApplicationRefused | HostStops))
 }

@@ -3,6 +3,7 @@
 
 pub mod condition;
 pub mod lineage;
+pub mod maintenance;
 pub mod observe;
 pub mod order;
 pub mod outside;
@@ -13,14 +14,15 @@ pub mod receipt;
 pub mod renewal;
 pub mod set;
 pub mod start;
-pub mod work;
 
-pub use order::{Directive, DirectiveNumber, Order};
-pub use plan::{CompleteProof, Consent, FenceKind, Loss, OutProof, Phase};
+pub use maintenance::{MaintenanceKind, RestartTurn};
+pub use order::{DesiredRole, Directive, DirectiveNumber};
+pub use plan::{
+    CompletenessProof, DataLoss, FenceKind, FencingProof, PromotionConsent, RoleChangePhase,
+};
 pub use position::{Lsn, Position};
-pub use promises::{HoldPromise, Promises, RpoPromise};
-pub use receipt::{Proof, Receipt};
+pub use promises::{FailsafePromise, RpoPromise, WitnessPromises};
+pub use receipt::{FenceAckKind, Receipt};
 pub use renewal::{HolderInstant, HolderReport, MachineBoot, StopInstant, Watermark};
 pub use set::SyncSet;
-pub use start::{AgentStart, Armed, DataIdentity};
-pub use work::{Turn, WorkKind};
+pub use start::{AgentStart, DataIdentity, FencerGuarantee};

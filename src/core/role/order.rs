@@ -23,7 +23,7 @@ pub struct Directive {
     pub revision: Revision,
     /// What to be.
     #[n(2)]
-    pub order: Order,
+    pub order: DesiredRole,
 }
 
 /// The number of a directive; the order of the fields is the order of comparison.
@@ -53,7 +53,7 @@ pub struct DirectiveNumber {
 
 /// What an instance is to be.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Order {
+pub enum DesiredRole {
     /// No order yet, because no instance has been granted the role. What runs may go on running as
     /// it lies on disk; nothing is started as a primary.
     #[n(0)]
@@ -112,7 +112,7 @@ pub enum Order {
     Quarantined,
 }
 
-impl Order {
+impl DesiredRole {
     /// One word for people and metrics.
     pub const fn name(&self) -> &'static str {
         match self {
@@ -152,7 +152,7 @@ impl fmt::Display for Directive {
     }
 }
 
-impl fmt::Display for Order {
+impl fmt::Display for DesiredRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Wait | Self::Quarantined => f.write_str(self.name()),

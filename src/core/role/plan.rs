@@ -40,7 +40,7 @@ impl FenceKind {
     }
 
     /// The instance that is wished for.
-    pub const fn wanted(&self) -> Option<&InstanceName> {
+    pub const fn requested_candidate(&self) -> Option<&InstanceName> {
         match self {
             Self::Failover { to, .. } | Self::Switchover { to } => to.as_ref(),
         }
@@ -60,7 +60,7 @@ impl FenceKind {
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
 )]
-pub enum OutProof {
+pub enum FencingProof {
     /// There was no holder.
     #[n(0)]
     NoHolder,
@@ -90,7 +90,7 @@ pub enum OutProof {
     SwitchedOff,
 }
 
-impl OutProof {
+impl FencingProof {
     /// The proof as the API names it. No release rewords this.
     pub fn as_str(self) -> &'static str {
         sentence::recorded_template(&self.reason())
@@ -112,13 +112,13 @@ impl OutProof {
     }
 }
 
-fields_as_reason!(OutProof);
+fields_as_reason!(FencingProof);
 
 /// Why the candidate holds everything that may have been acknowledged (protocol.md D, COMPLETE).
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
 )]
-pub enum CompleteProof {
+pub enum CompletenessProof {
     /// The first grant of a service: there was nothing to hold.
     #[n(0)]
     First,
@@ -143,7 +143,7 @@ pub enum CompleteProof {
     NoData,
 }
 
-impl CompleteProof {
+impl CompletenessProof {
     /// The proof as the API names it. No release rewords this.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -166,11 +166,11 @@ impl CompleteProof {
     }
 }
 
-fields_as_reason!(CompleteProof);
+fields_as_reason!(CompletenessProof);
 
 /// What a promotion could lose (protocol.md H).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Loss {
+pub struct DataLoss {
     /// Milliseconds of acknowledged writes, a guarantee under A1; `None`: not known.
     #[n(0)]
     pub ms: Option<u64>,
@@ -179,9 +179,9 @@ pub struct Loss {
     pub bytes: Option<u64>,
 }
 
-impl Loss {
+impl DataLoss {
     /// It lacks nothing.
-    pub const NOTHING: Self = Self { ms: Some(0), bytes: Some(0) };
+    pub const ZERO: Self = Self { ms: Some(0), bytes: Some(0) };
 
     /// Both, one after the other; what is not known of one is not known of the sum.
     pub fn plus(self, other: Self) -> Self {
@@ -190,18 +190,18 @@ impl Loss {
     }
 }
 
-impl Loss {
+impl DataLoss {
     /// The figures as a code with fields.
     pub fn reason(&self) -> Reason {
         reason!(loss, ms = self.ms, bytes = self.bytes)
     }
 }
 
-fields_as_reason!(Loss);
+fields_as_reason!(DataLoss);
 
 /// Consent of people to go on with less than the proofs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Consent {
+pub struct PromotionConsent {
     /// The approval, by the revision that opened it.
     pub approval: Revision,
 }
@@ -210,7 +210,7 @@ pub struct Consent {
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
 )]
-pub enum Phase {
+pub enum RoleChangePhase {
     /// The old primary is being fenced, the standbys detached and recruited.
     #[n(0)]
     Fence,
@@ -240,7 +240,7 @@ pub enum Phase {
     Drain,
 }
 
-worded!(Phase {
+worded!(RoleChangePhase {
     Fence = "fence",
     Approval = "approval",
     Promote = "promote",
@@ -251,16 +251,16 @@ worded!(Phase {
     Drain = "drain",
 });
 
-impl Phase {
+impl RoleChangePhase {
     /// Whether it is announced and has no fence yet.
     pub const fn is_before_fence(self) -> bool {
         matches!(self, Self::Prepare | Self::Drain)
     }
 
     /// Whether nothing more will happen.
-    pub const fn is_over(self) -> bool {
+    pub const fn is_finished(self) -> bool {
         matches!(self, Self::Done | Self::GivenUp)
     }
 }
 
-fields_as_text!(Phase);
+fields_as_text!(RoleChangePhase);

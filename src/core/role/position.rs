@@ -45,11 +45,11 @@ fields_as_text!(Lsn);
 /// Not two hexadecimal numbers with a slash between them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is no WAL position; one looks like 16/B374D848")]
-pub struct NotAnLsn(pub String);
+pub struct ParseLsnError(pub String);
 
 impl FromStr for Lsn {
-    type Err = NotAnLsn;
-    fn from_str(text: &str) -> Result<Self, NotAnLsn> {
+    type Err = ParseLsnError;
+    fn from_str(text: &str) -> Result<Self, ParseLsnError> {
         let parse = || {
             let (high, low) = text.split_once('/')?;
             let plain =
@@ -61,7 +61,7 @@ impl FromStr for Lsn {
             let low = u32::from_str_radix(low, 16).ok()?;
             Some(Self(u64::from(high) << 32 | u64::from(low)))
         };
-        parse().ok_or_else(|| NotAnLsn(text.chars().take(40).collect()))
+        parse().ok_or_else(|| ParseLsnError(text.chars().take(40).collect()))
     }
 }
 

@@ -10,10 +10,10 @@ use crate::mutant::{Mutant, leaves_out};
 
 /// The promises of one renewal. They count only if the holder is armed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Promises {
+pub struct WitnessPromises {
     /// `None`: in lease mode the primary ends with its lease.
     #[n(0)]
-    pub hold: Option<HoldPromise>,
+    pub hold: Option<FailsafePromise>,
     /// `None`: no hard RPO is in force.
     #[n(1)]
     pub rpo: Option<RpoPromise>,
@@ -21,7 +21,7 @@ pub struct Promises {
 
 /// K7: past its lease, the primary runs for at most a ttl after a write that each witness has flushed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct HoldPromise {
+pub struct FailsafePromise {
     /// Empty: no other instance may be primary, and the hold has no end.
     #[n(0)]
     pub witnesses: BTreeSet<InstanceName>,
@@ -41,22 +41,22 @@ pub struct RpoPromise {
     pub witnesses: BTreeSet<InstanceName>,
 }
 
-impl Promises {
+impl WitnessPromises {
     /// The form in a report.
-    pub fn boxed(self) -> Option<Box<Self>> {
+    pub fn into_boxed_option(self) -> Option<Box<Self>> {
         (self != Self::default()).then(|| Box::new(self))
     }
 
     /// The promises that keep both these and the others.
     #[must_use]
-    pub fn with(&self, other: &Self) -> Self {
+    pub fn stricter_with(&self, other: &Self) -> Self {
         let own = self
             .hold
             .as_ref()
             .or(other.hold.as_ref().filter(|_| leaves_out(Mutant::HoldAfterCommit)));
         let hold = own.zip(other.hold.as_ref());
-        let hold =
-            hold.map(|(a, b)| HoldPromise { witnesses: &a.witnesses | &b.witnesses, run: b.run });
+        let hold = hold
+            .map(|(a, b)| FailsafePromise { witnesses: &a.witnesses | &b.witnesses, run: b.run });
         let rpo = match (&self.rpo, &other.rpo) {
             (Some(a), Some(b)) => {
                 Some(RpoPromise { ms: a.ms.min(b.ms), witnesses: &a.witnesses | &b.witnesses })

@@ -12,7 +12,7 @@ use crate::reason::fields_as_text;
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
 )]
-pub enum Proof {
+pub enum FenceAckKind {
     /// No upstream on disk, no walreceiver: it acknowledges nothing for any primary.
     #[n(0)]
     Detached,
@@ -27,14 +27,14 @@ pub enum Proof {
     Resigned,
 }
 
-worded!(Proof {
+worded!(FenceAckKind {
     Detached = "detached",
     Recruited = "recruited",
     Stopped = "stopped",
     Resigned = "resigned",
 });
 
-fields_as_text!(Proof);
+fields_as_text!(FenceAckKind);
 
 /// One receipt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -47,7 +47,7 @@ pub struct Receipt {
     pub fence: Revision,
     /// What it proves.
     #[n(2)]
-    pub proof: Proof,
+    pub proof: FenceAckKind,
     /// How far its flushed WAL reaches. Not known of an instance that is down.
     #[n(3)]
     pub position: Option<Position>,

@@ -8,8 +8,8 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::position::Position;
-use super::promises::Promises;
-use super::start::Armed;
+use super::promises::WitnessPromises;
+use super::start::FencerGuarantee;
 use crate::id::Revision;
 use crate::state::legacy::report::StoredReport;
 use crate::time::Micros;
@@ -77,7 +77,7 @@ pub struct Watermark {
 pub struct HolderReport {
     /// Whether what it guards can outlive its fencer. A disarmed fencer is as weak as none.
     #[n(0)]
-    pub armed: Armed,
+    pub armed: FencerGuarantee,
     /// Boot of the machine that the instants belong to.
     #[n(1)]
     pub boot: MachineBoot,
@@ -103,7 +103,7 @@ pub struct HolderReport {
     pub hold_limit_ms: u64,
     /// The promises that rest on standbys; `None`: there is none.
     #[n(8)]
-    pub promises: Option<Box<Promises>>,
+    pub promises: Option<Box<WitnessPromises>>,
 }
 
 /// When the last process of a holder had ended: beside a receipt that says that it did.

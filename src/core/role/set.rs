@@ -38,15 +38,15 @@ impl SyncSet {
 
     /// The fewest members that always include one of the `k` that acknowledged: `|S| - k + 1`
     /// (protocol.md D, OUT (c) and COMPLETE). `None` for the degraded set, which no number meets.
-    pub fn quorum(&self) -> Option<usize> {
+    pub fn fencing_quorum(&self) -> Option<usize> {
         let k = usize::try_from(self.k).ok().filter(|k| *k > 0)?;
         Some((self.members.len() + 1).saturating_sub(k))
     }
 
     /// Whether `have` are enough of them.
-    pub fn is_met_by<'a>(&self, have: impl IntoIterator<Item = &'a InstanceName>) -> bool {
+    pub fn has_fencing_quorum<'a>(&self, have: impl IntoIterator<Item = &'a InstanceName>) -> bool {
         let present = have.into_iter().filter(|name| self.members.contains(*name)).count();
-        self.quorum().is_some_and(|quorum| present >= quorum)
+        self.fencing_quorum().is_some_and(|quorum| present >= quorum)
     }
 }
 
@@ -77,15 +77,15 @@ mod tests {
         for (members, k, quorum) in
             [(&["b", "c"][..], 1, 2), (&["b", "c"], 2, 1), (&["b"], 1, 1), (&["b", "c", "d"], 2, 2)]
         {
-            assert_eq!(set(members, k).quorum(), Some(quorum), "{members:?} {k}");
+            assert_eq!(set(members, k).fencing_quorum(), Some(quorum), "{members:?} {k}");
         }
     }
 
     #[test]
     fn who_is_not_a_member_does_not_count_and_nothing_meets_the_degraded_set() {
         let names: Vec<InstanceName> = ["a", "b", "c"].map(|name| name.parse().unwrap()).to_vec();
-        assert!(!set(&["b", "c"], 1).is_met_by([&names[0], &names[1]]));
-        assert!(set(&["b", "c"], 1).is_met_by([&names[2], &names[1]]));
-        assert!(!set(&[], 0).is_met_by(&names));
+        assert!(!set(&["b", "c"], 1).has_fencing_quorum([&names[0], &names[1]]));
+        assert!(set(&["b", "c"], 1).has_fencing_quorum([&names[2], &names[1]]));
+        assert!(!set(&[], 0).has_fencing_quorum(&names));
     }
 }

@@ -31,7 +31,7 @@ pub struct AgentStart {
     pub data: Option<DataIdentity>,
     /// The means of the fencer.
     #[n(6)]
-    pub fencer: Armed,
+    pub fencer: FencerGuarantee,
     /// Which run of the fencer: it takes orders of this start of the agent and of no earlier one.
     /// 0: not known.
     #[n(7)]
@@ -60,7 +60,7 @@ pub struct DataIdentity {
 
 /// Whether PostgreSQL can outlive its fencer (E1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Armed {
+pub enum FencerGuarantee {
     /// It cannot: the kernel ends it with the namespace or the cgroup.
     #[n(0)]
     Armed,
@@ -70,4 +70,4 @@ pub enum Armed {
     Weak,
 }
 
-worded!(Armed { Armed = "armed", Weak = "weak" });
+worded!(FencerGuarantee { Armed = "armed", Weak = "weak" });

@@ -8,9 +8,9 @@
 /// packet of 200 lost, one session of 100 would fail.
 pub const CONNECT_TIMEOUT_MS: u64 = 3_000;
 /// The shortest time in which a kernel repeats a lost request, and the agent's work.
-const REPEATED_MS: u64 = 250;
+const MIN_RESPONSE_TIMEOUT_MS: u64 = 250;
 /// The longest distance that counts: no place on earth is farther away.
-const MAX_MS: u32 = 1_000;
+const MAX_ROUND_TRIP_MS: u32 = 1_000;
 
 /// Milliseconds from a router to the farthest agent and back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,21 +25,21 @@ impl RoundTrip {
     pub fn farthest(measured_us: impl IntoIterator<Item = u64>) -> Option<Self> {
         let ms = measured_us.into_iter().max()?.div_ceil(1_000);
         let step = if ms <= 50 { 5 } else { 20 };
-        let ms = ms.next_multiple_of(step).min(u64::from(MAX_MS));
-        Some(Self(u32::try_from(ms).unwrap_or(MAX_MS)))
+        let ms = ms.next_multiple_of(step).min(u64::from(MAX_ROUND_TRIP_MS));
+        Some(Self(u32::try_from(ms).unwrap_or(MAX_ROUND_TRIP_MS)))
     }
 
     /// Milliseconds for the connection of a check. One round trip is enough, unless a queue is full.
-    pub fn connect_ms(self) -> u64 {
+    pub fn check_connect_ms(self) -> u64 {
         if self <= Self::NEAR { 0 } else { u64::from(self.0) * 2 + 10 }
     }
 
     /// Milliseconds for the answer to a check, so that one lost packet does no harm.
-    pub fn answer_ms(self) -> u64 {
+    pub fn check_timeout_ms(self) -> u64 {
         if self <= Self::NEAR {
-            REPEATED_MS
+            MIN_RESPONSE_TIMEOUT_MS
         } else {
-            REPEATED_MS.max(u64::from(self.0) * 4) + u64::from(self.0)
+            MIN_RESPONSE_TIMEOUT_MS.max(u64::from(self.0) * 4) + u64::from(self.0)
         }
     }
 }
@@ -54,8 +54,8 @@ mod tests {
             let (far, ms) = (RoundTrip(ms), u64::from(ms));
             // RFC 6298: smoothed round trip and four times its variance, which is a half at first.
             let repeated = (3 * ms).max(200);
-            assert!(far.answer_ms() >= repeated + ms, "{far:?}");
-            assert!(far <= RoundTrip::NEAR || far.connect_ms() > ms, "{far:?}");
+            assert!(far.check_timeout_ms() >= repeated + ms, "{far:?}");
+            assert!(far <= RoundTrip::NEAR || far.check_connect_ms() > ms, "{far:?}");
         }
     }
 

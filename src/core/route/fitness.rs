@@ -13,29 +13,29 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::agent::SILENT_MS;
-use crate::decide::facts::Fact;
+use crate::agent::STREAM_SILENT_MS;
+use crate::decide::facts::InstanceFact;
 use crate::role::Lsn;
 use crate::role::condition::ConditionKind;
-use crate::role::observe::{Observation, Receiver, Run};
-use crate::time::{Micros, Reading};
+use crate::role::observe::{Observation, ServerRunState, WalReceiverStatus};
+use crate::time::{ClockReading, Micros};
 
 /// A standby that lags by more takes no more reads: one segment of WAL.
 pub const MAX_READ_LAG_BYTES: u64 = 16 << 20;
 /// It must be this near to take them again.
-const NEAR_BYTES: u64 = MAX_READ_LAG_BYTES / 2;
+const READMIT_LAG_BYTES: u64 = MAX_READ_LAG_BYTES / 2;
 /// What may pass counts after this long.
-const OUT_AFTER: Micros = Micros::from_ms(2_000);
+const EXCLUDE_AFTER: Micros = Micros::from_ms(2_000);
 /// A standby that was out is back after so long without a fault.
-const BACK_AFTER: Micros = Micros::from_ms(1_000);
+const READMIT_AFTER: Micros = Micros::from_ms(1_000);
 /// A smaller lag is told as 0: no router needs it, and it changes all the time.
-const TOLD_LAG_BYTES: u64 = 64 << 10;
+const MIN_REPORTED_LAG_BYTES: u64 = 64 << 10;
 /// An older report says nothing: ten intervals of an agent.
-const FRESH: Micros = Micros::from_ms(2_000);
+const MAX_REPORT_AGE: Micros = Micros::from_ms(2_000);
 
 /// What is said of one instance to all nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fitness {
+pub struct ReadFitness {
     /// It is a standby that takes reads.
     pub reads: bool,
     /// How far its replay is behind the primary, rounded up to a power of two; 0 is less than 64 KiB.
@@ -44,10 +44,10 @@ pub struct Fitness {
     pub check: String,
 }
 
-impl Fitness {
+impl ReadFitness {
     /// `host:port` where its agent answers health checks; empty: it has not said. `address`: the
     /// instance's own, whose host it is where it named none.
-    pub fn check_of(&self, address: &str) -> String {
+    pub fn health_check_address(&self, address: &str) -> String {
         match (self.check.strip_prefix(':'), address.rsplit_once(':')) {
             (Some(port), Some((host, _))) => format!("{host}:{port}"),
             _ => self.check.clone(),
@@ -58,7 +58,7 @@ impl Fitness {
     pub fn weight(&self) -> u32 {
         match self.lag_bytes {
             0..=0x10_0000 => 100,
-            0x10_0001..=NEAR_BYTES => 50,
+            0x10_0001..=READMIT_LAG_BYTES => 50,
             _ => 10,
         }
     }
@@ -66,7 +66,7 @@ impl Fitness {
 
 /// How an instance looks at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Look {
+enum ReadHealth {
     Well,
     /// It may pass.
     Poor,
@@ -76,66 +76,74 @@ enum Look {
 
 /// The leader's memory of one instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Judge {
+pub struct FitnessTracker {
     /// `None`: nothing was said of this instance yet.
-    fitness: Option<Fitness>,
+    fitness: Option<ReadFitness>,
     /// Since when it looks otherwise than it is counted.
-    differs: Option<Reading>,
+    differs_since: Option<ClockReading>,
 }
 
-impl Judge {
+impl FitnessTracker {
     /// One that goes on from what another leader said last, if that was heard.
-    pub fn resume(fitness: Option<Fitness>) -> Self {
-        Self { fitness, differs: None }
+    pub fn resume(fitness: Option<ReadFitness>) -> Self {
+        Self { fitness, differs_since: None }
     }
 
     /// What is said of it.
-    pub fn fitness(&self) -> Option<&Fitness> {
+    pub fn fitness(&self) -> Option<&ReadFitness> {
         self.fitness.as_ref()
     }
 
     /// Looks again; whether what is said of it has changed. `head`: where the WAL of the primary ends, as it
     /// said last.
-    pub fn look(&mut self, fact: Option<&Fact>, head: Option<Lsn>, now: Reading) -> bool {
-        let Some(fact) = fact.filter(|fact| fact.lost.is_none() && fact.age(now) <= FRESH) else {
-            self.differs = None;
+    pub fn update(
+        &mut self,
+        fact: Option<&InstanceFact>,
+        head: Option<Lsn>,
+        now: ClockReading,
+    ) -> bool {
+        let Some(fact) =
+            fact.filter(|fact| fact.disconnected_at.is_none() && fact.age(now) <= MAX_REPORT_AGE)
+        else {
+            self.differs_since = None;
             return false;
         };
         let seen = &fact.observation;
         let lag = lag(seen, head);
-        let looks = look(seen, lag, self.fitness.as_ref().is_some_and(|fitness| fitness.reads));
-        let Some(reads) = self.count(looks, now) else { return false };
+        let health =
+            classify_health(seen, lag, self.fitness.as_ref().is_some_and(|fitness| fitness.reads));
+        let Some(reads) = self.apply_hysteresis(health, now) else { return false };
         let before = self.fitness.clone();
         let fitness = self.fitness.get_or_insert_default();
         fitness.reads = reads;
-        if !seen.check.is_empty() {
-            fitness.check.clone_from(&seen.check);
+        if !seen.health_check_address.is_empty() {
+            fitness.check.clone_from(&seen.health_check_address);
         }
-        fitness.lag_bytes = match looks {
-            Look::Not => 0,
-            _ => rounded(lag),
+        fitness.lag_bytes = match health {
+            ReadHealth::Not => 0,
+            _ => round_lag(lag),
         };
         self.fitness != before
     }
 
     /// Whether it takes reads by now; `None`: that cannot be said yet.
-    fn count(&mut self, looks: Look, now: Reading) -> Option<bool> {
+    fn apply_hysteresis(&mut self, health: ReadHealth, now: ClockReading) -> Option<bool> {
         let counted = self.fitness.as_ref().map(|fitness| fitness.reads);
-        let patience = match (counted, looks) {
-            (Some(true), Look::Well) | (Some(false), Look::Poor | Look::Not) => {
-                self.differs = None;
+        let patience = match (counted, health) {
+            (Some(true), ReadHealth::Well) | (Some(false), ReadHealth::Poor | ReadHealth::Not) => {
+                self.differs_since = None;
                 return counted;
             }
-            (None, Look::Well) | (None | Some(true), Look::Not) => Micros(0),
-            (None | Some(true), Look::Poor) => OUT_AFTER,
-            (Some(false), Look::Well) => BACK_AFTER,
+            (None, ReadHealth::Well) | (None | Some(true), ReadHealth::Not) => Micros(0),
+            (None | Some(true), ReadHealth::Poor) => EXCLUDE_AFTER,
+            (Some(false), ReadHealth::Well) => READMIT_AFTER,
         };
-        let since = *self.differs.get_or_insert(now);
+        let since = *self.differs_since.get_or_insert(now);
         if now.since(since) < patience {
             return counted;
         }
-        self.differs = None;
-        Some(looks == Look::Well)
+        self.differs_since = None;
+        Some(health == ReadHealth::Well)
     }
 }
 
@@ -147,29 +155,31 @@ fn lag(seen: &Observation, head: Option<Lsn>) -> u64 {
     seen.total_lag_bytes().max(missing)
 }
 
-fn look(seen: &Observation, lag: u64, counted: bool) -> Look {
+fn classify_health(seen: &Observation, lag: u64, counted: bool) -> ReadHealth {
     // A standby that replays nothing has old data, however near it is. The lag alone does not show
     // this: it stops growing after the last write.
-    if seen.run != Run::Standby
+    if seen.run_state != ServerRunState::Standby
         || seen.condition(ConditionKind::ReplayPaused).is_some()
         || seen.condition(ConditionKind::ApplicationRefused).is_some()
         || seen.is_delayed()
     {
-        return Look::Not;
+        return ReadHealth::Not;
     }
-    let most = if counted { MAX_READ_LAG_BYTES } else { NEAR_BYTES };
-    let brings = |receiver: &Receiver| receiver.streams && receiver.silent_ms < SILENT_MS;
+    let most = if counted { MAX_READ_LAG_BYTES } else { READMIT_LAG_BYTES };
+    let brings = |receiver: &WalReceiverStatus| {
+        receiver.is_streaming && receiver.silent_ms < STREAM_SILENT_MS
+    };
     let streams = seen.receiver.as_ref().is_some_and(brings);
     match streams && seen.probe.is_answered() && lag <= most {
-        true => Look::Well,
-        false => Look::Poor,
+        true => ReadHealth::Well,
+        false => ReadHealth::Poor,
     }
 }
 
 /// Every byte of lag would be a change for every router otherwise.
-fn rounded(bytes: u64) -> u64 {
+fn round_lag(bytes: u64) -> u64 {
     match bytes {
-        0..TOLD_LAG_BYTES => 0,
+        0..MIN_REPORTED_LAG_BYTES => 0,
         some => some.checked_next_power_of_two().unwrap_or(u64::MAX),
     }
 }

@@ -3,16 +3,16 @@
 //! Tiers have no gaps, because gRPC's clients refuse those (gRFC A27), and no tier is shared by near
 //! and far: a router that spills over moves to the next one as a whole.
 
-use super::table::{Endpoint, Routes};
+use super::table::{RouteEndpoint, Routes};
 use crate::id::Locality;
 
 /// Endpoints of one priority.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Tier<'a> {
+pub struct ReadTier<'a> {
     /// How near.
     pub distance: Distance,
     /// By name of the instance.
-    pub endpoints: Vec<&'a Endpoint>,
+    pub endpoints: Vec<&'a RouteEndpoint>,
 }
 
 /// How far an instance is from a client.
@@ -45,16 +45,16 @@ impl Distance {
 }
 
 /// The read routes for a client at `client`, the nearest tier first; none is empty.
-pub fn reads<'a>(routes: &'a Routes, client: &Locality) -> Vec<Tier<'a>> {
+pub fn read_tiers<'a>(routes: &'a Routes, client: &Locality) -> Vec<ReadTier<'a>> {
     let standbys = routes.reads.iter().map(|one| (Distance::between(client, &one.locality), one));
     let primary = routes.write.primary().map(|one| (Distance::Primary, one));
     let mut ranked: Vec<_> = standbys.chain(primary).collect();
     ranked.sort_by_key(|(distance, one)| (*distance, &one.instance));
-    let mut tiers: Vec<Tier<'a>> = Vec::new();
+    let mut tiers: Vec<ReadTier<'a>> = Vec::new();
     for (distance, one) in ranked {
         match tiers.last_mut().filter(|tier| tier.distance == distance) {
             Some(tier) => tier.endpoints.push(one),
-            None => tiers.push(Tier { distance, endpoints: vec![one] }),
+            None => tiers.push(ReadTier { distance, endpoints: vec![one] }),
         }
     }
     tiers
@@ -64,14 +64,14 @@ pub fn reads<'a>(routes: &'a Routes, client: &Locality) -> Vec<Tier<'a>> {
 mod tests {
     use super::*;
     use crate::id::{Epoch, Incarnation, Revision};
-    use crate::route::table::{Closed, Write};
+    use crate::route::table::{NoWriteRouteReason, WriteRoute};
 
     fn at(region: &str, zone: &str) -> Locality {
         Locality { region: region.into(), zone: zone.into(), host: String::new() }
     }
 
-    fn one(name: &str, locality: Locality) -> Endpoint {
-        Endpoint {
+    fn one(name: &str, locality: Locality) -> RouteEndpoint {
+        RouteEndpoint {
             instance: name.parse().expect("a name"),
             address: format!("{name}:5432"),
             check: String::new(),
@@ -81,7 +81,7 @@ mod tests {
         }
     }
 
-    fn routes(write: Write, reads: Vec<Endpoint>) -> Routes {
+    fn routes(write: WriteRoute, reads: Vec<RouteEndpoint>) -> Routes {
         let service = "s".parse().expect("a name");
         let at = (Incarnation::default(), Revision(1));
         Routes {
@@ -98,11 +98,11 @@ mod tests {
     }
 
     fn told(routes: &Routes, client: &Locality) -> String {
-        let tier = |tier: &Tier<'_>| {
+        let tier = |tier: &ReadTier<'_>| {
             let names: Vec<_> = tier.endpoints.iter().map(|one| one.instance.as_str()).collect();
             format!("{:?}[{}]", tier.distance, names.join(" "))
         };
-        reads(routes, client).iter().map(tier).collect::<Vec<_>>().join(" ")
+        read_tiers(routes, client).iter().map(tier).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
@@ -113,7 +113,7 @@ mod tests {
             one("a2", at("eu", "a")),
             one("a1", at("eu", "a")),
         ];
-        let table = routes(Write::To(one("p", at("eu", "a"))), standbys);
+        let table = routes(WriteRoute::To(one("p", at("eu", "a"))), standbys);
         let cases = [
             (at("eu", "a"), "Zone[a1 a2] Region[b] Remote[far] Primary[p]"),
             (at("eu", "c"), "Region[a1 a2 b] Remote[far] Primary[p]"),
@@ -131,8 +131,11 @@ mod tests {
     #[test]
     fn zones_without_regions_are_near_and_far_too_and_no_tier_is_empty() {
         let standbys = vec![one("a", at("", "a")), one("b", at("", "b"))];
-        let table = routes(Write::Nobody(Closed::Lapsed), standbys);
+        let table = routes(WriteRoute::Nobody(NoWriteRouteReason::Lapsed), standbys);
         assert_eq!(told(&table, &at("", "b")), "Zone[b] Remote[a]");
-        assert_eq!(told(&routes(Write::Nobody(Closed::Lapsed), vec![]), &at("", "b")), "");
+        assert_eq!(
+            told(&routes(WriteRoute::Nobody(NoWriteRouteReason::Lapsed), vec![]), &at("", "b")),
+            ""
+        );
     }
 }

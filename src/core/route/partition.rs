@@ -3,10 +3,10 @@
 //!
 //! No safety rests on them: the gate refuses a write that arrives at the wrong site.
 
-use super::table::{Closed, Endpoint, Routes, Write};
+use super::table::{NoWriteRouteReason, RouteEndpoint, Routes, WriteRoute};
 use crate::id::{InstanceName, PartitionName, ServiceName};
-use crate::site::Side;
-use crate::state::pair::row::Pair;
+use crate::site::PairSide;
+use crate::state::pair::row::PairRow;
 
 /// The path of a health check, for one partition if one is named.
 pub fn check_path(path: &str, partition: Option<&PartitionName>) -> String {
@@ -15,45 +15,46 @@ pub fn check_path(path: &str, partition: Option<&PartitionName>) -> String {
 }
 
 /// Both sites may have an instance of the same name, so each gets its site in front: `shop-eu.pg1`.
-fn of_site(site: &ServiceName, one: &Endpoint) -> Endpoint {
+fn qualify_endpoint(site: &ServiceName, one: &RouteEndpoint) -> RouteEndpoint {
     let name = format!("{site}.{}", one.instance).replace('/', ".");
     let instance = InstanceName::parse(&name).unwrap_or_else(|_| one.instance.clone());
-    Endpoint { instance, ..one.clone() }
+    RouteEndpoint { instance, ..one.clone() }
 }
 
 impl Routes {
     /// The routes named `route`, from those of the pair's sites in their order.
-    pub fn of_partition(
+    pub fn for_partition(
         route: &ServiceName,
-        pair: &Pair,
+        pair: &PairRow,
         partition: &PartitionName,
         sites: &[Self; 2],
     ) -> Self {
         let grant = pair.grants.get(partition);
-        let side = grant.map_or(Side::First, |grant| grant.owner);
+        let side = grant.map_or(PairSide::First, |grant| grant.owner);
         let owner = &sites[side];
-        let own = |one: &Endpoint| of_site(&owner.service, one);
+        let own = |one: &RouteEndpoint| qualify_endpoint(&owner.service, one);
         let write = match (grant, pair.writer(partition), &owner.write) {
-            (None, ..) => Write::Nobody(Closed::NoPrimary),
-            (_, None, _) if pair.closed().is_some() => {
-                Write::Nobody(Closed::Fenced { kind: "takeover" })
+            (None, ..) => WriteRoute::Nobody(NoWriteRouteReason::NoPrimary),
+            (_, None, _) if pair.lost_site().is_some() => {
+                WriteRoute::Nobody(NoWriteRouteReason::Fenced { kind: "takeover" })
             }
             (Some(grant), writer, _) if writer.is_none() || !grant.is_confirmed => {
-                Write::Nobody(Closed::Fenced { kind: "hand-over" })
+                WriteRoute::Nobody(NoWriteRouteReason::Fenced { kind: "hand-over" })
             }
-            (.., Write::To(primary)) => Write::To(own(primary)),
+            (.., WriteRoute::To(primary)) => WriteRoute::To(own(primary)),
             (.., closed) => closed.clone(),
         };
         // A router cuts its sessions to the former owner only if it goes on checking that one.
         let leaves =
             owner.write.primary().filter(|_| grant.is_some() && pair.writer(partition).is_none());
         let readable = || {
-            let is_fit =
-                move |it: &Side| *it == side && pair.closed() != Some(side) || pair.is_current(*it);
-            Side::BOTH.into_iter().filter(is_fit).map(|it| &sites[it])
+            let is_fit = move |it: &PairSide| {
+                *it == side && pair.lost_site() != Some(side) || pair.has_readable_copy(*it)
+            };
+            PairSide::BOTH.into_iter().filter(is_fit).map(|it| &sites[it])
         };
         let reads: Vec<_> = readable()
-            .flat_map(|it| it.reads.iter().map(|one| of_site(&it.service, one)))
+            .flat_map(|it| it.reads.iter().map(|one| qualify_endpoint(&it.service, one)))
             .collect();
         Self {
             service: route.clone(),
@@ -66,7 +67,7 @@ impl Routes {
             reads,
             all: sites
                 .iter()
-                .flat_map(|it| it.all.iter().map(|one| of_site(&it.service, one)))
+                .flat_map(|it| it.all.iter().map(|one| qualify_endpoint(&it.service, one)))
                 .collect(),
         }
     }

@@ -4,7 +4,7 @@
 //! - [`order`]: what a site is told. [`report`]: what it answers.
 //! - [`judge`]: whether a stream may go on, and whether a gate may shut.
 
-pub mod judge;
+pub mod checks;
 pub mod order;
 pub mod report;
 
@@ -13,14 +13,17 @@ use std::ops::{Index, IndexMut};
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-pub use order::{Gate, Hearing, SiteOrder, Source, Task};
-pub use report::{Beat, Export, Fact, Heard, Recorded, SiteReport, Stream, Survey};
+pub use order::{PeerPrimary, SiteOrder, SiteTask, SubscriptionState, WriteGate};
+pub use report::{
+    AppliedPosition, LostTransactionExport, RecordedAssignment, SiteFact, SiteHeartbeat,
+    SiteInventory, SiteReplicationState, SiteReport,
+};
 
 /// One of the two sites of a pair, by its place in the declaration.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
 )]
-pub enum Side {
+pub enum PairSide {
     /// The site that has the data at the beginning.
     #[n(0)]
     First,
@@ -29,7 +32,7 @@ pub enum Side {
     Second,
 }
 
-impl Side {
+impl PairSide {
     /// Both, in the order of the declaration.
     pub const BOTH: [Self; 2] = [Self::First, Self::Second];
 
@@ -42,16 +45,16 @@ impl Side {
     }
 }
 
-impl<T> Index<Side> for [T; 2] {
+impl<T> Index<PairSide> for [T; 2] {
     type Output = T;
 
-    fn index(&self, side: Side) -> &T {
+    fn index(&self, side: PairSide) -> &T {
         &self[side as usize]
     }
 }
 
-impl<T> IndexMut<Side> for [T; 2] {
-    fn index_mut(&mut self, side: Side) -> &mut T {
+impl<T> IndexMut<PairSide> for [T; 2] {
+    fn index_mut(&mut self, side: PairSide) -> &mut T {
         &mut self[side as usize]
     }
 }

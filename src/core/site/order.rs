@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::report::{Heard, Stream};
+use super::report::{AppliedPosition, SiteReplicationState};
 use crate::id::{Epoch, PartitionName, ServiceName};
 
 /// The order for one site.
@@ -17,11 +17,12 @@ pub struct SiteOrder {
     /// It rises whenever a gate changes or a task begins. It also names the barrier of a hand-over.
     pub epoch: Epoch,
     /// Each declared partition. Gates that are not listed are shut.
-    pub gates: Vec<Gate>,
+    pub gates: Vec<WriteGate>,
     /// What to do once the gates are set.
-    pub task: Task,
+    pub task: SiteTask,
     /// What to apply of the other site.
-    pub hearing: Hearing,
+    #[serde(rename = "hearing")]
+    pub subscription: SubscriptionState,
     /// People have given this site up.
     pub is_closed: bool,
     /// The other site has no primary with a lease, so a stalled stream is reported sooner.
@@ -29,14 +30,14 @@ pub struct SiteOrder {
     /// The site has a current copy of the partitions that it does not own.
     pub is_current: bool,
     /// What the log has of this primary's stream. The agent reports when it knows better.
-    pub stream: Option<Stream>,
+    pub stream: Option<SiteReplicationState>,
     /// The same for a problem; empty: none.
     pub problem: String,
 }
 
 /// One partition in an order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Gate {
+pub struct WriteGate {
     /// The partition.
     pub name: PartitionName,
     /// What its rows have in the column.
@@ -52,11 +53,12 @@ pub struct Gate {
 
 /// Work that ends with a report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Task {
+pub enum SiteTask {
     /// None.
     Rest,
     /// Report what the database has recorded (P4).
-    Survey,
+    #[serde(rename = "Survey")]
+    Inventory,
     /// Report that the gates are as ordered.
     Confirm,
     /// Report whether this partition could be handed over at once.
@@ -68,24 +70,25 @@ pub enum Task {
     /// End all writers: the site was given up.
     Close,
     /// Apply nothing more of the other site, for good (P10).
-    Pledge,
+    #[serde(rename = "Pledge")]
+    PromiseDetach,
     /// Write the own transactions after this position into a file: the other site never got them.
-    Export { after: Heard },
+    Export { after: AppliedPosition },
 }
 
 /// What a site applies of the other one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Hearing {
+pub enum SubscriptionState {
     /// Nothing.
     Nothing,
     /// The stream of this server.
-    From(Source),
+    From(PeerPrimary),
     /// A new copy, and then the stream.
     Refill {
         /// Names this refill.
         id: Epoch,
         /// The server to copy from.
-        source: Source,
+        source: PeerPrimary,
         /// The partitions to load; `None`: all rows, because this site owns none.
         values: Option<Vec<u32>>,
     },
@@ -93,7 +96,7 @@ pub enum Hearing {
 
 /// The primary of the other site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Source {
+pub struct PeerPrimary {
     /// The epoch of its role.
     pub epoch: Epoch,
     /// `host:port`.
@@ -103,7 +106,8 @@ pub struct Source {
 impl SiteOrder {
     /// Whether the site was given up, or is not filled yet. The gates on its disk may be open.
     pub fn has_no_copy(&self) -> bool {
-        self.is_closed || matches!(self.hearing, Hearing::Refill { values: None, .. })
+        self.is_closed
+            || matches!(self.subscription, SubscriptionState::Refill { values: None, .. })
     }
 
     /// The bytes that a node sends.

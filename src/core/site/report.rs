@@ -18,15 +18,16 @@ pub struct SiteReport {
     pub order: Epoch,
     /// What is so.
     #[n(2)]
-    pub fact: Fact,
+    pub fact: SiteFact,
 }
 
 /// What a site can report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Fact {
+pub enum SiteFact {
     /// What its database has recorded.
     #[n(0)]
-    Surveyed(#[n(0)] Survey),
+    #[serde(rename = "Surveyed")]
+    Inventoried(#[n(0)] SiteInventory),
     /// Its gates are as ordered.
     #[n(1)]
     Confirmed,
@@ -47,18 +48,20 @@ pub enum Fact {
     Closed,
     /// It applies nothing more of the other site, and has its commits up to here.
     #[n(7)]
-    Pledged {
+    #[serde(rename = "Pledged")]
+    DetachPromised {
         #[n(0)]
-        heard: Heard,
+        heard: AppliedPosition,
         #[n(1)]
-        beat: Option<Beat>,
+        #[serde(rename = "beat")]
+        heartbeat: Option<SiteHeartbeat>,
     },
     /// The transactions that the other site lacks are in a file.
     #[n(8)]
-    Exported(#[n(0)] Export),
+    Exported(#[n(0)] LostTransactionExport),
     /// How the other site's changes arrive.
     #[n(9)]
-    Stream(#[n(0)] Stream),
+    Stream(#[n(0)] SiteReplicationState),
     /// The stream cannot go on without a refill. `both`: the other site has lost commits, so its copy is
     /// wrong too.
     #[n(10)]
@@ -83,7 +86,7 @@ pub enum Fact {
 
 /// How far a site has applied the other one's WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Heard {
+pub struct AppliedPosition {
     /// The end of the last transaction.
     #[n(0)]
     pub position: Lsn,
@@ -94,21 +97,22 @@ pub struct Heard {
 
 /// What the database of a site remembers of earlier orders.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Survey {
+pub struct SiteInventory {
     /// The newest assignment of each partition.
     #[n(0)]
-    pub grants: Vec<Recorded>,
+    pub grants: Vec<RecordedAssignment>,
     /// It has been filled, and has not been given up since.
     #[n(1)]
     pub is_whole: bool,
     /// It has given the other site up, at this position.
     #[n(2)]
-    pub pledged: Option<Heard>,
+    #[serde(rename = "pledged")]
+    pub detached_at: Option<AppliedPosition>,
 }
 
 /// One assignment that a site has recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Recorded {
+pub struct RecordedAssignment {
     /// The partition.
     #[n(0)]
     pub value: u32,
@@ -123,7 +127,7 @@ pub struct Recorded {
 /// An instant that a primary has written into its database. A site that has this row also has everything
 /// that the primary acknowledged before the instant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Beat {
+pub struct SiteHeartbeat {
     /// The boot of the primary's machine.
     #[n(0)]
     pub boot: MachineBoot,
@@ -134,7 +138,7 @@ pub struct Beat {
 
 /// How the changes of the other site arrive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Stream {
+pub enum SiteReplicationState {
     /// From the primary of this epoch, whose history was checked.
     #[n(0)]
     Flows {
@@ -145,7 +149,8 @@ pub enum Stream {
     #[n(1)]
     Stalled {
         #[n(0)]
-        beat: Option<Beat>,
+        #[serde(rename = "beat")]
+        heartbeat: Option<SiteHeartbeat>,
         #[n(1)]
         why: String,
     },
@@ -153,7 +158,7 @@ pub enum Stream {
 
 /// The transactions of a lost site that the other site never got.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Export {
+pub struct LostTransactionExport {
     /// How many.
     #[n(0)]
     pub transaction_count: u64,

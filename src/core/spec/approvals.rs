@@ -5,21 +5,21 @@ use std::collections::BTreeSet;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::policy_key::{Guarded, KeyValue, PolicyKey};
+use super::policy_key::{KeyValue, PolicyKey, PolicyKeyGuard};
 use super::policy_keys::POLICY_KEYS;
-use super::validate::Problems;
+use super::validate::ValidationErrors;
 use super::{LossBound, Policy, ServiceSpec};
 use crate::limits::{MAX_APPROVERS, MAX_NAME_BYTES};
 use crate::reason;
-use crate::reason::{Field as _, Value};
+use crate::reason::{ReasonField as _, Value};
 
 /// A shorter time would ask again faster than a person can read the question.
-const LEAST_EXPIRY_MS: u64 = 10_000;
+const MIN_EXPIRY_MS: u64 = 10_000;
 
 /// The rules for answers. A person is the name in a certificate, whatever its role: `operator/ann` and
 /// `approver/ann` are one person.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Approvals {
+pub struct ApprovalPolicy {
     /// How many different people must say yes.
     #[n(0)]
     pub needed: u32,
@@ -38,7 +38,7 @@ pub struct Approvals {
     pub explicit_fence_waiver: Option<bool>,
 }
 
-impl Default for Approvals {
+impl Default for ApprovalPolicy {
     fn default() -> Self {
         Self {
             needed: 1,
@@ -50,7 +50,7 @@ impl Default for Approvals {
     }
 }
 
-impl Approvals {
+impl ApprovalPolicy {
     /// Whether this person may answer.
     pub fn admits(&self, person: &str) -> bool {
         self.approvers.is_empty() || self.approvers.iter().any(|name| name == person)
@@ -71,7 +71,7 @@ impl Approvals {
             || self.approvers.iter().any(|name| !was.admits(name))
     }
 
-    pub(super) fn lasts_ms(&self) -> u64 {
+    pub(super) fn lifetime_ms(&self) -> u64 {
         if self.expire_ms == 0 { u64::MAX } else { self.expire_ms }
     }
 }
@@ -99,7 +99,9 @@ impl Policy {
     /// The fields in which `new` can lose more than this policy, or asks fewer people.
     pub fn weakened_by(&self, new: &Self) -> Vec<&'static str> {
         let weaker = |key: &PolicyKey| match key.guard {
-            Guarded::IfWeaker(place, is_weaker) if is_weaker(self, new) => Some((place, key.name)),
+            PolicyKeyGuard::IfWeaker(place, is_weaker) if is_weaker(self, new) => {
+                Some((place, key.name))
+            }
             _ => None,
         };
         let keys: BTreeSet<_> = POLICY_KEYS.iter().filter_map(weaker).collect();
@@ -108,15 +110,15 @@ impl Policy {
 }
 
 impl ServiceSpec {
-    pub(super) fn check_approvals(&self, problems: &mut Problems) {
-        let Approvals { needed, approvers, expire_ms, .. } = &self.policy.approvals;
+    pub(super) fn check_approvals(&self, problems: &mut ValidationErrors) {
+        let ApprovalPolicy { needed, approvers, expire_ms, .. } = &self.policy.approvals;
         let field = "policy.approvals.approvers";
         if approvers.len() > MAX_APPROVERS {
             let fix = reason!(fix_name_at_most, most = MAX_APPROVERS);
             return problems.add(field, reason!(too_many_entries), fix);
         }
         for (at, name) in approvers.iter().enumerate() {
-            problems.text(field, name, MAX_NAME_BYTES);
+            problems.check_text(field, name, MAX_NAME_BYTES);
             if name.is_empty() || name.contains('/') {
                 let fix = reason!(fix_approver_name);
                 problems.add(field, reason!(no_person, name), fix);
@@ -130,7 +132,7 @@ impl ServiceSpec {
             problems.add("policy.approvals.needed", problem, reason!(fix_one_to, most));
         }
         let limit_ms = self.policy.placement.hold_limit_ms;
-        let least_ms = LEAST_EXPIRY_MS.max(limit_ms.saturating_mul(2));
+        let least_ms = MIN_EXPIRY_MS.max(limit_ms.saturating_mul(2));
         if (1..least_ms).contains(expire_ms) {
             let problem = reason!(expires_too_soon);
             problems.add(

@@ -5,20 +5,20 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::ServiceSpec;
-use super::validate::Problems;
+use super::validate::ValidationErrors;
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reason;
 use crate::reason::Reason;
 use crate::time::Micros;
 
 /// The longest wait of each kind.
-const LONGEST_MS: u64 = 3_600_000;
+const MAX_TIMEOUT_MS: u64 = 3_600_000;
 /// PostgreSQL's limit for the name of a role or a database.
 const MAX_NAME_BYTES: usize = 63;
 
 /// How long the leader waits before it replaces a primary that has not ended. No safety rule rests on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Detection {
+pub struct DetectionTimeouts {
     /// A host that answers neither the nodes nor the other instances, in milliseconds.
     #[n(0)]
     pub silent_host_ms: u64,
@@ -30,7 +30,7 @@ pub struct Detection {
     pub no_login_ms: u64,
 }
 
-impl Default for Detection {
+impl Default for DetectionTimeouts {
     /// A silent host has missed two reports. Snapshots, failing paths of a storage network and the flush of a
     /// large cache hold a disk up for up to 3 s, and a role change costs more than those.
     fn default() -> Self {
@@ -38,7 +38,7 @@ impl Default for Detection {
     }
 }
 
-impl Detection {
+impl DetectionTimeouts {
     /// After this time the disk is dead. A stall of exactly the declared time is still waited for.
     pub const fn disk_dead_after(&self) -> Micros {
         Micros::from_ms(self.stalled_disk_ms.saturating_add(50))
@@ -52,7 +52,7 @@ impl Detection {
 
 /// A query that each agent runs on its own instance, as a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Check {
+pub struct HealthCheckQuery {
     /// The role that logs in. Its password is in each agent's passfile.
     #[n(0)]
     pub user: String,
@@ -67,20 +67,20 @@ pub struct Check {
     pub timeout_ms: u64,
 }
 
-impl Check {
+impl HealthCheckQuery {
     /// The timeout of a check that declares none.
-    pub const USUAL_TIMEOUT_MS: u64 = 5_000;
+    pub const DEFAULT_TIMEOUT_MS: u64 = 5_000;
 }
 
 impl ServiceSpec {
-    pub(super) fn check_detection(&self, problems: &mut Problems) {
-        let (detection, least) = (self.policy.detection, Detection::default());
+    pub(super) fn check_detection(&self, problems: &mut ValidationErrors) {
+        let (detection, least) = (self.policy.detection, DetectionTimeouts::default());
         // The fencer kills a primary whose host has stood still for its whole lease.
         let lease_ms = self.policy.ttl_ms.max(least.silent_host_ms);
         let mut ranges = vec![
             ("detection.silent_host_ms", detection.silent_host_ms, least.silent_host_ms, lease_ms),
-            ("detection.stalled_disk_ms", detection.stalled_disk_ms, 1_000, LONGEST_MS),
-            ("detection.no_login_ms", detection.no_login_ms, 1_000, LONGEST_MS),
+            ("detection.stalled_disk_ms", detection.stalled_disk_ms, 1_000, MAX_TIMEOUT_MS),
+            ("detection.no_login_ms", detection.no_login_ms, 1_000, MAX_TIMEOUT_MS),
         ];
         let check = self.policy.check.as_deref();
         ranges.extend(check.map(|it| ("check.timeout_ms", it.timeout_ms, 100, 60_000)));

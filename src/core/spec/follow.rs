@@ -3,7 +3,7 @@
 use minicbor::{Decode, Encode};
 
 use super::ServiceSpec;
-use super::validate::{Problems, check_address};
+use super::validate::{ValidationErrors, check_address};
 use crate::id::InstanceName;
 use crate::limits::{MAX_INSTANCES, MAX_NAME_BYTES, MAX_TEXT_BYTES};
 use crate::reason;
@@ -11,11 +11,11 @@ use crate::reason;
 /// PostgreSQL keeps so many bytes of a name.
 const NAME_BYTES: usize = 63;
 /// The rest of a slot's name is for the instance.
-const PREFIX_BYTES: usize = 30;
+const MAX_SLOT_PREFIX_BYTES: usize = 30;
 
 /// The table `policy.follow`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Follow {
+pub struct FollowPolicy {
     /// `host:port` of each server that may be the source's primary.
     #[n(0)]
     pub hosts: Vec<String>,
@@ -33,34 +33,34 @@ pub struct Follow {
     pub ca: String,
 }
 
-impl Default for Follow {
+impl Default for FollowPolicy {
     fn default() -> Self {
         let [user, slot_prefix, ca] = Default::default();
         Self { hosts: Vec::new(), user, superuser: "postgres".to_owned(), slot_prefix, ca }
     }
 }
 
-impl Follow {
+impl FollowPolicy {
     /// The name under which steps and reports know a listed host, as they know an instance.
-    pub fn name_of(address: &str) -> InstanceName {
+    pub fn host_instance_name(address: &str) -> InstanceName {
         let plain = |c: char| if c.is_ascii_alphanumeric() || ".-".contains(c) { c } else { '_' };
         let name = "source/".chars().chain(address.chars().map(plain)).take(MAX_NAME_BYTES);
         InstanceName::parse(&String::from_iter(name)).expect("it has only a name's characters")
     }
 
     /// Each listed host, with its name.
-    pub fn named(&self) -> impl Iterator<Item = (String, InstanceName)> + '_ {
-        self.hosts.iter().map(|address| (address.clone(), Self::name_of(address)))
+    pub fn named_hosts(&self) -> impl Iterator<Item = (String, InstanceName)> + '_ {
+        self.hosts.iter().map(|address| (address.clone(), Self::host_instance_name(address)))
     }
 
     /// The name of an instance's stream at the source. It is no name of one of the source's members, whose
     /// manager would count the stream as that member's.
-    pub fn stream_of(instance: &InstanceName) -> String {
+    pub fn replication_name(instance: &InstanceName) -> String {
         "regent:".chars().chain(instance.as_str().chars()).take(NAME_BYTES).collect()
     }
 
     /// The slot of an instance at the source.
-    pub fn slot_of(&self, instance: &InstanceName) -> Option<String> {
+    pub fn slot_name(&self, instance: &InstanceName) -> Option<String> {
         let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '_' };
         let name = format!("{}_{instance}", self.slot_prefix);
         (!self.slot_prefix.is_empty()).then(|| name.chars().map(plain).take(NAME_BYTES).collect())
@@ -68,7 +68,7 @@ impl Follow {
 }
 
 impl ServiceSpec {
-    pub(super) fn check_follow(&self, problems: &mut Problems) {
+    pub(super) fn check_follow(&self, problems: &mut ValidationErrors) {
         let Some(follow) = &self.policy.follow else { return };
         let field = "policy.follow.hosts";
         if !(1..=MAX_INSTANCES).contains(&follow.hosts.len()) {
@@ -93,10 +93,12 @@ impl ServiceSpec {
             }
         }
         let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
-        if follow.slot_prefix.len() > PREFIX_BYTES || !follow.slot_prefix.chars().all(is_plain) {
-            let fix = reason!(fix_slot_prefix, most = PREFIX_BYTES);
+        if follow.slot_prefix.len() > MAX_SLOT_PREFIX_BYTES
+            || !follow.slot_prefix.chars().all(is_plain)
+        {
+            let fix = reason!(fix_slot_prefix, most = MAX_SLOT_PREFIX_BYTES);
             problems.add("policy.follow.slot_prefix", reason!(follow_no_slot_name), fix);
         }
-        problems.text("policy.follow.ca", &follow.ca, MAX_TEXT_BYTES);
+        problems.check_text("policy.follow.ca", &follow.ca, MAX_TEXT_BYTES);
     }
 }

@@ -3,15 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::policy_key::{Guarded, KeyValue, Keys};
-use super::secrets::{Setting, has_reference};
-use super::{InstanceSpec, ServiceSpec, Settings};
+use super::policy_key::{KeyValue, KeyValues, PolicyKeyGuard};
+use super::secrets::{SettingContext, has_secret_reference};
+use super::{InstanceSpec, ServiceSettings, ServiceSpec};
 
 /// A parameter of PostgreSQL with one of these endings names a program, a library or a file.
-const PRIVILEGED_ENDINGS: [&str; 8] =
+const PRIVILEGED_SUFFIXES: [&str; 8] =
     ["_command", "_library", "_libraries", "_path", "_file", "_filename", "_dir", "_directory"];
 /// These decide who logs in, what a role may do, or whether a commit is durable.
-const PRIVILEGED_BEGINNINGS: [&str; 19] = [
+const PRIVILEGED_PREFIXES: [&str; 19] = [
     "allow_",
     "archive_mode",
     "data_sync_retry",
@@ -41,15 +41,15 @@ pub fn is_privileged(name: &str) -> bool {
         Some((extension, _)) => !HARMLESS_EXTENSIONS.contains(&extension),
         None => {
             name == "role"
-                || PRIVILEGED_ENDINGS.iter().any(|it| name.ends_with(it))
-                || PRIVILEGED_BEGINNINGS.iter().any(|it| name.starts_with(it))
+                || PRIVILEGED_SUFFIXES.iter().any(|it| name.ends_with(it))
+                || PRIVILEGED_PREFIXES.iter().any(|it| name.starts_with(it))
         }
     }
 }
 
 impl InstanceSpec {
     /// The keys of one of `[[instances]]`, except its name and its settings.
-    pub fn keys(&self) -> Keys {
+    pub fn keys(&self) -> KeyValues {
         vec![
             ("address", KeyValue::text(&self.address)),
             ("priority", KeyValue::Number(self.priority.into())),
@@ -62,7 +62,7 @@ impl InstanceSpec {
 
 /// Which changes of a key need approvers, beside those that [`super::Policy::weakened_by`] names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Guard {
+enum ChangeGuard {
     Never,
     /// A new value, another value, and the removal.
     Always,
@@ -71,11 +71,11 @@ enum Guard {
 }
 
 #[derive(Debug)]
-struct Entry {
+struct DeclaredKey {
     value: KeyValue,
     /// Without secrets.
     shown: KeyValue,
-    guard: Guard,
+    guard: ChangeGuard,
     is_setting: bool,
 }
 
@@ -98,16 +98,16 @@ pub struct KeyChange {
 
 /// A service with its settings.
 #[derive(Clone, Copy, Debug)]
-pub struct Declared<'a> {
+pub struct ServiceDeclaration<'a> {
     /// The service.
     pub spec: &'a ServiceSpec,
     /// The settings of its servers.
-    pub settings: &'a Settings,
+    pub settings: &'a ServiceSettings,
 }
 
-impl Declared<'_> {
+impl ServiceDeclaration<'_> {
     /// The keys in which `new` differs, in the order of their names.
-    pub fn changes_to(self, new: Declared<'_>) -> Vec<KeyChange> {
+    pub fn changes_to(self, new: ServiceDeclaration<'_>) -> Vec<KeyChange> {
         let (was, now) = (self.entries(), new.entries());
         let keys: BTreeSet<_> = was.keys().chain(now.keys()).collect();
         let change = |key: &String| {
@@ -122,19 +122,19 @@ impl Declared<'_> {
                 from: was.map(|it| it.shown.clone()),
                 to: now.map(|it| it.shown.clone()),
                 hides: now.is_some_and(|it| it.shown != it.value),
-                is_guarded: was.is_some_and(|it| it.guard != Guard::Never || bars)
-                    || now.is_some_and(|it| it.guard == Guard::Always),
+                is_guarded: was.is_some_and(|it| it.guard != ChangeGuard::Never || bars)
+                    || now.is_some_and(|it| it.guard == ChangeGuard::Always),
                 is_setting: was.or(now)?.is_setting,
             })
         };
         keys.into_iter().filter_map(change).collect()
     }
 
-    fn entries(self) -> BTreeMap<String, Entry> {
+    fn entries(self) -> BTreeMap<String, DeclaredKey> {
         let Self { spec, settings } = self;
         let mut all = BTreeMap::new();
         let mut add = |key: String, value: KeyValue, guard, is_setting| {
-            all.insert(key, Entry { shown: value.clone(), value, guard, is_setting });
+            all.insert(key, DeclaredKey { shown: value.clone(), value, guard, is_setting });
         };
         for (key, value) in [
             ("description", KeyValue::text(&spec.description)),
@@ -143,18 +143,21 @@ impl Declared<'_> {
             ("partitions", KeyValue::list(&spec.partitions)),
             ("instances", KeyValue::list(spec.instances.iter().map(|one| &one.name))),
         ] {
-            add(key.to_owned(), value, Guard::Never, false);
+            add(key.to_owned(), value, ChangeGuard::Never, false);
         }
         for (key, value) in spec.policy.values() {
-            let guard =
-                if matches!(key.guard, Guarded::Always) { Guard::Always } else { Guard::Never };
+            let guard = if matches!(key.guard, PolicyKeyGuard::Always) {
+                ChangeGuard::Always
+            } else {
+                ChangeGuard::Never
+            };
             add(format!("policy.{}", key.name), value, guard, false);
         }
         for (name, weight) in &spec.policy.read_weights.0 {
             add(
                 format!("policy.read_weights.{name}"),
                 KeyValue::Number((*weight).into()),
-                Guard::Never,
+                ChangeGuard::Never,
                 false,
             );
         }
@@ -164,7 +167,7 @@ impl Declared<'_> {
                 add(
                     key(own),
                     value,
-                    if own == "priority" { Guard::Never } else { Guard::OnceSet },
+                    if own == "priority" { ChangeGuard::Never } else { ChangeGuard::OnceSet },
                     false,
                 );
             }
@@ -172,11 +175,11 @@ impl Declared<'_> {
             add(
                 key("never_sync"),
                 KeyValue::Flag(own.is_some_and(|it| it.never_sync)),
-                Guard::OnceSet,
+                ChangeGuard::OnceSet,
                 true,
             );
             if own.is_some_and(|it| it.clone_source) {
-                add(key("clone_source"), KeyValue::Flag(true), Guard::Never, true);
+                add(key("clone_source"), KeyValue::Flag(true), ChangeGuard::Never, true);
             }
         }
         if let Some(rules) = &settings.access {
@@ -184,23 +187,27 @@ impl Declared<'_> {
             add(
                 "postgresql.access".to_owned(),
                 KeyValue::text(format!("{} rules", rules.len())),
-                Guard::Always,
+                ChangeGuard::Always,
                 true,
             );
         }
-        all.extend(self.texts());
+        all.extend(self.setting_entries());
         all
     }
 
     /// The parameters and the access rules.
-    fn texts(self) -> Vec<(String, Entry)> {
-        let entry = |place: Setting<'_>, text: &str| {
-            let is_plain = matches!(place, Setting::Parameter(name) if !is_privileged(name));
-            Entry {
+    fn setting_entries(self) -> Vec<(String, DeclaredKey)> {
+        let entry = |place: SettingContext<'_>, text: &str| {
+            let is_plain = matches!(place, SettingContext::Parameter(name) if !is_privileged(name));
+            DeclaredKey {
                 value: KeyValue::text(text),
                 shown: KeyValue::Text(place.hide(text)),
                 // A client can read most parameters, and so the secret that one of them names.
-                guard: if is_plain && !has_reference(text) { Guard::Never } else { Guard::Always },
+                guard: if is_plain && !has_secret_reference(text) {
+                    ChangeGuard::Never
+                } else {
+                    ChangeGuard::Always
+                },
                 is_setting: true,
             }
         };
@@ -215,15 +222,15 @@ impl Declared<'_> {
             for (name, value) in parameters {
                 all.push((
                     format!("{place}.parameters.{name}"),
-                    entry(Setting::Parameter(name), value),
+                    entry(SettingContext::Parameter(name), value),
                 ));
             }
         }
         for (at, map) in self.settings.ident.iter().flatten().enumerate() {
-            all.push((format!("postgresql.ident[{at}]"), entry(Setting::Rule, map)));
+            all.push((format!("postgresql.ident[{at}]"), entry(SettingContext::Rule, map)));
         }
         for (at, rule) in self.settings.access.iter().flatten().enumerate() {
-            all.push((format!("postgresql.access[{at}]"), entry(Setting::Rule, rule)));
+            all.push((format!("postgresql.access[{at}]"), entry(SettingContext::Rule, rule)));
         }
         all
     }

@@ -2,14 +2,14 @@
 
 use super::policy_key::{KeyKind, PolicyKey};
 use super::policy_keys::POLICY_KEYS;
-use super::{CoordinatorLoss, Mode, Policy};
-use crate::state::version::{FIRST_FEATURE_LEVEL, RECOVERY_LEVEL, REGIONS_LEVEL};
+use super::{CoordinatorLoss, Policy, ReplicationMode};
+use crate::state::version::{DISASTER_RECOVERY_LEVEL, FIRST_FEATURE_LEVEL, REGIONS_LEVEL};
 
 impl Policy {
     /// The feature level at which a cluster does all that this policy says.
-    pub fn level_to_obey(&self) -> u32 {
-        if self.holds_by_witnesses() || self.placement.hard_rpo_ms().is_some() {
-            RECOVERY_LEVEL
+    pub fn level_to_enforce(&self) -> u32 {
+        if self.uses_witness_failsafe() || self.placement.hard_rpo_ms().is_some() {
+            DISASTER_RECOVERY_LEVEL
         } else if self.placement.hold_limit_ms > 0 {
             self.level().max(REGIONS_LEVEL)
         } else {
@@ -18,8 +18,8 @@ impl Policy {
     }
 
     /// Whether the primary goes on without the nodes in lease mode (K7).
-    pub fn holds_by_witnesses(&self) -> bool {
-        (self.mode, self.on_coordinator_loss) == (Mode::Lease, CoordinatorLoss::Hold)
+    pub fn uses_witness_failsafe(&self) -> bool {
+        (self.mode, self.on_coordinator_loss) == (ReplicationMode::Lease, CoordinatorLoss::Hold)
     }
 
     /// The setting for which the primary's fencer keeps its deadline during a pause (E5), if there is one.
@@ -27,9 +27,9 @@ impl Policy {
     /// agent.
     pub fn deadline_in_pause(&self) -> Option<&'static str> {
         match self.mode {
-            Mode::Quorum if self.placement.hold_limit_ms > 0 => Some("hold_limit_ms"),
-            Mode::Quorum if self.placement.hard_rpo_ms().is_some() => Some("on_rpo"),
-            Mode::Quorum | Mode::Lease => None,
+            ReplicationMode::Quorum if self.placement.hold_limit_ms > 0 => Some("hold_limit_ms"),
+            ReplicationMode::Quorum if self.placement.hard_rpo_ms().is_some() => Some("on_rpo"),
+            ReplicationMode::Quorum | ReplicationMode::Lease => None,
         }
     }
 

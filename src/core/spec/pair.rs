@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::validate::Problems;
-use super::{Engine, Mode, Problem, ServiceSpec, TopologyKind};
+use super::validate::ValidationErrors;
+use super::{EngineKind, ReplicationMode, ServiceSpec, SpecError, TopologyKind};
 use crate::id::{PartitionName, ServiceName};
 use crate::limits::{MAX_NAME_BYTES, MAX_PAIR_PARTITIONS, MAX_PAIR_TABLES, MAX_TEXT_BYTES};
 use crate::reason;
 use crate::reason::Reason;
-use crate::site::Side;
+use crate::site::PairSide;
 
 /// PostgreSQL cuts longer names.
 const MAX_SQL_NAME_BYTES: usize = 63;
@@ -71,11 +71,11 @@ impl PairSpec {
     /// The value of the partition that the shared tables belong to.
     pub const SHARED: u32 = 0;
     /// The default of `drain_ms`.
-    pub const USUAL_DRAIN_MS: u64 = 1_000;
+    pub const DEFAULT_DRAIN_MS: u64 = 1_000;
 
     /// Which of the two sites a service is.
-    pub fn side_of(&self, site: &ServiceName) -> Option<Side> {
-        Side::BOTH.into_iter().find(|side| self.sites[*side] == *site)
+    pub fn side_of(&self, site: &ServiceName) -> Option<PairSide> {
+        PairSide::BOTH.into_iter().find(|side| self.sites[*side] == *site)
     }
 
     /// The partition with this name.
@@ -89,14 +89,14 @@ impl PairSpec {
     }
 
     /// Everything that forbids this declaration, whatever its sites are.
-    pub fn validate(&self) -> Vec<Problem> {
-        let mut problems = Problems::default();
-        problems.text("description", &self.description, MAX_TEXT_BYTES);
+    pub fn validate(&self) -> Vec<SpecError> {
+        let mut problems = ValidationErrors::default();
+        problems.check_text("description", &self.description, MAX_TEXT_BYTES);
         if self.sites[0] == self.sites[1] || self.sites.contains(&self.name) {
             problems.add("sites", reason!(name_used_twice), reason!(fix_other_services));
         }
         for (field, name) in [("database", &self.database), ("column", &self.column)] {
-            problems.text(field, name, MAX_SQL_NAME_BYTES);
+            problems.check_text(field, name, MAX_SQL_NAME_BYTES);
             if name.is_empty() {
                 problems.add(field, reason!(missing), reason!(fix_sql_name));
             }
@@ -113,7 +113,7 @@ impl PairSpec {
                     reason!(fix_name_at_most, most = MAX_PAIR_TABLES),
                 );
             }
-            tables.iter().for_each(|name| problems.text(field, name, MAX_NAME_BYTES));
+            tables.iter().for_each(|name| problems.check_text(field, name, MAX_NAME_BYTES));
         }
         if !(1..=MAX_WAIT_MS).contains(&self.drain_ms) {
             problems.add(
@@ -133,7 +133,7 @@ impl PairSpec {
         problems.into_list()
     }
 
-    fn check_partitions(&self, problems: &mut Problems) {
+    fn check_partitions(&self, problems: &mut ValidationErrors) {
         let count = self.partitions.len();
         if !(1..=MAX_PAIR_PARTITIONS).contains(&count) {
             let fix = reason!(fix_declare_one_to, most = MAX_PAIR_PARTITIONS);
@@ -172,10 +172,10 @@ impl PairSpec {
 
 impl ServiceSpec {
     /// Why this service cannot be a site, and what to change.
-    pub fn unfit_as_site(&self) -> Option<(Reason, Reason)> {
-        if self.topology != TopologyKind::ActivePassive || self.engine != Engine::Postgres {
+    pub fn pair_membership_problem(&self) -> Option<(Reason, Reason)> {
+        if self.topology != TopologyKind::ActivePassive || self.engine != EngineKind::Postgres {
             Some((reason!(site_not_postgres), reason!(fix_declare_postgres)))
-        } else if self.policy.mode != Mode::Quorum {
+        } else if self.policy.mode != ReplicationMode::Quorum {
             Some((reason!(site_may_lose_rows), reason!(fix_quorum_mode)))
         } else if self.policy.placement.hold_limit_ms == 0 {
             Some((reason!(site_without_hold_limit), reason!(fix_hold_limit)))

@@ -5,18 +5,18 @@ use std::collections::BTreeSet;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::validate::Problems;
-use super::{InstanceSpec, Mode, Policy, ServiceSpec};
+use super::validate::ValidationErrors;
+use super::{InstanceSpec, Policy, ReplicationMode, ServiceSpec};
 use crate::id::InstanceName;
 use crate::limits::{MAX_INSTANCES, MAX_NAME_BYTES, MAX_TTL_MS};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
-use crate::state::version::{RECOVERY_LEVEL, REGIONS_LEVEL};
+use crate::state::version::{DISASTER_RECOVERY_LEVEL, REGIONS_LEVEL};
 
 /// A hard RPO exceeds the ttl by this much: commits return only while a whole lease fits into it (H7).
 const RPO_BEYOND_TTL_MS: u64 = 2_000;
 /// The block begins about 2 s before the RPO is used up. A shorter RPO would block on each hiccup.
-const LEAST_HARD_RPO_MS: u64 = 5_000;
+const MIN_HARD_RPO_MS: u64 = 5_000;
 
 /// A service over regions. The default is that of releases without these keys: one region, or no difference
 /// between regions.
@@ -81,14 +81,14 @@ impl Default for Placement {
             on_rpo: OnRpo::Alarm,
             primary_regions: Vec::new(),
             data_regions: Vec::new(),
-            tier: Self::USUAL_TIER,
+            tier: Self::DEFAULT_TIER,
         }
     }
 }
 
 impl Placement {
     /// The tier of a service that names none.
-    pub const USUAL_TIER: u32 = 1;
+    pub const DEFAULT_TIER: u32 = 1;
 
     /// The RPO that the primary keeps by a block.
     pub fn hard_rpo_ms(&self) -> Option<u64> {
@@ -96,7 +96,7 @@ impl Placement {
     }
 
     /// The place of a region among those that may hold the primary; `None`: it may not.
-    pub fn rank(&self, region: &str) -> Option<usize> {
+    pub fn region_rank(&self, region: &str) -> Option<usize> {
         if self.primary_regions.is_empty() {
             return Some(0);
         }
@@ -124,26 +124,32 @@ impl ServiceSpec {
     }
 
     /// Whether an instance may be primary, by its priority and its region.
-    pub fn may_lead(&self, one: &InstanceSpec) -> bool {
-        one.electable() && self.policy.placement.rank(&one.locality.region).is_some()
+    pub fn can_be_primary(&self, one: &InstanceSpec) -> bool {
+        one.is_promotable() && self.policy.placement.region_rank(&one.locality.region).is_some()
     }
 
     /// The other instances that may be primary.
-    pub fn heirs<'s>(&'s self, holder: &'s InstanceName) -> impl Iterator<Item = &'s InstanceName> {
-        let may_lead = self.instances.iter().filter(|one| self.may_lead(one));
+    pub fn successors<'s>(
+        &'s self,
+        holder: &'s InstanceName,
+    ) -> impl Iterator<Item = &'s InstanceName> {
+        let may_lead = self.instances.iter().filter(|one| self.can_be_primary(one));
         may_lead.map(|one| &one.name).filter(move |name| *name != holder)
     }
 
     /// Those of them in other regions. A hard RPO is about these.
-    pub fn remote_heirs<'s>(
+    pub fn remote_successors<'s>(
         &'s self,
         holder: &'s InstanceName,
     ) -> impl Iterator<Item = &'s InstanceName> {
-        self.heirs(holder).filter(move |name| !self.is_near(holder, name))
+        self.successors(holder).filter(move |name| !self.is_same_region(holder, name))
     }
 
     /// The other instances for which commits of `holder` may wait.
-    pub fn peers<'s>(&'s self, holder: &InstanceName) -> impl Iterator<Item = &'s InstanceSpec> {
+    pub fn sync_candidates<'s>(
+        &'s self,
+        holder: &InstanceName,
+    ) -> impl Iterator<Item = &'s InstanceSpec> {
         let home = self.instance(holder).map(|one| &one.locality.region);
         let within = self.policy.placement.sync_scope == SyncScope::Region
             && !leaves_out(Mutant::SetOfRegion);
@@ -154,11 +160,11 @@ impl ServiceSpec {
     }
 
     /// Whether time may come to prove the end of this primary. Otherwise only its standbys fence it.
-    pub fn lapse_may_count(&self, holder: &InstanceName) -> bool {
+    pub fn expiry_may_prove_fencing(&self, holder: &InstanceName) -> bool {
         let policy = &self.policy;
-        policy.mode == Mode::Lease
+        policy.mode == ReplicationMode::Lease
             || policy.on_too_few_sync == super::TooFewSync::Degrade
-            || self.peers(holder).next().is_none()
+            || self.sync_candidates(holder).next().is_none()
             || policy.placement.hold_limit_ms > 0
             || policy.placement.hard_rpo_ms().is_some()
     }
@@ -167,7 +173,7 @@ impl ServiceSpec {
     /// can give them. Both are 0 for a holder that is alone in its region.
     ///
     /// `policy` is the one that binds, which can be stricter than the declared one for a while.
-    pub fn acknowledgements(
+    pub fn required_acks(
         &self,
         policy: &Policy,
         holder: &InstanceName,
@@ -176,13 +182,13 @@ impl ServiceSpec {
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         let least = policy.min_sync_standbys.max(1);
         let least = match self.policy.placement.sync_scope {
-            SyncScope::Region => least.min(count(self.peers(holder).count())),
+            SyncScope::Region => least.min(count(self.sync_candidates(holder).count())),
             SyncScope::Everywhere | SyncScope::Regions => least,
         };
         let usual = match self.policy.placement.sync_scope {
             SyncScope::Regions if leaves_out(Mutant::RemoteInEachQuorum) => policy.sync_standbys,
             SyncScope::Regions => {
-                1 + count(members.iter().filter(|it| self.is_near(holder, it)).count())
+                1 + count(members.iter().filter(|it| self.is_same_region(holder, it)).count())
             }
             SyncScope::Everywhere | SyncScope::Region => policy.sync_standbys,
         };
@@ -190,21 +196,21 @@ impl ServiceSpec {
     }
 
     /// Whether `members` can give what commits of `holder` wait for.
-    pub fn are_enough(
+    pub fn has_enough_sync_standbys(
         &self,
         policy: &Policy,
         holder: &InstanceName,
         members: &BTreeSet<InstanceName>,
     ) -> bool {
-        let (_, least) = self.acknowledgements(policy, holder, members);
+        let (_, least) = self.required_acks(policy, holder, members);
         let reaches = self.policy.placement.sync_scope != SyncScope::Regions
-            || members.iter().any(|name| !self.is_near(holder, name))
+            || members.iter().any(|name| !self.is_same_region(holder, name))
             || leaves_out(Mutant::LastRemoteStays);
         members.len() >= least as usize && reaches
     }
 
     /// Whether two instances are in the same region.
-    pub fn is_near(&self, one: &InstanceName, other: &InstanceName) -> bool {
+    pub fn is_same_region(&self, one: &InstanceName, other: &InstanceName) -> bool {
         let region = |name| self.instance(name).map(|it| &it.locality.region);
         region(one) == region(other)
     }
@@ -216,16 +222,16 @@ pub const LAST_TIER: u32 = 9;
 impl ServiceSpec {
     /// The region where a survival goal binds: the first that may hold the primary.
     pub(super) fn home_region(&self) -> Option<&String> {
-        let leads = self.instances.iter().filter(|one| self.may_lead(one));
-        let rank = |one: &&InstanceSpec| self.policy.placement.rank(&one.locality.region);
+        let leads = self.instances.iter().filter(|one| self.can_be_primary(one));
+        let rank = |one: &&InstanceSpec| self.policy.placement.region_rank(&one.locality.region);
         leads.min_by_key(rank).map(|one| &one.locality.region)
     }
 
     /// The most standbys that commits of any primary can wait for.
-    pub(super) fn most_peers(&self) -> usize {
-        let leads = self.instances.iter().filter(|one| self.may_lead(one));
+    pub(super) fn max_sync_candidates(&self) -> usize {
+        let leads = self.instances.iter().filter(|one| self.can_be_primary(one));
         leads
-            .map(|one| self.peers(&one.name).count())
+            .map(|one| self.sync_candidates(&one.name).count())
             .max()
             .unwrap_or_else(|| self.instances.len().saturating_sub(1))
     }
@@ -234,10 +240,10 @@ impl ServiceSpec {
         self.instances.iter().map(|one| one.locality.region.as_str()).collect()
     }
 
-    pub(super) fn check_placement(&self, level: u32, problems: &mut Problems) {
+    pub(super) fn check_placement(&self, level: u32, problems: &mut ValidationErrors) {
         let Placement { sync_scope, hold_limit_ms, on_rpo, tier, .. } = self.policy.placement;
         if sync_scope != SyncScope::Everywhere {
-            if self.policy.mode == Mode::Lease {
+            if self.policy.mode == ReplicationMode::Lease {
                 problems.add(
                     "policy.sync_scope",
                     reason!(lease_mode_has_no_scope),
@@ -262,7 +268,7 @@ impl ServiceSpec {
             // Members of the release before refuse it in these words, and replies are part of the state.
             let problem = reason!(hold_limit_unknown);
             problems.add("policy.hold_limit_ms", problem, reason!(fix_omit_or_zero));
-        } else if hold_limit_ms > 0 && self.policy.mode == Mode::Lease {
+        } else if hold_limit_ms > 0 && self.policy.mode == ReplicationMode::Lease {
             let problem = reason!(lease_mode_has_no_hold);
             problems.add("policy.hold_limit_ms", problem, reason!(fix_omit));
         } else if hold_limit_ms > 0 && !(ttl_ms..=MAX_TTL_MS).contains(&hold_limit_ms) {
@@ -270,7 +276,7 @@ impl ServiceSpec {
             let fix = reason!(fix_hold_range, least = ttl_ms, most = MAX_TTL_MS);
             problems.add("policy.hold_limit_ms", problem, fix);
         }
-        if on_rpo == OnRpo::Block && level < RECOVERY_LEVEL {
+        if on_rpo == OnRpo::Block && level < DISASTER_RECOVERY_LEVEL {
             let problem = reason!(rpo_cannot_block);
             problems.add("policy.on_rpo", problem, reason!(fix_alarm));
         } else if on_rpo == OnRpo::Block {
@@ -283,15 +289,15 @@ impl ServiceSpec {
         self.check_regions(problems);
     }
 
-    fn check_hard_rpo(&self, problems: &mut Problems) {
+    fn check_hard_rpo(&self, problems: &mut ValidationErrors) {
         let (rpo_ms, ttl_ms) = (self.policy.placement.rpo_ms, self.policy.ttl_ms);
-        let least = ttl_ms.saturating_add(RPO_BEYOND_TTL_MS).max(LEAST_HARD_RPO_MS);
+        let least = ttl_ms.saturating_add(RPO_BEYOND_TTL_MS).max(MIN_HARD_RPO_MS);
         if rpo_ms < least {
             let problem = reason!(hard_rpo_too_short, rpo_ms, ttl_ms);
             problems.add("policy.rpo_ms", problem, reason!(fix_at_least, least));
         }
-        let mut heirs = self.instances.iter().filter(|one| self.may_lead(one));
-        if heirs.any(|one| self.remote_heirs(&one.name).next().is_none()) {
+        let mut heirs = self.instances.iter().filter(|one| self.can_be_primary(one));
+        if heirs.any(|one| self.remote_successors(&one.name).next().is_none()) {
             problems.add(
                 "policy.on_rpo",
                 reason!(hard_rpo_in_one_region),
@@ -300,7 +306,7 @@ impl ServiceSpec {
         }
     }
 
-    fn check_regions(&self, problems: &mut Problems) {
+    fn check_regions(&self, problems: &mut ValidationErrors) {
         let Placement { primary_regions, data_regions, .. } = &self.policy.placement;
         let regions = self.regions();
         for (field, list) in [("primary_regions", primary_regions), ("data_regions", data_regions)]
@@ -312,14 +318,14 @@ impl ServiceSpec {
                 return;
             }
             for (at, name) in list.iter().enumerate() {
-                problems.text(&field, name, MAX_NAME_BYTES);
+                problems.check_text(&field, name, MAX_NAME_BYTES);
                 if list[..at].contains(name) {
                     problems.add(&field, reason!(named_twice, name), reason!(fix_remove_one));
                 }
             }
         }
         let leads = |region: &&String| {
-            let there = |one: &InstanceSpec| one.electable() && one.locality.region == **region;
+            let there = |one: &InstanceSpec| one.is_promotable() && one.locality.region == **region;
             self.instances.iter().any(there)
         };
         if let Some(region) = primary_regions.iter().find(|region| !leads(region)) {
@@ -343,8 +349,8 @@ impl ServiceSpec {
         }
     }
 
-    pub(super) fn warn_of_placement(&self, warnings: &mut Problems) {
-        if self.policy.mode != Mode::Quorum || self.regions().len() < 2 {
+    pub(super) fn warn_of_placement(&self, warnings: &mut ValidationErrors) {
+        if self.policy.mode != ReplicationMode::Quorum || self.regions().len() < 2 {
             return;
         }
         match self.policy.placement.sync_scope {
@@ -363,8 +369,8 @@ impl ServiceSpec {
                         reason!(fix_usual_hold_limit),
                     );
                 }
-                for one in self.instances.iter().filter(|one| self.may_lead(one)) {
-                    if self.peers(&one.name).next().is_none() {
+                for one in self.instances.iter().filter(|one| self.can_be_primary(one)) {
+                    if self.sync_candidates(&one.name).next().is_none() {
                         warnings.add(
                             "policy.sync_scope",
                             reason!(

@@ -12,12 +12,12 @@ fn service(regions: &str, scope: SyncScope) -> ServiceSpec {
         address: format!("db{at}.example.org:5432"),
         priority: 1,
     };
-    let mut policy = Policy::default_for(Mode::Quorum);
+    let mut policy = Policy::default_for(ReplicationMode::Quorum);
     policy.placement.sync_scope = scope;
     ServiceSpec {
         name: "orders".parse().expect("a name"),
         description: String::new(),
-        engine: Engine::Postgres,
+        engine: EngineKind::Postgres,
         topology: TopologyKind::ActivePassive,
         instances: (1..).zip(regions.split(' ')).map(instance).collect(),
         partitions: Vec::new(),
@@ -32,9 +32,9 @@ fn usual(change: impl FnOnce(&mut Placement)) -> ServiceSpec {
     spec
 }
 
-fn surviving(goal: Survive, regions: &str, scope: SyncScope) -> ServiceSpec {
+fn surviving(goal: SurvivalTarget, regions: &str, scope: SyncScope) -> ServiceSpec {
     let mut spec = service(regions, scope);
-    (spec.policy.survive, spec.policy.max_failover_scope) = (goal, Scope::Any);
+    (spec.policy.survive, spec.policy.max_failover_scope) = (goal, FailoverScope::Any);
     spec
 }
 
@@ -43,9 +43,9 @@ fn list(regions: &str) -> Vec<String> {
 }
 
 #[track_caller]
-fn names(problems: &[Problem], [field, reason, fix]: [&str; 3]) {
+fn names(problems: &[SpecError], [field, reason, fix]: [&str; 3]) {
     let fits =
-        |it: &Problem| it.field == field && it.problem.contains(reason) && it.fix.contains(fix);
+        |it: &SpecError| it.field == field && it.problem.contains(reason) && it.fix.contains(fix);
     assert!(problems.iter().any(fits), "{problems:#?}");
 }
 
@@ -74,7 +74,8 @@ fn the_layout_of_the_guide_passes_without_a_warning() {
 fn a_scope_needs_quorum_mode_and_instances_that_name_their_regions() {
     let field = "policy.sync_scope";
     let mut lease = usual(|_| {});
-    lease.policy = Policy { placement: lease.policy.placement, ..Policy::default_for(Mode::Lease) };
+    lease.policy =
+        Policy { placement: lease.policy.placement, ..Policy::default_for(ReplicationMode::Lease) };
     refused(&lease, [field, "in lease mode", "mode = \"quorum\""]);
     refused(&lease, ["policy.hold_limit_ms", "ends with its lease", "leave it out"]);
     refused(&service("eu eu ", SyncScope::Region), [field, "in which region", "locality.region"]);
@@ -128,7 +129,7 @@ fn a_placement_with_a_price_is_accepted_with_a_warning() {
 
 #[test]
 fn two_regions_survive_a_region_only_if_each_commit_waits_for_both() {
-    let claim = |scope| surviving(Survive::Region, "eu eu eu us us", scope);
+    let claim = |scope| surviving(SurvivalTarget::Region, "eu eu eu us us", scope);
     let (field, reason) = ("policy.survive", "without region eu, the primary pg1");
     refused(&claim(SyncScope::Region), [field, reason, "use sync_scope = \"any\""]);
     refused(&claim(SyncScope::Everywhere), [field, reason, "raise sync_standbys"]);
@@ -140,16 +141,16 @@ fn two_regions_survive_a_region_only_if_each_commit_waits_for_both() {
 #[test]
 fn a_goal_whose_loss_blocks_writes_is_accepted_with_a_warning() {
     let (field, fix) = ("policy.survive", "on_too_few_sync = \"degrade\"");
-    let mut two = surviving(Survive::Region, "eu eu eu us us", SyncScope::Regions);
+    let mut two = surviving(SurvivalTarget::Region, "eu eu eu us us", SyncScope::Regions);
     warned(&two, [field, "without region eu, commits of pg4 block", fix]);
     warned(&two, [field, "without region us, commits of pg1 block", fix]);
     two.policy.on_too_few_sync = TooFewSync::Degrade;
     passes(&two);
-    passes(&surviving(Survive::Region, "eu eu us us ap", SyncScope::Regions));
+    passes(&surviving(SurvivalTarget::Region, "eu eu us us ap", SyncScope::Regions));
 
-    let one_abroad = surviving(Survive::Zone, "eu eu eu us", SyncScope::Regions);
+    let one_abroad = surviving(SurvivalTarget::Zone, "eu eu eu us", SyncScope::Regions);
     warned(&one_abroad, [field, "without zone us/z4, commits of pg1 block", fix]);
     // The goal binds in the first region only.
-    let two_abroad = surviving(Survive::Zone, "eu eu eu us us", SyncScope::Region);
+    let two_abroad = surviving(SurvivalTarget::Zone, "eu eu eu us us", SyncScope::Region);
     warned(&two_abroad, [field, "without zone us/z4, commits of pg5 block", fix]);
 }

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use super::words::Choice;
-use super::{Mode, Policy};
+use super::choices::StringChoice;
+use super::{Policy, ReplicationMode};
 
 /// The value of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ impl fmt::Display for KeyValue {
 }
 
 /// Keys as a file writes them, with dots for tables.
-pub type Keys = Vec<(&'static str, KeyValue)>;
+pub type KeyValues = Vec<(&'static str, KeyValue)>;
 
 /// The type of a key, with the function that finds its field. That function fills an absent `Option` with its
 /// default, so code that only reads calls it on a clone.
@@ -55,7 +55,7 @@ pub enum KeyKind {
     /// Any text.
     Text(fn(&mut Policy) -> &mut String),
     /// One of a few words.
-    Word(fn(&mut Policy) -> &mut dyn Choice),
+    Word(fn(&mut Policy) -> &mut dyn StringChoice),
     /// A list of texts, with the description of one item for error messages.
     List(fn(&mut Policy) -> &mut Vec<String>, &'static str),
     /// The table `read_weights`, whose keys are names of instances.
@@ -68,7 +68,7 @@ pub enum KeyKind {
 
 /// The changes of a key for which a guarded service needs its approvers (protocol.md H5).
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Guarded {
+pub(super) enum PolicyKeyGuard {
     Never,
     /// A new value, another value, and the removal.
     Always,
@@ -84,7 +84,7 @@ pub struct PolicyKey {
     pub name: &'static str,
     /// The type and the field.
     pub kind: KeyKind,
-    pub(super) guard: Guarded,
+    pub(super) guard: PolicyKeyGuard,
     /// The feature level that any value except the default needs.
     pub(super) level: u32,
     /// The value in the template, as TOML. Empty: the default.
@@ -106,13 +106,13 @@ impl PolicyKey {
     }
 
     /// The words of a choice; none for any other kind.
-    pub fn words(&self) -> &'static [&'static str] {
+    pub fn allowed_values(&self) -> &'static [&'static str] {
         let KeyKind::Word(field) = self.kind else { return &[] };
-        field(&mut Policy::default_for(Mode::Quorum)).words()
+        field(&mut Policy::default_for(ReplicationMode::Quorum)).allowed_values()
     }
 
     /// The default in a mode. `None`: this is a table.
-    pub fn usual(&self, mode: Mode) -> Option<KeyValue> {
+    pub fn default_value(&self, mode: ReplicationMode) -> Option<KeyValue> {
         self.get(&mut Policy::default_for(mode))
     }
 
@@ -134,7 +134,7 @@ impl PolicyKey {
     #[must_use]
     pub fn declare(&self, policy: &mut Policy, value: KeyValue) -> Option<()> {
         match (self.kind, value) {
-            (_, value) if self.usual(policy.mode).as_ref() == Some(&value) => {}
+            (_, value) if self.default_value(policy.mode).as_ref() == Some(&value) => {}
             (KeyKind::Number(field), KeyValue::Number(it)) => *field(policy) = it,
             (KeyKind::Small(field), KeyValue::Number(it)) => *field(policy) = it.try_into().ok()?,
             (KeyKind::Flag(field), KeyValue::Flag(it)) => *field(policy) = it,

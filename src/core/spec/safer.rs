@@ -1,7 +1,9 @@
 //! The safer of two policies (protocol.md C7). It binds while it is unknown by which of the two a
 //! holder acts.
 
-use super::{CoordinatorLoss, LossBound, LoweredSync, Mode, OnViolation, Policy, TooFewSync};
+use super::{
+    CoordinatorLoss, LossBound, LoweredSync, OnViolation, Policy, ReplicationMode, TooFewSync,
+};
 
 impl Policy {
     /// The policy that refuses whatever either of the two refuses, and waits as long as either
@@ -17,9 +19,9 @@ impl Policy {
     pub fn safer(&self, other: &Self) -> Self {
         let either = |is: fn(&Self) -> bool| is(self) || is(other);
         Self {
-            mode: match either(|policy| policy.mode == Mode::Quorum) {
-                true => Mode::Quorum,
-                false => Mode::Lease,
+            mode: match either(|policy| policy.mode == ReplicationMode::Quorum) {
+                true => ReplicationMode::Quorum,
+                false => ReplicationMode::Lease,
             },
             ttl_ms: self.ttl_ms.max(other.ttl_ms),
             sync_standbys: self.sync_standbys.max(other.sync_standbys),
@@ -65,7 +67,7 @@ mod tests {
     use super::*;
 
     fn base() -> Policy {
-        Policy::default_for(Mode::Lease)
+        Policy::default_for(ReplicationMode::Lease)
     }
 
     #[test]
@@ -78,7 +80,7 @@ mod tests {
         };
         // One that is safer, one that is laxer, in one field each.
         let table: [(Change, Change); 9] = [
-            (|it| it.mode = Mode::Quorum, |it| it.mode = Mode::Lease),
+            (|it| it.mode = ReplicationMode::Quorum, |it| it.mode = ReplicationMode::Lease),
             (|it| it.ttl_ms = 9_000, |it| it.ttl_ms = 3_000),
             (|it| it.sync_standbys = 2, |it| it.sync_standbys = 1),
             (|it| it.min_sync_standbys = 2, |it| it.min_sync_standbys = 1),
@@ -113,7 +115,7 @@ mod tests {
         ) -> Policy {
             let said = [OnViolation::Refuse, OnViolation::Ask, OnViolation::Accept][said];
             Policy {
-                mode: if quorum { Mode::Quorum } else { Mode::Lease },
+                mode: if quorum { ReplicationMode::Quorum } else { ReplicationMode::Lease },
                 ttl_ms,
                 sync_standbys: k,
                 min_sync_standbys: least,
@@ -146,7 +148,7 @@ mod tests {
                 prop_assert!(both.min_sync_standbys >= one.min_sync_standbys);
                 prop_assert!(both.loss_bound.max_ms <= one.loss_bound.max_ms);
                 prop_assert!(both.loss_bound.max_bytes <= one.loss_bound.max_bytes);
-                prop_assert!(both.mode == Mode::Quorum || one.mode == Mode::Lease);
+                prop_assert!(both.mode == ReplicationMode::Quorum || one.mode == ReplicationMode::Lease);
             }
         }
     }

@@ -7,14 +7,14 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use super::{Parameters, Problem, Settings};
+use super::{Parameters, ServiceSettings, SpecError};
 use crate::reason;
 
 /// The placeholder of an inline secret.
-pub const HIDDEN: &str = "${hidden}";
-const REFERENCE: &str = "${secret:";
+pub const SECRET_PLACEHOLDER: &str = "${hidden}";
+const REFERENCE_PREFIX: &str = "${secret:";
 /// A key with one of these endings has a secret as its value. `-` counts as `_`.
-const ENDINGS: [&str; 10] = [
+const SECRET_KEY_SUFFIXES: [&str; 10] = [
     "password",
     "passwd",
     "passphrase",
@@ -29,28 +29,28 @@ const ENDINGS: [&str; 10] = [
 
 /// The place of a text, which decides how the text is quoted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Setting<'a> {
+pub enum SettingContext<'a> {
     /// A line of `pg_hba.conf`.
     Rule,
     /// The value of this parameter, or a line of another file.
     Parameter(&'a str),
 }
 
-fn names_secret(key: &str) -> bool {
+fn is_secret_key(key: &str) -> bool {
     let key = format!("_{}", key.to_ascii_lowercase().replace('-', "_"));
-    ENDINGS.iter().any(|ending| key.ends_with(ending))
+    SECRET_KEY_SUFFIXES.iter().any(|ending| key.ends_with(ending))
 }
 
 const fn is_word(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'-'
 }
 
-impl Setting<'_> {
+impl SettingContext<'_> {
     const fn is_quote(self, byte: u8) -> bool {
         byte == b'"' || byte == b'\'' && !matches!(self, Self::Rule)
     }
 
-    fn toggle(self, open: Option<u8>, byte: u8) -> Option<u8> {
+    fn update_open_quote(self, open: Option<u8>, byte: u8) -> Option<u8> {
         match open {
             None if self.is_quote(byte) => Some(byte),
             Some(quote) if quote == byte => None,
@@ -72,7 +72,7 @@ impl Setting<'_> {
             {
                 break;
             } else {
-                inner = self.toggle(inner, byte);
+                inner = self.update_open_quote(inner, byte);
             }
             at += 1;
         }
@@ -81,10 +81,10 @@ impl Setting<'_> {
 
     /// Where the value of a secret's key begins in `rest`, which follows the key.
     fn value_start(self, key: &str, rest: &str) -> Option<usize> {
-        let is_word_before = key == "Bearer" || key.starts_with("--") && names_secret(key);
+        let is_word_before = key == "Bearer" || key.starts_with("--") && is_secret_key(key);
         let value = match self {
             _ if is_word_before && rest.starts_with(' ') => rest.trim_start_matches(' '),
-            _ if !names_secret(key) => return None,
+            _ if !is_secret_key(key) => return None,
             Self::Rule => rest.strip_prefix('=')?,
             // libpq allows blanks around `=`. JSON and headers have a colon.
             Self::Parameter(_) => {
@@ -96,14 +96,14 @@ impl Setting<'_> {
     }
 
     /// The inline secrets from left to right: the key before each, and its place.
-    fn spans(self, text: &str) -> Vec<(&str, Range<usize>)> {
+    fn secret_spans(self, text: &str) -> Vec<(&str, Range<usize>)> {
         let is_inline = |(_, span): &(&str, Range<usize>)| {
             let bare = text[span.clone()].trim_matches(['"', '\'']);
-            let name = bare.strip_prefix(REFERENCE).and_then(|it| it.strip_suffix('}'));
+            let name = bare.strip_prefix(REFERENCE_PREFIX).and_then(|it| it.strip_suffix('}'));
             !bare.is_empty() && !name.is_some_and(is_secret_name)
         };
         if let Self::Parameter(name) = self
-            && name.rsplit_once('.').is_some_and(|(_, own)| names_secret(own) || own == "salt")
+            && name.rsplit_once('.').is_some_and(|(_, own)| is_secret_key(own) || own == "salt")
         {
             return Some(("", 0..text.len())).into_iter().filter(is_inline).collect();
         }
@@ -112,7 +112,7 @@ impl Setting<'_> {
         while let Some(&byte) = bytes.get(at) {
             let end = at + bytes[at..].iter().take_while(|byte| is_word(**byte)).count();
             if end == at {
-                (at, open) = (at + 1, self.toggle(open, byte));
+                (at, open) = (at + 1, self.update_open_quote(open, byte));
                 continue;
             }
             let (key, rest) = (&text[at..end], &text[end..]);
@@ -123,7 +123,9 @@ impl Setting<'_> {
             } else {
                 let is_reference = text[..at].ends_with("${");
                 self.value_start(key, rest).filter(|_| !is_reference).map(|gap| {
-                    open = rest[..gap].bytes().fold(open, |open, byte| self.toggle(open, byte));
+                    open = rest[..gap]
+                        .bytes()
+                        .fold(open, |open, byte| self.update_open_quote(open, byte));
                     (key, end + gap..self.value_end(bytes, end + gap, open))
                 })
             };
@@ -135,14 +137,14 @@ impl Setting<'_> {
 
     /// The inline secrets of `text`, with their quotes.
     pub fn secrets(self, text: &str) -> Vec<&str> {
-        self.spans(text).into_iter().map(|(_, span)| &text[span]).collect()
+        self.secret_spans(text).into_iter().map(|(_, span)| &text[span]).collect()
     }
 
     /// `text` with a placeholder for each inline secret.
     pub fn hide(self, text: &str) -> String {
         let (mut shown, mut from) = (String::new(), 0);
-        for (_, span) in self.spans(text) {
-            shown.extend([&text[from..span.start], HIDDEN]);
+        for (_, span) in self.secret_spans(text) {
+            shown.extend([&text[from..span.start], SECRET_PLACEHOLDER]);
             from = span.end;
         }
         shown + &text[from..]
@@ -174,14 +176,16 @@ impl Setting<'_> {
 
     /// `text` with the one secret that each placeholder's key has in the `stored` texts. A secret goes only
     /// where the next reader hides it again.
-    fn fill(self, text: &str, stored: &[String]) -> Option<String> {
+    fn fill_placeholders(self, text: &str, stored: &[String]) -> Option<String> {
         let keyed = stored
             .iter()
-            .flat_map(|it| self.spans(it).into_iter().map(|(key, span)| (key, &it[span])));
+            .flat_map(|it| self.secret_spans(it).into_iter().map(|(key, span)| (key, &it[span])));
         let known: BTreeSet<_> = keyed.collect();
         let (mut whole, mut from) = (String::new(), 0);
-        for (key, span) in
-            self.spans(text).into_iter().filter(|(_, span)| &text[span.clone()] == HIDDEN)
+        for (key, span) in self
+            .secret_spans(text)
+            .into_iter()
+            .filter(|(_, span)| &text[span.clone()] == SECRET_PLACEHOLDER)
         {
             let mut secrets = known.iter().filter(|(of, _)| *of == key);
             let (_, secret) = secrets.next().filter(|_| secrets.next().is_none())?;
@@ -189,7 +193,8 @@ impl Setting<'_> {
             from = span.end;
         }
         whole += &text[from..];
-        (!whole.contains(HIDDEN) && self.hide(&whole) == self.hide(text)).then_some(whole)
+        (!whole.contains(SECRET_PLACEHOLDER) && self.hide(&whole) == self.hide(text))
+            .then_some(whole)
     }
 }
 
@@ -211,50 +216,51 @@ fn is_secret_name(name: &str) -> bool {
 
 /// Each `${secret:NAME}` of `text`, with its name.
 fn references(text: &str) -> impl Iterator<Item = (Range<usize>, &str)> {
-    text.match_indices(REFERENCE).filter_map(|(start, _)| {
-        let (name, _) = text[start + REFERENCE.len()..].split_once('}')?;
-        is_secret_name(name).then(|| (start..start + REFERENCE.len() + name.len() + 1, name))
+    text.match_indices(REFERENCE_PREFIX).filter_map(|(start, _)| {
+        let (name, _) = text[start + REFERENCE_PREFIX.len()..].split_once('}')?;
+        is_secret_name(name).then(|| (start..start + REFERENCE_PREFIX.len() + name.len() + 1, name))
     })
 }
 
 /// Whether `text` names a secret's file.
-pub fn has_reference(text: &str) -> bool {
+pub fn has_secret_reference(text: &str) -> bool {
     references(text).next().is_some()
 }
 
-impl Settings {
+impl ServiceSettings {
     /// Each value and rule, with its place.
-    pub fn texts(&self) -> impl Iterator<Item = (Setting<'_>, &str)> {
+    pub fn texts(&self) -> impl Iterator<Item = (SettingContext<'_>, &str)> {
         let own = self.instances.values().flat_map(|own| &own.parameters);
         let values = self.parameters.iter().chain(own);
-        let rules = self.access.iter().flatten().map(|rule| (Setting::Rule, rule.as_str()));
-        values.map(|(name, value)| (Setting::Parameter(name), value.as_str())).chain(rules)
+        let rules = self.access.iter().flatten().map(|rule| (SettingContext::Rule, rule.as_str()));
+        values.map(|(name, value)| (SettingContext::Parameter(name), value.as_str())).chain(rules)
     }
 
     /// Whether the settings have a placeholder or a reference. An older release would take both literally.
-    pub fn has_markers(&self) -> bool {
-        self.texts().any(|(_, text)| text.contains(HIDDEN) || text.contains(REFERENCE))
+    pub fn has_secret_markers(&self) -> bool {
+        self.texts()
+            .any(|(_, text)| text.contains(SECRET_PLACEHOLDER) || text.contains(REFERENCE_PREFIX))
     }
 
     /// The settings for output. Without `shows_commands`, a command is hidden whole: it can hold a secret
     /// that no word announces.
     #[must_use]
-    pub fn hidden(&self, shows_commands: bool) -> Self {
+    pub fn with_secrets_hidden(&self, shows_commands: bool) -> Self {
         let mut shown = self.clone();
         let own = shown.instances.values_mut().flat_map(|own| &mut own.parameters);
         for (name, value) in shown.parameters.iter_mut().chain(own) {
             *value = match shows_commands || !name.ends_with("command") || value.is_empty() {
-                true => Setting::Parameter(name).hide(value),
-                false => HIDDEN.to_owned(),
+                true => SettingContext::Parameter(name).hide(value),
+                false => SECRET_PLACEHOLDER.to_owned(),
             };
         }
-        shown.access.iter_mut().flatten().for_each(|rule| *rule = Setting::Rule.hide(rule));
+        shown.access.iter_mut().flatten().for_each(|rule| *rule = SettingContext::Rule.hide(rule));
         shown
     }
 
     /// Replaces each placeholder by the `stored` secret. Returns the placeholders that have none, and the
     /// malformed references that are new.
-    pub fn restore_secrets(&mut self, stored: &Self) -> Vec<Problem> {
+    pub fn restore_secrets(&mut self, stored: &Self) -> Vec<SpecError> {
         let mut unknown =
             restore_values(&mut self.parameters, Some(&stored.parameters), "postgresql");
         for (name, own) in &mut self.instances {
@@ -265,16 +271,17 @@ impl Settings {
             unknown.extend(restore_rules(rules, stored.access.as_deref().unwrap_or_default()));
         }
         let (problem, fix) = (reason!(no_stored_secret), reason!(fix_write_secret));
-        let of = |field| Problem { field, problem: problem.clone(), fix: fix.clone() };
+        let of = |field| SpecError { field, problem: problem.clone(), fix: fix.clone() };
         let mut problems: Vec<_> = unknown.into_iter().map(of).collect();
         let known: BTreeSet<_> = stored.texts().map(|(_, text)| text).collect();
-        let is_malformed = |text: &str| text.matches(REFERENCE).count() > references(text).count();
+        let is_malformed =
+            |text: &str| text.matches(REFERENCE_PREFIX).count() > references(text).count();
         let malformed =
             self.texts().filter(|(_, text)| is_malformed(text) && !known.contains(text));
-        problems.extend(malformed.map(|(place, _)| Problem {
+        problems.extend(malformed.map(|(place, _)| SpecError {
             field: match place {
-                Setting::Rule => "postgresql.access".to_owned(),
-                Setting::Parameter(name) => format!("postgresql.parameters.{name}"),
+                SettingContext::Rule => "postgresql.access".to_owned(),
+                SettingContext::Parameter(name) => format!("postgresql.parameters.{name}"),
             },
             problem: reason!(bad_secret_name),
             fix: reason!(fix_secret_name),
@@ -290,11 +297,13 @@ fn restore_values(
     place: &str,
 ) -> Vec<String> {
     let mut unknown = Vec::new();
-    for (name, value) in values.iter_mut().filter(|(_, value)| value.contains(HIDDEN)) {
-        let setting = Setting::Parameter(name);
+    for (name, value) in values.iter_mut().filter(|(_, value)| value.contains(SECRET_PLACEHOLDER)) {
+        let setting = SettingContext::Parameter(name);
         let whole = stored.and_then(|all| all.get(name)).and_then(|was| {
             let is_same = setting.hide(was) == *value;
-            is_same.then(|| was.clone()).or_else(|| setting.fill(value, std::slice::from_ref(was)))
+            is_same
+                .then(|| was.clone())
+                .or_else(|| setting.fill_placeholders(value, std::slice::from_ref(was)))
         });
         match whole {
             Some(whole) => *value = whole,
@@ -306,13 +315,16 @@ fn restore_values(
 
 /// An unchanged rule keeps its own secret. A changed rule gets one only if its key has no second.
 fn restore_rules(rules: &mut [String], stored: &[String]) -> Vec<String> {
-    let mut unused: Vec<_> = stored.iter().map(|rule| (Setting::Rule.hide(rule), rule)).collect();
+    let mut unused: Vec<_> =
+        stored.iter().map(|rule| (SettingContext::Rule.hide(rule), rule)).collect();
     let mut unknown = Vec::new();
-    for (at, rule) in rules.iter_mut().enumerate().filter(|(_, rule)| rule.contains(HIDDEN)) {
+    for (at, rule) in
+        rules.iter_mut().enumerate().filter(|(_, rule)| rule.contains(SECRET_PLACEHOLDER))
+    {
         let same = unused.iter().position(|(shown, _)| shown == rule);
         match same
             .map(|it| unused.remove(it).1.clone())
-            .or_else(|| Setting::Rule.fill(rule, stored))
+            .or_else(|| SettingContext::Rule.fill_placeholders(rule, stored))
         {
             Some(whole) => *rule = whole,
             None => unknown.push(format!("postgresql.access[{at}]")),

@@ -4,32 +4,36 @@
 
 use regent_formats::fuzz;
 
-use super::{HIDDEN, Setting, Settings};
+use super::{SECRET_PLACEHOLDER, ServiceSettings, SettingContext};
 
-const COMMAND: Setting<'_> = Setting::Parameter("archive_command");
+const COMMAND: SettingContext<'_> = SettingContext::Parameter("archive_command");
 const LDAP: &str = "host all all all ldap ldapbindpasswd=";
 
-fn rules(rules: &[&str]) -> Settings {
-    Settings {
+fn rules(rules: &[&str]) -> ServiceSettings {
+    ServiceSettings {
         access: Some(rules.iter().map(|rule| (*rule).to_owned()).collect()),
-        ..Settings::default()
+        ..ServiceSettings::default()
     }
 }
 
-fn restored(stored: &Settings, mut new: Settings) -> Option<Settings> {
+fn restored(stored: &ServiceSettings, mut new: ServiceSettings) -> Option<ServiceSettings> {
     new.restore_secrets(stored).is_empty().then_some(new)
 }
 
 #[test]
 fn a_secret_is_hidden_in_each_usual_form_and_other_text_stays() {
     for (place, text, shown) in [
-        (Setting::Rule, "ldap ldapbindpasswd=a,b#c x=1", "ldap ldapbindpasswd=? x=1"),
-        (Setting::Rule, r#"ldap ldapbindpasswd="it's ""a"" b" x"#, "ldap ldapbindpasswd=? x"),
-        (Setting::Rule, r#"ldap "ldapbindpasswd=a ""b" x"#, r#"ldap "ldapbindpasswd=?" x"#),
-        (Setting::Rule, r#"radius radiussecrets="a,b""#, "radius radiussecrets=?"),
-        (Setting::Rule, "# ldapbindpasswd=old", "# ldapbindpasswd=?"),
-        (Setting::Rule, "host all all all password", "host all all all password"),
-        (Setting::Rule, "ldapbindpasswd=${secret:ldap}", "ldapbindpasswd=${secret:ldap}"),
+        (SettingContext::Rule, "ldap ldapbindpasswd=a,b#c x=1", "ldap ldapbindpasswd=? x=1"),
+        (
+            SettingContext::Rule,
+            r#"ldap ldapbindpasswd="it's ""a"" b" x"#,
+            "ldap ldapbindpasswd=? x",
+        ),
+        (SettingContext::Rule, r#"ldap "ldapbindpasswd=a ""b" x"#, r#"ldap "ldapbindpasswd=?" x"#),
+        (SettingContext::Rule, r#"radius radiussecrets="a,b""#, "radius radiussecrets=?"),
+        (SettingContext::Rule, "# ldapbindpasswd=old", "# ldapbindpasswd=?"),
+        (SettingContext::Rule, "host all all all password", "host all all all password"),
+        (SettingContext::Rule, "ldapbindpasswd=${secret:ldap}", "ldapbindpasswd=${secret:ldap}"),
         (COMMAND, "AWS_SECRET_ACCESS_KEY=a/b;up %p", "AWS_SECRET_ACCESS_KEY=?;up %p"),
         (COMMAND, "up --token abc --pass='a b' %p", "up --token ? --pass=? %p"),
         (
@@ -45,10 +49,10 @@ fn a_secret_is_hidden_in_each_usual_form_and_other_text_stays() {
         ),
         (COMMAND, r#"{"password": "a b" } X-Token: c"#, r#"{"password": ? } X-Token: ?"#),
         (COMMAND, "up ${secret:key} --token ${secret:t}", "up ${secret:key} --token ${secret:t}"),
-        (Setting::Parameter("pgrst.jwt_secret"), "a b", "?"),
-        (Setting::Parameter("password_encryption"), "md5", "md5"),
+        (SettingContext::Parameter("pgrst.jwt_secret"), "a b", "?"),
+        (SettingContext::Parameter("password_encryption"), "md5", "md5"),
     ] {
-        assert_eq!(place.hide(text), shown.replace('?', HIDDEN));
+        assert_eq!(place.hide(text), shown.replace('?', SECRET_PLACEHOLDER));
     }
 }
 
@@ -56,22 +60,26 @@ fn a_secret_is_hidden_in_each_usual_form_and_other_text_stays() {
 fn a_placeholder_keeps_its_own_secret_and_is_refused_where_that_is_unknown_or_would_show() {
     let (one, two) = (format!("{LDAP}one"), format!("{LDAP}two x=1"));
     let both = rules(&[&one, &two]);
-    let mut swapped = both.hidden(true);
+    let mut swapped = both.with_secrets_hidden(true);
     swapped.access.as_mut().unwrap().reverse();
     assert_eq!(restored(&both, swapped), Some(rules(&[&two, &one])));
 
-    let edited = rules(&[&format!("{LDAP}{HIDDEN} y=2")]);
+    let edited = rules(&[&format!("{LDAP}{SECRET_PLACEHOLDER} y=2")]);
     assert_eq!(restored(&rules(&[&one]), edited.clone()), Some(rules(&[&format!("{one} y=2")])));
     assert_eq!(restored(&both, edited.clone()), None);
-    assert_eq!(restored(&Settings::default(), edited), None);
-    assert_eq!(restored(&rules(&[&one]), rules(&[&format!("host {HIDDEN} all all md5")])), None);
+    assert_eq!(restored(&ServiceSettings::default(), edited), None);
+    assert_eq!(
+        restored(&rules(&[&one]), rules(&[&format!("host {SECRET_PLACEHOLDER} all all md5")])),
+        None
+    );
 }
 
 #[test]
 fn a_secret_follows_its_key_through_an_edit() {
     let command = |text: &str| {
-        let parameters = [("archive_command".to_owned(), text.replace('?', HIDDEN))].into();
-        Settings { parameters, ..Settings::default() }
+        let parameters =
+            [("archive_command".to_owned(), text.replace('?', SECRET_PLACEHOLDER))].into();
+        ServiceSettings { parameters, ..ServiceSettings::default() }
     };
     let stored = command("up --token t --password p");
     let edited = command("up --password ? --secret s --token ?");
@@ -82,12 +90,12 @@ fn a_secret_follows_its_key_through_an_edit() {
 #[test]
 fn a_reference_names_a_file_of_one_directory_and_is_quoted_in_a_rule() {
     let read = |name: &str| Ok::<_, ()>(format!("{name} \"#"));
-    let resolved = Setting::Rule.resolve(r#"a=${secret:x} "b=${secret:y}""#, read);
+    let resolved = SettingContext::Rule.resolve(r#"a=${secret:x} "b=${secret:y}""#, read);
     assert_eq!(resolved.unwrap(), r##"a="x ""#" "b=y ""#""##);
     for name in ["../key}", "/etc/shadow}", ".hidden}", "}", "open"] {
         let text = format!("{LDAP}${{secret:{name}");
-        assert_eq!(Setting::Rule.resolve(&text, read).unwrap(), text);
-        assert_eq!(restored(&Settings::default(), rules(&[&text])), None);
+        assert_eq!(SettingContext::Rule.resolve(&text, read).unwrap(), text);
+        assert_eq!(restored(&ServiceSettings::default(), rules(&[&text])), None);
         assert!(restored(&rules(&[&text]), rules(&[&text])).is_some(), "a stored rule stays valid");
     }
 }
@@ -104,7 +112,7 @@ fn fuzzed_settings_are_restored_from_their_hidden_form() {
         for name in ["archive_command", "app.secret"] {
             stored.parameters.insert(name.to_owned(), text.to_owned());
         }
-        assert_eq!(restored(&stored, stored.hidden(true)), Some(stored));
-        assert!(Setting::Rule.resolve(text, |_| Ok::<_, ()>("x".to_owned())).is_ok());
+        assert_eq!(restored(&stored, stored.with_secrets_hidden(true)), Some(stored));
+        assert!(SettingContext::Rule.resolve(text, |_| Ok::<_, ()>("x".to_owned())).is_ok());
     });
 }

@@ -9,11 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::{Problem, ServiceSpec};
+use super::{ServiceSpec, SpecError};
 use crate::id::InstanceName;
 use crate::reason;
 use crate::reason::Reason;
-use crate::state::version::{DETECTION_LEVEL, FEATURE_LEVEL, MAPS_LEVEL, SLOT_BOUND_LEVEL};
+use crate::state::version::{
+    DETECTION_LEVEL, FEATURE_LEVEL, SLOT_WAL_LIMIT_LEVEL, USER_NAME_MAPS_LEVEL,
+};
 
 /// The most parameters or rules of one list.
 const MAX_LINES: usize = 500;
@@ -24,46 +26,46 @@ const MAX_LINE_BYTES: usize = 4_096;
 pub type Parameters = BTreeMap<String, String>;
 
 /// Parameters that Regent sets itself, and where their users say what they want.
-static RESERVED: [(&str, Reason); 33] = [
-    ("archive_recovery_end_command", NEVER),
+static MANAGED_PARAMETERS: [(&str, Reason); 33] = [
+    ("archive_recovery_end_command", FIX_OMIT_PARAMETER),
     ("cluster_name", reason!(fix_omit_cluster_name)),
-    ("config_file", NEVER),
+    ("config_file", FIX_OMIT_PARAMETER),
     ("data_directory", reason!(fix_set_data_dir)),
-    ("external_pid_file", NEVER),
-    ("fsync", NEVER),
-    ("full_page_writes", NEVER),
+    ("external_pid_file", FIX_OMIT_PARAMETER),
+    ("fsync", FIX_OMIT_PARAMETER),
+    ("full_page_writes", FIX_OMIT_PARAMETER),
     ("hba_file", reason!(fix_write_access)),
-    ("hot_standby", NEVER),
+    ("hot_standby", FIX_OMIT_PARAMETER),
     ("ident_file", reason!(fix_edit_ident)),
     ("listen_addresses", reason!(fix_set_listen_host)),
     ("max_replication_slots", reason!(fix_set_max_senders)),
     ("max_slot_wal_keep_size", reason!(fix_set_slot_keep)),
     ("max_wal_senders", reason!(fix_set_max_senders)),
-    ("password_encryption", NEVER),
+    ("password_encryption", FIX_OMIT_PARAMETER),
     ("port", reason!(fix_set_port)),
-    ("primary_conninfo", NEVER),
-    ("primary_slot_name", NEVER),
-    ("recovery_target_timeline", NEVER),
+    ("primary_conninfo", FIX_OMIT_PARAMETER),
+    ("primary_slot_name", FIX_OMIT_PARAMETER),
+    ("recovery_target_timeline", FIX_OMIT_PARAMETER),
     ("reserved_connections", reason!(fix_host_configuration)),
-    ("restart_after_crash", NEVER),
+    ("restart_after_crash", FIX_OMIT_PARAMETER),
     ("restore_command", reason!(fix_set_restore_command)),
     ("ssl", reason!(fix_set_tls)),
     ("ssl_cert_file", reason!(fix_set_tls)),
     ("ssl_key_file", reason!(fix_set_tls)),
     ("synchronous_commit", reason!(fix_set_mode)),
     ("synchronous_standby_names", reason!(fix_set_sync_standbys)),
-    ("track_activities", NEVER),
+    ("track_activities", FIX_OMIT_PARAMETER),
     ("unix_socket_directories", reason!(fix_set_socket_dir)),
     ("wal_keep_size", reason!(fix_set_wal_keep)),
     ("wal_level", reason!(fix_set_wal_level)),
-    ("wal_log_hints", NEVER),
-    ("wal_retrieve_retry_interval", NEVER),
+    ("wal_log_hints", FIX_OMIT_PARAMETER),
+    ("wal_retrieve_retry_interval", FIX_OMIT_PARAMETER),
 ];
-const NEVER: Reason = reason!(fix_omit_managed);
+const FIX_OMIT_PARAMETER: Reason = reason!(fix_omit_managed);
 
 /// All of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Settings {
+pub struct ServiceSettings {
     /// For all instances.
     #[n(0)]
     pub parameters: Parameters,
@@ -93,7 +95,7 @@ pub struct InstanceSettings {
     pub clone_source: bool,
 }
 
-impl Settings {
+impl ServiceSettings {
     /// Whether nothing is declared.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
@@ -112,7 +114,7 @@ impl Settings {
     }
 
     /// Whether this instance is declared as a delayed standby.
-    pub fn delays(&self, instance: &InstanceName) -> bool {
+    pub fn is_delayed_standby(&self, instance: &InstanceName) -> bool {
         const DELAY: &str = "recovery_min_apply_delay";
         let own = self.instances.get(instance).and_then(|own| own.parameters.get(DELAY));
         own.or_else(|| self.parameters.get(DELAY)).is_some_and(|it| it != "0")
@@ -124,37 +126,37 @@ impl Settings {
     }
 
     /// Everything that is wrong with it, for this service.
-    pub fn validate(&self, spec: &ServiceSpec) -> Vec<Problem> {
+    pub fn validate(&self, spec: &ServiceSpec) -> Vec<SpecError> {
         self.validate_at(spec, FEATURE_LEVEL)
     }
 
     /// The same in a cluster of this feature level.
-    pub fn validate_at(&self, spec: &ServiceSpec, level: u32) -> Vec<Problem> {
+    pub fn validate_at(&self, spec: &ServiceSpec, level: u32) -> Vec<SpecError> {
         let mut problems = Vec::new();
         let mut add = |field: String, problem, fix| {
-            problems.push(Problem { field, problem, fix });
+            problems.push(SpecError { field, problem, fix });
         };
-        check("postgresql.parameters", &self.parameters, level, &mut add);
+        check_parameters("postgresql.parameters", &self.parameters, level, &mut add);
         let rules = self.access.iter().flatten();
         if rules.clone().count() > MAX_LINES {
             add("postgresql.access".to_owned(), reason!(too_many_rules), reason!(fix_at_most_500));
         }
-        for (at, rule) in rules.enumerate().filter(|(_, rule)| !is_line(rule)) {
+        for (at, rule) in rules.enumerate().filter(|(_, rule)| !is_single_line(rule)) {
             let _ = rule;
             let field = format!("postgresql.access[{at}]");
             add(field, reason!(rule_not_one_line), reason!(fix_one_rule_a_line));
         }
         let maps = self.ident.as_deref().unwrap_or_default();
-        if !maps.is_empty() && level < MAPS_LEVEL {
+        if !maps.is_empty() && level < USER_NAME_MAPS_LEVEL {
             let (problem, fix) = (
-                reason!(maps_need_level, level = MAPS_LEVEL),
+                reason!(maps_need_level, level = USER_NAME_MAPS_LEVEL),
                 reason!(fix_finish_upgrade_of_nodes),
             );
             add("postgresql.ident".to_owned(), problem, fix);
         } else if maps.len() > MAX_LINES {
             add("postgresql.ident".to_owned(), reason!(too_many_rules), reason!(fix_at_most_500));
         }
-        for (at, _) in maps.iter().enumerate().filter(|(_, line)| !is_map(line)) {
+        for (at, _) in maps.iter().enumerate().filter(|(_, line)| !is_allowed_ident_line(line)) {
             add(
                 format!("postgresql.ident[{at}]"),
                 reason!(map_is_regents),
@@ -167,7 +169,12 @@ impl Settings {
                 add(field, reason!(no_such_instance), reason!(fix_declare_instance));
                 continue;
             };
-            check(&format!("instances[{at}].parameters"), &own.parameters, level, &mut add);
+            check_parameters(
+                &format!("instances[{at}].parameters"),
+                &own.parameters,
+                level,
+                &mut add,
+            );
         }
         let can_be = |one: &&super::InstanceSpec| !self.never_sync().contains(&one.name);
         let others = spec.instances.iter().filter(can_be).count();
@@ -181,19 +188,19 @@ impl Settings {
 }
 
 /// The map `regent` lets a superuser in for a repair. The agent owns exactly the lines that are declared.
-fn is_map(line: &str) -> bool {
+fn is_allowed_ident_line(line: &str) -> bool {
     let name = line.split_whitespace().next().unwrap_or_default().replace('"', "");
-    is_line(line)
+    is_single_line(line)
         && !line.trim_end().ends_with('\\')
         && name != "regent"
         && !name.starts_with("include")
 }
 
-fn is_line(text: &str) -> bool {
+fn is_single_line(text: &str) -> bool {
     text.len() <= MAX_LINE_BYTES && !text.contains(['\n', '\r', '\0'])
 }
 
-fn check(
+fn check_parameters(
     place: &str,
     parameters: &Parameters,
     level: u32,
@@ -206,12 +213,14 @@ fn check(
         let field = format!("{place}.{name}");
         let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "._".contains(c);
         let is_free = name == "password_encryption" && level >= DETECTION_LEVEL
-            || name == "max_slot_wal_keep_size" && level >= SLOT_BOUND_LEVEL;
-        if let Some((_, fix)) = RESERVED.iter().find(|(reserved, _)| reserved == name && !is_free) {
+            || name == "max_slot_wal_keep_size" && level >= SLOT_WAL_LIMIT_LEVEL;
+        if let Some((_, fix)) =
+            MANAGED_PARAMETERS.iter().find(|(reserved, _)| reserved == name && !is_free)
+        {
             add(field, reason!(parameter_managed), fix.clone());
         } else if name.is_empty() || name.len() > 128 || !name.chars().all(is_plain) {
             add(field, reason!(no_parameter_name), reason!(fix_parameter_name));
-        } else if !is_line(value) {
+        } else if !is_single_line(value) {
             add(field, reason!(value_not_one_line), reason!(fix_shorter_value));
         }
     }
@@ -222,7 +231,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::id::{Locality, ServiceName};
-    use crate::spec::{Engine, InstanceSpec, Mode, Policy, TopologyKind};
+    use crate::spec::{EngineKind, InstanceSpec, Policy, ReplicationMode, TopologyKind};
 
     fn of(pairs: &[(&str, &str)]) -> Parameters {
         pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
@@ -238,31 +247,35 @@ mod tests {
         ServiceSpec {
             name: ServiceName::parse("s").unwrap(),
             description: String::new(),
-            engine: Engine::Postgres,
+            engine: EngineKind::Postgres,
             topology: TopologyKind::ActivePassive,
             instances: instances.iter().map(one).collect(),
             partitions: Vec::new(),
-            policy: Policy::default_for(Mode::Quorum),
+            policy: Policy::default_for(ReplicationMode::Quorum),
         }
     }
 
     #[test]
     fn a_setting_that_bypasses_the_log_is_refused_when_it_is_new_and_loads_when_it_is_stored() {
         let spec = spec(&["a", "b", "c"]);
-        let names = crate::spec::BYPASSES.map(|it| it.name);
+        let names = crate::spec::UNSAFE_SETTINGS.map(|it| it.name);
         for name in names.into_iter().chain(["wal_receiver_status_interval"]) {
             let with = |value| {
                 let parameters = of(&[(name, value)]);
                 let own = InstanceSettings { parameters: parameters.clone(), ..Default::default() };
-                Settings {
+                ServiceSettings {
                     parameters,
                     instances: [("b".parse().unwrap(), own)].into(),
                     access: None,
                     ident: None,
                 }
             };
-            let fields = |stored: Option<&Settings>| -> Vec<_> {
-                with("x").new_bypasses(stored, &spec).into_iter().map(|it| it.field).collect()
+            let fields = |stored: Option<&ServiceSettings>| -> Vec<_> {
+                with("x")
+                    .check_new_unsafe_settings(stored, &spec)
+                    .into_iter()
+                    .map(|it| it.field)
+                    .collect()
             };
             let both = ["postgresql", "instances[1]"].map(|it| format!("{it}.parameters.{name}"));
             assert_eq!(fields(None), both);
@@ -275,7 +288,7 @@ mod tests {
     #[test]
     fn the_encryption_of_passwords_may_be_declared_when_every_node_allows_it() {
         let parameters = of(&[("password_encryption", "md5")]);
-        let settings = Settings { parameters, ..Settings::default() };
+        let settings = ServiceSettings { parameters, ..ServiceSettings::default() };
         let problems = |level| settings.validate_at(&spec(&["a", "b"]), level).len();
         assert_eq!([problems(DETECTION_LEVEL - 1), problems(DETECTION_LEVEL)], [1, 0]);
     }
@@ -283,19 +296,19 @@ mod tests {
     #[test]
     fn the_bound_of_slots_may_be_declared_when_every_node_allows_it() {
         let parameters = of(&[("max_slot_wal_keep_size", "256MB")]);
-        let settings = Settings { parameters, ..Settings::default() };
+        let settings = ServiceSettings { parameters, ..ServiceSettings::default() };
         let problems = |level| settings.validate_at(&spec(&["a", "b"]), level).len();
-        assert_eq!([problems(SLOT_BOUND_LEVEL - 1), problems(SLOT_BOUND_LEVEL)], [1, 0]);
+        assert_eq!([problems(SLOT_WAL_LIMIT_LEVEL - 1), problems(SLOT_WAL_LIMIT_LEVEL)], [1, 0]);
     }
 
     #[test]
     fn an_instances_own_value_counts() {
         let name: InstanceName = "a".parse().unwrap();
         let own = InstanceSettings { parameters: of(&[("work_mem", "8MB")]), ..Default::default() };
-        let settings = Settings {
+        let settings = ServiceSettings {
             parameters: of(&[("work_mem", "4MB"), ("jit", "off")]),
             instances: [(name.clone(), own)].into(),
-            ..Settings::default()
+            ..ServiceSettings::default()
         };
         assert_eq!(settings.parameters_of(&name), of(&[("jit", "off"), ("work_mem", "8MB")]));
         assert_eq!(settings.parameters_of(&"b".parse().unwrap())["work_mem"], "4MB");
@@ -304,7 +317,7 @@ mod tests {
     #[test]
     fn what_regent_sets_and_what_is_no_line_is_refused_with_a_way_out() {
         let spec = spec(&["a", "b"]);
-        let settings = Settings {
+        let settings = ServiceSettings {
             parameters: of(&[("port", "1"), ("Work_mem", "1"), ("jit", "o\nn"), ("jit_x", "on")]),
             access: Some(vec!["host a\nb".to_owned()]),
             ident: None,
@@ -322,8 +335,10 @@ mod tests {
         assert_eq!(fields, expected);
         assert!(problems[2].fix.contains("postgres.port"), "{problems:?}");
         let own = InstanceSettings { never_sync: true, ..Default::default() };
-        let none =
-            Settings { instances: [("b".parse().unwrap(), own)].into(), ..Default::default() };
+        let none = ServiceSettings {
+            instances: [("b".parse().unwrap(), own)].into(),
+            ..Default::default()
+        };
         assert_eq!(none.validate(&spec).len(), 1, "nothing would be left to wait for");
     }
 }

@@ -6,20 +6,20 @@
 
 use std::collections::BTreeSet;
 
-use super::validate::Problems;
-use super::{Mode, Scope, ServiceSpec, Survive, SyncScope, TooFewSync};
+use super::validate::ValidationErrors;
+use super::{FailoverScope, ReplicationMode, ServiceSpec, SurvivalTarget, SyncScope, TooFewSync};
 use crate::id::InstanceName;
 use crate::limits::MAX_INSTANCES;
 use crate::reason;
 
 impl ServiceSpec {
     /// Checks the survival goal (protocol.md D12), and that an instance is left that can be promoted.
-    pub(super) fn check_survival(&self, problems: &mut Problems) {
-        let Some(areas) = self.areas(problems) else { return };
+    pub(super) fn check_survival(&self, problems: &mut ValidationErrors) {
+        let Some(areas) = self.failure_domains(problems) else { return };
         let scope_reaches = match self.policy.survive {
-            Survive::Instance => true,
-            Survive::Zone => self.policy.max_failover_scope != Scope::Zone,
-            Survive::Region => self.policy.max_failover_scope == Scope::Any,
+            SurvivalTarget::Instance => true,
+            SurvivalTarget::Zone => self.policy.max_failover_scope != FailoverScope::Zone,
+            SurvivalTarget::Region => self.policy.max_failover_scope == FailoverScope::Any,
         };
         if !scope_reaches {
             problems.add(
@@ -32,12 +32,12 @@ impl ServiceSpec {
                 reason!(fix_widen_scope),
             );
         }
-        if self.policy.survive != Survive::Instance {
+        if self.policy.survive != SurvivalTarget::Instance {
             let outside_of = |lost: &str| {
                 self.instances
                     .iter()
                     .zip(&areas)
-                    .any(|(instance, area)| self.may_lead(instance) && area.as_str() != lost)
+                    .any(|(instance, area)| self.can_be_primary(instance) && area.as_str() != lost)
             };
             for lost in areas.iter().collect::<BTreeSet<_>>() {
                 if !outside_of(lost) {
@@ -49,30 +49,36 @@ impl ServiceSpec {
                 }
             }
         }
-        if self.policy.mode == Mode::Quorum {
+        if self.policy.mode == ReplicationMode::Quorum {
             self.check_quorum_survival(&areas, problems);
         }
     }
 
     /// Warns of each area whose loss leaves a primary without the standbys that its commits wait for. No
     /// write is lost then, so the declaration is accepted.
-    pub(super) fn warn_of_survival(&self, warnings: &mut Problems) {
+    pub(super) fn warn_of_survival(&self, warnings: &mut ValidationErrors) {
         let policy = &self.policy;
-        let may_block = policy.mode == Mode::Quorum && policy.on_too_few_sync == TooFewSync::Block;
+        let may_block =
+            policy.mode == ReplicationMode::Quorum && policy.on_too_few_sync == TooFewSync::Block;
         // A service of two has its own warning.
         let is_judged = (3..=MAX_INSTANCES).contains(&self.instances.len());
-        if !may_block || !is_judged || policy.survive == Survive::Instance {
+        if !may_block || !is_judged || policy.survive == SurvivalTarget::Instance {
             return;
         }
-        let Some(areas) = self.areas(&mut Problems::default()) else { return };
+        let Some(areas) = self.failure_domains(&mut ValidationErrors::default()) else { return };
         for lost in areas.iter().collect::<BTreeSet<_>>() {
             let placed = self.instances.iter().zip(&areas);
             let left: Vec<_> = placed.filter(|(_, at)| *at != lost).map(|(one, _)| one).collect();
             let blocks = |primary: &InstanceName| {
-                let peers = self.peers(primary).filter(|one| left.contains(one));
-                !self.are_enough(policy, primary, &peers.map(|one| one.name.clone()).collect())
+                let peers = self.sync_candidates(primary).filter(|one| left.contains(one));
+                !self.has_enough_sync_standbys(
+                    policy,
+                    primary,
+                    &peers.map(|one| one.name.clone()).collect(),
+                )
             };
-            let Some(primary) = left.iter().find(|one| self.may_lead(one) && blocks(&one.name))
+            let Some(primary) =
+                left.iter().find(|one| self.can_be_primary(one) && blocks(&one.name))
             else {
                 continue;
             };
@@ -86,19 +92,19 @@ impl ServiceSpec {
 
     /// The area of each instance: what one disaster of the survival goal takes whole. `None` when
     /// an instance does not say where it is.
-    fn areas(&self, problems: &mut Problems) -> Option<Vec<String>> {
+    fn failure_domains(&self, problems: &mut ValidationErrors) -> Option<Vec<String>> {
         let mut complete = true;
         let mut areas = Vec::with_capacity(self.instances.len());
         for (at, instance) in self.instances.iter().enumerate() {
             let locality = &instance.locality;
             let (part, missing, area) = match self.policy.survive {
-                Survive::Instance => ("", false, format!("instance {}", instance.name)),
-                Survive::Zone => (
+                SurvivalTarget::Instance => ("", false, format!("instance {}", instance.name)),
+                SurvivalTarget::Zone => (
                     "zone",
                     locality.zone.is_empty(),
                     format!("zone {}/{}", locality.region, locality.zone),
                 ),
-                Survive::Region => {
+                SurvivalTarget::Region => {
                     ("region", locality.region.is_empty(), format!("region {}", locality.region))
                 }
             };
@@ -117,9 +123,9 @@ impl ServiceSpec {
 
     /// For each instance as primary and each area lost: enough members of its sync set must be left
     /// to fence and recruit (if the primary was lost too), or to go on acknowledging.
-    fn check_quorum_survival(&self, areas: &[String], problems: &mut Problems) {
+    fn check_quorum_survival(&self, areas: &[String], problems: &mut ValidationErrors) {
         let (k, k_min) = (self.policy.sync_standbys, self.policy.min_sync_standbys);
-        if k == 0 || k as usize > self.most_peers() || k_min == 0 || k_min > k {
+        if k == 0 || k as usize > self.max_sync_candidates() || k_min == 0 || k_min > k {
             return; // Said already, by the field that is wrong.
         }
         // Where only the primary's region acknowledges, the goal binds in the region that it is in usually.
@@ -127,17 +133,18 @@ impl ServiceSpec {
         let home = self.home_region().filter(|_| scope == SyncScope::Region);
         let mut said = BTreeSet::new();
         for (primary, area) in self.instances.iter().zip(areas) {
-            if !self.may_lead(primary) || home.is_some_and(|home| *home != primary.locality.region)
+            if !self.can_be_primary(primary)
+                || home.is_some_and(|home| *home != primary.locality.region)
             {
                 continue;
             }
             let peers: BTreeSet<_> =
-                self.peers(&primary.name).map(|one| one.name.clone()).collect();
-            if peers.is_empty() && self.policy.survive == Survive::Instance {
+                self.sync_candidates(&primary.name).map(|one| one.name.clone()).collect();
+            if peers.is_empty() && self.policy.survive == SurvivalTarget::Instance {
                 continue; // It is alone in its region, of which people are warned.
             }
             let members = peers.len();
-            let (k, k_min) = self.acknowledgements(&self.policy, &primary.name, &peers);
+            let (k, k_min) = self.required_acks(&self.policy, &primary.name, &peers);
             let (k, k_min) = (k as usize, k_min as usize);
             for lost in areas {
                 let outside = self
@@ -168,7 +175,10 @@ impl ServiceSpec {
                 problems.add(
                     "policy.survive",
                     what,
-                    if with_primary && home.is_some() && self.policy.survive == Survive::Region {
+                    if with_primary
+                        && home.is_some()
+                        && self.policy.survive == SurvivalTarget::Region
+                    {
                         reason!(fix_any_scope)
                     } else if with_primary {
                         reason!(fix_raise_sync_standbys)

@@ -7,14 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    AwaitRouters, Engine, InstanceSpec, LossBound, LoweredSync, Mode, OnViolation, Policy, Problem,
-    ServiceSpec, SyncScope, TooFewSync, TopologyKind,
+    AwaitRouters, EngineKind, InstanceSpec, LossBound, LoweredSync, OnViolation, Policy,
+    ReplicationMode, ServiceSpec, SpecError, SyncScope, TooFewSync, TopologyKind,
 };
 use crate::limits::{MAX_INSTANCES, MAX_NAME_BYTES, MAX_PARTITIONS, MAX_TEXT_BYTES, MAX_TTL_MS};
 use crate::reason;
 use crate::reason::Reason;
-use crate::state::version::{FEATURE_LEVEL, RECOVERY_LEVEL};
-use crate::timing::{Timing, TtlAsk};
+use crate::state::version::{DISASTER_RECOVERY_LEVEL, FEATURE_LEVEL};
+use crate::timing::{Timing, TtlRequest};
 
 /// What an agent needs to stop PostgreSQL, until its own measurements say more (C6).
 const FENCE_BUDGET_MS: u64 = 250;
@@ -29,10 +29,10 @@ const MAX_HOST_BYTES: usize = 253;
 
 /// Collects what is wrong.
 #[derive(Default)]
-pub(super) struct Problems(Vec<Problem>);
+pub(super) struct ValidationErrors(Vec<SpecError>);
 
-impl Problems {
-    pub(super) fn into_list(self) -> Vec<Problem> {
+impl ValidationErrors {
+    pub(super) fn into_list(self) -> Vec<SpecError> {
         self.0
     }
 
@@ -42,10 +42,10 @@ impl Problems {
         problem: impl Into<Reason>,
         fix: impl Into<Reason>,
     ) {
-        self.0.push(Problem { field: field.into(), problem: problem.into(), fix: fix.into() });
+        self.0.push(SpecError { field: field.into(), problem: problem.into(), fix: fix.into() });
     }
 
-    pub(super) fn text(&mut self, field: impl Into<String>, text: &str, most: usize) {
+    pub(super) fn check_text(&mut self, field: impl Into<String>, text: &str, most: usize) {
         if text.len() > most {
             self.add(
                 field,
@@ -60,14 +60,14 @@ impl Problems {
 
 impl ServiceSpec {
     /// Everything that forbids this declaration in a cluster with this timing; empty: it is fine.
-    pub fn validate(&self, timing: &Timing) -> Vec<Problem> {
+    pub fn validate(&self, timing: &Timing) -> Vec<SpecError> {
         self.validate_at(timing, FEATURE_LEVEL)
     }
 
     /// The same in a cluster at this feature level.
-    pub fn validate_at(&self, timing: &Timing, level: u32) -> Vec<Problem> {
-        let mut problems = Problems::default();
-        problems.text("description", &self.description, MAX_TEXT_BYTES);
+    pub fn validate_at(&self, timing: &Timing, level: u32) -> Vec<SpecError> {
+        let mut problems = ValidationErrors::default();
+        problems.check_text("description", &self.description, MAX_TEXT_BYTES);
         self.check_instances(&mut problems);
         self.check_partitions(&mut problems);
         self.check_engine(&mut problems);
@@ -80,7 +80,7 @@ impl ServiceSpec {
         self.check_verify(&mut problems);
         self.check_follow(&mut problems);
         let tags = &self.policy.tags;
-        if tags.len() > crate::limits::MAX_SELECTED
+        if tags.len() > crate::limits::MAX_SELECTOR_NAMES
             || tags.iter().any(|tag| crate::id::ServiceName::parse(tag).is_err())
         {
             problems.add("policy.tags", reason!(bad_tags), reason!(fix_tags));
@@ -93,30 +93,34 @@ impl ServiceSpec {
     }
 
     /// What is allowed, but probably not meant; in the same form.
-    pub fn warnings(&self) -> Vec<Problem> {
-        let mut warnings = Problems::default();
+    pub fn warnings(&self) -> Vec<SpecError> {
+        let mut warnings = ValidationErrors::default();
         let bound = &self.policy.loss_bound;
         match self.policy.mode {
-            Mode::Quorum if self.policy.placement.hold_limit_ms > 0 => {}
-            Mode::Quorum if bound.max_ms > 0 || bound.max_bytes > 0 => warnings.add(
+            ReplicationMode::Quorum if self.policy.placement.hold_limit_ms > 0 => {}
+            ReplicationMode::Quorum if bound.max_ms > 0 || bound.max_bytes > 0 => warnings.add(
                 "policy.loss_bound",
                 reason!(quorum_with_loss_bound),
                 reason!(fix_zero_loss_bound),
             ),
-            Mode::Lease if self.engine == Engine::Exec => {}
-            Mode::Lease if bound.max_ms < LossBound::usual_ms(self.policy.ttl_ms) => warnings.add(
-                "policy.loss_bound.max_ms",
-                reason!(loss_bound_too_low, max_ms = bound.max_ms),
-                reason!(
-                    fix_loss_bound,
-                    usual_ms = LossBound::usual_ms(self.policy.ttl_ms),
-                    outcome = if bound.on_violation == OnViolation::Refuse {
-                        reason!(be_refused)
-                    } else {
-                        reason!(wait)
-                    }
-                ),
-            ),
+            ReplicationMode::Lease if self.engine == EngineKind::Exec => {}
+            ReplicationMode::Lease
+                if bound.max_ms < LossBound::default_max_ms(self.policy.ttl_ms) =>
+            {
+                warnings.add(
+                    "policy.loss_bound.max_ms",
+                    reason!(loss_bound_too_low, max_ms = bound.max_ms),
+                    reason!(
+                        fix_loss_bound,
+                        usual_ms = LossBound::default_max_ms(self.policy.ttl_ms),
+                        outcome = if bound.on_violation == OnViolation::Refuse {
+                            reason!(be_refused)
+                        } else {
+                            reason!(wait)
+                        }
+                    ),
+                )
+            }
             _ => {}
         }
         if bound.on_violation == OnViolation::Accept {
@@ -126,10 +130,10 @@ impl ServiceSpec {
                 reason!(fix_ask),
             );
         }
-        if self.policy.mode == Mode::Quorum && self.instances.len() == 2 {
+        if self.policy.mode == ReplicationMode::Quorum && self.instances.len() == 2 {
             warnings.add("instances", reason!(single_standby), reason!(fix_third_instance));
         }
-        if self.engine == Engine::Driver && self.instances.len() <= 2 {
+        if self.engine == EngineKind::Driver && self.instances.len() <= 2 {
             let fix = reason!(fix_third_or_persistence);
             warnings.add("instances", reason!(copies_in_memory_few), fix);
         }
@@ -138,7 +142,7 @@ impl ServiceSpec {
         warnings.0
     }
 
-    fn check_instances(&self, problems: &mut Problems) {
+    fn check_instances(&self, problems: &mut ValidationErrors) {
         if self.instances.is_empty() {
             problems.add("instances", reason!(none_declared), reason!(fix_declare_one));
             return;
@@ -179,15 +183,19 @@ impl ServiceSpec {
                 ("host", &instance.locality.host),
             ];
             for (part, text) in parts {
-                problems.text(format!("instances[{at}].locality.{part}"), text, MAX_NAME_BYTES);
+                problems.check_text(
+                    format!("instances[{at}].locality.{part}"),
+                    text,
+                    MAX_NAME_BYTES,
+                );
             }
         }
-        if self.instances.iter().all(|instance| !instance.electable()) {
+        if self.instances.iter().all(|instance| !instance.is_promotable()) {
             problems.add("instances", reason!(all_priorities_zero), reason!(fix_priority));
         }
     }
 
-    fn check_partitions(&self, problems: &mut Problems) {
+    fn check_partitions(&self, problems: &mut ValidationErrors) {
         let count = self.partitions.len();
         match self.topology {
             TopologyKind::ActivePassive if count > 0 => problems.add(
@@ -222,14 +230,14 @@ impl ServiceSpec {
         }
     }
 
-    fn check_engine(&self, problems: &mut Problems) {
-        if self.engine == Engine::Postgres {
+    fn check_engine(&self, problems: &mut ValidationErrors) {
+        if self.engine == EngineKind::Postgres {
             return;
         }
-        if self.policy.mode == Mode::Quorum {
+        if self.policy.mode == ReplicationMode::Quorum {
             problems.add("policy.mode", reason!(exec_cannot_prove), reason!(fix_exec_mode));
         }
-        if self.policy.holds_by_witnesses() {
+        if self.policy.uses_witness_failsafe() {
             problems.add(
                 "policy.on_coordinator_loss",
                 reason!(exec_cannot_hold),
@@ -238,9 +246,9 @@ impl ServiceSpec {
         }
     }
 
-    fn check_sync(&self, level: u32, problems: &mut Problems) {
+    fn check_sync(&self, level: u32, problems: &mut ValidationErrors) {
         let Policy { mode, sync_standbys, min_sync_standbys, on_too_few_sync, .. } = self.policy;
-        if mode == Mode::Lease {
+        if mode == ReplicationMode::Lease {
             if sync_standbys > 0 || min_sync_standbys > 0 {
                 let field = if sync_standbys > 0 { "sync_standbys" } else { "min_sync_standbys" };
                 problems.add(
@@ -249,7 +257,7 @@ impl ServiceSpec {
                     reason!(fix_omit_or_quorum),
                 );
             }
-            if self.policy.holds_by_witnesses() && level < RECOVERY_LEVEL {
+            if self.policy.uses_witness_failsafe() && level < DISASTER_RECOVERY_LEVEL {
                 problems.add(
                     "policy.on_coordinator_loss",
                     reason!(lease_mode_cannot_hold),
@@ -272,7 +280,7 @@ impl ServiceSpec {
             }
             return;
         }
-        let standbys = self.most_peers();
+        let standbys = self.max_sync_candidates();
         if sync_standbys == 0 {
             problems.add(
                 "policy.sync_standbys",
@@ -302,7 +310,7 @@ impl ServiceSpec {
         }
     }
 
-    fn check_times(&self, timing: &Timing, problems: &mut Problems) {
+    fn check_times(&self, timing: &Timing, problems: &mut ValidationErrors) {
         let Policy { ttl_ms, restart_grace_ms, failover_cooldown_ms, .. } = self.policy;
         if ttl_ms > MAX_TTL_MS {
             problems.add(
@@ -311,12 +319,16 @@ impl ServiceSpec {
                 reason!(fix_at_most, most = MAX_TTL_MS),
             );
         } else {
-            let ask = TtlAsk::with_default_interval(ttl_ms, FENCE_BUDGET_MS);
+            let ask = TtlRequest::with_default_interval(ttl_ms, FENCE_BUDGET_MS);
             if !timing.allows(&ask) {
                 problems.add(
                     "policy.ttl_ms",
-                    reason!(ttl_too_short_for_election, ttl_ms, terms = timing.terms(&ask)),
-                    reason!(fix_at_least, least = timing.least_ttl_ms(FENCE_BUDGET_MS)),
+                    reason!(
+                        ttl_too_short_for_election,
+                        ttl_ms,
+                        terms = timing.explain_budget(&ask)
+                    ),
+                    reason!(fix_at_least, least = timing.min_ttl_ms(FENCE_BUDGET_MS)),
                 );
             }
         }
@@ -338,7 +350,7 @@ impl ServiceSpec {
 
 impl InstanceSpec {
     /// Whether it may ever become primary.
-    pub fn electable(&self) -> bool {
+    pub fn is_promotable(&self) -> bool {
         self.priority > 0
     }
 }

@@ -12,12 +12,12 @@ fn instance(name: &str, zone: &str) -> InstanceSpec {
     }
 }
 
-fn service(mode: Mode, zones: &[&str]) -> ServiceSpec {
+fn service(mode: ReplicationMode, zones: &[&str]) -> ServiceSpec {
     let names = ["a", "b", "c", "d", "e"];
     ServiceSpec {
         name: "orders".parse().expect("a name"),
         description: "orders of the shop".into(),
-        engine: Engine::Postgres,
+        engine: EngineKind::Postgres,
         topology: TopologyKind::ActivePassive,
         instances: zones.iter().zip(names).map(|(zone, name)| instance(name, zone)).collect(),
         partitions: Vec::new(),
@@ -35,15 +35,15 @@ fn fields(spec: &ServiceSpec) -> Vec<String> {
 
 /// Changes a sound service and expects problems with exactly these fields.
 fn expect(change: impl FnOnce(&mut ServiceSpec), want: &[&str]) {
-    let mut spec = service(Mode::Quorum, &["z1", "z2", "z3"]);
+    let mut spec = service(ReplicationMode::Quorum, &["z1", "z2", "z3"]);
     change(&mut spec);
     assert_eq!(fields(&spec), want);
 }
 
 #[test]
 fn three_instances_in_three_zones_with_one_acknowledgement_pass_in_both_modes() {
-    for mode in [Mode::Quorum, Mode::Lease] {
-        for survive in [Survive::Instance, Survive::Zone] {
+    for mode in [ReplicationMode::Quorum, ReplicationMode::Lease] {
+        for survive in [SurvivalTarget::Instance, SurvivalTarget::Zone] {
             let mut spec = service(mode, &["z1", "z2", "z3"]);
             spec.policy.survive = survive;
             assert_eq!(spec.validate(&Timing::LAN), []);
@@ -54,7 +54,7 @@ fn three_instances_in_three_zones_with_one_acknowledgement_pass_in_both_modes() 
 
 #[test]
 fn every_problem_is_named_at_once() {
-    let mut spec = service(Mode::Quorum, &["z1", "z2", "z3"]);
+    let mut spec = service(ReplicationMode::Quorum, &["z1", "z2", "z3"]);
     spec.instances[1].address = "nowhere".into();
     spec.instances[2].name = spec.instances[0].name.clone();
     spec.partitions = vec!["p1".parse().expect("a name")];
@@ -151,7 +151,7 @@ fn the_sync_set_must_be_possible() {
     expect(|spec| spec.policy.min_sync_standbys = 2, &["policy.min_sync_standbys"]);
     expect(|spec| spec.policy.min_sync_standbys = 0, &["policy.min_sync_standbys"]);
     expect(|spec| spec.policy.sync_standbys = u32::MAX, &["policy.sync_standbys"]);
-    let mut lease = service(Mode::Lease, &["z1", "z2"]);
+    let mut lease = service(ReplicationMode::Lease, &["z1", "z2"]);
     lease.policy.sync_standbys = 1;
     lease.policy.on_too_few_sync = TooFewSync::Degrade;
     assert_eq!(fields(&lease), ["policy.sync_standbys", "policy.on_too_few_sync"]);
@@ -159,9 +159,9 @@ fn the_sync_set_must_be_possible() {
 
 #[test]
 fn an_exec_engine_is_refused_what_it_cannot_prove() {
-    expect(|spec| spec.engine = Engine::Exec, &["policy.mode"]);
-    let mut lease = service(Mode::Lease, &["z1", "z2"]);
-    lease.engine = Engine::Exec;
+    expect(|spec| spec.engine = EngineKind::Exec, &["policy.mode"]);
+    let mut lease = service(ReplicationMode::Lease, &["z1", "z2"]);
+    lease.engine = EngineKind::Exec;
     assert_eq!(fields(&lease), [""; 0]);
     lease.policy.on_coordinator_loss = CoordinatorLoss::Hold;
     assert_eq!(fields(&lease), ["policy.on_coordinator_loss"]);
@@ -169,11 +169,11 @@ fn an_exec_engine_is_refused_what_it_cannot_prove() {
 
 #[test]
 fn a_ttl_must_outlast_a_change_of_leader() {
-    let spec = service(Mode::Lease, &["z1", "z2"]);
+    let spec = service(ReplicationMode::Lease, &["z1", "z2"]);
     let problems = spec.validate(&Timing::WAN);
     assert_eq!(problems.len(), 1);
     assert_eq!(problems[0].field, "policy.ttl_ms");
-    let least = Timing::WAN.least_ttl_ms(250);
+    let least = Timing::WAN.min_ttl_ms(250);
     assert_eq!(problems[0].fix, format!("use at least {least}"));
     let mut fixed = spec;
     fixed.policy.ttl_ms = least;
@@ -186,8 +186,8 @@ fn a_ttl_must_outlast_a_change_of_leader() {
 #[test]
 fn a_survival_goal_is_checked_for_each_primary_and_each_loss() {
     let zone = |zones: &[&str], k, k_min| {
-        let mut spec = service(Mode::Quorum, zones);
-        spec.policy.survive = Survive::Zone;
+        let mut spec = service(ReplicationMode::Quorum, zones);
+        spec.policy.survive = SurvivalTarget::Zone;
         spec.policy.sync_standbys = k;
         spec.policy.min_sync_standbys = k_min;
         fields(&spec)
@@ -202,7 +202,7 @@ fn a_survival_goal_is_checked_for_each_primary_and_each_loss() {
     assert_eq!(zone(&["z1", "z1", "z1"], 1, 1), ["policy.survive"; 2]);
     // A service of two passes with a warning.
     assert_eq!(zone(&["z1", "z2"], 1, 1), [""; 0]);
-    assert_eq!(service(Mode::Quorum, &["z1", "z2"]).warnings()[0].field, "instances");
+    assert_eq!(service(ReplicationMode::Quorum, &["z1", "z2"]).warnings()[0].field, "instances");
     // One instance does not name its zone.
     assert_eq!(zone(&["z1", "", "z3"], 1, 1), ["instances[1].locality.zone"]);
 }
@@ -211,8 +211,8 @@ fn a_survival_goal_is_checked_for_each_primary_and_each_loss() {
 fn a_survival_goal_needs_a_failover_that_reaches_as_far() {
     expect(
         |spec| {
-            spec.policy.survive = Survive::Zone;
-            spec.policy.max_failover_scope = Scope::Zone;
+            spec.policy.survive = SurvivalTarget::Zone;
+            spec.policy.max_failover_scope = FailoverScope::Zone;
         },
         &["policy.max_failover_scope"],
     );
@@ -221,7 +221,7 @@ fn a_survival_goal_needs_a_failover_that_reaches_as_far() {
             for (at, one) in spec.instances.iter_mut().enumerate() {
                 one.locality.region = format!("r{at}");
             }
-            spec.policy.survive = Survive::Region;
+            spec.policy.survive = SurvivalTarget::Region;
         },
         &["policy.max_failover_scope"],
     );
@@ -232,8 +232,8 @@ fn a_survival_goal_needs_a_failover_that_reaches_as_far() {
                 // The same zone name in another region is another zone.
                 one.locality.zone = "z".into();
             }
-            spec.policy.survive = Survive::Region;
-            spec.policy.max_failover_scope = Scope::Any;
+            spec.policy.survive = SurvivalTarget::Region;
+            spec.policy.max_failover_scope = FailoverScope::Any;
         },
         &[],
     );
@@ -241,18 +241,18 @@ fn a_survival_goal_needs_a_failover_that_reaches_as_far() {
 
 #[test]
 fn an_instance_that_is_never_promoted_does_not_count_as_a_way_out() {
-    let mut spec = service(Mode::Lease, &["z1", "z2"]);
-    spec.policy.survive = Survive::Zone;
+    let mut spec = service(ReplicationMode::Lease, &["z1", "z2"]);
+    spec.policy.survive = SurvivalTarget::Zone;
     spec.instances[1].priority = 0;
     assert_eq!(fields(&spec), ["policy.survive"]);
 }
 
 #[test]
 fn the_defaults_are_those_of_the_protocol() {
-    let quorum = Policy::default_for(Mode::Quorum);
+    let quorum = Policy::default_for(ReplicationMode::Quorum);
     assert_eq!(quorum.on_coordinator_loss, CoordinatorLoss::Hold);
     assert_eq!((quorum.loss_bound.max_ms, quorum.loss_bound.max_bytes), (0, 0));
-    let lease = Policy::default_for(Mode::Lease);
+    let lease = Policy::default_for(ReplicationMode::Lease);
     assert_eq!(lease.on_coordinator_loss, CoordinatorLoss::Stop);
     assert_eq!(lease.loss_bound.max_ms, 3_600);
     assert_eq!(lease.loss_bound.on_violation, OnViolation::Ask);
@@ -260,7 +260,7 @@ fn the_defaults_are_those_of_the_protocol() {
 
 #[test]
 fn a_bound_that_promises_less_than_it_seems_is_warned_of() {
-    let mut spec = service(Mode::Lease, &["z1", "z2"]);
+    let mut spec = service(ReplicationMode::Lease, &["z1", "z2"]);
     spec.policy.loss_bound.max_ms = 1_000;
     spec.policy.loss_bound.on_violation = OnViolation::Accept;
     let warned: Vec<_> = spec.warnings().into_iter().map(|one| one.field).collect();
@@ -269,7 +269,7 @@ fn a_bound_that_promises_less_than_it_seems_is_warned_of() {
 
 #[test]
 fn a_hold_in_lease_mode_needs_its_feature_level() {
-    let mut spec = service(Mode::Lease, &["z1", "z2"]);
+    let mut spec = service(ReplicationMode::Lease, &["z1", "z2"]);
     spec.policy.on_coordinator_loss = CoordinatorLoss::Hold;
     assert_eq!(fields(&spec), [""; 0]);
     assert_eq!(spec.validate_at(&Timing::LAN, 18)[0].field, "policy.on_coordinator_loss");

@@ -3,13 +3,13 @@
 use minicbor::{Decode, Encode};
 
 use super::ServiceSpec;
-use super::validate::Problems;
+use super::validate::ValidationErrors;
 use crate::reason;
 use crate::reason::Reason;
-use crate::verify::Effort;
+use crate::verify::VerifyEffort;
 
 /// The shortest and the longest interval of a schedule: a minute and a year.
-const EVERY_MS: (u64, u64) = (60_000, 366 * 86_400_000);
+const INTERVAL_RANGE_MS: (u64, u64) = (60_000, 366 * 86_400_000);
 
 /// The table `policy.verify`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
@@ -22,18 +22,19 @@ pub struct VerifyPolicy {
     pub after_failover: bool,
     /// How these verifications read.
     #[n(2)]
-    pub effort: Effort,
+    pub effort: VerifyEffort,
 }
 
 impl VerifyPolicy {
     /// The rate of a policy that names none. No operator watches such a run, so it leaves the disk to
     /// clients.
-    pub const USUAL_MIB_S: u32 = 50;
+    pub const DEFAULT_MIB_S: u32 = 50;
 }
 
 impl ServiceSpec {
-    pub(super) fn check_verify(&self, problems: &mut Problems) {
-        let ((least, most), value) = (EVERY_MS, self.policy.verify.map_or(0, |it| it.every_ms));
+    pub(super) fn check_verify(&self, problems: &mut ValidationErrors) {
+        let ((least, most), value) =
+            (INTERVAL_RANGE_MS, self.policy.verify.map_or(0, |it| it.every_ms));
         if value != 0 && !(least..=most).contains(&value) {
             let fix = reason!(fix_range, least, most, more = Reason::NONE);
             problems.add("policy.verify.every_ms", reason!(value_out_of_range, value), fix);

@@ -6,7 +6,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::ServiceSpec;
-use super::validate::Problems;
+use super::validate::ValidationErrors;
 use crate::id::InstanceName;
 use crate::reason;
 
@@ -20,18 +20,18 @@ impl ReadWeights {
     pub const FULL: u32 = 100;
 
     /// The declared weight of an instance; 0: it gets no new readers.
-    pub fn of(&self, instance: &InstanceName) -> u32 {
+    pub fn weight_of(&self, instance: &InstanceName) -> u32 {
         self.0.get(instance).copied().unwrap_or(Self::FULL)
     }
 
     /// A declared weight, lowered to `percent` for lag. Lag alone never makes it 0.
-    pub fn lowered(declared: u32, percent: u32) -> u32 {
+    pub fn scale_for_lag(declared: u32, percent: u32) -> u32 {
         declared.saturating_mul(percent).div_ceil(Self::FULL)
     }
 }
 
 impl ServiceSpec {
-    pub(super) fn check_weights(&self, problems: &mut Problems) {
+    pub(super) fn check_weights(&self, problems: &mut ValidationErrors) {
         for (name, weight) in &self.policy.read_weights.0 {
             let field = format!("policy.read_weights.{name}");
             if self.instance(name).is_none() {

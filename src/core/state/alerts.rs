@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::State;
-use super::describe::clip;
-use super::journal::Draft;
-use super::role::by_cluster;
+use super::ReplicatedState;
+use super::describe::truncate_text;
+use super::journal::Transaction;
+use super::role::require_coordinator;
 use super::tables::Tables;
 use crate::alert::{
-    AlertKind, AlertSeverity, MAX_LINE_BYTES, MAX_LINES, MAX_NAMED, Message, Notification, Symptom,
-    Transition,
+    AlertKind, AlertMessage, AlertSeverity, AlertTransition, MAX_LINE_BYTES, MAX_LINES,
+    MAX_LISTED_SERVICES, Notification, Symptom,
 };
 use crate::command::AlertCommand;
 use crate::id::Revision;
@@ -44,7 +44,7 @@ pub struct Alert {
 
 /// A receiver's position in the outbox. Its address and its secret are only in the nodes' files.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Subscription {
+pub struct ReceiverSubscription {
     /// The entry that added it. Earlier failovers and drills are no news.
     #[n(0)]
     pub since: Revision,
@@ -58,7 +58,7 @@ pub struct Subscription {
 
 /// How far a receiver is behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Backlog {
+pub struct ReceiverBacklog {
     /// The notifications that wait.
     pub pending: u64,
     /// The time of the oldest of them.
@@ -69,31 +69,35 @@ pub struct Backlog {
 
 /// Reads the outbox.
 #[derive(Clone, Copy)]
-pub struct Outbox<'a>(&'a Tables);
+pub struct NotificationOutbox<'a>(&'a Tables);
 
-impl State {
+impl ReplicatedState {
     /// The notifications that receivers have not taken yet.
-    pub fn outbox(&self) -> Outbox<'_> {
-        Outbox(&self.tables)
+    pub fn outbox(&self) -> NotificationOutbox<'_> {
+        NotificationOutbox(&self.tables)
     }
 }
 
-impl<'a> Outbox<'a> {
+impl<'a> NotificationOutbox<'a> {
     /// The notifications that wait for a receiver, with their numbers, oldest first.
     pub fn pending(
         self,
         receiver: &str,
     ) -> impl Iterator<Item = (u64, &'a Notification)> + use<'a> {
-        let through = self.0.subscriptions().get(receiver).map_or(self.end(), |it| it.through);
+        let through = self
+            .0
+            .subscriptions()
+            .get(receiver)
+            .map_or(self.last_sequence_number(), |it| it.through);
         self.0.notifications().range(through + 1..).map(|(number, it)| (*number, it.as_ref()))
     }
 
     /// The backlog of each receiver.
-    pub fn backlogs(self) -> impl Iterator<Item = (&'a str, Backlog)> {
+    pub fn backlogs(self) -> impl Iterator<Item = (&'a str, ReceiverBacklog)> {
         self.0.subscriptions().iter().map(move |(name, row)| {
             let oldest_at = self.pending(name).next().map(|(_, it)| it.at);
-            let pending = self.end().saturating_sub(row.through);
-            (name.as_str(), Backlog { pending, oldest_at, dropped: row.dropped_count })
+            let pending = self.last_sequence_number().saturating_sub(row.through);
+            (name.as_str(), ReceiverBacklog { pending, oldest_at, dropped: row.dropped_count })
         })
     }
 
@@ -103,42 +107,40 @@ impl<'a> Outbox<'a> {
         symptom.kind == AlertKind::Failover && symptom.operation <= newest
     }
 
-    fn end(self) -> u64 {
+    fn last_sequence_number(self) -> u64 {
         self.0.notifications().keys().next_back().copied().unwrap_or(0)
     }
 }
 
-pub(super) fn run(draft: &mut Draft<'_>, command: AlertCommand) -> Result<Reply, Rejection> {
-    by_cluster(draft)?;
+pub(super) fn run(tx: &mut Transaction<'_>, command: AlertCommand) -> Result<Reply, Rejection> {
+    require_coordinator(tx)?;
     // Each handler returns `None` for a command that came twice or too late, before it writes.
     let done = match command {
-        AlertCommand::Open { symptoms, severity, message } => {
-            open(draft, symptoms, severity, message)
-        }
-        AlertCommand::Escalate { id, message } => escalate(draft, id, message),
-        AlertCommand::Clear { id, symptoms, message } => clear(draft, id, symptoms, message),
-        AlertCommand::Update { id, severity, message } => update(draft, id, severity, message),
-        AlertCommand::Subscribe { receiver } => subscribe(draft, receiver),
-        AlertCommand::Unsubscribe { receiver } => unsubscribe(draft, receiver),
+        AlertCommand::Open { symptoms, severity, message } => open(tx, symptoms, severity, message),
+        AlertCommand::Escalate { id, message } => escalate(tx, id, message),
+        AlertCommand::Clear { id, symptoms, message } => clear(tx, id, symptoms, message),
+        AlertCommand::Update { id, severity, message } => update(tx, id, severity, message),
+        AlertCommand::Subscribe { receiver } => subscribe(tx, receiver),
+        AlertCommand::Unsubscribe { receiver } => unsubscribe(tx, receiver),
         AlertCommand::Acknowledge { receiver, through, refused_count } => {
-            advance(draft, receiver, through, refused_count)
+            advance_receiver(tx, receiver, through, refused_count)
         }
     };
-    let revision = draft.revision;
+    let revision = tx.revision;
     Ok(done.map_or(Reply::Unchanged { revision }, |()| Reply::Done { revision }))
 }
 
 fn open(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     symptoms: Vec<Symptom>,
     severity: AlertSeverity,
-    message: Message,
+    message: AlertMessage,
 ) -> Option<()> {
-    let (rows, id, active) = (draft.rows(), draft.revision, BTreeSet::from_iter(symptoms));
+    let (rows, id, active) = (tx.tables(), tx.revision, BTreeSet::from_iter(symptoms));
     let kind = active.first()?.kind;
     if rows.alerts().len() >= MAX_ALERTS
         || rows.alerts().values().any(|it| !it.active.is_disjoint(&active))
-        || active.iter().any(|it| Outbox(rows).has_announced(it))
+        || active.iter().any(|it| NotificationOutbox(rows).has_announced(it))
     {
         return None;
     }
@@ -146,117 +148,128 @@ fn open(
     let deleted: Vec<_> =
         known.filter(|it| !rows.services().contains_key(it.as_str())).cloned().collect();
     for service in deleted {
-        draft.set_announced_failover(&service, None);
+        tx.set_announced_failover(&service, None);
     }
     for failover in active.iter().filter(|it| it.kind == AlertKind::Failover) {
-        draft.set_announced_failover(&failover.subject, failover.operation);
+        tx.set_announced_failover(&failover.subject, failover.operation);
     }
-    let last = Notification::opened(id, (kind, severity), draft.at, bounded(message));
-    append(draft, last.clone());
-    draft.set_alert(&id, Some(Alert { last, active, cleared: Vec::new() }));
+    let last =
+        Notification::opened(id, (kind, severity), tx.proposed_at, truncate_message(message));
+    append_notification(tx, last.clone());
+    tx.set_alert(&id, Some(Alert { last, active, cleared: Vec::new() }));
     Some(())
 }
 
-fn escalate(draft: &mut Draft<'_>, id: Revision, message: Message) -> Option<()> {
-    let row = draft.rows().alerts().get(&id);
+fn escalate(tx: &mut Transaction<'_>, id: Revision, message: AlertMessage) -> Option<()> {
+    let row = tx.tables().alerts().get(&id);
     let mut row = Alert::clone(row.filter(|it| it.last.severity < AlertSeverity::Critical)?);
-    row.last = row.last.then(Transition::Escalated, draft.at, bounded(message));
-    append(draft, row.last.clone());
-    draft.set_alert(&id, Some(row));
+    row.last =
+        row.last.follow_up(AlertTransition::Escalated, tx.proposed_at, truncate_message(message));
+    append_notification(tx, row.last.clone());
+    tx.set_alert(&id, Some(row));
     Some(())
 }
 
 fn update(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     id: Revision,
     severity: AlertSeverity,
-    message: Message,
+    message: AlertMessage,
 ) -> Option<()> {
-    let mut row = Alert::clone(draft.rows().alerts().get(&id)?);
-    let next = row.last.updated(severity, draft.at, bounded(message));
+    let mut row = Alert::clone(tx.tables().alerts().get(&id)?);
+    let next = row.last.updated(severity, tx.proposed_at, truncate_message(message));
     if (next.severity, &next.message) == (row.last.severity, &row.last.message) {
         return None;
     }
     row.last = next;
-    append(draft, row.last.clone());
-    draft.set_alert(&id, Some(row));
+    append_notification(tx, row.last.clone());
+    tx.set_alert(&id, Some(row));
     Some(())
 }
 
 fn clear(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     id: Revision,
     symptoms: Vec<Symptom>,
-    message: Message,
+    message: AlertMessage,
 ) -> Option<()> {
-    let mut row = Alert::clone(draft.rows().alerts().get(&id)?);
+    let mut row = Alert::clone(tx.tables().alerts().get(&id)?);
     row.cleared.extend(symptoms.into_iter().filter(|it| row.active.remove(it)));
     if row.active.is_empty() {
-        let resolved = row.last.then(Transition::Resolved, draft.at, bounded(message));
-        append(draft, resolved);
+        let resolved = row.last.follow_up(
+            AlertTransition::Resolved,
+            tx.proposed_at,
+            truncate_message(message),
+        );
+        append_notification(tx, resolved);
     }
-    draft.set_alert(&id, Some(row).filter(|it| !it.active.is_empty()));
+    tx.set_alert(&id, Some(row).filter(|it| !it.active.is_empty()));
     Some(())
 }
 
-fn subscribe(draft: &mut Draft<'_>, receiver: String) -> Option<()> {
-    if draft.rows().subscriptions().contains_key(&receiver) {
+fn subscribe(tx: &mut Transaction<'_>, receiver: String) -> Option<()> {
+    if tx.tables().subscriptions().contains_key(&receiver) {
         return None;
     }
-    let (since, through) = (draft.revision, Outbox(draft.rows()).end());
-    draft.note("receiver.add", &receiver, "", reason!(receiver_added));
-    draft.set_subscription(&receiver, Some(Subscription { since, through, dropped_count: 0 }));
+    let (since, through) = (tx.revision, NotificationOutbox(tx.tables()).last_sequence_number());
+    tx.audit("receiver.add", &receiver, "", reason!(receiver_added));
+    tx.set_subscription(&receiver, Some(ReceiverSubscription { since, through, dropped_count: 0 }));
     Some(())
 }
 
-fn unsubscribe(draft: &mut Draft<'_>, receiver: String) -> Option<()> {
-    draft.rows().subscriptions().get(&receiver)?;
-    let count = Outbox(draft.rows()).pending(&receiver).count();
-    draft.note("receiver.remove", &receiver, "", reason!(receiver_removed, count));
-    draft.set_subscription(&receiver, None);
+fn unsubscribe(tx: &mut Transaction<'_>, receiver: String) -> Option<()> {
+    tx.tables().subscriptions().get(&receiver)?;
+    let count = NotificationOutbox(tx.tables()).pending(&receiver).count();
+    tx.audit("receiver.remove", &receiver, "", reason!(receiver_removed, count));
+    tx.set_subscription(&receiver, None);
     // Without a receiver the leader does not look, so these alerts would never resolve.
-    if draft.rows().subscriptions().is_empty() {
-        for id in Vec::from_iter(draft.rows().alerts().keys().copied()) {
-            draft.set_alert(&id, None);
+    if tx.tables().subscriptions().is_empty() {
+        for id in Vec::from_iter(tx.tables().alerts().keys().copied()) {
+            tx.set_alert(&id, None);
         }
     }
     Some(())
 }
 
-fn advance(draft: &mut Draft<'_>, receiver: String, through: u64, dropped: u64) -> Option<()> {
-    let through = through.min(Outbox(draft.rows()).end());
-    let row = draft.rows().subscriptions().get(&receiver).filter(|it| it.through < through)?;
+fn advance_receiver(
+    tx: &mut Transaction<'_>,
+    receiver: String,
+    through: u64,
+    dropped: u64,
+) -> Option<()> {
+    let through = through.min(NotificationOutbox(tx.tables()).last_sequence_number());
+    let row = tx.tables().subscriptions().get(&receiver).filter(|it| it.through < through)?;
     let (since, dropped_count) = (row.since, row.dropped_count.saturating_add(dropped));
     if dropped > 0 {
-        draft.note(
+        tx.audit(
             "notification.drop",
             &receiver,
             "",
             reason!(notifications_dropped, count = dropped),
         );
     }
-    draft.set_subscription(&receiver, Some(Subscription { since, through, dropped_count }));
+    tx.set_subscription(&receiver, Some(ReceiverSubscription { since, through, dropped_count }));
     Some(())
 }
 
 /// A full outbox drops its oldest notification, because the newest ones tell the present state.
-fn append(draft: &mut Draft<'_>, notification: Notification) {
-    let number = Outbox(draft.rows()).end() + 1;
-    draft.set_notification(&number, Some(notification));
+fn append_notification(tx: &mut Transaction<'_>, notification: Notification) {
+    let number = NotificationOutbox(tx.tables()).last_sequence_number() + 1;
+    tx.set_notification(&number, Some(notification));
     if number > MAX_NOTIFICATIONS {
         let oldest = number - MAX_NOTIFICATIONS;
-        draft.set_notification(&oldest, None);
-        for receiver in Vec::from_iter(draft.rows().subscriptions().keys().cloned()) {
-            advance(draft, receiver, oldest, 1);
+        tx.set_notification(&oldest, None);
+        for receiver in Vec::from_iter(tx.tables().subscriptions().keys().cloned()) {
+            advance_receiver(tx, receiver, oldest, 1);
         }
     }
 }
 
-fn bounded(mut message: Message) -> Message {
+fn truncate_message(mut message: AlertMessage) -> AlertMessage {
     message.lines.truncate(MAX_LINES);
-    message.services.truncate(MAX_NAMED);
+    message.services.truncate(MAX_LISTED_SERVICES);
     for text in message.lines.iter_mut().chain([&mut message.title]) {
-        text.truncate(clip(text, MAX_LINE_BYTES).len());
+        text.truncate(truncate_text(text, MAX_LINE_BYTES).len());
     }
     message
 }

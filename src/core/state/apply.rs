@@ -14,16 +14,17 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use super::dedup::{self, Verdict};
-use super::hash::Kind;
-use super::invariants::Broken;
-use super::journal::{Draft, Journal};
+use super::dedup::{self, DedupDecision};
+use super::hash::HashedEntryKind;
+use super::invariants::InvariantViolation;
+use super::journal::{Journal, Transaction};
 use super::{
-    State, cluster, describe, dispatch, invariants, legacy, numbered, refusals, service, version,
+    ReplicatedState, cbor_codec, cluster, describe, dispatch, invariants, legacy, refusals,
+    service, version,
 };
 use crate::authz::Principal;
-use crate::command::{Entry, Scope};
-use crate::effect::Applied;
+use crate::command::{CommandEntry, EntryScope};
+use crate::effect::AppliedEntry;
 use crate::id::{NodeId, Revision};
 use crate::limits::MAX_ENTRY_BYTES;
 use crate::reason;
@@ -32,26 +33,26 @@ use crate::reply::{Rejection, RejectionKind, Reply};
 use crate::time::WallMs;
 
 /// What an entry came to, before it stands.
-struct Outcome {
+struct EntryOutcome {
     at: WallMs,
     reply: Reply,
     journal: Journal,
 }
 
-impl State {
+impl ReplicatedState {
     /// Applies one entry. Total: whatever the bytes, it returns, and replicas return the same.
     ///
     /// Revisions must rise. One that does not, and any entry behind a [`version::Barrier`], changes
     /// nothing at all and is answered with a rejection: both mean that the shell is wrong or must
     /// stop, and neither may be taken for a state transition.
-    pub fn apply(&mut self, revision: Revision, bytes: &[u8]) -> Applied {
-        if let Some(refused) = self.out_of_turn(revision) {
-            return unchanged(revision, refused);
+    pub fn apply(&mut self, revision: Revision, bytes: &[u8]) -> AppliedEntry {
+        if let Some(refused) = self.reject_if_inapplicable(revision) {
+            return reject_without_applying(revision, refused);
         }
         #[cfg(any(test, feature = "mutants"))]
-        let _applying = crate::reason::sentence::guard::Applying::begin();
-        let outcome = self.judge(revision, bytes);
-        self.stand(Kind::Command, revision, bytes, outcome)
+        let _applying = crate::reason::sentence::guard::ApplyGuard::begin();
+        let outcome = self.evaluate_entry(revision, bytes);
+        self.commit_outcome(HashedEntryKind::Command, revision, bytes, outcome)
     }
 
     /// Applies a membership entry. Consensus has checked it; here it is kept and recorded.
@@ -60,9 +61,9 @@ impl State {
         revision: Revision,
         voters: &[NodeId],
         learners: &[NodeId],
-    ) -> Applied {
-        if let Some(refused) = self.out_of_turn(revision) {
-            return unchanged(revision, refused);
+    ) -> AppliedEntry {
+        if let Some(refused) = self.reject_if_inapplicable(revision) {
+            return reject_without_applying(revision, refused);
         }
         let sorted = |nodes: &[NodeId]| {
             let mut nodes = nodes.to_vec();
@@ -77,26 +78,29 @@ impl State {
         }
         let by = Principal::cluster();
         let mut journal = Journal::default();
-        let mut draft = Draft::new(&mut self.tables, &mut journal, revision, &by, self.at);
-        cluster::set_members(&mut draft, voters, learners);
+        let mut tx = Transaction::new(&mut self.tables, &mut journal, revision, &by, self.at);
+        cluster::set_members(&mut tx, voters, learners);
         // Raft's own entries carry no wall time; the newest one known says "not before".
-        let outcome = Outcome { at: self.at, reply: Reply::Done { revision }, journal };
-        self.stand(Kind::Members, revision, &entry, outcome)
+        let outcome = EntryOutcome { at: self.at, reply: Reply::Done { revision }, journal };
+        self.commit_outcome(HashedEntryKind::Members, revision, &entry, outcome)
     }
 
     /// Applies an empty entry, as a new leader writes it.
-    pub fn apply_blank(&mut self, revision: Revision) -> Applied {
-        if let Some(refused) = self.out_of_turn(revision) {
-            return unchanged(revision, refused);
+    pub fn apply_blank(&mut self, revision: Revision) -> AppliedEntry {
+        if let Some(refused) = self.reject_if_inapplicable(revision) {
+            return reject_without_applying(revision, refused);
         }
         let journal = Journal::default();
-        let outcome = Outcome { at: self.at, reply: Reply::Done { revision }, journal };
-        self.stand(Kind::Blank, revision, &[], outcome)
+        let outcome = EntryOutcome { at: self.at, reply: Reply::Done { revision }, journal };
+        self.commit_outcome(HashedEntryKind::Blank, revision, &[], outcome)
     }
 
-    fn out_of_turn(&self, revision: Revision) -> Option<Rejection> {
-        if let Some(barrier) = self.barrier() {
-            return Some(Rejection::FeatureLevel { need: barrier.cluster, have: barrier.binary });
+    fn reject_if_inapplicable(&self, revision: Revision) -> Option<Rejection> {
+        if let Some(barrier) = self.version_barrier() {
+            return Some(Rejection::FeatureLevel {
+                need: barrier.cluster_level,
+                have: barrier.binary_level,
+            });
         }
         if revision <= self.revision {
             let why = reason!(revision_applied, revision);
@@ -105,81 +109,93 @@ impl State {
         None
     }
 
-    fn judge(&mut self, revision: Revision, bytes: &[u8]) -> Outcome {
+    fn evaluate_entry(&mut self, revision: Revision, bytes: &[u8]) -> EntryOutcome {
         let level = self.cluster().feature_level;
         let unreadable = Principal::cluster();
         if bytes.len() > MAX_ENTRY_BYTES {
             let what = reason!(limit_entry_bytes);
             let refused = Rejection::Quota { what, limit: MAX_ENTRY_BYTES as u64 };
-            return self.refused_unread(refused);
+            return self.reject_undecoded(refused);
         }
-        match version::of_entry(bytes) {
+        match version::entry_version(bytes) {
             Some(version) if u32::from(version) > level => {
                 let refused = Rejection::FeatureLevel { need: version.into(), have: level };
-                return self.refused_unread(refused);
+                return self.reject_undecoded(refused);
             }
             Some(version) if version > 0 => {}
-            _ => return self.poisoned(revision, self.at, &unreadable, None, UNREADABLE_ENTRY),
+            _ => return self.poison_entry(revision, self.at, &unreadable, None, UNREADABLE_ENTRY),
         }
-        let Some(entry) = read::<Entry>(bytes) else {
-            return self.poisoned(revision, self.at, &unreadable, None, UNREADABLE_ENTRY);
+        let Some(entry) = decode_exact::<CommandEntry>(bytes) else {
+            return self.poison_entry(revision, self.at, &unreadable, None, UNREADABLE_ENTRY);
         };
         self.at = entry.at;
         if let Some(request) = entry.request {
-            match self.lanes.judge(request, &entry.by) {
-                Verdict::Run => {}
-                Verdict::Again(reply) => {
-                    return Outcome { at: entry.at, reply, journal: Journal::default() };
+            match self.reply_cache.check_request(request, &entry.by) {
+                DedupDecision::Run => {}
+                DedupDecision::Again(reply) => {
+                    return EntryOutcome { at: entry.at, reply, journal: Journal::default() };
                 }
-                Verdict::Refused(refused) => {
-                    let resource = describe::scope(&entry.scope);
-                    return refuse(&entry, "request", &resource, refused, Journal::default());
+                DedupDecision::Refused(refused) => {
+                    let resource = describe::scope_name(&entry.scope);
+                    return reject_command(
+                        &entry,
+                        "request",
+                        &resource,
+                        refused,
+                        Journal::default(),
+                    );
                 }
             }
         }
-        let (outcome, keep) = self.judge_body(revision, &entry);
+        let (outcome, keep) = self.evaluate_command(revision, &entry);
         if let Some(request) = entry.request.filter(|_| keep) {
-            self.lanes.keep(request, &entry.by, &outcome.reply, revision);
+            self.reply_cache.store_reply(request, &entry.by, &outcome.reply, revision);
         }
         outcome
     }
 
-    fn judge_body(&mut self, revision: Revision, entry: &Entry) -> (Outcome, bool) {
+    fn evaluate_command(
+        &mut self,
+        revision: Revision,
+        entry: &CommandEntry,
+    ) -> (EntryOutcome, bool) {
         let (at, by, scope) = (entry.at, &entry.by, Some(&entry.scope));
         let Ok(command) = entry.command() else {
-            return (self.poisoned(revision, at, by, scope, UNREADABLE_BODY), true);
+            return (self.poison_entry(revision, at, by, scope, UNREADABLE_BODY), true);
         };
         if command.scope() != entry.scope {
-            return (self.poisoned(revision, at, by, scope, WRONG_SCOPE), true);
+            return (self.poison_entry(revision, at, by, scope, WRONG_SCOPE), true);
         }
-        let keep = dedup::is_kept(&command);
-        let (attempt, resource) = (command.attempt(), describe::resource(&command));
-        let outcome = match self.attempt(revision, by, |draft| dispatch::run(draft, command)) {
-            Ok((Ok(reply), journal)) => Outcome { at, reply, journal },
-            Ok((Err(refused), journal)) => refuse(entry, attempt, &resource, refused, journal),
-            Err(why) => self.poisoned(revision, at, by, scope, &why),
+        let keep = dedup::is_reply_cached(&command);
+        let (attempt, resource) = (command.audit_action(), describe::resource_name(&command));
+        let outcome = match self.run_in_transaction(revision, by, |tx| dispatch::run(tx, command)) {
+            Ok((Ok(reply), journal)) => EntryOutcome { at, reply, journal },
+            Ok((Err(refused), journal)) => {
+                reject_command(entry, attempt, &resource, refused, journal)
+            }
+            Err(why) => self.poison_entry(revision, at, by, scope, &why),
         };
         (outcome, keep)
     }
 
     /// Runs `handler`; rolls back and says why if it left the state broken.
-    pub(super) fn attempt(
+    pub(super) fn run_in_transaction(
         &mut self,
         revision: Revision,
         by: &Principal,
-        handler: impl FnOnce(&mut Draft<'_>) -> Result<Reply, Rejection>,
+        handler: impl FnOnce(&mut Transaction<'_>) -> Result<Reply, Rejection>,
     ) -> Result<(Result<Reply, Rejection>, Journal), Reason> {
         let mut journal = Journal::default();
-        let mut draft = Draft::new(&mut self.tables, &mut journal, revision, by, self.at);
+        let mut tx = Transaction::new(&mut self.tables, &mut journal, revision, by, self.at);
         // Sound: whatever a panic leaves half done is in the journal, and is put back below.
-        let result = catch_unwind(AssertUnwindSafe(|| handler(&mut draft)));
+        let result = catch_unwind(AssertUnwindSafe(|| handler(&mut tx)));
         let broken = match &result {
             // The panic's own text is left out: another build could word it differently.
             Err(_) => Some(reason!(handler_panicked)),
-            Ok(Err(_)) if !journal.is_clean() => Some(reason!(refused_after_write)),
-            Ok(_) => invariants::check_touched(&self.tables, &journal, revision)
+            Ok(Err(_)) if !journal.has_no_writes() => Some(reason!(refused_after_write)),
+            Ok(_) => invariants::check_written_rows(&self.tables, &journal, revision)
                 .err()
-                .map(|Broken { rule, row }| reason!(broken_invariant, rule, row)),
+                .map(|InvariantViolation { rule, row }| reason!(broken_invariant, rule, row)),
         };
         match (result, broken) {
             (Ok(result), None) => Ok((result, journal)),
@@ -191,43 +207,50 @@ impl State {
     }
 
     /// An entry that could not be read or was rolled back.
-    fn poisoned(
+    fn poison_entry(
         &mut self,
         revision: Revision,
         at: WallMs,
         by: &Principal,
-        scope: Option<&Scope>,
+        scope: Option<&EntryScope>,
         why: impl Into<Reason>,
-    ) -> Outcome {
+    ) -> EntryOutcome {
         let why = &why.into();
         let mut journal = Journal::default();
-        let mut draft = Draft::new(&mut self.tables, &mut journal, revision, by, self.at);
+        let mut tx = Transaction::new(&mut self.tables, &mut journal, revision, by, self.at);
         let quarantined = match scope {
-            Some(Scope::Service(name)) => service::quarantine(&mut draft, name, why),
+            Some(EntryScope::Service(name)) => service::quarantine(&mut tx, name, why),
             _ => false,
         };
         if !quarantined {
-            let resource = scope.map_or("unreadable".to_owned(), describe::scope);
-            draft.note("entry.poisoned", &resource, why, reason!(entry_rolled_back));
+            let resource = scope.map_or("unreadable".to_owned(), describe::scope_name);
+            tx.audit("entry.poisoned", &resource, why, reason!(entry_rolled_back));
         }
         let reply = Reply::Rejected(Rejection::Poisoned { why: why.to_owned() });
-        Outcome { at, reply, journal }
+        EntryOutcome { at, reply, journal }
     }
 
     /// An entry that was refused before its envelope was read, so its sender is unknown.
-    fn refused_unread(&self, refused: Rejection) -> Outcome {
+    fn reject_undecoded(&self, refused: Rejection) -> EntryOutcome {
         let mut journal = Journal::default();
-        let note = refusals::note("unknown", "entry", "unreadable", "", outcome_of(&refused));
-        journal.refused.push((note, refused.rule().to_owned(), 1));
-        Outcome { at: self.at, reply: Reply::Rejected(refused), journal }
+        let note =
+            refusals::audit_record("unknown", "entry", "unreadable", "", audit_outcome(&refused));
+        journal.rejected_attempts.push((note, refused.rule().to_owned(), 1));
+        EntryOutcome { at: self.at, reply: Reply::Rejected(refused), journal }
     }
 
     /// Lets an outcome stand: audit records, hash, revision, effects.
-    fn stand(&mut self, kind: Kind, revision: Revision, bytes: &[u8], outcome: Outcome) -> Applied {
-        let Outcome { at, reply, mut journal } = outcome;
-        let mut notes = std::mem::take(&mut journal.notes);
-        for (note, rule, count) in std::mem::take(&mut journal.refused) {
-            notes.extend(self.refusals.take(note, &rule, count, revision));
+    fn commit_outcome(
+        &mut self,
+        kind: HashedEntryKind,
+        revision: Revision,
+        bytes: &[u8],
+        outcome: EntryOutcome,
+    ) -> AppliedEntry {
+        let EntryOutcome { at, reply, mut journal } = outcome;
+        let mut notes = std::mem::take(&mut journal.audit_records);
+        for (note, rule, count) in std::mem::take(&mut journal.rejected_attempts) {
+            notes.extend(self.refusals.record_attempts(note, &rule, count, revision));
         }
         let incarnation = self.tables.cluster().incarnation.counter;
         let audit: Vec<_> = notes
@@ -235,21 +258,22 @@ impl State {
             .map(|note| self.audit.push(note, revision, incarnation, at))
             .collect();
 
-        let level = journal.cluster.as_ref().unwrap_or(self.tables.cluster()).feature_level;
+        let level = journal.old_cluster.as_ref().unwrap_or(self.tables.cluster()).feature_level;
         self.mixer.start(level, self.hash, kind, revision, bytes);
-        self.mixer.reply(&reply);
-        self.mixer.rows(&journal, &self.tables);
+        self.mixer.add_reply(&reply);
+        self.mixer.add_written_rows(&journal, &self.tables);
         if !audit.is_empty() {
-            self.mixer.audit(&self.audit.head().hash);
+            self.mixer.add_audit_head(&self.audit.head().hash);
         }
         let before = std::mem::replace(&mut self.hash, self.mixer.finish());
         self.revision = revision;
 
         let changes = journal.changes(&self.tables);
-        let applied = Applied { revision, reply, changes, clocks: journal.clocks, audit };
+        let applied =
+            AppliedEntry { revision, reply, changes, clocks: journal.clock_effects, audit };
         record((before, self.hash), kind, bytes, &applied);
-        if !numbered::is_used_at(level) {
-            legacy::convert::if_due(self);
+        if !cbor_codec::is_used_at(level) {
+            legacy::convert::convert_if_due(self);
         }
         applied
     }
@@ -260,44 +284,44 @@ const UNREADABLE_BODY: Reason = reason!(body_unreadable);
 const WRONG_SCOPE: Reason = reason!(wrong_scope);
 
 /// Decodes all of `bytes`; what is left over is as bad as what is missing.
-fn read<'b, T: serde::Deserialize<'b>>(bytes: &'b [u8]) -> Option<T> {
+fn decode_exact<'b, T: serde::Deserialize<'b>>(bytes: &'b [u8]) -> Option<T> {
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Some(value),
         _ => None,
     }
 }
 
-fn unchanged(revision: Revision, refused: Rejection) -> Applied {
+fn reject_without_applying(revision: Revision, refused: Rejection) -> AppliedEntry {
     let reply = Reply::Rejected(refused);
-    Applied { revision, reply, changes: vec![], clocks: vec![], audit: vec![] }
+    AppliedEntry { revision, reply, changes: vec![], clocks: vec![], audit: vec![] }
 }
 
 /// A refusal by a rule. A lost compare-and-set and a late duplicate are part of normal work; all
 /// else was an attempt to act and is recorded (S14).
-fn refuse(
-    entry: &Entry,
+fn reject_command(
+    entry: &CommandEntry,
     attempt: &'static str,
     resource: &str,
     refused: Rejection,
     mut journal: Journal,
-) -> Outcome {
+) -> EntryOutcome {
     let normal = refused.kind() == RejectionKind::Conflict
         || matches!(refused, Rejection::SerialStale { .. });
     if !normal {
         let who = entry.by.to_string();
-        let note = refusals::note(&who, attempt, resource, "", outcome_of(&refused));
-        journal.refused.push((note, refused.rule().to_owned(), 1));
+        let note = refusals::audit_record(&who, attempt, resource, "", audit_outcome(&refused));
+        journal.rejected_attempts.push((note, refused.rule().to_owned(), 1));
     }
-    Outcome { at: entry.at, reply: Reply::Rejected(refused), journal }
+    EntryOutcome { at: entry.at, reply: Reply::Rejected(refused), journal }
 }
 
-fn outcome_of(refused: &Rejection) -> Reason {
+fn audit_outcome(refused: &Rejection) -> Reason {
     reason!(refused, why = refused.reason())
 }
 
 /// Only tests record entries, for the golden log.
 #[cfg(not(test))]
-const fn record(_: ([u8; 16], [u8; 16]), _: Kind, _: &[u8], _: &Applied) {}
+const fn record(_: ([u8; 16], [u8; 16]), _: HashedEntryKind, _: &[u8], _: &AppliedEntry) {}
 
 #[cfg(test)]
 use super::tests::replay::record;

@@ -19,7 +19,7 @@ use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest, Sha256};
 
-use super::numbered;
+use super::cbor_codec;
 use crate::id::Revision;
 use crate::limits::AUDIT_WINDOW;
 use crate::reason::Reason;
@@ -86,15 +86,15 @@ impl AuditRecord {
     }
 
     /// What a positional format loses of this record: the codes of `why` and `outcome`. Empty without codes.
-    pub fn codes(&self) -> Vec<u8> {
+    pub fn encode_reason_codes(&self) -> Vec<u8> {
         let has_codes = self.why.code().or(self.outcome.code()).is_some();
-        if has_codes { numbered::encode(&(&self.why, &self.outcome)) } else { Vec::new() }
+        if has_codes { cbor_codec::encode(&(&self.why, &self.outcome)) } else { Vec::new() }
     }
 
     /// Takes [`Self::codes`] back, if they give the sentences that the hash covers.
     #[must_use]
-    pub fn with_codes(self, codes: &[u8]) -> Self {
-        match numbered::decode::<(Reason, Reason)>(codes) {
+    pub fn with_reason_codes(self, codes: &[u8]) -> Self {
+        match cbor_codec::decode::<(Reason, Reason)>(codes) {
             Ok(((why, outcome), _)) if why == self.why && outcome == self.outcome => {
                 Self { why, outcome, ..self }
             }
@@ -105,7 +105,7 @@ impl AuditRecord {
 
 /// A place in the chain: the last record known to be good.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Anchor {
+pub struct AuditAnchor {
     /// Its number; 0 before the first record.
     #[n(0)]
     pub number: u64,
@@ -150,8 +150,8 @@ pub enum AuditFault {
 /// [`AuditFault`] names the first record that is wrong.
 pub fn verify<'a>(
     records: impl IntoIterator<Item = &'a AuditRecord>,
-    anchor: Anchor,
-) -> Result<Anchor, AuditFault> {
+    anchor: AuditAnchor,
+) -> Result<AuditAnchor, AuditFault> {
     let mut end = anchor;
     for record in records {
         let AuditRecord { number, revision, .. } = *record;
@@ -165,7 +165,7 @@ pub fn verify<'a>(
         if record.before != end.hash {
             return Err(AuditFault::Broken { number, revision });
         }
-        end = Anchor { number, hash: record.hash };
+        end = AuditAnchor { number, hash: record.hash };
     }
     Ok(end)
 }
@@ -174,18 +174,18 @@ pub fn verify<'a>(
 ///
 /// Only the records behind the last gap are linked to the end. Those before it are linked to each other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Walk {
+pub struct AuditChainVerifier {
     /// The number that the chain must begin with. `None`: any.
-    from: Option<u64>,
-    anchor: Option<Anchor>,
-    end: Anchor,
-    missing: Vec<(u64, u64)>,
+    expected_first: Option<u64>,
+    anchor: Option<AuditAnchor>,
+    end: AuditAnchor,
+    gaps: Vec<(u64, u64)>,
 }
 
-impl Walk {
+impl AuditChainVerifier {
     /// A walk that expects record `from` first, or else any record.
-    pub fn new(from: Option<u64>) -> Self {
-        Self { from, ..Self::default() }
+    pub fn new(expected_first: Option<u64>) -> Self {
+        Self { expected_first, ..Self::default() }
     }
 
     /// Takes the next record.
@@ -195,16 +195,16 @@ impl Walk {
     pub fn add(&mut self, record: &AuditRecord) -> Result<(), AuditFault> {
         let number = record.number;
         let expected = match self.anchor {
-            None => self.from.unwrap_or(number),
+            None => self.expected_first.unwrap_or(number),
             Some(_) => self.end.number.saturating_add(1),
         };
         if number > expected {
-            self.missing.push((expected, number - 1));
+            self.gaps.push((expected, number - 1));
         }
         if self.anchor.is_none() || number > expected {
             // Record 1 follows nothing: its link must be zeros, which is what the default says.
             if number > 1 {
-                self.end = Anchor { number: number - 1, hash: record.before };
+                self.end = AuditAnchor { number: number - 1, hash: record.before };
             }
             self.anchor = Some(self.end);
         }
@@ -213,36 +213,36 @@ impl Walk {
     }
 
     /// The place that the records behind the last gap follow. `None` before the first record.
-    pub fn anchor(&self) -> Option<Anchor> {
+    pub fn anchor(&self) -> Option<AuditAnchor> {
         self.anchor
     }
 
     /// The last record taken.
-    pub fn end(&self) -> Anchor {
+    pub fn end(&self) -> AuditAnchor {
         self.end
     }
 
     /// First and last number of each gap, oldest first.
-    pub fn missing(&self) -> &[(u64, u64)] {
-        &self.missing
+    pub fn gaps(&self) -> &[(u64, u64)] {
+        &self.gaps
     }
 
     /// Forgets the missing records before `kept_from`, which a retention has deleted. Returns the number
     /// behind the last of them, or 1 if there is none.
-    pub fn excuse(&mut self, kept_from: u64) -> u64 {
+    pub fn ignore_gaps_before(&mut self, kept_from: u64) -> u64 {
         let mut behind = 1;
-        for (first, last) in self.missing.iter_mut().filter(|(first, _)| *first < kept_from) {
+        for (first, last) in self.gaps.iter_mut().filter(|(first, _)| *first < kept_from) {
             behind = kept_from.min(last.saturating_add(1));
             *first = behind;
         }
-        self.missing.retain(|(first, last)| first <= last);
+        self.gaps.retain(|(first, last)| first <= last);
         behind
     }
 }
 
 /// What a handler wants recorded; number and hashes come when the entry is known to stand.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Note {
+pub(super) struct PendingAuditRecord {
     pub who: String,
     pub what: &'static str,
     pub resource: String,
@@ -257,7 +257,7 @@ pub struct AuditLog {
     #[cbor(n(0), encode_with = "encode_records", decode_with = "decode_records")]
     records: VecDeque<Arc<AuditRecord>>,
     #[n(1)]
-    head: Anchor,
+    head: AuditAnchor,
 }
 
 impl AuditLog {
@@ -269,13 +269,13 @@ impl AuditLog {
     }
 
     /// The end of the chain.
-    pub fn head(&self) -> Anchor {
+    pub fn head(&self) -> AuditAnchor {
         self.head
     }
 
     /// What the oldest record held follows; where [`verify`] of [`Self::records`] begins.
-    pub fn anchor(&self) -> Anchor {
-        self.records.front().map_or(self.head, |first| Anchor {
+    pub fn anchor(&self) -> AuditAnchor {
+        self.records.front().map_or(self.head, |first| AuditAnchor {
             number: first.number.saturating_sub(1),
             hash: first.before,
         })
@@ -284,7 +284,7 @@ impl AuditLog {
     /// Appends; the oldest record leaves the window.
     pub(super) fn push(
         &mut self,
-        note: Note,
+        note: PendingAuditRecord,
         revision: Revision,
         incarnation: u64,
         at: WallMs,
@@ -303,7 +303,7 @@ impl AuditLog {
             hash: [0; 32],
         };
         record.hash = record.computed_hash();
-        self.head = Anchor { number: record.number, hash: record.hash };
+        self.head = AuditAnchor { number: record.number, hash: record.hash };
         let record = Arc::new(record);
         self.records.push_back(Arc::clone(&record));
         while self.records.len() > AUDIT_WINDOW {
@@ -349,7 +349,7 @@ mod tests {
     fn chain(len: usize) -> (AuditLog, Vec<AuditRecord>) {
         let mut log = AuditLog::default();
         for n in 0..len {
-            let note = Note {
+            let note = PendingAuditRecord {
                 who: "admin/ann".into(),
                 what: "act",
                 resource: format!("thing-{n}"),
@@ -365,8 +365,8 @@ mod tests {
     #[test]
     fn an_untouched_chain_verifies_to_its_head() {
         let (log, records) = chain(5);
-        assert_eq!(verify(&records, Anchor::default()), Ok(log.head()));
-        let mid = Anchor { number: 2, hash: records[1].hash };
+        assert_eq!(verify(&records, AuditAnchor::default()), Ok(log.head()));
+        let mid = AuditAnchor { number: 2, hash: records[1].hash };
         assert_eq!(verify(&records[2..], mid), Ok(log.head()));
     }
 
@@ -375,7 +375,7 @@ mod tests {
         let (_, mut records) = chain(5);
         records[3].why = "other".into();
         let want = AuditFault::Changed { number: 4, revision: Revision(13) };
-        assert_eq!(verify(&records, Anchor::default()), Err(want));
+        assert_eq!(verify(&records, AuditAnchor::default()), Err(want));
     }
 
     #[test]
@@ -384,7 +384,7 @@ mod tests {
         records[2].outcome = "refused".into();
         records[2].hash = records[2].computed_hash();
         let want = AuditFault::Broken { number: 4, revision: Revision(13) };
-        assert_eq!(verify(&records, Anchor::default()), Err(want));
+        assert_eq!(verify(&records, AuditAnchor::default()), Err(want));
     }
 
     #[test]
@@ -392,17 +392,17 @@ mod tests {
         let (_, mut records) = chain(5);
         records.remove(1);
         let want = AuditFault::Gap { expected: 2, found: 3 };
-        assert_eq!(verify(&records, Anchor::default()), Err(want));
+        assert_eq!(verify(&records, AuditAnchor::default()), Err(want));
     }
 
     #[test]
     fn a_retention_excuses_only_the_missing_records_before_it() {
         let (log, records) = chain(12);
-        let mut walk = Walk::new(Some(1));
+        let mut walk = AuditChainVerifier::new(Some(1));
         records[3..5].iter().chain(&records[8..]).for_each(|it| walk.add(it).expect("it links"));
-        assert_eq!(walk.anchor(), Some(Anchor { number: 8, hash: records[7].hash }));
+        assert_eq!(walk.anchor(), Some(AuditAnchor { number: 8, hash: records[7].hash }));
         assert_eq!(walk.end(), log.head());
-        let mut excused = |kept_from| (walk.excuse(kept_from), walk.missing().to_vec());
+        let mut excused = |kept_from| (walk.ignore_gaps_before(kept_from), walk.gaps().to_vec());
         assert_eq!(excused(0), (1, vec![(1, 3), (6, 8)]));
         assert_eq!(excused(5), (4, vec![(6, 8)]));
         assert_eq!(excused(8), (8, vec![(8, 8)]));

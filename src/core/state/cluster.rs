@@ -9,16 +9,18 @@ use std::collections::BTreeMap;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::describe::{check_reason, check_text};
+use super::describe::{check_reason_length, check_text_length};
 use super::election::{self, Election};
-use super::journal::Draft;
+use super::journal::Transaction;
 use super::partition::Partition;
 use super::role;
-use super::service::{self, Life, Service};
+use super::service::{self, DeclaredService, ServiceLifecycle};
 use super::tables::Tables;
 use crate::effect::ClockEffect;
 use crate::id::{Incarnation, NodeId, Nonce, Revision};
-use crate::limits::{LEAST_HOLD_MS, MAX_NAME_BYTES, MAX_NODES, MAX_TEXT_BYTES, MAX_TTL_MS};
+use crate::limits::{
+    MAX_NAME_BYTES, MAX_NODES, MAX_TEXT_BYTES, MAX_TTL_MS, MIN_INCARNATION_WAIT_MS,
+};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
@@ -107,14 +109,14 @@ impl ClusterRow {
 }
 
 pub(super) fn bootstrap(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     incarnation: Incarnation,
     name: String,
     timing: Timing,
 ) -> Result<Reply, Rejection> {
-    check_text("cluster", &name, MAX_NAME_BYTES)?;
+    check_text_length("cluster", &name, MAX_NAME_BYTES)?;
     check_timing(&timing)?;
-    let row = draft.rows().cluster().clone();
+    let row = tx.tables().cluster().clone();
     if row.is_bootstrapped() {
         // The first leader may have died before it heard that it had succeeded.
         if row.incarnation == incarnation && row.name == name {
@@ -127,17 +129,10 @@ pub(super) fn bootstrap(
         return Err(Rejection::IncarnationStale { have: row.incarnation, got: incarnation });
     }
     let outcome = reason!(bootstrapped, incarnation);
-    let (created, changed) = (draft.revision, draft.revision);
-    draft.set_cluster(ClusterRow {
-        name: name.clone(),
-        incarnation,
-        timing,
-        created,
-        changed,
-        ..row
-    });
-    draft.note("cluster.bootstrap", &name, "", &outcome);
-    Ok(Reply::Done { revision: draft.revision })
+    let (created, changed) = (tx.revision, tx.revision);
+    tx.set_cluster(ClusterRow { name: name.clone(), incarnation, timing, created, changed, ..row });
+    tx.audit("cluster.bootstrap", &name, "", &outcome);
+    Ok(Reply::Done { revision: tx.revision })
 }
 
 /// A new life (protocol.md B, G). What was promised in the old one is void: sessions, leases, queue
@@ -149,19 +144,19 @@ pub(super) fn bootstrap(
 /// One audit record tells of all leaderships that end: a hundred thousand would push everything
 /// else out of the window, and say no more.
 pub(super) fn begin_incarnation(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     incarnation: Incarnation,
     reason: &Reason,
-    hold_ms: Option<u64>,
+    grant_delay_ms: Option<u64>,
 ) -> Result<Reply, Rejection> {
-    draft.bootstrapped()?;
-    check_reason("reason", reason, MAX_TEXT_BYTES)?;
-    if let Some(hold_ms) = hold_ms.filter(|ms| *ms > MAX_TTL_MS) {
-        let problem = reason!(hold_too_long, hold_ms);
+    tx.require_bootstrapped()?;
+    check_reason_length("reason", reason, MAX_TEXT_BYTES)?;
+    if let Some(grant_delay_ms) = grant_delay_ms.filter(|ms| *ms > MAX_TTL_MS) {
+        let problem = reason!(hold_too_long, hold_ms = grant_delay_ms);
         let (field, fix) = ("hold_ms".to_owned(), reason!(fix_at_most, most = MAX_TTL_MS));
         return Err(Rejection::Invalid { field, problem, fix });
     }
-    let row = draft.rows().cluster().clone();
+    let row = tx.tables().cluster().clone();
     if row.incarnation == incarnation {
         return Ok(Reply::Done { revision: row.changed });
     }
@@ -169,60 +164,60 @@ pub(super) fn begin_incarnation(
     if incarnation.counter <= row.incarnation.counter {
         return Err(Rejection::IncarnationStale { have: row.incarnation, got: incarnation });
     }
-    let (leaderships, owners) = (void_elections(draft), void_partitions(draft));
-    let sessions = draft.rows().sessions().len();
-    let grants_held_ms = hold_ms.unwrap_or_else(|| hold_for(draft.rows()));
-    super::annex::begin_anew(draft);
-    role::life::begin_anew(draft, grants_held_ms);
-    draft.void_sessions();
-    unadopt_services(draft);
+    let (leaderships, owners) = (void_elections(tx), void_partitions(tx));
+    let sessions = tx.tables().sessions().len();
+    let grants_held_ms = grant_delay_ms.unwrap_or_else(|| restore_grant_delay_ms(tx.tables()));
+    super::extras::pin_stream_names(tx);
+    role::lifecycle::reset_for_new_incarnation(tx, grants_held_ms);
+    tx.void_sessions();
+    mark_services_unadopted(tx);
     let was = row.incarnation;
-    let (boots, changed) = (BTreeMap::new(), draft.revision);
+    let (boots, changed) = (BTreeMap::new(), tx.revision);
     let name = row.name.clone();
-    draft.set_cluster(ClusterRow { incarnation, boots, changed, grants_held_ms, ..row });
-    super::pair::begin_anew(draft);
-    draft.clock(ClockEffect::Reset);
+    tx.set_cluster(ClusterRow { incarnation, boots, changed, grants_held_ms, ..row });
+    super::pair::reset_after_restore(tx);
+    tx.push_clock_effect(ClockEffect::Reset);
     let outcome =
         reason!(incarnation_begun, was, incarnation, sessions, leaderships, owners, grants_held_ms);
-    draft.note("cluster.incarnation", &name, reason, &outcome);
-    Ok(Reply::Done { revision: draft.revision })
+    tx.audit("cluster.incarnation", &name, reason, &outcome);
+    Ok(Reply::Done { revision: tx.revision })
 }
 
 /// For how long a ttl a new life that follows this state waits before it grants anything.
-pub(super) fn hold_for(tables: &Tables) -> u64 {
+pub(super) fn restore_grant_delay_ms(tables: &Tables) -> u64 {
     let ttls = tables.sessions().values().map(|session| session.ttl_ms);
     // A life that begins while the one before it waits owes that wait as well.
-    ttls.max().unwrap_or(0).max(tables.cluster().grants_held_ms).max(LEAST_HOLD_MS)
+    ttls.max().unwrap_or(0).max(tables.cluster().grants_held_ms).max(MIN_INCARNATION_WAIT_MS)
 }
 
 /// No holder of the incarnation before can still believe in a lease: free elections are granted to
 /// the next in their queues.
-pub(super) fn open_grants(
-    draft: &mut Draft<'_>,
+pub(super) fn resume_grants(
+    tx: &mut Transaction<'_>,
     incarnation: Incarnation,
 ) -> Result<Reply, Rejection> {
-    draft.bootstrapped()?;
-    let row = draft.rows().cluster().clone();
+    tx.require_bootstrapped()?;
+    let row = tx.tables().cluster().clone();
     if incarnation != row.incarnation {
         return Err(Rejection::IncarnationStale { have: row.incarnation, got: incarnation });
     }
     if row.grants_held_ms == 0 {
         return Ok(Reply::Unchanged { revision: row.changed });
     }
-    if !election::grant_free(draft) {
+    if !election::grant_vacant_elections(tx) {
         // The leader proposes the rest as long as the row says that grants are held back.
-        return Ok(Reply::Done { revision: draft.revision });
+        return Ok(Reply::Done { revision: tx.revision });
     }
-    let (name, changed) = (row.name.clone(), draft.revision);
+    let (name, changed) = (row.name.clone(), tx.revision);
     let outcome = reason!(grants_opened, ttl_ms = row.grants_held_ms);
-    draft.set_cluster(ClusterRow { grants_held_ms: 0, changed, ..row });
-    draft.note("cluster.grants", &name, reason!(old_leases_over), &outcome);
-    Ok(Reply::Done { revision: draft.revision })
+    tx.set_cluster(ClusterRow { grants_held_ms: 0, changed, ..row });
+    tx.audit("cluster.grants", &name, reason!(old_leases_over), &outcome);
+    Ok(Reply::Done { revision: tx.revision })
 }
 
-fn void_elections(draft: &mut Draft<'_>) -> usize {
-    let placed: Vec<_> = draft
-        .rows()
+fn void_elections(tx: &mut Transaction<'_>) -> usize {
+    let placed: Vec<_> = tx
+        .tables()
         .elections()
         .iter()
         .filter(|(_, row)| row.holder.is_some() || !row.queue.is_empty())
@@ -232,69 +227,73 @@ fn void_elections(draft: &mut Draft<'_>) -> usize {
     for (name, row) in placed {
         held += usize::from(row.holder.is_some());
         let Election { epoch, preferred, created, .. } = Election::clone(&row);
-        let changed = draft.revision;
+        let changed = tx.revision;
         let row = Election { epoch, holder: None, queue: Vec::new(), preferred, created, changed };
-        draft.set_election(&name, Some(row));
+        tx.set_election(&name, Some(row));
     }
     held
 }
 
-fn void_partitions(draft: &mut Draft<'_>) -> usize {
-    let owned: Vec<_> = draft
-        .rows()
+fn void_partitions(tx: &mut Transaction<'_>) -> usize {
+    let owned: Vec<_> = tx
+        .tables()
         .partitions()
         .iter()
         .filter(|(_, row)| row.owner.is_some())
         .map(|(key, row)| (key.clone(), row.epoch))
         .collect();
     for (key, epoch) in &owned {
-        let row = Partition { epoch: *epoch, owner: None, changed: draft.revision };
-        draft.set_partition(key, Some(row));
+        let row = Partition { epoch: *epoch, owner: None, changed: tx.revision };
+        tx.set_partition(key, Some(row));
     }
     owned.len()
 }
 
-fn unadopt_services(draft: &mut Draft<'_>) {
-    let rows: Vec<_> = draft
-        .rows()
+fn mark_services_unadopted(tx: &mut Transaction<'_>) {
+    let rows: Vec<_> = tx
+        .tables()
         .services()
         .iter()
-        .filter(|(_, row)| row.life != Life::Unadopted)
+        .filter(|(_, row)| row.life != ServiceLifecycle::Unadopted)
         .map(|(name, row)| (name.clone(), row.clone()))
         .collect();
     for (name, row) in rows {
-        let changed = draft.revision;
-        let row = Service { life: Life::Unadopted, changed, ..Service::clone(&row) };
-        draft.set_service(&name, Some(row));
+        let changed = tx.revision;
+        let row = DeclaredService {
+            life: ServiceLifecycle::Unadopted,
+            changed,
+            ..DeclaredService::clone(&row)
+        };
+        tx.set_service(&name, Some(row));
     }
 }
 
 /// Changes the profile; what is leased or declared already must still satisfy C6.
-pub(super) fn set_timing(draft: &mut Draft<'_>, timing: Timing) -> Result<Reply, Rejection> {
-    draft.bootstrapped()?;
+pub(super) fn set_timing(tx: &mut Transaction<'_>, timing: Timing) -> Result<Reply, Rejection> {
+    tx.require_bootstrapped()?;
     check_timing(&timing)?;
-    let row = draft.rows().cluster().clone();
+    let row = tx.tables().cluster().clone();
     if row.timing == timing {
         return Ok(Reply::Done { revision: row.changed });
     }
-    for (id, session) in draft.rows().sessions() {
-        let ask = session.ask();
+    for (id, session) in tx.tables().sessions() {
+        let ask = session.lease_timings();
         if !timing.allows(&ask) {
             return Err(Rejection::TtlTooShort {
                 ttl_ms: ask.ttl_ms,
-                least_ms: timing.least_ttl_like(&ask),
+                least_ms: timing.min_ttl_for_request(&ask),
                 terms: reason!(
                     terms_of_session,
                     session = id,
                     owner = session.owner,
-                    terms = timing.terms(&ask)
+                    terms = timing.explain_budget(&ask)
                 ),
             });
         }
     }
-    for (name, service) in draft.rows().services() {
+    for (name, service) in tx.tables().services() {
         let problems = service.spec.validate(&timing);
-        service::first_problem(problems, &format!("services.{name}."))?;
+        service::reject_first_problem(problems, &format!("services.{name}."))?;
     }
     let outcome = reason!(
         timing_set,
@@ -306,15 +305,15 @@ pub(super) fn set_timing(draft: &mut Draft<'_>, timing: Timing) -> Result<Reply,
         dial_ms = timing.dial_ms
     );
     let name = row.name.clone();
-    draft.set_cluster(ClusterRow { timing, changed: draft.revision, ..row });
-    draft.note("cluster.timing", &name, "", &outcome);
-    Ok(Reply::Done { revision: draft.revision })
+    tx.set_cluster(ClusterRow { timing, changed: tx.revision, ..row });
+    tx.audit("cluster.timing", &name, "", &outcome);
+    Ok(Reply::Done { revision: tx.revision })
 }
 
 /// Raises the level. Whether this binary can read it is not asked here (see [`super::version`]).
-pub(super) fn raise_feature_level(draft: &mut Draft<'_>, to: u32) -> Result<Reply, Rejection> {
-    draft.bootstrapped()?;
-    let row = draft.rows().cluster().clone();
+pub(super) fn raise_feature_level(tx: &mut Transaction<'_>, to: u32) -> Result<Reply, Rejection> {
+    tx.require_bootstrapped()?;
+    let row = tx.tables().cluster().clone();
     let have = row.feature_level;
     if to < have {
         return Err(Rejection::Invalid {
@@ -327,19 +326,19 @@ pub(super) fn raise_feature_level(draft: &mut Draft<'_>, to: u32) -> Result<Repl
         return Ok(Reply::Done { revision: row.changed });
     }
     let name = row.name.clone();
-    draft.set_cluster(ClusterRow { feature_level: to, changed: draft.revision, ..row });
-    draft.note("cluster.feature_level", &name, "", reason!(advanced, from = have, to));
-    Ok(Reply::Done { revision: draft.revision })
+    tx.set_cluster(ClusterRow { feature_level: to, changed: tx.revision, ..row });
+    tx.audit("cluster.feature_level", &name, "", reason!(advanced, from = have, to));
+    Ok(Reply::Done { revision: tx.revision })
 }
 
 /// Records a node's start. A disk that is not the recorded one, or is older than recorded, may have
 /// forgotten a vote or an acknowledged entry: its node may not vote (protocol.md B).
 pub(super) fn record_boot(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     node: NodeId,
     start: NodeBoot,
 ) -> Result<Reply, Rejection> {
-    let mut row = draft.rows().cluster().clone();
+    let mut row = tx.tables().cluster().clone();
     if let Some(was) = row.boots.get(&node) {
         let same = (was.disk, was.boot, was.nonce) == (start.disk, start.boot, start.nonce);
         if same {
@@ -354,29 +353,29 @@ pub(super) fn record_boot(
         return Err(Rejection::Quota { what, limit: MAX_NODES as u64 });
     }
     let outcome = reason!(node_booted, boot = start.boot, disk = format!("{:016x}", start.disk));
-    row.boots.insert(node, NodeBoot { recorded: draft.revision, ..start });
+    row.boots.insert(node, NodeBoot { recorded: tx.revision, ..start });
     row.highest_node = row.highest_node.max(node);
-    row.changed = draft.revision;
-    draft.set_cluster(row);
-    draft.note("node.boot", &format!("node {node}"), "", &outcome);
-    Ok(Reply::Done { revision: draft.revision })
+    row.changed = tx.revision;
+    tx.set_cluster(row);
+    tx.audit("node.boot", &format!("node {node}"), "", &outcome);
+    Ok(Reply::Done { revision: tx.revision })
 }
 
 /// Allocates a node id: the revision, unless a node of the first hours has a higher one already.
-pub(super) fn allocate_node(draft: &mut Draft<'_>, label: &str) -> Result<Reply, Rejection> {
-    check_text("label", label, MAX_TEXT_BYTES)?;
-    let mut row = draft.rows().cluster().clone();
-    let node = NodeId(draft.revision.0.max(row.highest_node.0.saturating_add(1)));
+pub(super) fn allocate_node_id(tx: &mut Transaction<'_>, label: &str) -> Result<Reply, Rejection> {
+    check_text_length("label", label, MAX_TEXT_BYTES)?;
+    let mut row = tx.tables().cluster().clone();
+    let node = NodeId(tx.revision.0.max(row.highest_node.0.saturating_add(1)));
     row.highest_node = node;
-    row.changed = draft.revision;
-    draft.set_cluster(row);
-    draft.note("node.allocated", &format!("node {node}"), "", label);
-    Ok(Reply::NodeAllocated { node, revision: draft.revision })
+    row.changed = tx.revision;
+    tx.set_cluster(row);
+    tx.audit("node.allocated", &format!("node {node}"), "", label);
+    Ok(Reply::NodeAllocated { node, revision: tx.revision })
 }
 
 /// Takes over a membership that consensus has committed.
-pub(super) fn set_members(draft: &mut Draft<'_>, voters: Vec<NodeId>, learners: Vec<NodeId>) {
-    let mut row = draft.rows().cluster().clone();
+pub(super) fn set_members(tx: &mut Transaction<'_>, voters: Vec<NodeId>, learners: Vec<NodeId>) {
+    let mut row = tx.tables().cluster().clone();
     if row.voters == voters && row.learners == learners {
         return;
     }
@@ -390,9 +389,9 @@ pub(super) fn set_members(draft: &mut Draft<'_>, voters: Vec<NodeId>, learners: 
     row.highest_node = row.highest_node.max(highest);
     row.voters = voters;
     row.learners = learners;
-    row.changed = draft.revision;
-    draft.set_cluster(row);
-    draft.note("members.changed", "cluster", &was, &outcome);
+    row.changed = tx.revision;
+    tx.set_cluster(row);
+    tx.audit("members.changed", "cluster", &was, &outcome);
 }
 
 fn check_timing(timing: &Timing) -> Result<(), Rejection> {

@@ -1,6 +1,8 @@
 //! What commands are called in the audit chain, and the checks of plain fields they share.
 
-use crate::command::{ClusterCommand, Command, Expect, Scope, ServiceCommand, SessionCommand};
+use crate::command::{
+    ClusterCommand, EntryScope, Expect, ServiceCommand, SessionCommand, StateCommand,
+};
 use crate::id::{Locality, Revision};
 use crate::limits::MAX_NAME_BYTES;
 use crate::reason;
@@ -8,39 +10,41 @@ use crate::reason::Reason;
 use crate::reply::Rejection;
 
 /// What an attempt was about.
-pub(super) fn resource(command: &Command) -> String {
+pub(super) fn resource_name(command: &StateCommand) -> String {
     match command {
-        Command::Service(service, ServiceCommand::AssignPartition { partition, .. }) => {
+        StateCommand::Service(service, ServiceCommand::AssignPartition { partition, .. }) => {
             format!("{service}/{partition}")
         }
-        Command::Cluster(ClusterCommand::RecordBoot { node, .. }) => format!("node {node}"),
-        Command::Cluster(ClusterCommand::RecordAct { resource, .. }) => {
-            clip(resource, MAX_NAME_BYTES).to_owned()
+        StateCommand::Cluster(ClusterCommand::RecordBoot { node, .. }) => format!("node {node}"),
+        StateCommand::Cluster(ClusterCommand::RecordAct { resource, .. }) => {
+            truncate_text(resource, MAX_NAME_BYTES).to_owned()
         }
-        Command::Cluster(ClusterCommand::Bind { identity, .. }) => {
-            clip(identity, MAX_NAME_BYTES).to_owned()
+        StateCommand::Cluster(ClusterCommand::Bind { identity, .. }) => {
+            truncate_text(identity, MAX_NAME_BYTES).to_owned()
         }
-        Command::Session(SessionCommand::Close { session, .. }) => format!("session {session}"),
-        other => scope(&other.scope()),
+        StateCommand::Session(SessionCommand::Close { session, .. }) => {
+            format!("session {session}")
+        }
+        other => scope_name(&other.scope()),
     }
 }
 
 /// A scope for people.
-pub(super) fn scope(scope: &Scope) -> String {
+pub(super) fn scope_name(scope: &EntryScope) -> String {
     match scope {
-        Scope::Cluster => "cluster".to_owned(),
-        Scope::Sessions => "sessions".to_owned(),
-        Scope::Service(name) => name.to_string(),
-        Scope::Election(name) => name.to_string(),
+        EntryScope::Cluster => "cluster".to_owned(),
+        EntryScope::Sessions => "sessions".to_owned(),
+        EntryScope::Service(name) => name.to_string(),
+        EntryScope::Election(name) => name.to_string(),
     }
 }
 
 /// `text`, cut at a character so that it has at most `most` bytes.
-pub(crate) fn clip(text: &str, most: usize) -> &str {
-    if text.len() <= most {
+pub(crate) fn truncate_text(text: &str, max_bytes: usize) -> &str {
+    if text.len() <= max_bytes {
         return text;
     }
-    let mut end = most;
+    let mut end = max_bytes;
     while !text.is_char_boundary(end) {
         end -= 1;
     }
@@ -62,14 +66,18 @@ pub(super) fn not_found(what: &str, name: impl ToString) -> Rejection {
 }
 
 /// Refuses text that is too long to be kept in every replica.
-pub(super) fn check_text(field: &str, text: &str, most: usize) -> Result<(), Rejection> {
-    if text.len() <= most {
+pub(super) fn check_text_length(
+    field: &str,
+    text: &str,
+    max_bytes: usize,
+) -> Result<(), Rejection> {
+    if text.len() <= max_bytes {
         return Ok(());
     }
     Err(Rejection::Invalid {
         field: field.to_owned(),
         problem: reason!(too_many_bytes, byte_count = text.len()),
-        fix: reason!(fix_at_most, most),
+        fix: reason!(fix_at_most, most = max_bytes),
     })
 }
 
@@ -77,13 +85,13 @@ pub(super) fn check_text(field: &str, text: &str, most: usize) -> Result<(), Rej
 pub(super) fn check_locality(field: &str, locality: &Locality) -> Result<(), Rejection> {
     let Locality { region, zone, host } = locality;
     for (part, text) in [("region", region), ("zone", zone), ("host", host)] {
-        check_text(&format!("{field}.{part}"), text, MAX_NAME_BYTES)?;
+        check_text_length(&format!("{field}.{part}"), text, MAX_NAME_BYTES)?;
     }
     Ok(())
 }
 
 /// Compare-and-set: whether the row, last changed at `found`, is as the command expects it.
-pub(super) fn check_expect(
+pub(super) fn check_expected_revision(
     what: &str,
     name: &str,
     found: Option<Revision>,
@@ -102,14 +110,18 @@ pub(super) fn check_expect(
 }
 
 /// A reason whose recorded sentence has more than `most` bytes is kept as the beginning of that sentence.
-pub(super) fn clipped(reason: Reason, most: usize) -> Reason {
+pub(super) fn truncate_reason(reason: Reason, max_bytes: usize) -> Reason {
     let text = reason.recorded();
-    if text.len() > most { clip(&text, most).into() } else { reason }
+    if text.len() > max_bytes { truncate_text(&text, max_bytes).into() } else { reason }
 }
 
 /// [`check_text`] for a reason, by its recorded sentence.
-pub(super) fn check_reason(field: &str, reason: &Reason, most: usize) -> Result<(), Rejection> {
-    check_text(field, &reason.recorded(), most)
+pub(super) fn check_reason_length(
+    field: &str,
+    reason: &Reason,
+    max_bytes: usize,
+) -> Result<(), Rejection> {
+    check_text_length(field, &reason.recorded(), max_bytes)
 }
 
 #[cfg(test)]
@@ -118,8 +130,8 @@ mod tests {
 
     #[test]
     fn text_is_cut_between_characters_never_inside_one() {
-        assert_eq!(clip("abc", 3), "abc");
-        assert_eq!(clip("äöü", 3), "ä");
-        assert_eq!(clip("äöü", 1), "");
+        assert_eq!(truncate_text("abc", 3), "abc");
+        assert_eq!(truncate_text("äöü", 3), "ä");
+        assert_eq!(truncate_text("äöü", 1), "");
     }
 }

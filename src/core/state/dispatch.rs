@@ -1,202 +1,229 @@
 //! The handler of each command. Roles, pairs and cutovers have their own lists.
 
-use super::audit::Note;
+use super::audit::PendingAuditRecord;
 use super::cluster::{self, NodeBoot};
-use super::election::{self, Bid};
-use super::journal::Draft;
+use super::election::{self, CampaignParams};
+use super::journal::Transaction;
 use super::{
-    allowance, bindings, cutover, declare, describe, drills, moves, pair, partition, permits,
-    recovery, refusals, role, service, session, upkeep, windows,
+    bindings, change_approval, cutover, declare, describe, drills, maintenance, moves, pair,
+    partition, permits, recovery, refusals, role, service, session, windows,
 };
 use crate::command::{
-    ClusterCommand, Command, DrillCommand, ElectionCommand, MoveCommand, Refusal, ServiceCommand,
-    SessionCommand, SpecCommand, WindowCommand, WorkCommand,
+    ClusterCommand, DrillCommand, ElectionCommand, MaintenanceCommand, MoveCommand, RefusedAttempt,
+    ServiceCommand, SessionCommand, SpecCommand, StateCommand, WindowCommand,
 };
 use crate::id::{ElectionName, ServiceName};
 use crate::limits::{MAX_REFUSALS_PER_ENTRY, MAX_TEXT_BYTES};
 use crate::reason;
 use crate::reply::{Rejection, Reply};
-use crate::timing::TtlAsk;
+use crate::timing::TtlRequest;
 
-type Handled = Result<Reply, Rejection>;
+type HandlerResult = Result<Reply, Rejection>;
 
-pub(super) fn run(draft: &mut Draft<'_>, command: Command) -> Handled {
-    draft.rows().reach(draft.by).check_command(&command)?;
-    role::engines::may_run(draft.rows(), &command)?;
-    let reply = handle(draft, command)?;
-    super::operations::track(draft);
-    permits::settle(draft);
+pub(super) fn run(tx: &mut Transaction<'_>, command: StateCommand) -> HandlerResult {
+    tx.tables().access_scope(tx.principal).check_command(&command)?;
+    role::engines::check_command(tx.tables(), &command)?;
+    let reply = handle(tx, command)?;
+    super::operations::track(tx);
+    permits::revoke_invalid_permits(tx);
     Ok(reply)
 }
 
-fn handle(draft: &mut Draft<'_>, command: Command) -> Handled {
+fn handle(tx: &mut Transaction<'_>, command: StateCommand) -> HandlerResult {
     match command {
-        Command::Cluster(command) => of_cluster(draft, command),
-        Command::Session(command) => of_session(draft, command),
-        Command::Election(name, command) => of_election(draft, &name, command),
-        Command::Spec(command) => of_spec(draft, command),
-        Command::Service(name, command) => of_service(draft, &name, command),
-        Command::Role(name, command) => role::run(draft, &name, command),
-        Command::Work(name, command) => of_work(draft, &name, command),
-        Command::Move(command) => of_move(draft, command),
-        Command::Window(command) => of_window(draft, command),
-        Command::Drill(command) => of_drill(draft, command),
-        Command::Pair(name, change) => pair::run(draft, &name, *change),
-        Command::Cutover(name, change) => cutover::run(draft, &name, *change),
-        Command::Approval(name, command) => super::approvals::run(draft, &name, command),
-        Command::Alert(command) => super::alerts::run(draft, command),
-        Command::Verify(name, command) => super::verification::run(draft, &name, command),
+        StateCommand::Cluster(command) => handle_cluster(tx, command),
+        StateCommand::Session(command) => handle_session(tx, command),
+        StateCommand::Election(name, command) => handle_election(tx, &name, command),
+        StateCommand::Spec(command) => handle_spec(tx, command),
+        StateCommand::Service(name, command) => handle_service(tx, &name, command),
+        StateCommand::Role(name, command) => role::run(tx, &name, command),
+        StateCommand::Work(name, command) => handle_maintenance(tx, &name, command),
+        StateCommand::Move(command) => handle_move(tx, command),
+        StateCommand::Window(command) => handle_window(tx, command),
+        StateCommand::Drill(command) => handle_drill(tx, command),
+        StateCommand::Pair(name, change) => pair::run(tx, &name, *change),
+        StateCommand::Cutover(name, change) => cutover::run(tx, &name, *change),
+        StateCommand::Approval(name, command) => super::approvals::run(tx, &name, command),
+        StateCommand::Alert(command) => super::alerts::run(tx, command),
+        StateCommand::Verify(name, command) => super::verification::run(tx, &name, command),
     }
 }
 
-fn of_cluster(draft: &mut Draft<'_>, command: ClusterCommand) -> Handled {
+fn handle_cluster(tx: &mut Transaction<'_>, command: ClusterCommand) -> HandlerResult {
     match command {
         ClusterCommand::Bootstrap { incarnation, cluster, timing } => {
-            cluster::bootstrap(draft, incarnation, cluster, timing)
+            cluster::bootstrap(tx, incarnation, cluster, timing)
         }
         ClusterCommand::BeginIncarnation { incarnation, reason, hold_ms } => {
-            cluster::begin_incarnation(draft, incarnation, &reason, hold_ms)
+            cluster::begin_incarnation(tx, incarnation, &reason, hold_ms)
         }
-        ClusterCommand::OpenGrants { incarnation } => cluster::open_grants(draft, incarnation),
-        ClusterCommand::SetTiming { timing } => cluster::set_timing(draft, timing),
-        ClusterCommand::RaiseFeatureLevel { to } => cluster::raise_feature_level(draft, to),
+        ClusterCommand::OpenGrants { incarnation } => cluster::resume_grants(tx, incarnation),
+        ClusterCommand::SetTiming { timing } => cluster::set_timing(tx, timing),
+        ClusterCommand::RaiseFeatureLevel { to } => cluster::raise_feature_level(tx, to),
         ClusterCommand::RecordBoot { node, disk, boot, nonce } => {
-            let recorded = draft.revision;
-            cluster::record_boot(draft, node, NodeBoot { disk, boot, nonce, recorded })
+            let recorded = tx.revision;
+            cluster::record_boot(tx, node, NodeBoot { disk, boot, nonce, recorded })
         }
-        ClusterCommand::AllocateNode { label } => cluster::allocate_node(draft, &label),
+        ClusterCommand::AllocateNode { label } => cluster::allocate_node_id(tx, &label),
         ClusterCommand::RecordAct { verb, resource, outcome, reason } => {
             for (field, text) in [
                 ("resource", &resource),
                 ("outcome", &outcome),
                 ("reason", &reason.recorded().into_owned()),
             ] {
-                describe::check_text(field, text, MAX_TEXT_BYTES)?;
+                describe::check_text_length(field, text, MAX_TEXT_BYTES)?;
             }
-            draft.note(verb.as_str(), &resource, &reason, &outcome);
-            Ok(Reply::Done { revision: draft.revision })
+            tx.audit(verb.as_str(), &resource, &reason, &outcome);
+            Ok(Reply::Done { revision: tx.revision })
         }
-        ClusterCommand::RecordRefusals { refusals } => record_refusals(draft, &refusals),
-        ClusterCommand::SetTargets { tier, targets } => recovery::set_targets(draft, tier, targets),
-        ClusterCommand::Bind { identity, binding } => bindings::bind(draft, identity, binding),
+        ClusterCommand::RecordRefusals { refusals } => record_refusals(tx, &refusals),
+        ClusterCommand::SetTargets { tier, targets } => recovery::set_targets(tx, tier, targets),
+        ClusterCommand::Bind { identity, binding } => bindings::set_binding(tx, identity, binding),
     }
 }
 
-fn of_session(draft: &mut Draft<'_>, command: SessionCommand) -> Handled {
+fn handle_session(tx: &mut Transaction<'_>, command: SessionCommand) -> HandlerResult {
     match command {
         SessionCommand::Open { ttl_ms, renew_interval_ms, fence_budget_ms, nonce, label } => {
-            let ask = TtlAsk { ttl_ms, renew_interval_ms, fence_budget_ms };
-            session::open(draft, ask, nonce, label)
+            let ask = TtlRequest { ttl_ms, renew_interval_ms, fence_budget_ms };
+            session::open(tx, ask, nonce, label)
         }
-        SessionCommand::Renew { renewals, reports } => session::renew(draft, &renewals, &reports),
-        SessionCommand::Close { session, nonce } => session::close(draft, session, nonce),
-        SessionCommand::Expire { lapsed } => session::expire(draft, &lapsed),
-        SessionCommand::ExpireGrants { unused } => election::expire_grants(draft, &unused),
+        SessionCommand::Renew { renewals, reports } => session::renew(tx, &renewals, &reports),
+        SessionCommand::Close { session, nonce } => session::close(tx, session, nonce),
+        SessionCommand::Expire { lapsed } => session::expire(tx, &lapsed),
+        SessionCommand::ExpireGrants { unused } => election::expire_grants(tx, &unused),
     }
 }
 
-fn of_election(draft: &mut Draft<'_>, name: &ElectionName, command: ElectionCommand) -> Handled {
+fn handle_election(
+    tx: &mut Transaction<'_>,
+    name: &ElectionName,
+    command: ElectionCommand,
+) -> HandlerResult {
     match command {
         ElectionCommand::Campaign { session, nonce, priority, locality, value } => {
-            election::campaign(draft, name, Bid { session, nonce, priority, locality, value })
+            election::campaign(
+                tx,
+                name,
+                CampaignParams { session, nonce, priority, locality, value },
+            )
         }
-        ElectionCommand::Resign { session, nonce } => election::resign(draft, name, session, nonce),
+        ElectionCommand::Resign { session, nonce } => election::resign(tx, name, session, nonce),
         ElectionCommand::ResignEpoch { session, nonce, epoch } => {
-            election::resign_epoch(draft, name, session, nonce, epoch)
+            election::resign_epoch(tx, name, session, nonce, epoch)
         }
         ElectionCommand::Proclaim { session, epoch, value } => {
-            election::proclaim(draft, name, session, epoch, value)
+            election::proclaim(tx, name, session, epoch, value)
         }
-        ElectionCommand::Put { preferred, expect } => election::put(draft, name, preferred, expect),
-        ElectionCommand::Delete { expect } => election::delete(draft, name, expect),
+        ElectionCommand::Put { preferred, expect } => {
+            election::set_preferred_locality(tx, name, preferred, expect)
+        }
+        ElectionCommand::Delete { expect } => election::delete(tx, name, expect),
     }
 }
 
-fn of_spec(draft: &mut Draft<'_>, command: SpecCommand) -> Handled {
+fn handle_spec(tx: &mut Transaction<'_>, command: SpecCommand) -> HandlerResult {
     match command {
         SpecCommand::Put { spec, settings, expect } => {
-            declare::put(draft, *spec, settings.map(|it| *it), expect)
+            declare::put(tx, *spec, settings.map(|it| *it), expect)
         }
-        SpecCommand::AllowPolicy { spec, reason } => allowance::allow(draft, *spec, None, &reason),
+        SpecCommand::AllowPolicy { spec, reason } => {
+            change_approval::approve_change(tx, *spec, None, &reason)
+        }
         SpecCommand::Allow { spec, settings, reason } => {
-            allowance::allow(draft, *spec, Some(&settings), &reason)
+            change_approval::approve_change(tx, *spec, Some(&settings), &reason)
         }
     }
 }
 
-fn of_service(draft: &mut Draft<'_>, name: &ServiceName, command: ServiceCommand) -> Handled {
+fn handle_service(
+    tx: &mut Transaction<'_>,
+    name: &ServiceName,
+    command: ServiceCommand,
+) -> HandlerResult {
     match command {
-        ServiceCommand::Delete { expect } => service::delete(draft, name, expect),
-        ServiceCommand::ReleaseQuarantine { reason } => service::release(draft, name, &reason),
+        ServiceCommand::Delete { expect } => service::delete(tx, name, expect),
+        ServiceCommand::ReleaseQuarantine { reason } => {
+            service::release_quarantine(tx, name, &reason)
+        }
         ServiceCommand::AssignPartition { partition, to, seen } => {
-            partition::assign(draft, name, &partition, to, seen)
+            partition::assign(tx, name, &partition, to, seen)
         }
-        ServiceCommand::RecordOutage { outage } => recovery::record(draft, name, *outage),
+        ServiceCommand::RecordOutage { outage } => recovery::record_outage(tx, name, *outage),
         ServiceCommand::Acknowledge { operation, closed, reason } => {
-            super::role::aftermath::close(draft, name, (operation, closed), &reason)
+            super::role::aftermath::resolve_problems(tx, name, (operation, closed), &reason)
         }
-        ServiceCommand::BeginRecord => recovery::begin(draft, name),
-        ServiceCommand::RecordLoss { loss } => recovery::record_loss(draft, name, *loss),
+        ServiceCommand::BeginRecord => recovery::begin_history(tx, name),
+        ServiceCommand::RecordLoss { loss } => recovery::record_loss(tx, name, *loss),
     }
 }
 
-fn of_work(draft: &mut Draft<'_>, name: &ServiceName, command: WorkCommand) -> Handled {
+fn handle_maintenance(
+    tx: &mut Transaction<'_>,
+    name: &ServiceName,
+    command: MaintenanceCommand,
+) -> HandlerResult {
     match command {
-        WorkCommand::Begin { kind, instances, reason } => {
-            upkeep::begin(draft, name, kind, instances, reason, false)
+        MaintenanceCommand::Begin { kind, instances, reason } => {
+            maintenance::begin(tx, name, kind, instances, reason, false)
         }
-        WorkCommand::Force { kind, instances, reason } => {
-            upkeep::begin(draft, name, kind, instances, reason, true)
+        MaintenanceCommand::Force { kind, instances, reason } => {
+            maintenance::begin(tx, name, kind, instances, reason, true)
         }
-        WorkCommand::Permit { instance, purpose, seen, streaming } => {
-            permits::ask(draft, name, (instance, purpose), seen, streaming)
+        MaintenanceCommand::Permit { instance, purpose, seen, streaming } => {
+            permits::request_permit(tx, name, (instance, purpose), seen, streaming)
         }
-        WorkCommand::Revoke { permit, why } => permits::revoke(draft, name, permit, &why),
-        WorkCommand::Hold { work, why } => upkeep::hold(draft, name, work, why),
-        WorkCommand::Advance { work, done, turn } => upkeep::advance(draft, name, work, done, turn),
-        WorkCommand::End { work, reason } => upkeep::end(draft, name, work, &reason),
+        MaintenanceCommand::Revoke { permit, why } => permits::revoke(tx, name, permit, &why),
+        MaintenanceCommand::Hold { work, why } => maintenance::set_blocker(tx, name, work, why),
+        MaintenanceCommand::Advance { work, done, turn } => {
+            maintenance::advance(tx, name, work, done, turn)
+        }
+        MaintenanceCommand::End { work, reason } => maintenance::abort(tx, name, work, &reason),
     }
 }
 
-fn of_move(draft: &mut Draft<'_>, command: MoveCommand) -> Handled {
+fn handle_move(tx: &mut Transaction<'_>, command: MoveCommand) -> HandlerResult {
     match command {
-        MoveCommand::Begin { wish } => moves::begin(draft, *wish),
+        MoveCommand::Begin { wish } => moves::begin(tx, *wish),
         MoveCommand::Step { service, round, to, seen, forced } => {
-            moves::step(draft, &service, round, (to, seen), forced)
+            moves::move_service(tx, &service, round, (to, seen), forced)
         }
-        MoveCommand::Steer { id, steer, reason } => moves::steer(draft, id, steer, reason),
+        MoveCommand::Steer { id, steer, reason } => moves::control_move(tx, id, steer, reason),
     }
 }
 
-fn of_window(draft: &mut Draft<'_>, command: WindowCommand) -> Handled {
+fn handle_window(tx: &mut Transaction<'_>, command: WindowCommand) -> HandlerResult {
     match command {
-        WindowCommand::Add { spec } => windows::add(draft, *spec),
-        WindowCommand::End { id, reason } => windows::end(draft, id, reason),
-        WindowCommand::Run { id, to, seen } => windows::run(draft, id, to, seen),
+        WindowCommand::Add { spec } => windows::add(tx, *spec),
+        WindowCommand::End { id, reason } => windows::end(tx, id, reason),
+        WindowCommand::Run { id, to, seen } => {
+            windows::start_scheduled_switchover(tx, id, to, seen)
+        }
     }
 }
 
-fn of_drill(draft: &mut Draft<'_>, command: DrillCommand) -> Handled {
+fn handle_drill(tx: &mut Transaction<'_>, command: DrillCommand) -> HandlerResult {
     match command {
-        DrillCommand::Begin { plan, probe, waits } => drills::begin(draft, *plan, probe, waits),
-        DrillCommand::Advance { id, seen, turn } => drills::advance(draft, id, seen, turn),
+        DrillCommand::Begin { plan, probe, waits } => drills::begin(tx, *plan, probe, waits),
+        DrillCommand::Advance { id, seen, turn } => drills::advance(tx, id, seen, turn),
         DrillCommand::Measure { id, probe, measured } => {
-            drills::measure(draft, id, probe, *measured)
+            drills::record_measurements(tx, id, probe, *measured)
         }
-        DrillCommand::Abort { id, stays, reason } => drills::abort(draft, id, stays, &reason),
+        DrillCommand::Abort { id, stays, reason } => drills::abort(tx, id, stays, &reason),
     }
 }
 
-fn record_refusals(draft: &mut Draft<'_>, refusals: &[Refusal]) -> Handled {
+fn record_refusals(tx: &mut Transaction<'_>, refusals: &[RefusedAttempt]) -> HandlerResult {
     if refusals.len() > MAX_REFUSALS_PER_ENTRY {
         let what = reason!(limit_refusals);
         return Err(Rejection::Quota { what, limit: MAX_REFUSALS_PER_ENTRY as u64 });
     }
-    for Refusal { by, verb, resource, reason, count } in refusals {
+    for RefusedAttempt { by, verb, resource, reason, count } in refusals {
         let outcome = reason!(refused_times, count);
-        let note: Note = refusals::note(by, verb.as_str(), resource, reason, &outcome);
+        let note: PendingAuditRecord =
+            refusals::audit_record(by, verb.as_str(), resource, reason, &outcome);
         let rule = note.why.recorded().into_owned();
-        draft.refuse(note, rule, u64::from(*count));
+        tx.audit_rejections(note, rule, u64::from(*count));
     }
-    Ok(Reply::Done { revision: draft.revision })
+    Ok(Reply::Done { revision: tx.revision })
 }

@@ -16,19 +16,19 @@ use std::sync::Arc;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::describe::{check_expect, check_locality};
-use super::journal::Draft;
+use super::describe::{check_expected_revision, check_locality};
+use super::journal::Transaction;
 use super::session;
 use crate::command::{Expect, UnusedGrant};
 use crate::id::{ElectionName, Epoch, Locality, Nonce, Revision, SessionId};
 use crate::limits::{
-    MAX_CANDIDATES, MAX_ELECTIONS, MAX_GRANTS_PER_ENTRY, MAX_PLACES_PER_SESSION, MAX_QUEUE_BYTES,
-    MAX_VALUE_BYTES,
+    MAX_CANDIDATES, MAX_ELECTIONS, MAX_ELECTIONS_PER_SESSION, MAX_GRANTS_PER_ENTRY,
+    MAX_QUEUE_BYTES, MAX_VALUE_BYTES,
 };
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
-use crate::state::legacy::sentences::at_level;
+use crate::state::legacy::sentences::reason_at_level;
 
 /// One election.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -38,10 +38,10 @@ pub struct Election {
     pub epoch: Epoch,
     /// The present leader.
     #[n(1)]
-    pub holder: Option<Holder>,
+    pub holder: Option<ElectionHolder>,
     /// The waiting candidates, in order of arrival.
     #[n(2)]
-    pub queue: Vec<Candidate>,
+    pub queue: Vec<ElectionCandidate>,
     /// Where the leader should rather be; empty parts do not matter.
     #[n(3)]
     pub preferred: Locality,
@@ -55,7 +55,7 @@ pub struct Election {
 
 /// The leader of an election.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Holder {
+pub struct ElectionHolder {
     /// Whose lease it is.
     #[n(0)]
     pub session: SessionId,
@@ -78,7 +78,7 @@ pub struct Holder {
 
 /// A candidate that waits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Candidate {
+pub struct ElectionCandidate {
     /// Its session.
     #[n(0)]
     pub session: SessionId,
@@ -115,35 +115,35 @@ impl Election {
     }
 
     /// Whether `session` leads or waits here.
-    pub fn has(&self, session: SessionId) -> bool {
+    pub fn has_session(&self, session: SessionId) -> bool {
         self.sessions().any(|placed| placed == session)
     }
 
     /// Whether the same sessions have the same places in both; values and preferences may differ.
-    pub(super) fn same_places(&self, other: &Self) -> bool {
+    pub(super) fn has_same_participants(&self, other: &Self) -> bool {
         self.queue.len() == other.queue.len() && self.sessions().eq(other.sessions())
     }
 
     /// The candidate that is granted next: its index in the queue.
-    pub fn next(&self) -> Option<usize> {
+    pub fn next_winner_index(&self) -> Option<usize> {
         (0..self.queue.len()).min_by_key(|at| self.rank(&self.queue[*at]))
     }
 
     /// How many of the queue are granted before `session`; `None` if it does not wait.
-    pub fn ahead_of(&self, session: SessionId) -> Option<u32> {
+    pub fn candidates_ahead_of(&self, session: SessionId) -> Option<u32> {
         let mine = self.rank(self.queue.iter().find(|waiting| waiting.session == session)?);
         let ahead = self.queue.iter().filter(|waiting| self.rank(waiting) < mine).count();
         Some(u32::try_from(ahead).unwrap_or(u32::MAX))
     }
 
-    fn rank(&self, candidate: &Candidate) -> (Reverse<i32>, bool, Revision) {
+    fn rank(&self, candidate: &ElectionCandidate) -> (Reverse<i32>, bool, Revision) {
         let elsewhere = !candidate.locality.within(&self.preferred);
         (Reverse(candidate.priority), elsewhere, candidate.since)
     }
 }
 
 /// What a candidate brings.
-pub(super) struct Bid {
+pub(super) struct CampaignParams {
     pub session: SessionId,
     pub nonce: Nonce,
     pub priority: i32,
@@ -155,70 +155,77 @@ pub(super) struct Bid {
 /// its new value and priority count. A leader keeps what it proclaimed: a client that comes back
 /// and campaigns to learn its standing must not undo its own proclamation.
 pub(super) fn campaign(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     name: &ElectionName,
-    bid: Bid,
+    bid: CampaignParams,
 ) -> Result<Reply, Rejection> {
-    draft.bootstrapped()?;
-    let places = session::live(draft, bid.session, bid.nonce)?.places;
+    tx.require_bootstrapped()?;
+    let places = session::get_owned_with_nonce(tx, bid.session, bid.nonce)?.places;
     check_value(&bid.value)?;
     check_locality("locality", &bid.locality)?;
-    let elections = draft.rows().elections();
+    let elections = tx.tables().elections();
     let old = elections.get(name).cloned();
     if old.is_none() && elections.len() >= MAX_ELECTIONS {
-        return Err(quota(reason!(limit_elections), MAX_ELECTIONS));
+        return Err(quota_exceeded(reason!(limit_elections), MAX_ELECTIONS));
     }
-    if places as usize >= MAX_PLACES_PER_SESSION
-        && !old.as_ref().is_some_and(|row| row.has(bid.session))
+    if places as usize >= MAX_ELECTIONS_PER_SESSION
+        && !old.as_ref().is_some_and(|row| row.has_session(bid.session))
     {
-        return Err(quota(reason!(limit_places), MAX_PLACES_PER_SESSION));
+        return Err(quota_exceeded(reason!(limit_places), MAX_ELECTIONS_PER_SESSION));
     }
-    let mut row = old.as_deref().cloned().unwrap_or_else(|| Election::new(draft.revision));
+    let mut row = old.as_deref().cloned().unwrap_or_else(|| Election::new(tx.revision));
     let session = bid.session;
     match &mut row.holder {
         Some(holder) if holder.session == session => {
             holder.priority = bid.priority;
             holder.locality = bid.locality;
         }
-        Some(_) => enqueue(&mut row, bid, draft.revision)?,
+        Some(_) => enqueue(&mut row, bid, tx.revision)?,
         None => {
-            enqueue(&mut row, bid, draft.revision)?;
-            let why = at_level(draft.level(), reason!(no_leader));
-            grant_next(draft, name, &mut row, why);
+            enqueue(&mut row, bid, tx.revision)?;
+            let why = reason_at_level(tx.feature_level(), reason!(no_leader));
+            grant_next(tx, name, &mut row, why);
         }
     }
     let reply = match &row.holder {
         Some(holder) if holder.session == session => {
-            Reply::Granted { epoch: holder.epoch, revision: draft.revision }
+            Reply::Granted { epoch: holder.epoch, revision: tx.revision }
         }
         _ => {
-            let ahead = row.ahead_of(session).expect("it was put into the queue above");
-            Reply::Queued { ahead, revision: draft.revision }
+            let ahead = row.candidates_ahead_of(session).expect("it was put into the queue above");
+            Reply::Queued { ahead, revision: tx.revision }
         }
     };
     if old.as_deref() != Some(&row) {
-        row.changed = draft.revision;
-        draft.set_election(name, Some(row));
+        row.changed = tx.revision;
+        tx.set_election(name, Some(row));
     }
     Ok(reply)
 }
 
-fn enqueue(row: &mut Election, bid: Bid, revision: Revision) -> Result<(), Rejection> {
+fn enqueue(row: &mut Election, bid: CampaignParams, revision: Revision) -> Result<(), Rejection> {
     let others = row.queue.iter().filter(|waiting| waiting.session != bid.session);
     let (count, bytes) =
         others.fold((0, 0), |(count, bytes), waiting| (count + 1, bytes + waiting.value.len()));
     if count >= MAX_CANDIDATES {
-        return Err(quota(reason!(limit_candidates), MAX_CANDIDATES));
+        return Err(quota_exceeded(reason!(limit_candidates), MAX_CANDIDATES));
     }
     if bytes + bid.value.len() > MAX_QUEUE_BYTES {
-        return Err(quota(reason!(limit_queue_bytes), MAX_QUEUE_BYTES));
+        return Err(quota_exceeded(reason!(limit_queue_bytes), MAX_QUEUE_BYTES));
     }
-    let Bid { session, priority, locality, value, .. } = bid;
+    let CampaignParams { session, priority, locality, value, .. } = bid;
     match row.queue.iter_mut().find(|waiting| waiting.session == session) {
         Some(waiting) => {
-            *waiting = Candidate { session, priority, locality, since: waiting.since, value };
+            *waiting =
+                ElectionCandidate { session, priority, locality, since: waiting.since, value };
         }
-        None => row.queue.push(Candidate { session, priority, locality, since: revision, value }),
+        None => row.queue.push(ElectionCandidate {
+            session,
+            priority,
+            locality,
+            since: revision,
+            value,
+        }),
     }
     Ok(())
 }
@@ -226,122 +233,127 @@ fn enqueue(row: &mut Election, bid: Bid, revision: Revision) -> Result<(), Rejec
 /// Gives a free election to the next in its queue, unless a new life still waits for the leases of
 /// the one before. The caller writes the row.
 fn grant_next(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     name: &ElectionName,
     row: &mut Election,
     why: impl Into<Reason>,
 ) {
-    if draft.rows().cluster().grants_held_ms == 0 {
-        grant(draft, name, row, why);
+    if tx.tables().cluster().grants_held_ms == 0 {
+        grant(tx, name, row, why);
     }
 }
 
-fn grant(draft: &mut Draft<'_>, name: &ElectionName, row: &mut Election, why: impl Into<Reason>) {
-    let Some(at) = row.next() else { return };
-    let Candidate { session, priority, locality, value, .. } = row.queue.remove(at);
-    let epoch = draft.epoch();
+fn grant(
+    tx: &mut Transaction<'_>,
+    name: &ElectionName,
+    row: &mut Election,
+    why: impl Into<Reason>,
+) {
+    let Some(at) = row.next_winner_index() else { return };
+    let ElectionCandidate { session, priority, locality, value, .. } = row.queue.remove(at);
+    let epoch = tx.epoch();
     row.epoch = epoch;
-    let proclaimed = draft.revision;
-    row.holder = Some(Holder { session, epoch, value, proclaimed, priority, locality });
-    if let Some(grantee) = draft.rows().sessions().get(&session) {
-        let mut marks = grantee.marks();
+    let proclaimed = tx.revision;
+    row.holder = Some(ElectionHolder { session, epoch, value, proclaimed, priority, locality });
+    if let Some(grantee) = tx.tables().sessions().get(&session) {
+        let mut marks = grantee.counters();
         let owner = grantee.owner.to_string();
-        marks.grant = draft.revision;
-        draft.mark_session(session, marks);
+        marks.grant = tx.revision;
+        tx.set_session_counters(session, marks);
         let outcome = reason!(election_granted, session, owner, epoch);
-        draft.note("election.granted", name.as_str(), why, &outcome);
+        tx.audit("election.granted", name.as_str(), why, &outcome);
     }
 }
 
 /// Gives free elections to the next in their queues, although grants are held back: the wait is over.
 /// Whether none is left.
-pub(super) fn grant_free(draft: &mut Draft<'_>) -> bool {
-    let elections = draft.rows().elections().iter();
+pub(super) fn grant_vacant_elections(tx: &mut Transaction<'_>) -> bool {
+    let elections = tx.tables().elections().iter();
     let mut free = elections.filter(|(_, row)| row.holder.is_none() && !row.queue.is_empty());
     let some = free.by_ref().take(MAX_GRANTS_PER_ENTRY);
     let some: Vec<_> = some.map(|(name, row)| (name.clone(), Election::clone(row))).collect();
     let all = free.next().is_none();
     for (name, mut row) in some {
-        grant(draft, &name, &mut row, reason!(grants_held));
-        row.changed = draft.revision;
-        draft.set_election(&name, Some(row));
+        grant(tx, &name, &mut row, reason!(grants_held));
+        row.changed = tx.revision;
+        tx.set_election(&name, Some(row));
     }
     all
 }
 
 /// Takes all of `gone` out of an election; if one of them led, the next is granted. `what` names
 /// the audit record of a lost leadership, `why` its cause.
-pub(super) fn leave(
-    draft: &mut Draft<'_>,
+pub(super) fn remove_sessions(
+    tx: &mut Transaction<'_>,
     name: &ElectionName,
     gone: &BTreeSet<SessionId>,
     what: &'static str,
     why: impl Into<Reason>,
 ) {
-    let Some(old) = draft.rows().elections().get(name) else { return };
+    let Some(old) = tx.tables().elections().get(name) else { return };
     let mut row = Election::clone(old);
     row.queue.retain(|waiting| !gone.contains(&waiting.session));
     if let Some(holder) = row.holder.take_if(|holder| gone.contains(&holder.session)) {
         let outcome = reason!(election_left, session = holder.session, epoch = holder.epoch);
-        draft.note(what, name.as_str(), why, &outcome);
-        grant_next(draft, name, &mut row, reason!(next_in_queue, session = holder.session));
+        tx.audit(what, name.as_str(), why, &outcome);
+        grant_next(tx, name, &mut row, reason!(next_in_queue, session = holder.session));
     }
-    row.changed = draft.revision;
-    draft.set_election(name, Some(row));
+    row.changed = tx.revision;
+    tx.set_election(name, Some(row));
 }
 
 pub(super) fn resign(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     name: &ElectionName,
     id: SessionId,
     nonce: Nonce,
 ) -> Result<Reply, Rejection> {
-    session::live(draft, id, nonce)?;
-    if !find(draft, name)?.has(id) {
+    session::get_owned_with_nonce(tx, id, nonce)?;
+    if !find(tx, name)?.has_session(id) {
         return Err(Rejection::NotHolder { election: name.to_string(), session: id });
     }
-    leave(draft, name, &BTreeSet::from([id]), "election.resigned", reason!(resigned));
-    Ok(Reply::Done { revision: draft.revision })
+    remove_sessions(tx, name, &BTreeSet::from([id]), "election.resigned", reason!(resigned));
+    Ok(Reply::Done { revision: tx.revision })
 }
 
 /// Ends the leadership under `epoch` and no other: the session may have won again since, and its
 /// holder believes in that lease (S5); or it waits, and has not said that it gives up its place.
 pub(super) fn resign_epoch(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     name: &ElectionName,
     id: SessionId,
     nonce: Nonce,
     epoch: Epoch,
 ) -> Result<Reply, Rejection> {
-    session::live(draft, id, nonce)?;
-    let row = find(draft, name)?;
+    session::get_owned_with_nonce(tx, id, nonce)?;
+    let row = find(tx, name)?;
     if epoch != row.epoch {
         return Err(Rejection::EpochStale { have: row.epoch, got: epoch });
     }
     if row.holder.as_ref().is_none_or(|holder| holder.session != id) {
         return Err(Rejection::NotHolder { election: name.to_string(), session: id });
     }
-    leave(draft, name, &BTreeSet::from([id]), "election.resigned", reason!(resigned));
-    Ok(Reply::Done { revision: draft.revision })
+    remove_sessions(tx, name, &BTreeSet::from([id]), "election.resigned", reason!(resigned));
+    Ok(Reply::Done { revision: tx.revision })
 }
 
 /// A proclamation names the epoch, so its sender knows of the grant: it confirms the lease as a
 /// renewal would (C8). Otherwise a grant could be taken back as "never acted on" after it had
 /// acted.
 pub(super) fn proclaim(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     name: &ElectionName,
     id: SessionId,
     epoch: Epoch,
     value: Vec<u8>,
 ) -> Result<Reply, Rejection> {
-    let row = find(draft, name)?;
+    let row = find(tx, name)?;
     let have = row.epoch;
     // The epoch is checked before the session: the epoch in force tells a fenced client the reason.
     if epoch < have {
         return Err(Rejection::EpochStale { have, got: epoch });
     }
-    let mut marks = session::owned(draft, id)?.marks();
+    let mut marks = session::get_owned(tx, id)?.counters();
     let Some(holder) = row.holder.as_ref().filter(|holder| holder.session == id) else {
         return Err(Rejection::NotHolder { election: name.to_string(), session: id });
     };
@@ -351,16 +363,16 @@ pub(super) fn proclaim(
     check_value(&value)?;
     if marks.known_grant < epoch.revision {
         marks.known_grant = epoch.revision;
-        draft.mark_session(id, marks);
+        tx.set_session_counters(id, marks);
     }
     let mut row = Election::clone(&row);
     if let Some(holder) = &mut row.holder {
         holder.value = value;
-        holder.proclaimed = draft.revision;
+        holder.proclaimed = tx.revision;
     }
-    row.changed = draft.revision;
-    draft.set_election(name, Some(row));
-    Ok(Reply::Done { revision: draft.revision })
+    row.changed = tx.revision;
+    tx.set_election(name, Some(row));
+    Ok(Reply::Done { revision: tx.revision })
 }
 
 /// C8: a grant that was never confirmed was never acted on, so it is taken back without a clock,
@@ -372,75 +384,79 @@ pub(super) fn proclaim(
 /// A session that leads another election on a confirmed grant may be acting there, so it is left to
 /// its ttl.
 pub(super) fn expire_grants(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     unused: &[UnusedGrant],
 ) -> Result<Reply, Rejection> {
-    session::check_batch(reason!(limit_grants), unused.len())?;
+    session::check_batch_size(reason!(limit_grants), unused.len())?;
     let gone: BTreeSet<SessionId> =
-        unused.iter().filter_map(|grant| never_acted(draft, grant)).collect();
-    session::end(draft, &gone, session::End::Unused);
-    Ok(Reply::Expired { count: gone.len() as u32, revision: draft.revision })
+        unused.iter().filter_map(|grant| revocable_session(tx, grant)).collect();
+    session::end_sessions(tx, &gone, session::SessionEndCause::Unused);
+    Ok(Reply::Expired { count: gone.len() as u32, revision: tx.revision })
 }
 
 /// The session of a grant that is in force and unconfirmed, if it has confirmed no other either.
-fn never_acted(draft: &Draft<'_>, grant: &UnusedGrant) -> Option<SessionId> {
-    let rows = draft.rows();
+fn revocable_session(tx: &Transaction<'_>, grant: &UnusedGrant) -> Option<SessionId> {
+    let rows = tx.tables();
     let holder = rows.elections().get(&grant.election)?.holder.as_ref()?;
     let known = rows.sessions().get(&holder.session)?.known_grant;
     let confirmed = |name: &ElectionName| {
         let other = rows.elections().get(name).and_then(|row| row.holder.as_ref());
         other.is_some_and(|other| other.session == holder.session && other.epoch.revision <= known)
     };
-    let acts = rows.places_of(holder.session).iter().any(confirmed)
-        || rows.lease_of(holder.session).is_some();
+    let acts = rows.elections_of(holder.session).iter().any(confirmed)
+        || rows.service_leased_by(holder.session).is_some();
     (holder.epoch == grant.epoch && !acts).then_some(holder.session)
 }
 
-pub(super) fn put(
-    draft: &mut Draft<'_>,
+pub(super) fn set_preferred_locality(
+    tx: &mut Transaction<'_>,
     name: &ElectionName,
     preferred: Locality,
     expect: Expect,
 ) -> Result<Reply, Rejection> {
-    draft.bootstrapped()?;
+    tx.require_bootstrapped()?;
     check_locality("preferred", &preferred)?;
-    let old = draft.rows().elections().get(name).cloned();
-    check_expect("election", name.as_str(), old.as_ref().map(|row| row.changed), expect)?;
-    if old.is_none() && draft.rows().elections().len() >= MAX_ELECTIONS {
-        return Err(quota(reason!(limit_elections), MAX_ELECTIONS));
+    let old = tx.tables().elections().get(name).cloned();
+    check_expected_revision(
+        "election",
+        name.as_str(),
+        old.as_ref().map(|row| row.changed),
+        expect,
+    )?;
+    if old.is_none() && tx.tables().elections().len() >= MAX_ELECTIONS {
+        return Err(quota_exceeded(reason!(limit_elections), MAX_ELECTIONS));
     }
     if let Some(old) = old.as_ref().filter(|row| row.preferred == preferred) {
         return Ok(Reply::Unchanged { revision: old.changed });
     }
-    let mut row = old.as_deref().cloned().unwrap_or_else(|| Election::new(draft.revision));
+    let mut row = old.as_deref().cloned().unwrap_or_else(|| Election::new(tx.revision));
     let outcome = reason!(election_preferred, locality = preferred);
     row.preferred = preferred;
-    row.changed = draft.revision;
-    draft.set_election(name, Some(row));
-    draft.note("election.preferred", name.as_str(), "", &outcome);
-    Ok(Reply::Done { revision: draft.revision })
+    row.changed = tx.revision;
+    tx.set_election(name, Some(row));
+    tx.audit("election.preferred", name.as_str(), "", &outcome);
+    Ok(Reply::Done { revision: tx.revision })
 }
 
 pub(super) fn delete(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     name: &ElectionName,
     expect: Expect,
 ) -> Result<Reply, Rejection> {
-    let row = find(draft, name)?;
-    check_expect("election", name.as_str(), Some(row.changed), expect)?;
+    let row = find(tx, name)?;
+    check_expected_revision("election", name.as_str(), Some(row.changed), expect)?;
     if let Some(session) = row.sessions().next() {
         let by = reason!(election_in_use, session_count = row.sessions().count(), session);
         return Err(Rejection::InUse { what: "election".into(), name: name.to_string(), by });
     }
-    draft.set_election(name, None);
+    tx.set_election(name, None);
     let outcome = reason!(election_deleted, epoch = row.epoch);
-    draft.note("election.deleted", name.as_str(), "", &outcome);
-    Ok(Reply::Done { revision: draft.revision })
+    tx.audit("election.deleted", name.as_str(), "", &outcome);
+    Ok(Reply::Done { revision: tx.revision })
 }
 
-fn find(draft: &Draft<'_>, name: &ElectionName) -> Result<Arc<Election>, Rejection> {
-    draft
-        .rows()
+fn find(tx: &Transaction<'_>, name: &ElectionName) -> Result<Arc<Election>, Rejection> {
+    tx.tables()
         .elections()
         .get(name)
         .cloned()
@@ -451,18 +467,18 @@ fn check_value(value: &[u8]) -> Result<(), Rejection> {
     if value.len() <= MAX_VALUE_BYTES {
         Ok(())
     } else {
-        Err(quota(reason!(limit_value_bytes), MAX_VALUE_BYTES))
+        Err(quota_exceeded(reason!(limit_value_bytes), MAX_VALUE_BYTES))
     }
 }
 
-fn quota(what: Reason, limit: usize) -> Rejection {
+fn quota_exceeded(what: Reason, limit: usize) -> Rejection {
     Rejection::Quota { what, limit: limit as u64 }
 }
 
 /// The sessions that have a place in one of the two rows only, each once, in order.
-pub(super) fn moved(old: Option<&Election>, new: Option<&Election>) -> Vec<SessionId> {
+pub(super) fn joined_or_left(old: Option<&Election>, new: Option<&Election>) -> Vec<SessionId> {
     if let (Some(old), Some(new)) = (old, new)
-        && old.same_places(new)
+        && old.has_same_participants(new)
     {
         return Vec::new();
     }

@@ -2,94 +2,99 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::election::{Election, moved};
+use super::election::{Election, joined_or_left};
 use super::role::row::ServiceRole;
-use super::session::{Marks, Session};
+use super::session::{SessionCounters, SessionRow};
 use super::tables::Tables;
 use crate::authz::Principal;
 use crate::id::{ElectionName, ServiceName, SessionId};
 
 /// What can be derived from the rows, kept because searching for it would be too slow.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Index {
+pub(super) struct TableIndexes {
     /// Elections each session leads or waits in, in order of their names: a session that ends must
     /// find them without a search. Sorted vectors: most sessions have one or none.
-    pub places: BTreeMap<SessionId, Vec<ElectionName>>,
+    pub elections_by_session: BTreeMap<SessionId, Vec<ElectionName>>,
     /// Elections whose holder has not yet named its grant (C8): the leader looks at them each tick.
-    pub unconfirmed: BTreeSet<ElectionName>,
+    pub unconfirmed_elections: BTreeSet<ElectionName>,
     /// Open sessions of each principal that has any.
-    pub owned: BTreeMap<Principal, usize>,
+    pub session_counts: BTreeMap<Principal, usize>,
     /// The service whose role each session is the lease of.
-    pub leases: BTreeMap<SessionId, ServiceName>,
+    pub service_by_lease: BTreeMap<SessionId, ServiceName>,
 }
 
-impl Index {
-    pub fn count_owned(&mut self, owner: &Principal) {
-        match self.owned.get_mut(owner) {
+impl TableIndexes {
+    pub fn increment_session_count(&mut self, owner: &Principal) {
+        match self.session_counts.get_mut(owner) {
             Some(count) => *count += 1,
-            None => drop(self.owned.insert(owner.clone(), 1)),
+            None => drop(self.session_counts.insert(owner.clone(), 1)),
         }
     }
 
-    pub fn discount_owned(&mut self, owner: &Principal) {
-        if let Some(count) = self.owned.get_mut(owner) {
+    pub fn decrement_session_count(&mut self, owner: &Principal) {
+        if let Some(count) = self.session_counts.get_mut(owner) {
             *count -= 1;
             if *count == 0 {
-                self.owned.remove(owner);
+                self.session_counts.remove(owner);
             }
         }
     }
 
-    pub fn note_place(&mut self, session: SessionId, election: &ElectionName, has: bool) {
-        if has {
-            let names = self.places.entry(session).or_default();
+    pub fn set_participation(
+        &mut self,
+        session: SessionId,
+        election: &ElectionName,
+        participates: bool,
+    ) {
+        if participates {
+            let names = self.elections_by_session.entry(session).or_default();
             if let Err(at) = names.binary_search(election) {
                 names.insert(at, election.clone());
             }
-        } else if let Some(names) = self.places.get_mut(&session) {
+        } else if let Some(names) = self.elections_by_session.get_mut(&session) {
             if let Ok(at) = names.binary_search(election) {
                 names.remove(at);
             }
             if names.is_empty() {
-                self.places.remove(&session);
+                self.elections_by_session.remove(&session);
             }
         }
     }
 }
 
 impl Tables {
-    pub fn unconfirmed(&self) -> &BTreeSet<ElectionName> {
-        &self.index.unconfirmed
+    pub fn unconfirmed_elections(&self) -> &BTreeSet<ElectionName> {
+        &self.index.unconfirmed_elections
     }
 
     /// Open sessions of `owner`.
-    pub fn sessions_of(&self, owner: &Principal) -> usize {
-        self.index.owned.get(owner).copied().unwrap_or(0)
+    pub fn session_count_of(&self, owner: &Principal) -> usize {
+        self.index.session_counts.get(owner).copied().unwrap_or(0)
     }
 
     /// Elections that `session` leads or waits in, by name.
-    pub fn places_of(&self, session: SessionId) -> &[ElectionName] {
-        self.index.places.get(&session).map_or(&[], Vec::as_slice)
+    pub fn elections_of(&self, session: SessionId) -> &[ElectionName] {
+        self.index.elections_by_session.get(&session).map_or(&[], Vec::as_slice)
     }
 
     /// The service whose role `session` is the lease of.
-    pub fn lease_of(&self, session: SessionId) -> Option<&ServiceName> {
-        self.index.leases.get(&session)
+    pub fn service_leased_by(&self, session: SessionId) -> Option<&ServiceName> {
+        self.index.service_by_lease.get(&session)
     }
 
     /// Sessions that have a place anywhere.
-    pub fn placed_sessions(&self) -> impl Iterator<Item = SessionId> {
-        self.index.places.keys().copied()
+    pub fn sessions_in_elections(&self) -> impl Iterator<Item = SessionId> {
+        self.index.elections_by_session.keys().copied()
     }
 
     /// The role of this service has replaced `old`.
     pub(super) fn index_role(&mut self, name: &ServiceName, old: Option<&ServiceRole>) {
         let leased = |row: Option<&ServiceRole>| Some(row?.lease.as_ref()?.session);
         if let Some(session) = leased(old) {
-            self.index.leases.remove(&session);
+            self.index.service_by_lease.remove(&session);
         }
         if let Some(session) = leased(self.roles.get(name).map(|row| &**row)) {
-            self.index.leases.insert(session, name.clone());
+            self.index.service_by_lease.insert(session, name.clone());
         }
     }
 
@@ -100,98 +105,110 @@ impl Tables {
         old: Option<&Election>,
     ) -> Vec<SessionId> {
         let new = self.elections.get(name).map(|row| &**row);
-        let moved = moved(old, new);
+        let moved = joined_or_left(old, new);
         for session in &moved {
-            self.index.note_place(*session, name, new.is_some_and(|row| row.has(*session)));
+            self.index.set_participation(
+                *session,
+                name,
+                new.is_some_and(|row| row.has_session(*session)),
+            );
         }
-        self.refresh(name);
+        self.refresh_unconfirmed(name);
         moved
     }
 
-    pub(super) fn set_session(&mut self, id: SessionId, row: Option<Session>) -> Option<Session> {
+    pub(super) fn set_session(
+        &mut self,
+        id: SessionId,
+        row: Option<SessionRow>,
+    ) -> Option<SessionRow> {
         if let Some(row) = &row {
-            self.index.count_owned(&row.owner);
+            self.index.increment_session_count(&row.owner);
         }
         let old = match row {
             Some(row) => self.sessions.insert(id, row),
             None => self.sessions.remove(&id),
         };
         if let Some(old) = &old {
-            self.index.discount_owned(&old.owner);
+            self.index.decrement_session_count(&old.owner);
         }
-        self.refresh_all_of(id);
+        self.refresh_unconfirmed_for_session(id);
         old
     }
 
     /// Changes what renewals and grants change of a session; `None` if there is no such session.
-    pub(super) fn set_marks(&mut self, id: SessionId, marks: Marks) -> Option<Marks> {
+    pub(super) fn set_session_counters(
+        &mut self,
+        id: SessionId,
+        marks: SessionCounters,
+    ) -> Option<SessionCounters> {
         let row = self.sessions.get_mut(&id)?;
-        let old = row.marks();
-        row.set_marks(marks);
+        let old = row.counters();
+        row.set_counters(marks);
         if old.known_grant != marks.known_grant {
-            self.refresh_all_of(id);
+            self.refresh_unconfirmed_for_session(id);
         }
         Some(old)
     }
 
-    pub(super) fn swap_sessions(
+    pub(super) fn replace_all_sessions(
         &mut self,
-        rows: BTreeMap<SessionId, Session>,
-    ) -> BTreeMap<SessionId, Session> {
+        rows: BTreeMap<SessionId, SessionRow>,
+    ) -> BTreeMap<SessionId, SessionRow> {
         let old = std::mem::replace(&mut self.sessions, rows);
-        self.count_all_owned();
+        self.recount_sessions();
         let names: Vec<_> = self.elections.keys().cloned().collect();
         for name in &names {
-            self.refresh(name);
+            self.refresh_unconfirmed(name);
         }
         old
     }
 
     /// Makes the indexes again from the rows, after a snapshot was read or an entry was rolled back.
-    pub(super) fn rebuild(&mut self) {
-        self.index = Index::default();
-        self.count_all_owned();
-        self.note_leases();
+    pub(super) fn rebuild_indexes(&mut self) {
+        self.index = TableIndexes::default();
+        self.recount_sessions();
+        self.rebuild_lease_index();
         let names: Vec<_> = self.elections.keys().cloned().collect();
         for name in &names {
             self.index_election(name, None);
         }
     }
 
-    fn note_leases(&mut self) {
+    fn rebuild_lease_index(&mut self) {
         let leases = self.roles.iter().filter_map(|(name, row)| {
             row.lease.as_ref().map(|lease| (lease.session, name.clone()))
         });
-        self.index.leases = leases.collect();
+        self.index.service_by_lease = leases.collect();
     }
 
-    fn count_all_owned(&mut self) {
-        self.index.owned.clear();
+    fn recount_sessions(&mut self) {
+        self.index.session_counts.clear();
         for row in self.sessions.values() {
-            self.index.count_owned(&row.owner);
+            self.index.increment_session_count(&row.owner);
         }
     }
 
-    fn refresh_all_of(&mut self, session: SessionId) {
-        if !self.index.places.contains_key(&session) {
+    fn refresh_unconfirmed_for_session(&mut self, session: SessionId) {
+        if !self.index.elections_by_session.contains_key(&session) {
             return;
         }
-        let names = self.places_of(session).to_vec();
+        let names = self.elections_of(session).to_vec();
         for name in &names {
-            self.refresh(name);
+            self.refresh_unconfirmed(name);
         }
     }
 
-    fn refresh(&mut self, name: &ElectionName) {
+    fn refresh_unconfirmed(&mut self, name: &ElectionName) {
         let holder = self.elections.get(name).and_then(|row| row.holder.as_ref());
         let open = holder.is_some_and(|holder| {
             let session = self.sessions.get(&holder.session);
             session.is_none_or(|session| session.known_grant < holder.epoch.revision)
         });
         if open {
-            self.index.unconfirmed.insert(name.clone());
-        } else if !self.index.unconfirmed.is_empty() {
-            self.index.unconfirmed.remove(name);
+            self.index.unconfirmed_elections.insert(name.clone());
+        } else if !self.index.unconfirmed_elections.is_empty() {
+            self.index.unconfirmed_elections.remove(name);
         }
     }
 }

@@ -29,12 +29,12 @@
 //! - `numbered` the encoding of rows and commands; [`legacy`] the positional formats of older feature levels.
 
 pub mod alerts;
-pub mod allowance;
-pub mod annex;
 mod apply;
 pub mod approvals;
 pub mod audit;
 pub mod bindings;
+pub(crate) mod cbor_codec;
+pub mod change_approval;
 pub mod cluster;
 pub mod cutover;
 mod declare;
@@ -43,13 +43,14 @@ pub(crate) mod describe;
 mod dispatch;
 pub mod drills;
 pub mod election;
+pub mod extras;
 mod hash;
 mod index;
 pub mod invariants;
 mod journal;
 pub mod legacy;
+pub mod maintenance;
 pub mod moves;
-pub(crate) mod numbered;
 pub mod operations;
 pub mod pair;
 pub mod partition;
@@ -64,7 +65,6 @@ mod table;
 mod tables;
 #[cfg(test)]
 pub(crate) mod tests;
-pub mod upkeep;
 pub mod verification;
 pub mod version;
 pub mod windows;
@@ -81,16 +81,16 @@ use crate::time::WallMs;
 
 use self::audit::AuditLog;
 use self::cluster::ClusterRow;
-use self::dedup::Lanes;
+use self::dedup::ReplyCache;
 use self::election::Election;
-use self::hash::Mixer;
-use self::invariants::Broken;
+use self::hash::RollingHasher;
+use self::invariants::InvariantViolation;
 use self::partition::Partition;
-use self::refusals::Refusals;
-use self::role::row::Operation;
-use self::session::Session;
+use self::refusals::RefusalLimiter;
+use self::role::row::RoleOperation;
+use self::session::SessionRow;
 use self::tables::Tables;
-use self::version::{Barrier, FEATURE_LEVEL};
+use self::version::{FEATURE_LEVEL, VersionBarrier};
 
 /// Key of the partitions table.
 pub type PartitionKey = (ServiceName, PartitionName);
@@ -100,7 +100,7 @@ pub type OperationKey = (ServiceName, Revision);
 
 /// The whole replicated state of a cluster at one revision.
 #[derive(Clone, Debug, Default, Encode, Decode)]
-pub struct State {
+pub struct ReplicatedState {
     #[n(0)]
     revision: Revision,
     #[cbor(n(1), with = "minicbor::bytes")]
@@ -111,16 +111,16 @@ pub struct State {
     #[n(3)]
     tables: Tables,
     #[n(4)]
-    lanes: Lanes,
+    reply_cache: ReplyCache,
     #[n(5)]
     audit: AuditLog,
     #[n(6)]
-    refusals: Refusals,
+    refusals: RefusalLimiter,
     #[cbor(skip)]
-    mixer: Mixer,
+    mixer: RollingHasher,
 }
 
-impl State {
+impl ReplicatedState {
     /// Revision of the last entry applied; 0 when there was none.
     pub fn revision(&self) -> Revision {
         self.revision
@@ -132,7 +132,7 @@ impl State {
     }
 
     /// The feature level of the cluster.
-    pub fn level(&self) -> u32 {
+    pub fn feature_level(&self) -> u32 {
         self.cluster().feature_level
     }
 
@@ -142,7 +142,7 @@ impl State {
     }
 
     /// Open sessions.
-    pub fn sessions(&self) -> &BTreeMap<SessionId, Session> {
+    pub fn sessions(&self) -> &BTreeMap<SessionId, SessionRow> {
         self.tables.sessions()
     }
 
@@ -153,24 +153,24 @@ impl State {
 
     /// In a new life: grants wait for leases of the life before with a ttl of so many milliseconds; 0:
     /// they do not.
-    pub fn grants_held_ms(&self) -> u64 {
+    pub fn grant_delay_ms(&self) -> u64 {
         self.cluster().grants_held_ms
     }
 
     /// How long a ttl, in milliseconds, a new life that begins with this state waits out by default
     /// before it grants anything.
-    pub fn hold_for_next_life_ms(&self) -> u64 {
-        cluster::hold_for(&self.tables)
+    pub fn restore_grant_delay_ms(&self) -> u64 {
+        cluster::restore_grant_delay_ms(&self.tables)
     }
 
     /// Whether this state has passed the entry that opened `session`: then, without a row in
     /// [`Self::sessions`], it is closed for good, since ids are revisions and never come back.
-    pub fn has_seen(&self, session: SessionId) -> bool {
+    pub fn has_applied_session_open(&self, session: SessionId) -> bool {
         session.0 <= self.revision.0
     }
 
     /// Elections whose names begin with `prefix` and are above `after`, in order of their names.
-    pub fn elections_named<'a>(
+    pub fn elections_with_prefix<'a>(
         &'a self,
         prefix: &'a str,
         after: &str,
@@ -193,7 +193,7 @@ impl State {
     /// The longest ttl that renewals of the role whose lease is `session` have named in its epoch, in
     /// milliseconds; `None`: it is the lease of none, or none was named.
     pub fn longest_ttl_of_lease(&self, session: SessionId) -> Option<u64> {
-        let service = self.tables.lease_of(session)?;
+        let service = self.tables.service_leased_by(session)?;
         let last = self.holders().get(service)?.renewal.as_ref()?;
         (last.epoch == self.roles().get(service)?.epoch).then_some(last.ttl_ms)
     }
@@ -201,31 +201,36 @@ impl State {
     /// The policy that binds a service (C7).
     pub fn policy_in_force(&self, service: &ServiceName) -> Option<Policy> {
         let declared = &self.services().get(service)?.spec.policy;
-        let said = self.holders().get(service);
-        Some(said.map_or_else(|| declared.clone(), |said| said.policy_in_force(declared)))
+        let holder_row = self.holders().get(service);
+        Some(
+            holder_row.map_or_else(
+                || declared.clone(),
+                |holder_row| holder_row.policy_in_force(declared),
+            ),
+        )
     }
 
     /// The operations of one service, oldest first.
     pub fn operations_of<'a>(
         &'a self,
         service: &'a ServiceName,
-    ) -> impl DoubleEndedIterator<Item = (Revision, &'a Arc<Operation>)> {
+    ) -> impl DoubleEndedIterator<Item = (Revision, &'a Arc<RoleOperation>)> {
         self.tables.operations_of(service)
     }
 
     /// Elections that `session` leads or waits in, in order of their names.
     pub fn elections_of(&self, session: SessionId) -> &[ElectionName] {
-        self.tables.places_of(session)
+        self.tables.elections_of(session)
     }
 
     /// Elections whose holder has not yet named its grant (C8); the candidates for `ExpireGrants`.
-    pub fn unconfirmed(&self) -> &BTreeSet<ElectionName> {
-        self.tables.unconfirmed()
+    pub fn unconfirmed_elections(&self) -> &BTreeSet<ElectionName> {
+        self.tables.unconfirmed_elections()
     }
 
     /// How many client lanes are remembered.
-    pub fn client_lanes(&self) -> usize {
-        self.lanes.len()
+    pub fn cached_reply_count(&self) -> usize {
+        self.reply_cache.len()
     }
 
     /// The newest audit records and the end of their chain.
@@ -245,9 +250,10 @@ impl State {
 
     /// Says that this binary is too old to apply anything more; see [`version`]. The shell must
     /// look after every entry and after every snapshot, and stop the node.
-    pub fn barrier(&self) -> Option<Barrier> {
-        let cluster = self.cluster().feature_level;
-        (cluster > FEATURE_LEVEL).then_some(Barrier { cluster, binary: FEATURE_LEVEL })
+    pub fn version_barrier(&self) -> Option<VersionBarrier> {
+        let cluster_level = self.cluster().feature_level;
+        (cluster_level > FEATURE_LEVEL)
+            .then_some(VersionBarrier { cluster_level, binary_level: FEATURE_LEVEL })
     }
 
     /// Checks every invariant of every row. Costs a pass over everything and a copy of it: for
@@ -255,7 +261,7 @@ impl State {
     ///
     /// # Errors
     /// [`Broken`] names the rule and the row.
-    pub fn check(&self) -> Result<(), Broken> {
+    pub fn check_invariants(&self) -> Result<(), InvariantViolation> {
         invariants::check_all(&self.tables)
     }
 }

@@ -9,12 +9,12 @@ use std::fmt;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::State;
-use super::describe::{check_reason, check_text};
-use super::journal::Draft;
-use super::role::{by_cluster, plan};
+use super::ReplicatedState;
+use super::describe::{check_reason_length, check_text_length};
+use super::journal::Transaction;
+use super::role::{announcement, require_coordinator};
 use crate::id::{Epoch, InstanceName, Locality, Revision, ServiceName};
-use crate::limits::{MAX_MOVES, MAX_NAME_BYTES, MAX_PARALLEL, MAX_TEXT_BYTES};
+use crate::limits::{MAX_MOVES, MAX_NAME_BYTES, MAX_PARALLEL_OPERATIONS, MAX_TEXT_BYTES};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reason::fields_as_text;
@@ -35,8 +35,8 @@ pub struct Area {
 
 impl Area {
     /// Whether something there is inside.
-    pub fn holds(&self, at: &Locality) -> bool {
-        let is = |wanted: &str, found: &str| wanted.is_empty() || wanted == found;
+    pub fn contains(&self, at: &Locality) -> bool {
+        let is = |required: &str, found: &str| required.is_empty() || required == found;
         is(&self.region, &at.region) && is(&self.zone, &at.zone)
     }
 
@@ -75,7 +75,7 @@ pub enum MoveKind {
 
 /// What an operator asks for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Wish {
+pub struct MoveRequest {
     /// Which way.
     #[n(0)]
     pub kind: MoveKind,
@@ -94,16 +94,18 @@ pub struct Wish {
 }
 
 /// What the reason of each operation begins with that leaves `area`. A failback finds its services by that.
-pub fn mark(area: &Area) -> String {
+pub fn evacuation_reason_prefix(area: &Area) -> String {
     format!("evacuation of {area}: ")
 }
 
-impl Wish {
+impl MoveRequest {
     /// The reason of each of its operations.
-    pub fn marked_reason(&self) -> String {
+    pub fn operation_reason(&self) -> String {
         match self.kind {
             MoveKind::Failback => format!("failback to {}: {}", self.area, self.reason),
-            MoveKind::Planned | MoveKind::Forced => mark(&self.area) + &self.reason,
+            MoveKind::Planned | MoveKind::Forced => {
+                evacuation_reason_prefix(&self.area) + &self.reason
+            }
         }
     }
 
@@ -111,32 +113,37 @@ impl Wish {
     ///
     /// # Errors
     /// The field, what is wrong with it, and the fix.
-    pub fn check<'a>(&self, places: impl Iterator<Item = &'a Locality>) -> Result<(), Rejection> {
+    pub fn validate<'a>(
+        &self,
+        places: impl Iterator<Item = &'a Locality>,
+    ) -> Result<(), Rejection> {
         let Self { area, to_region, parallel, .. } = self;
         for (field, text) in [("region", &area.region), ("zone", &area.zone), ("to", to_region)] {
-            check_text(field, text, MAX_NAME_BYTES)?;
+            check_text_length(field, text, MAX_NAME_BYTES)?;
         }
-        check_text("reason", &self.marked_reason(), MAX_TEXT_BYTES)?;
+        check_text_length("reason", &self.operation_reason(), MAX_TEXT_BYTES)?;
         let invalid = |field: &str, problem, fix| {
             Err(Rejection::Invalid { field: field.to_owned(), problem, fix })
         };
-        if !(1..=MAX_PARALLEL).contains(parallel) {
+        if !(1..=MAX_PARALLEL_OPERATIONS).contains(parallel) {
             return invalid(
                 "parallel",
                 reason!(value_is, value = parallel),
-                reason!(fix_one_to, most = MAX_PARALLEL),
+                reason!(fix_one_to, most = MAX_PARALLEL_OPERATIONS),
             );
         }
         let places: Vec<_> = places.collect();
         let zones: BTreeSet<_> =
             places.iter().map(|at| format!("{}/{}", at.region, at.zone)).collect();
-        let fix =
-            reason!(there_are, found = zones.into_iter().take(ZONES_NAMED).collect::<Vec<_>>());
-        if *area == Area::default() || !places.iter().any(|at| area.holds(at)) {
+        let fix = reason!(
+            there_are,
+            found = zones.into_iter().take(MAX_LISTED_ZONES).collect::<Vec<_>>()
+        );
+        if *area == Area::default() || !places.iter().any(|at| area.contains(at)) {
             return invalid("area", reason!(area_empty, area), fix);
         }
         if !to_region.is_empty()
-            && !places.iter().any(|at| at.region == *to_region && !area.holds(at))
+            && !places.iter().any(|at| at.region == *to_region && !area.contains(at))
         {
             return invalid("to", reason!(no_destination, area, to_region), fix);
         }
@@ -145,14 +152,14 @@ impl Wish {
 }
 
 /// A refusal names at most so many zones.
-const ZONES_NAMED: usize = 24;
+const MAX_LISTED_ZONES: usize = 24;
 
 /// One evacuation or failback.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Move {
+pub struct MoveRow {
     /// What was asked for last.
     #[n(0)]
-    pub wish: Wish,
+    pub wish: MoveRequest,
     /// The principal that asked. It is the requester of each operation.
     #[n(1)]
     pub by: String,
@@ -178,7 +185,7 @@ pub struct Move {
 
 /// What is done to a move.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Steer {
+pub enum MoveControl {
     /// The leader has nothing more to begin in this round.
     #[n(0)]
     EndRound(#[n(0)] Revision),
@@ -190,43 +197,47 @@ pub enum Steer {
     Skip(#[n(0)] ServiceName),
 }
 
-impl State {
+impl ReplicatedState {
     /// Whether an evacuation has closed this place.
-    pub fn is_closed(&self, place: &Locality) -> bool {
-        self.moves().values().any(|row| row.closes && row.wish.area.holds(place))
+    pub fn is_in_evacuated_area(&self, place: &Locality) -> bool {
+        self.moves().values().any(|row| row.closes && row.wish.area.contains(place))
     }
 }
 
 /// The same wish again begins another round of its move. A failback opens the area, and a forced evacuation
 /// ends what runs there.
-pub(super) fn begin(draft: &mut Draft<'_>, wish: Wish) -> Result<Reply, Rejection> {
-    let rows = draft.rows();
-    wish.check(
+pub(super) fn begin(tx: &mut Transaction<'_>, request: MoveRequest) -> Result<Reply, Rejection> {
+    let rows = tx.tables();
+    request.validate(
         rows.services().values().flat_map(|row| &row.spec.instances).map(|one| &one.locality),
     )?;
-    let (closes, round) = (wish.kind != MoveKind::Failback, draft.revision);
-    let is_live = |row: &Move| row.closes || row.end.is_none();
+    let (closes, round) = (request.kind != MoveKind::Failback, tx.revision);
+    let is_live = |row: &MoveRow| row.closes || row.end.is_none();
     let (mut same, mut ended) = (None, Vec::new());
     for (id, row) in
-        rows.moves().iter().filter(|(_, row)| is_live(row) && row.wish.area.overlaps(&wish.area))
+        rows.moves().iter().filter(|(_, row)| is_live(row) && row.wish.area.overlaps(&request.area))
     {
-        let is_here = row.wish.area == wish.area;
+        let is_here = row.wish.area == request.area;
         if is_here && row.closes == closes {
-            same = Some((*id, Move::clone(row)));
-        } else if is_here || wish.kind == MoveKind::Forced && row.end.is_none() {
+            same = Some((*id, MoveRow::clone(row)));
+        } else if is_here || request.kind == MoveKind::Forced && row.end.is_none() {
             let end = Some(reason!(ended_by_move, revision = round));
-            ended.push((*id, Move { end, closes: row.closes && !is_here, ..Move::clone(row) }));
+            ended.push((
+                *id,
+                MoveRow { end, closes: row.closes && !is_here, ..MoveRow::clone(row) },
+            ));
         } else if row.end.is_none() {
             let by = reason!(move_under_way, id, area = row.wish.area);
             return Err(Rejection::InUse {
                 what: "area".to_owned(),
-                name: wish.area.to_string(),
+                name: request.area.to_string(),
                 by,
             });
         }
     }
-    let runs_so = |row: &Move| {
-        row.end.is_none() && (row.wish.kind, &row.wish.to_region) == (wish.kind, &wish.to_region)
+    let runs_so = |row: &MoveRow| {
+        row.end.is_none()
+            && (row.wish.kind, &row.wish.to_region) == (request.kind, &request.to_region)
     };
     if let Some((id, _)) = same.as_ref().filter(|(_, row)| runs_so(row)) {
         return Ok(Reply::Unchanged { revision: *id });
@@ -234,76 +245,86 @@ pub(super) fn begin(draft: &mut Draft<'_>, wish: Wish) -> Result<Reply, Rejectio
     if same.is_none() && rows.moves().len() >= MAX_MOVES {
         let oldest = rows.moves().iter().find(|(_, row)| !is_live(row)).map(|(id, _)| *id);
         let full = || Rejection::Quota { what: reason!(limit_moves), limit: MAX_MOVES as u64 };
-        draft.set_move(&oldest.ok_or_else(full)?, None);
+        tx.set_move(&oldest.ok_or_else(full)?, None);
     }
     for (id, row) in ended {
-        draft.set_move(&id, Some(row));
+        tx.set_move(&id, Some(row));
     }
     let (id, skipped) = same.map_or((round, BTreeSet::new()), |(id, row)| (id, row.skipped));
     let outcome = reason!(move_begun, id, state = if closes { "closed" } else { "open" });
-    draft.note("move.begun", &wish.area.to_string(), wish.marked_reason(), &outcome);
-    let (by, at, begun) = (draft.by.to_string(), draft.at, BTreeMap::new());
-    draft.set_move(&id, Some(Move { wish, by, at, round, begun, skipped, end: None, closes }));
+    tx.audit("move.begun", &request.area.to_string(), request.operation_reason(), &outcome);
+    let (by, at, begun) = (tx.principal.to_string(), tx.proposed_at, BTreeMap::new());
+    tx.set_move(
+        &id,
+        Some(MoveRow { wish: request, by, at, round, begun, skipped, end: None, closes }),
+    );
     Ok(Reply::Done { revision: id })
 }
 
 /// A step that was on its way while its move was given up is refused here.
-pub(super) fn step(
-    draft: &mut Draft<'_>,
+pub(super) fn move_service(
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
     round: Revision,
     (to, seen): (InstanceName, Epoch),
     forced: bool,
 ) -> Result<Reply, Rejection> {
-    by_cluster(draft)?;
-    let is_due = |row: &Move| {
+    require_coordinator(tx)?;
+    let is_due = |row: &MoveRow| {
         (row.round, &row.end) == (round, &None)
             && !row.begun.contains_key(name)
             && !row.skipped.contains(name)
             && (!forced || row.wish.kind == MoveKind::Forced)
     };
-    let Some((id, row)) = draft.rows().moves().iter().find(|(_, row)| is_due(row)) else {
+    let Some((id, row)) = tx.tables().moves().iter().find(|(_, row)| is_due(row)) else {
         return Err(Rejection::RoleRule {
             rule: RoleRule::WrongPhase,
             why: reason!(no_move_for_service, service = name),
         });
     };
-    let (id, mut row, to) = (*id, Move::clone(row), Some(to));
+    let (id, mut row, to) = (*id, MoveRow::clone(row), Some(to));
     let kind = match forced {
         true => FenceKind::Failover { verdict: "operator".to_owned(), to },
         false => FenceKind::Switchover { to },
     };
-    let reply = plan::open_for(draft, &row.by, name, kind, seen, row.wish.marked_reason().into())?;
-    row.begun.insert(name.clone(), draft.revision);
-    draft.set_move(&id, Some(row));
+    let reply = announcement::announce_on_behalf_of(
+        tx,
+        &row.by,
+        name,
+        kind,
+        seen,
+        row.wish.operation_reason().into(),
+    )?;
+    row.begun.insert(name.clone(), tx.revision);
+    tx.set_move(&id, Some(row));
     Ok(reply)
 }
 
-pub(super) fn steer(
-    draft: &mut Draft<'_>,
+pub(super) fn control_move(
+    tx: &mut Transaction<'_>,
     id: Revision,
-    steer: Steer,
+    steer: MoveControl,
     reason: Reason,
 ) -> Result<Reply, Rejection> {
-    check_reason("reason", &reason, MAX_TEXT_BYTES)?;
-    let Some(mut row) = draft.rows().moves().get(&id).map(|row| Move::clone(row)) else {
+    check_reason_length("reason", &reason, MAX_TEXT_BYTES)?;
+    let Some(mut row) = tx.tables().moves().get(&id).map(|row| MoveRow::clone(row)) else {
         return Err(Rejection::NotFound { what: "move".to_owned(), name: id.to_string() });
     };
     let outcome = match steer {
-        Steer::EndRound(round) if round != row.round || row.end.is_some() => {
+        MoveControl::EndRound(round) if round != row.round || row.end.is_some() => {
             return Ok(Reply::Unchanged { revision: id });
         }
-        Steer::EndRound(_) => {
-            by_cluster(draft)?;
+        MoveControl::EndRound(_) => {
+            require_coordinator(tx)?;
             row.end = Some(reason.clone());
             reason!(round_over)
         }
-        Steer::Abort => {
-            (row.end, row.closes) = (Some(reason!(aborted_by, by = draft.by)), false);
+        MoveControl::Abort => {
+            (row.end, row.closes) = (Some(reason!(aborted_by, by = tx.principal)), false);
             reason!(move_aborted)
         }
-        Steer::Skip(name) => {
-            if !draft.rows().services().contains_key(&name) {
+        MoveControl::Skip(name) => {
+            if !tx.tables().services().contains_key(&name) {
                 return Err(Rejection::NotFound {
                     what: "service".to_owned(),
                     name: name.to_string(),
@@ -313,14 +334,14 @@ pub(super) fn steer(
             reason!(move_skips, service = name)
         }
     };
-    draft.note("move.steered", &row.wish.area.to_string(), &reason, reason!(of_move, id, outcome));
-    draft.set_move(&id, Some(row));
-    Ok(Reply::Done { revision: draft.revision })
+    tx.audit("move.steered", &row.wish.area.to_string(), &reason, reason!(of_move, id, outcome));
+    tx.set_move(&id, Some(row));
+    Ok(Reply::Done { revision: tx.revision })
 }
 
 /// A move in a backup says nothing about today, and must not go on after a restore.
-pub(super) fn begin_anew(draft: &mut Draft<'_>) {
-    for id in draft.rows().moves().keys().copied().collect::<Vec<_>>() {
-        draft.set_move(&id, None);
+pub(super) fn clear_after_restore(tx: &mut Transaction<'_>) {
+    for id in tx.tables().moves().keys().copied().collect::<Vec<_>>() {
+        tx.set_move(&id, None);
     }
 }

@@ -4,13 +4,13 @@
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::journal::Draft;
+use super::journal::Transaction;
 use super::service;
 use crate::id::{Epoch, InstanceName, PartitionName, Revision, ServiceName};
 use crate::reason;
 use crate::reply::{Rejection, Reply};
 use crate::spec::TopologyKind;
-use crate::state::legacy::sentences::at_level;
+use crate::state::legacy::sentences::reason_at_level;
 
 /// One partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -30,13 +30,13 @@ pub struct Partition {
 /// owner without a new owner is an assignment too, and has an epoch of its own. So a caller that
 /// saw only the owner's epoch cannot assign over it.
 pub(super) fn assign(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
     partition: &PartitionName,
     to: Option<InstanceName>,
     seen: Epoch,
 ) -> Result<Reply, Rejection> {
-    let service = service::open(draft, name)?;
+    let service = service::get_unquarantined(tx, name)?;
     if service.spec.topology != TopologyKind::ActiveActive {
         return Err(Rejection::Invalid {
             field: "service".to_owned(),
@@ -45,7 +45,7 @@ pub(super) fn assign(
         });
     }
     let key = (name.clone(), partition.clone());
-    let Some(row) = draft.rows().partitions().get(&key) else {
+    let Some(row) = tx.tables().partitions().get(&key) else {
         return Err(not_found("partition", format!("{name}/{partition}")));
     };
     if row.epoch != seen {
@@ -56,17 +56,17 @@ pub(super) fn assign(
     {
         return Err(not_found("instance", format!("{name}/{to}")));
     }
-    let epoch = draft.epoch();
-    let none = at_level(draft.level(), reason!(none));
+    let epoch = tx.epoch();
+    let none = reason_at_level(tx.feature_level(), reason!(none));
     let named = |instance: Option<&InstanceName>| {
         instance.map_or(none.clone(), |instance| reason!(instance, instance))
     };
     let (owner, from) = (named(to.as_ref()), named(row.owner.as_ref()));
     let outcome = reason!(partition_assigned, from, to = owner, epoch);
-    draft.set_partition(&key, Some(Partition { epoch, owner: to, changed: draft.revision }));
-    draft.note("partition.assigned", &format!("{name}/{partition}"), "", &outcome);
+    tx.set_partition(&key, Some(Partition { epoch, owner: to, changed: tx.revision }));
+    tx.audit("partition.assigned", &format!("{name}/{partition}"), "", &outcome);
     // The owner acts under the epoch, so the answer names it.
-    Ok(Reply::Granted { epoch, revision: draft.revision })
+    Ok(Reply::Granted { epoch, revision: tx.revision })
 }
 
 fn not_found(what: &str, name: String) -> Rejection {

@@ -7,27 +7,27 @@ use std::collections::VecDeque;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::State;
-use super::describe::{check_text, invalid, not_found};
-use super::journal::Draft;
-use super::role::by_cluster;
-use super::role::row::Operation;
-use super::version::{EVIDENCE_LEVEL, MEASURES_LEVEL, RECOVERY_LEVEL};
+use super::ReplicatedState;
+use super::describe::{check_text_length, invalid, not_found};
+use super::journal::Transaction;
+use super::role::require_coordinator;
+use super::role::row::RoleOperation;
+use super::version::{DISASTER_RECOVERY_LEVEL, EVIDENCE_LEVEL, LOSS_MEASUREMENT_LEVEL};
 use super::windows::WindowKind;
-use crate::calendar::Span;
-use crate::drill::Targets;
+use crate::calendar::TimeSpan;
+use crate::drill::RecoveryTargets;
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::{MAX_INSTANCES, MAX_NAME_BYTES, MAX_OUTAGES, MAX_TEXT_BYTES};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::role::FenceKind;
-use crate::role::observe::Discarded;
+use crate::role::observe::DiscardedCommits;
 use crate::spec::{LAST_TIER, ServiceSpec};
 use crate::time::WallMs;
 
 /// 100 %.
-pub const ALWAYS_PPM: u32 = 1_000_000;
+pub const FULL_AVAILABILITY_PPM: u32 = 1_000_000;
 /// The measured losses that a service keeps. One failover can rewind each instance.
 const MAX_LOSSES: usize = 2 * MAX_INSTANCES;
 
@@ -36,7 +36,7 @@ const MAX_LOSSES: usize = 2 * MAX_INSTANCES;
 pub struct TierTargets {
     /// For each outage, and for drills that name none.
     #[n(0)]
-    pub recovery: Targets,
+    pub recovery: RecoveryTargets,
     /// The share of the time with a primary that takes writes, in parts per million.
     #[n(1)]
     pub availability_ppm: Option<u32>,
@@ -50,7 +50,7 @@ pub struct TierTargets {
 pub struct Outage {
     /// From the last good report of the primary, until writes were taken again.
     #[n(0)]
-    pub span: Span,
+    pub span: TimeSpan,
     /// When the leader knew of it.
     #[n(1)]
     pub detected_at: WallMs,
@@ -84,7 +84,7 @@ impl Outage {
 
 /// The past of one service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Record {
+pub struct OutageHistory {
     /// The newest outages, the oldest first. They do not overlap.
     #[n(0)]
     pub outages: VecDeque<Outage>,
@@ -105,7 +105,7 @@ pub struct Record {
     /// The failovers that have left something open, the oldest first; `None` below feature level 19.
     #[n(5)]
     #[serde(skip)]
-    pub aftermath: Option<Vec<super::role::aftermath::Aftermath>>,
+    pub aftermath: Option<Vec<super::role::aftermath::FailoverAftermath>>,
 }
 
 /// The transactions that one instance had, and the next primary lacked.
@@ -119,7 +119,7 @@ pub struct MeasuredLoss {
     pub operation: Option<Revision>,
     /// What its agent has counted.
     #[n(2)]
-    pub discarded: Discarded,
+    pub discarded: DiscardedCommits,
 }
 
 impl MeasuredLoss {
@@ -129,8 +129,8 @@ impl MeasuredLoss {
     }
 
     /// The loss for the audit chain and the log.
-    pub fn sentence(&self) -> Reason {
-        let (instance, Discarded { count, is_partial, kept_in, .. }) =
+    pub fn describe(&self) -> Reason {
+        let (instance, DiscardedCommits { count, is_partial, kept_in, .. }) =
             (&self.instance, &self.discarded);
         match (count, is_partial) {
             (0, false) => reason!(rewind_discarded_none, instance),
@@ -142,7 +142,7 @@ impl MeasuredLoss {
 
 /// One service against its targets, over a period.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Summary<'s> {
+pub struct AvailabilitySummary<'s> {
     /// Those of its tier.
     pub targets: TierTargets,
     /// The outages that reach into the period.
@@ -165,21 +165,26 @@ pub struct Summary<'s> {
     pub is_drill_due: bool,
 }
 
-impl State {
+impl ReplicatedState {
     /// The newest measured losses of a service, the oldest first.
     pub fn measured_losses(&self, service: &ServiceName) -> &[MeasuredLoss] {
         self.records().get(service).and_then(|row| row.losses.as_deref()).unwrap_or_default()
     }
 
     /// A service against its targets, over a period that ends now.
-    pub fn recovery_of(&self, spec: &ServiceSpec, period: Span) -> Summary<'_> {
+    pub fn availability_summary(
+        &self,
+        spec: &ServiceSpec,
+        period: TimeSpan,
+    ) -> AvailabilitySummary<'_> {
         let targets = self
             .tiers()
             .get(&spec.policy.placement.tier)
             .map_or_else(TierTargets::default, |row| **row);
         let record = self.records().get(&spec.name);
         let all = record.into_iter().flat_map(|record| &record.outages);
-        let outages: Vec<_> = all.filter(|outage| outage.span.within(period).is_some()).collect();
+        let outages: Vec<_> =
+            all.filter(|outage| outage.span.intersection(period).is_some()).collect();
         let counted = |it: &&Outage| {
             it.span.length_ms().saturating_sub(it.planned_ms).min(period.covered_ms(vec![it.span]))
         };
@@ -190,15 +195,18 @@ impl State {
                 let since = outages.first().map_or(since, |first| first.span.from.min(since));
                 period.until.0.saturating_sub(since.max(period.from).0)
             }
-            None if outages.is_empty() && self.level() >= MEASURES_LEVEL => 0,
+            None if outages.is_empty() && self.feature_level() >= LOSS_MEASUREMENT_LEVEL => 0,
             None => whole_ms,
         };
-        let down_ppm = down_ms.saturating_mul(ALWAYS_PPM.into()).div_ceil(observed_ms.max(1));
+        let down_ppm =
+            down_ms.saturating_mul(FULL_AVAILABILITY_PPM.into()).div_ceil(observed_ms.max(1));
         let drill_age_ms =
             record.and_then(|it| it.drilled_at).map(|at| period.until.0.saturating_sub(at.0));
-        let budget =
-            |ppm: u32| whole_ms.saturating_mul((ALWAYS_PPM - ppm).into()) / u64::from(ALWAYS_PPM);
-        Summary {
+        let budget = |ppm: u32| {
+            whole_ms.saturating_mul((FULL_AVAILABILITY_PPM - ppm).into())
+                / u64::from(FULL_AVAILABILITY_PPM)
+        };
+        AvailabilitySummary {
             targets,
             outages,
             down_ms,
@@ -206,7 +214,8 @@ impl State {
             losses: self.measured_losses(&spec.name),
             drill_age_ms,
             is_partial: record.is_some_and(|it| it.forgotten_until > period.from),
-            availability_ppm: ALWAYS_PPM.saturating_sub(down_ppm.try_into().unwrap_or(ALWAYS_PPM)),
+            availability_ppm: FULL_AVAILABILITY_PPM
+                .saturating_sub(down_ppm.try_into().unwrap_or(FULL_AVAILABILITY_PPM)),
             budget_ms: targets.availability_ppm.map(budget),
             is_drill_due: targets
                 .max_drill_age_ms
@@ -216,11 +225,11 @@ impl State {
 }
 
 pub(super) fn set_targets(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     tier: u32,
     targets: TierTargets,
 ) -> Result<Reply, Rejection> {
-    if targets.availability_ppm > Some(ALWAYS_PPM) {
+    if targets.availability_ppm > Some(FULL_AVAILABILITY_PPM) {
         return Err(invalid("availability", reason!(above_100_percent), reason!(fix_availability)));
     }
     if tier > LAST_TIER {
@@ -236,104 +245,107 @@ pub(super) fn set_targets(
         .into_iter()
         .filter_map(|(name, value)| Some(reason!(said_of, subject = name, said = value?)))
         .collect();
-    draft.note("targets.set", &format!("tier {tier}"), "", reason!(targets, targets = named));
-    draft.set_tier(&tier, (!named.is_empty()).then_some(targets));
-    Ok(Reply::Done { revision: draft.revision })
+    tx.audit("targets.set", &format!("tier {tier}"), "", reason!(targets, targets = named));
+    tx.set_tier(&tier, (!named.is_empty()).then_some(targets));
+    Ok(Reply::Done { revision: tx.revision })
 }
 
-pub(super) fn record_of(draft: &Draft<'_>, name: &ServiceName) -> Record {
-    draft.rows().records().get(name).map(|row| Record::clone(row)).unwrap_or_default()
+pub(super) fn history_of(tx: &Transaction<'_>, name: &ServiceName) -> OutageHistory {
+    tx.tables().records().get(name).map(|row| OutageHistory::clone(row)).unwrap_or_default()
 }
 
 /// Time that is recorded already counts once, so a proposal may come twice.
-pub(super) fn record(
-    draft: &mut Draft<'_>,
+pub(super) fn record_outage(
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
     mut outage: Outage,
 ) -> Result<Reply, Rejection> {
-    by_cluster(draft)?;
-    check_text("cause", &outage.cause, MAX_NAME_BYTES)?;
-    let (rows, mut record) = (draft.rows(), record_of(draft, name));
+    require_coordinator(tx)?;
+    check_text_length("cause", &outage.cause, MAX_NAME_BYTES)?;
+    let (rows, mut record) = (tx.tables(), history_of(tx, name));
     let spec = &rows.services().get(name).ok_or_else(|| not_found("service", name))?.spec;
     outage.span.from =
         outage.span.from.max(record.outages.back().map_or(WallMs(0), |last| last.span.until));
     if outage.span.length_ms() == 0 {
-        return Ok(Reply::Unchanged { revision: draft.revision });
+        return Ok(Reply::Unchanged { revision: tx.revision });
     }
     let planned = rows.windows().values().filter(|row| {
         row.spec.kind == WindowKind::Maintenance && row.spec.selector.matches(spec, &outage.from)
     });
     outage.planned_ms =
-        outage.span.covered_ms(planned.flat_map(|row| row.open_within(outage.span)).collect());
+        outage.span.covered_ms(planned.flat_map(|row| row.openings_within(outage.span)).collect());
     // A crashed primary restarts while its failover is waiting for approval. If that restart ends the outage,
     // the service has not waited for an answer.
-    let has_restarted = outage.operation.is_none() && draft.level() >= EVIDENCE_LEVEL;
+    let has_restarted = outage.operation.is_none() && tx.feature_level() >= EVIDENCE_LEVEL;
     let awaited =
         rows.operations_of(name).filter(|(_, row)| !(has_restarted && is_unanswered_crash(row)));
-    let waits = awaited.flat_map(|(_, row)| row.approval_spans(draft.at));
+    let waits = awaited.flat_map(|(_, row)| row.approval_spans(tx.proposed_at));
     outage.approval_ms = Some(outage.span.covered_ms(waits.collect()))
-        .filter(|ms| *ms > 0 && draft.level() >= RECOVERY_LEVEL);
+        .filter(|ms| *ms > 0 && tx.feature_level() >= DISASTER_RECOVERY_LEVEL);
     record.outages.push_back(outage);
     if record.outages.len() > MAX_OUTAGES
         && let Some(oldest) = record.outages.pop_front()
     {
         record.forgotten_until = oldest.span.until;
     }
-    draft.set_record(name, Some(record));
-    Ok(Reply::Done { revision: draft.revision })
+    tx.set_record(name, Some(record));
+    Ok(Reply::Done { revision: tx.revision })
 }
 
-fn is_unanswered_crash(row: &Operation) -> bool {
+fn is_unanswered_crash(row: &RoleOperation) -> bool {
     matches!(&row.kind, FenceKind::Failover { verdict, .. } if verdict == "PrimaryProcessDead")
         && row.approval.as_ref().is_none_or(|asked| asked.answer.is_none())
 }
 
 /// A service of an older release was watched at least since its oldest outage.
-pub(super) fn begin(draft: &mut Draft<'_>, name: &ServiceName) -> Result<Reply, Rejection> {
-    by_cluster(draft)?;
-    draft.rows().services().get(name).ok_or_else(|| not_found("service", name))?;
-    let mut record = record_of(draft, name);
+pub(super) fn begin_history(
+    tx: &mut Transaction<'_>,
+    name: &ServiceName,
+) -> Result<Reply, Rejection> {
+    require_coordinator(tx)?;
+    tx.tables().services().get(name).ok_or_else(|| not_found("service", name))?;
+    let mut record = history_of(tx, name);
     if record.since.is_some() {
-        return Ok(Reply::Unchanged { revision: draft.revision });
+        return Ok(Reply::Unchanged { revision: tx.revision });
     }
-    record.since = Some(record.outages.front().map_or(draft.at, |oldest| oldest.span.from));
-    draft.set_record(name, Some(record));
-    Ok(Reply::Done { revision: draft.revision })
+    record.since = Some(record.outages.front().map_or(tx.proposed_at, |oldest| oldest.span.from));
+    tx.set_record(name, Some(record));
+    Ok(Reply::Done { revision: tx.revision })
 }
 
 /// A rewind counts once, so a proposal may come twice.
 pub(super) fn record_loss(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
     loss: MeasuredLoss,
 ) -> Result<Reply, Rejection> {
-    by_cluster(draft)?;
-    check_text("kept_in", &loss.discarded.kept_in, MAX_TEXT_BYTES)?;
-    draft.rows().services().get(name).ok_or_else(|| not_found("service", name))?;
-    let mut record = record_of(draft, name);
+    require_coordinator(tx)?;
+    check_text_length("kept_in", &loss.discarded.kept_in, MAX_TEXT_BYTES)?;
+    tx.tables().services().get(name).ok_or_else(|| not_found("service", name))?;
+    let mut record = history_of(tx, name);
     let losses = record.losses.get_or_insert_default();
     if losses.iter().any(|it| it.is_same_rewind(&loss)) {
-        return Ok(Reply::Unchanged { revision: draft.revision });
+        return Ok(Reply::Unchanged { revision: tx.revision });
     }
     let why = loss.operation.map_or(Reason::NONE, |id| reason!(rewind_after, id));
-    draft.note("loss.measured", name.as_str(), why, loss.sentence());
+    tx.audit("loss.measured", name.as_str(), why, loss.describe());
     losses.push(loss);
     losses.drain(..losses.len().saturating_sub(MAX_LOSSES));
-    draft.set_record(name, Some(record));
-    Ok(Reply::Done { revision: draft.revision })
+    tx.set_record(name, Some(record));
+    Ok(Reply::Done { revision: tx.revision })
 }
 
-pub(super) fn drilled(draft: &mut Draft<'_>, name: &ServiceName) {
-    if draft.rows().services().contains_key(name) {
-        let record = Record { drilled_at: Some(draft.at), ..record_of(draft, name) };
-        draft.set_record(name, Some(record));
+pub(super) fn record_passed_drill(tx: &mut Transaction<'_>, name: &ServiceName) {
+    if tx.tables().services().contains_key(name) {
+        let record = OutageHistory { drilled_at: Some(tx.proposed_at), ..history_of(tx, name) };
+        tx.set_record(name, Some(record));
     }
 }
 
 /// The service is deleted.
-pub(super) fn forget(draft: &mut Draft<'_>, name: &ServiceName) {
-    super::drills::schedule::forget(draft, name);
-    if draft.rows().records().contains_key(name) {
-        draft.set_record(name, None);
+pub(super) fn remove_history(tx: &mut Transaction<'_>, name: &ServiceName) {
+    super::drills::schedule::end_for_service(tx, name);
+    if tx.tables().records().contains_key(name) {
+        tx.set_record(name, None);
     }
 }

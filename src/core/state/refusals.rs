@@ -14,8 +14,8 @@ use std::collections::VecDeque;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::audit::Note;
-use super::describe::{clip, clipped};
+use super::audit::PendingAuditRecord;
+use super::describe::{truncate_reason, truncate_text};
 use crate::id::Revision;
 use crate::limits::{
     MAX_REFUSAL_KINDS, MAX_REFUSAL_KINDS_PER_PRINCIPAL, MAX_TEXT_BYTES, REFUSAL_REPEAT_ENTRIES,
@@ -25,7 +25,7 @@ use crate::reason::Reason;
 
 /// A kind of refused attempt seen lately.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-struct Kind {
+struct RefusalGroup {
     #[n(0)]
     who: String,
     #[n(1)]
@@ -42,19 +42,26 @@ struct Kind {
 
 /// The kinds seen lately, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub(super) struct Refusals {
+pub(super) struct RefusalLimiter {
     #[n(0)]
-    kinds: VecDeque<Kind>,
+    kinds: VecDeque<RefusalGroup>,
 }
 
 /// What is put in place of resource and rule for the kinds of a principal that has too many.
-const ANY: &str = "(various)";
+const CATCH_ALL_LABEL: &str = "(various)";
 
-impl Refusals {
+impl RefusalLimiter {
     /// Takes `count` refused attempts of one kind; gives the records they make.
-    pub fn take(&mut self, note: Note, rule: &str, count: u64, revision: Revision) -> Vec<Note> {
-        let fresh = |kind: &Kind| revision.0.saturating_sub(kind.listed.0) < REFUSAL_REPEAT_ENTRIES;
-        let mut notes = self.retire(&fresh);
+    pub fn record_attempts(
+        &mut self,
+        note: PendingAuditRecord,
+        rule: &str,
+        count: u64,
+        revision: Revision,
+    ) -> Vec<PendingAuditRecord> {
+        let fresh =
+            |kind: &RefusalGroup| revision.0.saturating_sub(kind.listed.0) < REFUSAL_REPEAT_ENTRIES;
+        let mut notes = self.expire_groups(&fresh);
         let mine = self.kinds.iter().filter(|kind| kind.who == note.who).count();
         let known = self.kinds.iter_mut().find(|kind| {
             kind.rule == rule
@@ -67,7 +74,7 @@ impl Refusals {
             return notes;
         }
         if mine < MAX_REFUSAL_KINDS_PER_PRINCIPAL {
-            let kind = Kind {
+            let kind = RefusalGroup {
                 who: note.who.clone(),
                 what: note.what.to_owned(),
                 resource: note.resource.clone(),
@@ -76,46 +83,47 @@ impl Refusals {
                 more: count.saturating_sub(1),
             };
             notes.push(note);
-            self.remember(kind, &mut notes);
+            self.add_group(kind, &mut notes);
             return notes;
         }
-        let various = self.kinds.iter_mut().find(|k| k.who == note.who && k.resource == ANY);
+        let various =
+            self.kinds.iter_mut().find(|k| k.who == note.who && k.resource == CATCH_ALL_LABEL);
         if let Some(kind) = various {
             kind.more = kind.more.saturating_add(count);
         } else {
-            let kind = Kind {
+            let kind = RefusalGroup {
                 who: note.who,
                 what: "attempt".to_owned(),
-                resource: ANY.to_owned(),
-                rule: ANY.to_owned(),
+                resource: CATCH_ALL_LABEL.to_owned(),
+                rule: CATCH_ALL_LABEL.to_owned(),
                 listed: revision,
                 more: count,
             };
-            self.remember(kind, &mut notes);
+            self.add_group(kind, &mut notes);
         }
         notes
     }
 
     /// Forgets the kinds whose span is over, with a record where some were only counted.
-    fn retire(&mut self, fresh: &dyn Fn(&Kind) -> bool) -> Vec<Note> {
+    fn expire_groups(&mut self, fresh: &dyn Fn(&RefusalGroup) -> bool) -> Vec<PendingAuditRecord> {
         let mut notes = Vec::new();
         while self.kinds.front().is_some_and(|kind| !fresh(kind)) {
-            notes.extend(self.kinds.pop_front().and_then(Kind::counted));
+            notes.extend(self.kinds.pop_front().and_then(RefusalGroup::into_summary_record));
         }
         notes
     }
 
-    fn remember(&mut self, kind: Kind, notes: &mut Vec<Note>) {
+    fn add_group(&mut self, kind: RefusalGroup, notes: &mut Vec<PendingAuditRecord>) {
         self.kinds.push_back(kind);
         while self.kinds.len() > MAX_REFUSAL_KINDS {
-            notes.extend(self.kinds.pop_front().and_then(Kind::counted));
+            notes.extend(self.kinds.pop_front().and_then(RefusalGroup::into_summary_record));
         }
     }
 }
 
-impl Kind {
-    fn counted(self) -> Option<Note> {
-        (self.more > 0).then(|| Note {
+impl RefusalGroup {
+    fn into_summary_record(self) -> Option<PendingAuditRecord> {
+        (self.more > 0).then(|| PendingAuditRecord {
             who: self.who,
             what: "refusals.counted",
             resource: self.resource,
@@ -126,19 +134,19 @@ impl Kind {
 }
 
 /// A record of one refused attempt; texts from outside are cut.
-pub(super) fn note(
+pub(super) fn audit_record(
     who: &str,
     what: &'static str,
     resource: &str,
     why: impl Into<Reason>,
     outcome: impl Into<Reason>,
-) -> Note {
-    let cut = |text: &str| clip(text, MAX_TEXT_BYTES).to_owned();
-    Note {
+) -> PendingAuditRecord {
+    let cut = |text: &str| truncate_text(text, MAX_TEXT_BYTES).to_owned();
+    PendingAuditRecord {
         who: cut(who),
         what,
         resource: cut(resource),
-        why: clipped(why.into(), MAX_TEXT_BYTES),
-        outcome: clipped(outcome.into(), MAX_TEXT_BYTES),
+        why: truncate_reason(why.into(), MAX_TEXT_BYTES),
+        outcome: truncate_reason(outcome.into(), MAX_TEXT_BYTES),
     }
 }

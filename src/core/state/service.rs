@@ -9,12 +9,12 @@ use std::sync::Arc;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::describe::{check_expect, check_reason};
-use super::journal::Draft;
+use super::describe::{check_expected_revision, check_reason_length};
+use super::journal::Transaction;
 use super::partition::Partition;
 use super::tables::Tables;
-use super::version::RIGHTS_LEVEL;
-use super::{allowance, cutover, declare, pair, role, upkeep};
+use super::version::ACCESS_CONTROL_LEVEL;
+use super::{change_approval, cutover, declare, maintenance, pair, role};
 use crate::authz::Principal;
 use crate::command::Expect;
 use crate::id::{Epoch, InstanceName, PartitionName, Revision, ServiceName};
@@ -22,17 +22,17 @@ use crate::limits::MAX_TEXT_BYTES;
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
-use crate::spec::{Placement, Problem, ServiceSpec};
+use crate::spec::{Placement, ServiceSpec, SpecError};
 
 /// One declared service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Service {
+pub struct DeclaredService {
     /// As declared.
     #[n(0)]
     pub spec: ServiceSpec,
     /// Where it is in its life (protocol.md G).
     #[n(1)]
-    pub life: Life,
+    pub life: ServiceLifecycle,
     /// Revision of its first declaration.
     #[n(2)]
     pub created: Revision,
@@ -47,7 +47,7 @@ pub struct Service {
 
 /// A service's life (protocol.md G).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Life {
+pub enum ServiceLifecycle {
     /// It has not been granted a primary yet.
     #[n(0)]
     Declared,
@@ -71,11 +71,17 @@ pub struct Quarantine {
 }
 
 /// The service, if it exists and is not quarantined.
-pub(super) fn open(draft: &Draft<'_>, name: &ServiceName) -> Result<Arc<Service>, Rejection> {
-    open_in(draft.rows(), name)
+pub(super) fn get_unquarantined(
+    tx: &Transaction<'_>,
+    name: &ServiceName,
+) -> Result<Arc<DeclaredService>, Rejection> {
+    get_unquarantined_in(tx.tables(), name)
 }
 
-pub(super) fn open_in(rows: &Tables, name: &ServiceName) -> Result<Arc<Service>, Rejection> {
+pub(super) fn get_unquarantined_in(
+    rows: &Tables,
+    name: &ServiceName,
+) -> Result<Arc<DeclaredService>, Rejection> {
     let row = rows.services().get(name).cloned().ok_or_else(|| not_found(name))?;
     match &row.quarantine {
         None => Ok(row),
@@ -88,10 +94,14 @@ pub(super) fn open_in(rows: &Tables, name: &ServiceName) -> Result<Arc<Service>,
 }
 
 /// A deleted service could be declared again, with any policy and any regions.
-pub(super) fn may_delete(by: &Principal, level: u32, spec: &ServiceSpec) -> Result<(), Rejection> {
-    allowance::may_delete(spec)?;
+pub(super) fn check_deletable(
+    by: &Principal,
+    level: u32,
+    spec: &ServiceSpec,
+) -> Result<(), Rejection> {
+    change_approval::check_deletable(spec)?;
     match declare::check_regions(by, &spec.policy.placement, &Placement::default()) {
-        Err(Rejection::Invalid { field, .. }) if level >= RIGHTS_LEVEL => {
+        Err(Rejection::Invalid { field, .. }) if level >= ACCESS_CONTROL_LEVEL => {
             let problem = reason!(delete_lifts_regions, service = spec.name);
             Err(Rejection::Invalid { field, problem, fix: reason!(fix_admin_deletes) })
         }
@@ -100,41 +110,41 @@ pub(super) fn may_delete(by: &Principal, level: u32, spec: &ServiceSpec) -> Resu
 }
 
 pub(super) fn delete(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
     expect: Expect,
 ) -> Result<Reply, Rejection> {
-    let row = open(draft, name)?;
-    check_expect("service", name.as_str(), Some(row.changed), expect)?;
-    if let Some((partition, owner)) = owned_partitions(draft.rows(), name).next() {
+    let row = get_unquarantined(tx, name)?;
+    check_expected_revision("service", name.as_str(), Some(row.changed), expect)?;
+    if let Some((partition, owner)) = owned_partitions(tx.tables(), name).next() {
         let by = reason!(owns_partition, owner, partition);
         return Err(Rejection::InUse { what: "service".to_owned(), name: name.to_string(), by });
     }
-    may_delete(draft.by, draft.level(), &row.spec)?;
+    check_deletable(tx.principal, tx.feature_level(), &row.spec)?;
     // The fence of a site that never returns stays open for good.
-    if !pair::forget_site(draft, name)? {
-        role::life::may_delete(draft, name)?;
+    if !pair::delete_with_site(tx, name)? {
+        role::lifecycle::check_deletion(tx, name)?;
     }
-    allowance::forget(draft, name);
-    align_partitions(draft, name, BTreeSet::new());
-    role::life::forget(draft, name);
-    upkeep::forget(draft, name);
-    cutover::forget(draft, name);
-    super::verification::forget(draft, name);
-    super::annex::forget(draft, name);
-    super::recovery::forget(draft, name);
-    draft.set_service(name, None);
-    draft.note("service.deleted", name.as_str(), "", "deleted");
-    Ok(Reply::Done { revision: draft.revision })
+    change_approval::remove_approval(tx, name);
+    sync_partitions(tx, name, BTreeSet::new());
+    role::lifecycle::delete_role(tx, name);
+    maintenance::remove_row(tx, name);
+    cutover::delete_for_service(tx, name);
+    super::verification::remove_row(tx, name);
+    super::extras::remove_extras(tx, name);
+    super::recovery::remove_history(tx, name);
+    tx.set_service(name, None);
+    tx.audit("service.deleted", name.as_str(), "", "deleted");
+    Ok(Reply::Done { revision: tx.revision })
 }
 
-pub(super) fn release(
-    draft: &mut Draft<'_>,
+pub(super) fn release_quarantine(
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
     reason: &Reason,
 ) -> Result<Reply, Rejection> {
-    check_reason("reason", reason, MAX_TEXT_BYTES)?;
-    let row = draft.rows().services().get(name).cloned().ok_or_else(|| not_found(name))?;
+    check_reason_length("reason", reason, MAX_TEXT_BYTES)?;
+    let row = tx.tables().services().get(name).cloned().ok_or_else(|| not_found(name))?;
     let Some(was) = &row.quarantine else {
         return Err(Rejection::Invalid {
             field: "service".to_owned(),
@@ -150,32 +160,37 @@ pub(super) fn release(
         });
     }
     let outcome = reason!(quarantine_released, revision = was.since, why = was.why);
-    let open = Service { quarantine: None, changed: draft.revision, ..Service::clone(&row) };
-    draft.set_service(name, Some(open));
-    draft.note("service.released", name.as_str(), reason, &outcome);
-    Ok(Reply::Done { revision: draft.revision })
+    let open =
+        DeclaredService { quarantine: None, changed: tx.revision, ..DeclaredService::clone(&row) };
+    tx.set_service(name, Some(open));
+    tx.audit("service.released", name.as_str(), reason, &outcome);
+    Ok(Reply::Done { revision: tx.revision })
 }
 
 /// Puts a service into quarantine; says whether there was one to put.
-pub(super) fn quarantine(draft: &mut Draft<'_>, name: &ServiceName, why: &Reason) -> bool {
-    let Some(row) = draft.rows().services().get(name).cloned() else { return false };
+pub(super) fn quarantine(tx: &mut Transaction<'_>, name: &ServiceName, why: &Reason) -> bool {
+    let Some(row) = tx.tables().services().get(name).cloned() else { return false };
     if row.quarantine.is_none() {
-        let quarantine = Some(Quarantine { since: draft.revision, why: why.to_owned() });
-        let row = Service { quarantine, changed: draft.revision, ..Service::clone(&row) };
-        draft.set_service(name, Some(row));
+        let quarantine = Some(Quarantine { since: tx.revision, why: why.to_owned() });
+        let row =
+            DeclaredService { quarantine, changed: tx.revision, ..DeclaredService::clone(&row) };
+        tx.set_service(name, Some(row));
     }
-    draft.note("service.quarantined", name.as_str(), why, reason!(entry_rolled_back));
+    tx.audit("service.quarantined", name.as_str(), why, reason!(entry_rolled_back));
     true
 }
 
 /// The first problem of a spec under the cluster's timing, as a rejection.
-pub(super) fn first_problem(problems: Vec<Problem>, place: &str) -> Result<(), Rejection> {
+pub(super) fn reject_first_problem(
+    problems: Vec<SpecError>,
+    field_prefix: &str,
+) -> Result<(), Rejection> {
     let more = problems.len().saturating_sub(1);
-    let Some(Problem { field, problem, fix }) = problems.into_iter().next() else {
+    let Some(SpecError { field, problem, fix }) = problems.into_iter().next() else {
         return Ok(());
     };
     let fix = if more == 0 { fix } else { reason!(more_problems, fix, count = more) };
-    Err(Rejection::Invalid { field: format!("{place}{field}"), problem, fix })
+    Err(Rejection::Invalid { field: format!("{field_prefix}{field}"), problem, fix })
 }
 
 pub(super) fn owned_partitions<'d>(
@@ -188,19 +203,19 @@ pub(super) fn owned_partitions<'d>(
 
 /// Makes the rows those of `wanted`. A partition that comes back starts at `Epoch::NONE` again; S3
 /// holds all the same, because the epoch of a grant is made of its revision, not of the row.
-pub(super) fn align_partitions(
-    draft: &mut Draft<'_>,
+pub(super) fn sync_partitions(
+    tx: &mut Transaction<'_>,
     service: &ServiceName,
-    wanted: BTreeSet<&PartitionName>,
+    declared: BTreeSet<&PartitionName>,
 ) {
     let have: BTreeSet<_> =
-        draft.rows().partitions_of(service).map(|(name, _)| name.clone()).collect();
-    for name in have.iter().filter(|name| !wanted.contains(name)) {
-        draft.set_partition(&(service.clone(), name.clone()), None);
+        tx.tables().partitions_of(service).map(|(name, _)| name.clone()).collect();
+    for name in have.iter().filter(|name| !declared.contains(name)) {
+        tx.set_partition(&(service.clone(), name.clone()), None);
     }
-    for name in wanted.into_iter().filter(|name| !have.contains(*name)) {
-        let row = Partition { epoch: Epoch::NONE, owner: None, changed: draft.revision };
-        draft.set_partition(&(service.clone(), name.clone()), Some(row));
+    for name in declared.into_iter().filter(|name| !have.contains(*name)) {
+        let row = Partition { epoch: Epoch::NONE, owner: None, changed: tx.revision };
+        tx.set_partition(&(service.clone(), name.clone()), Some(row));
     }
 }
 

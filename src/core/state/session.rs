@@ -13,10 +13,10 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::election;
-use super::journal::Draft;
+use super::journal::Transaction;
 use super::role;
-use crate::authz::{Principal, Role};
-use crate::command::{Lapsed, Renewal};
+use crate::authz::{AccessRole, Principal};
+use crate::command::{ExpiredSession, Renewal};
 use crate::effect::ClockEffect;
 use crate::id::{Nonce, RenewalNumber, Revision, SessionId};
 use crate::limits::{
@@ -27,11 +27,11 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, RenewalOutcome, Reply};
 use crate::role::HolderReport;
-use crate::timing::{Timing, TtlAsk};
+use crate::timing::{Timing, TtlRequest};
 
 /// One open session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Session {
+pub struct SessionRow {
     /// The principal that opened it; no other may use it.
     #[n(0)]
     pub owner: Principal,
@@ -70,7 +70,7 @@ pub struct Session {
 /// The part of a session that renewals and grants change: small, so that 33,000 renewals a second
 /// leave no copies of labels and owners in the journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Encode)]
-pub(super) struct Marks {
+pub(super) struct SessionCounters {
     #[n(0)]
     pub renewed: RenewalNumber,
     #[n(1)]
@@ -83,23 +83,23 @@ pub(super) struct Marks {
     pub places: u32,
 }
 
-impl Session {
+impl SessionRow {
     /// What it asks of C6.
-    pub fn ask(&self) -> TtlAsk {
-        TtlAsk {
+    pub fn lease_timings(&self) -> TtlRequest {
+        TtlRequest {
             ttl_ms: self.ttl_ms,
             renew_interval_ms: self.renew_interval_ms,
             fence_budget_ms: self.fence_budget_ms,
         }
     }
 
-    pub(super) fn marks(&self) -> Marks {
+    pub(super) fn counters(&self) -> SessionCounters {
         let Self { renewed, acked, known_grant, grant, places, .. } = *self;
-        Marks { renewed, acked, known_grant, grant, places }
+        SessionCounters { renewed, acked, known_grant, grant, places }
     }
 
-    pub(super) fn set_marks(&mut self, marks: Marks) {
-        let Marks { renewed, acked, known_grant, grant, places } = marks;
+    pub(super) fn set_counters(&mut self, marks: SessionCounters) {
+        let SessionCounters { renewed, acked, known_grant, grant, places } = marks;
         self.renewed = renewed;
         self.acked = acked;
         self.known_grant = known_grant;
@@ -109,23 +109,26 @@ impl Session {
 }
 
 /// The session, if it is open and belongs to the principal that asks.
-pub(super) fn owned<'d>(draft: &'d Draft<'_>, id: SessionId) -> Result<&'d Session, Rejection> {
-    let Some(session) = draft.rows().sessions().get(&id) else {
+pub(super) fn get_owned<'d>(
+    tx: &'d Transaction<'_>,
+    id: SessionId,
+) -> Result<&'d SessionRow, Rejection> {
+    let Some(session) = tx.tables().sessions().get(&id) else {
         return Err(Rejection::SessionGone { session: id });
     };
-    if session.owner != *draft.by {
+    if session.owner != *tx.principal {
         return Err(Rejection::NotOwner { session: id, owner: session.owner.to_string() });
     }
     Ok(session)
 }
 
 /// As [`owned`], and of this start of the client.
-pub(super) fn live<'d>(
-    draft: &'d Draft<'_>,
+pub(super) fn get_owned_with_nonce<'d>(
+    tx: &'d Transaction<'_>,
     id: SessionId,
     nonce: Nonce,
-) -> Result<&'d Session, Rejection> {
-    let session = owned(draft, id)?;
+) -> Result<&'d SessionRow, Rejection> {
+    let session = get_owned(tx, id)?;
     if session.nonce != nonce {
         return Err(Rejection::NonceStale { session: id });
     }
@@ -133,25 +136,25 @@ pub(super) fn live<'d>(
 }
 
 /// C6: whether the cluster can keep such a lease through a change of its leader.
-pub(super) fn check_ttl(timing: &Timing, ask: &TtlAsk) -> Result<(), Rejection> {
+pub(super) fn check_ttl(timing: &Timing, timings: &TtlRequest) -> Result<(), Rejection> {
     let invalid = |field: &str, problem, fix| {
         Err(Rejection::Invalid { field: field.to_owned(), problem, fix })
     };
-    if ask.ttl_ms > MAX_TTL_MS {
-        let problem = reason!(longer_than_a_day, ms = ask.ttl_ms);
+    if timings.ttl_ms > MAX_TTL_MS {
+        let problem = reason!(longer_than_a_day, ms = timings.ttl_ms);
         return invalid("ttl_ms", problem, reason!(fix_at_most, most = MAX_TTL_MS));
     }
-    if ask.renew_interval_ms == 0 {
-        let fix = reason!(fix_usual, value = TtlAsk::default_interval_ms(ask.ttl_ms));
+    if timings.renew_interval_ms == 0 {
+        let fix = reason!(fix_usual, value = TtlRequest::default_interval_ms(timings.ttl_ms));
         return invalid("renew_interval_ms", reason!(is_zero), fix);
     }
-    if timing.allows(ask) {
+    if timing.allows(timings) {
         return Ok(());
     }
     Err(Rejection::TtlTooShort {
-        ttl_ms: ask.ttl_ms,
-        least_ms: timing.least_ttl_like(ask),
-        terms: timing.terms(ask),
+        ttl_ms: timings.ttl_ms,
+        least_ms: timing.min_ttl_for_request(timings),
+        terms: timing.explain_budget(timings),
     })
 }
 
@@ -159,8 +162,9 @@ pub(super) fn check_ttl(timing: &Timing, ask: &TtlAsk) -> Result<(), Rejection> 
 /// certificate, stolen or used by a bad program, must not take the cluster's sessions from all
 /// others. Nodes, operators and administrators could do worse anyway, so they have no bound of
 /// their own.
-fn check_owned(owner: &Principal, open: usize) -> Result<(), Rejection> {
-    let bounded = !matches!(owner.role, Role::Node | Role::Operator | Role::Admin);
+fn check_session_quota(owner: &Principal, open: usize) -> Result<(), Rejection> {
+    let bounded =
+        !matches!(owner.role, AccessRole::Node | AccessRole::Operator | AccessRole::Admin);
     if bounded && open >= MAX_SESSIONS_PER_OWNER {
         let what = reason!(limit_sessions_of_owner, owner);
         return Err(Rejection::Quota { what, limit: MAX_SESSIONS_PER_OWNER as u64 });
@@ -169,75 +173,75 @@ fn check_owned(owner: &Principal, open: usize) -> Result<(), Rejection> {
 }
 
 pub(super) fn open(
-    draft: &mut Draft<'_>,
-    ask: TtlAsk,
+    tx: &mut Transaction<'_>,
+    timings: TtlRequest,
     nonce: Nonce,
     label: String,
 ) -> Result<Reply, Rejection> {
-    draft.bootstrapped()?;
-    super::describe::check_text("label", &label, MAX_TEXT_BYTES)?;
-    check_ttl(&draft.rows().cluster().timing, &ask)?;
-    if draft.rows().sessions().len() >= MAX_SESSIONS {
+    tx.require_bootstrapped()?;
+    super::describe::check_text_length("label", &label, MAX_TEXT_BYTES)?;
+    check_ttl(&tx.tables().cluster().timing, &timings)?;
+    if tx.tables().sessions().len() >= MAX_SESSIONS {
         let what = reason!(limit_sessions);
         return Err(Rejection::Quota { what, limit: MAX_SESSIONS as u64 });
     }
-    check_owned(draft.by, draft.rows().sessions_of(draft.by))?;
-    let session = SessionId(draft.revision.0);
-    let row = Session {
-        owner: draft.by.clone(),
+    check_session_quota(tx.principal, tx.tables().session_count_of(tx.principal))?;
+    let session = SessionId(tx.revision.0);
+    let row = SessionRow {
+        owner: tx.principal.clone(),
         nonce,
         label,
-        ttl_ms: ask.ttl_ms,
-        renew_interval_ms: ask.renew_interval_ms,
-        fence_budget_ms: ask.fence_budget_ms,
+        ttl_ms: timings.ttl_ms,
+        renew_interval_ms: timings.renew_interval_ms,
+        fence_budget_ms: timings.fence_budget_ms,
         renewed: RenewalNumber(0),
         acked: RenewalNumber(0),
         known_grant: Revision(0),
         grant: Revision(0),
         places: 0,
     };
-    draft.open_session(session, row);
-    draft.clock(ClockEffect::Renewed(session));
-    Ok(Reply::SessionOpened { session, revision: draft.revision })
+    tx.open_session(session, row);
+    tx.push_clock_effect(ClockEffect::Renewed(session));
+    Ok(Reply::SessionOpened { session, revision: tx.revision })
 }
 
 /// `reports` are of the renewals at the places they name; places that do not rise are passed over.
 pub(super) fn renew(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     renewals: &[Renewal],
     reports: &[(u32, HolderReport)],
 ) -> Result<Reply, Rejection> {
-    check_batch(reason!(limit_renewals), renewals.len())?;
-    let kept = role::holder::is_kept(draft);
+    check_batch_size(reason!(limit_renewals), renewals.len())?;
+    let kept = role::holder::stores_renewals(tx);
     let mut reports = reports.iter().peekable();
     let mut renew_at = |(place, renewal): (u32, &Renewal)| {
         while reports.next_if(|(of, _)| *of < place).is_some() {}
         let report = reports.next_if(|(of, _)| *of == place).map(|(_, report)| report);
-        let outcome = renew_one(draft, renewal);
+        let outcome = renew_one(tx, renewal);
         if kept
             && matches!(outcome, RenewalOutcome::Extended { .. })
-            && let Some(service) = draft.rows().lease_of(renewal.session).cloned()
+            && let Some(service) = tx.tables().service_leased_by(renewal.session).cloned()
         {
-            role::holder::renewed(draft, &service, renewal.session, report);
+            role::holder::record_renewal(tx, &service, renewal.session, report);
         }
         outcome
     };
     let outcomes = (0u32..).zip(renewals).map(&mut renew_at).collect();
-    Ok(Reply::Renewed { outcomes, revision: draft.revision })
+    Ok(Reply::Renewed { outcomes, revision: tx.revision })
 }
 
-fn renew_one(draft: &mut Draft<'_>, renewal: &Renewal) -> RenewalOutcome {
-    let Some(session) = draft.rows().sessions().get(&renewal.session) else {
+fn renew_one(tx: &mut Transaction<'_>, renewal: &Renewal) -> RenewalOutcome {
+    let Some(session) = tx.tables().sessions().get(&renewal.session) else {
         return RenewalOutcome::SessionGone;
     };
     if session.nonce != renewal.nonce {
         return RenewalOutcome::NonceStale;
     }
     // protocol.md D: under a fence the holder's lease is never extended, whatever its agent knows.
-    if is_fenced(draft, renewal.session) && !leaves_out(Mutant::FenceRefusesRenewals) {
+    if is_fenced(tx, renewal.session) && !leaves_out(Mutant::FenceRefusesRenewals) {
         return RenewalOutcome::SessionGone;
     }
-    let mut marks = session.marks();
+    let mut marks = session.counters();
     if renewal.number <= marks.renewed {
         return RenewalOutcome::NumberStale { have: marks.renewed };
     }
@@ -246,30 +250,33 @@ fn renew_one(draft: &mut Draft<'_>, renewal: &Renewal) -> RenewalOutcome {
     marks.known_grant = marks.known_grant.max(renewal.known_grant.min(marks.grant));
     marks.acked = marks.acked.max(renewal.acked.min(marks.renewed));
     marks.renewed = renewal.number;
-    draft.mark_session(renewal.session, marks);
-    draft.clock(ClockEffect::Renewed(renewal.session));
+    tx.set_session_counters(renewal.session, marks);
+    tx.push_clock_effect(ClockEffect::Renewed(renewal.session));
     RenewalOutcome::Extended { number: renewal.number, grant: marks.grant }
 }
 
-fn is_fenced(draft: &Draft<'_>, session: SessionId) -> bool {
-    let rows = draft.rows();
-    let role = rows.lease_of(session).and_then(|service| rows.roles().get(service));
+fn is_fenced(tx: &Transaction<'_>, session: SessionId) -> bool {
+    let rows = tx.tables();
+    let role = rows.service_leased_by(session).and_then(|service| rows.roles().get(service));
     role.is_some_and(|role| role.fence.is_some())
 }
 
 pub(super) fn close(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     id: SessionId,
     nonce: Nonce,
 ) -> Result<Reply, Rejection> {
-    live(draft, id, nonce)?;
-    end(draft, &BTreeSet::from([id]), End::Closed);
-    Ok(Reply::Done { revision: draft.revision })
+    get_owned_with_nonce(tx, id, nonce)?;
+    end_sessions(tx, &BTreeSet::from([id]), SessionEndCause::Closed);
+    Ok(Reply::Done { revision: tx.revision })
 }
 
-pub(super) fn expire(draft: &mut Draft<'_>, lapsed: &[Lapsed]) -> Result<Reply, Rejection> {
-    check_batch(reason!(limit_expiries), lapsed.len())?;
-    let sessions = draft.rows().sessions();
+pub(super) fn expire(
+    tx: &mut Transaction<'_>,
+    lapsed: &[ExpiredSession],
+) -> Result<Reply, Rejection> {
+    check_batch_size(reason!(limit_expiries), lapsed.len())?;
+    let sessions = tx.tables().sessions();
     let gone: BTreeSet<SessionId> = lapsed
         .iter()
         .filter(|lapsed| {
@@ -278,13 +285,13 @@ pub(super) fn expire(draft: &mut Draft<'_>, lapsed: &[Lapsed]) -> Result<Reply, 
         })
         .map(|lapsed| lapsed.session)
         .collect();
-    end(draft, &gone, End::Expired);
-    Ok(Reply::Expired { count: gone.len() as u32, revision: draft.revision })
+    end_sessions(tx, &gone, SessionEndCause::Expired);
+    Ok(Reply::Expired { count: gone.len() as u32, revision: tx.revision })
 }
 
 /// Why sessions end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum SessionEndCause {
     /// The leader waited until their holders cannot believe in them any more (C2).
     Expired,
     /// Their client said so.
@@ -295,8 +302,8 @@ pub(super) enum End {
     Replaced,
 }
 
-impl End {
-    const fn why(self) -> Reason {
+impl SessionEndCause {
+    const fn reason(self) -> Reason {
         match self {
             Self::Expired => reason!(session_expired),
             Self::Closed => reason!(session_closed),
@@ -308,23 +315,27 @@ impl End {
 
 /// Ends all of `gone` together: an election that several of them held or waited in is given to the
 /// next once, and to none of them.
-pub(super) fn end(draft: &mut Draft<'_>, gone: &BTreeSet<SessionId>, how: End) {
-    let why = how.why();
+pub(super) fn end_sessions(
+    tx: &mut Transaction<'_>,
+    gone: &BTreeSet<SessionId>,
+    how: SessionEndCause,
+) {
+    let why = how.reason();
     for session in gone {
-        role::life::session_ended(draft, *session, how);
+        role::lifecycle::session_ended(tx, *session, how);
     }
     let elections: BTreeSet<_> =
-        gone.iter().flat_map(|session| draft.rows().places_of(*session)).cloned().collect();
+        gone.iter().flat_map(|session| tx.tables().elections_of(*session)).cloned().collect();
     for name in &elections {
-        election::leave(draft, name, gone, "election.lost", &why);
+        election::remove_sessions(tx, name, gone, "election.lost", &why);
     }
     for session in gone {
-        draft.end_session(*session);
-        draft.clock(ClockEffect::Ended(*session));
+        tx.end_session(*session);
+        tx.push_clock_effect(ClockEffect::Ended(*session));
     }
 }
 
-pub(super) fn check_batch(what: Reason, len: usize) -> Result<(), Rejection> {
+pub(super) fn check_batch_size(what: Reason, len: usize) -> Result<(), Rejection> {
     if len <= MAX_RENEWALS_PER_ENTRY {
         return Ok(());
     }
@@ -334,26 +345,27 @@ pub(super) fn check_batch(what: Reason, len: usize) -> Result<(), Rejection> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{ClusterCommand, Command, Entry, SessionCommand};
+    use crate::command::{ClusterCommand, CommandEntry, SessionCommand, StateCommand};
     use crate::id::Incarnation;
-    use crate::state::State;
+    use crate::state::ReplicatedState;
     use crate::time::WallMs;
 
     #[test]
     fn one_client_may_open_its_share_of_sessions_and_not_those_of_others() {
-        let mut state = State::default();
-        let mut run = |by: &Principal, command: &Command| {
-            let entry = Entry::new(WallMs(1), by.clone(), None, command);
+        let mut state = ReplicatedState::default();
+        let mut run = |by: &Principal, command: &StateCommand| {
+            let entry = CommandEntry::new(WallMs(1), by.clone(), None, command);
             state.apply(state.revision().next(), &entry.encode()).reply
         };
-        let (ann, bob) = (Principal::new(Role::Client, "ann"), Principal::new(Role::Client, "bob"));
+        let (ann, bob) =
+            (Principal::new(AccessRole::Client, "ann"), Principal::new(AccessRole::Client, "bob"));
         let incarnation = Incarnation { counter: 1, id: 7 };
         let (cluster, timing) = ("t".to_owned(), Timing::LAN);
         run(
             &Principal::cluster(),
-            &Command::Cluster(ClusterCommand::Bootstrap { incarnation, cluster, timing }),
+            &StateCommand::Cluster(ClusterCommand::Bootstrap { incarnation, cluster, timing }),
         );
-        let open = Command::Session(SessionCommand::Open {
+        let open = StateCommand::Session(SessionCommand::Open {
             ttl_ms: 10_000,
             renew_interval_ms: 500,
             fence_budget_ms: 250,
@@ -372,14 +384,15 @@ mod tests {
         assert_eq!(run(&ann, &open), Reply::Rejected(Rejection::Quota { what, limit }));
         assert!(matches!(run(&bob, &open), Reply::SessionOpened { .. }));
         // One that ends gives its place back.
-        run(&ann, &Command::Session(SessionCommand::Close { session: last, nonce: Nonce(1) }));
+        run(&ann, &StateCommand::Session(SessionCommand::Close { session: last, nonce: Nonce(1) }));
         assert!(matches!(run(&ann, &open), Reply::SessionOpened { .. }));
     }
 
     #[test]
     fn who_runs_the_cluster_has_no_bound_of_its_own() {
-        let at = |role| check_owned(&Principal::new(role, "x"), MAX_SESSIONS_PER_OWNER).is_ok();
-        let free: Vec<Role> = Role::ALL.into_iter().filter(|role| at(*role)).collect();
-        assert_eq!(free, [Role::Node, Role::Operator, Role::Admin]);
+        let at =
+            |role| check_session_quota(&Principal::new(role, "x"), MAX_SESSIONS_PER_OWNER).is_ok();
+        let free: Vec<AccessRole> = AccessRole::ALL.into_iter().filter(|role| at(*role)).collect();
+        assert_eq!(free, [AccessRole::Node, AccessRole::Operator, AccessRole::Admin]);
     }
 }

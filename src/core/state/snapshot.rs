@@ -13,25 +13,25 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::legacy::snapshot as legacy;
 use super::version::FEATURE_LEVEL;
-use super::{State, numbered};
+use super::{ReplicatedState, cbor_codec};
 
 const MAGIC: &[u8; 8] = b"RGNTSNAP";
 /// The layout with numbered fields. New tables and fields need no other one.
 pub const SNAPSHOT_VERSION: u16 = 11;
 const FIRST_VERSION: u16 = 1;
-const HEADER: usize = 8 + 2 + 4 + 8;
-const CHECKSUM: usize = 16;
+const HEADER_BYTES: usize = 8 + 2 + 4 + 8;
+const CHECKSUM_BYTES: usize = 16;
 
 /// Why bytes are no snapshot this binary can take.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     /// Fewer bytes than the header and the checksum need, or than the header says.
-    #[error("the snapshot is cut short: {have} bytes of {need}")]
+    #[error("the snapshot is cut short: {actual_bytes} bytes of {required_bytes}")]
     Truncated {
         /// Bytes given.
-        have: u64,
+        actual_bytes: u64,
         /// Bytes that would be needed.
-        need: u64,
+        required_bytes: u64,
     },
     /// More bytes than the header says.
     #[error("the snapshot is followed by {0} bytes that do not belong to it")]
@@ -58,15 +58,15 @@ pub enum SnapshotError {
     Body(String),
 }
 
-impl State {
+impl ReplicatedState {
     /// The whole state, versioned and checksummed. Every member can read the layout of the cluster's level.
     pub fn encode_snapshot(&self) -> Vec<u8> {
         let level = self.cluster().feature_level;
-        let body = match layout_of(level) {
-            SNAPSHOT_VERSION => numbered::encode(self),
+        let body = match layout_for_level(level) {
+            SNAPSHOT_VERSION => cbor_codec::encode(self),
             layout => legacy::encode(self, layout),
         };
-        seal(level, &body)
+        frame_body(level, &body)
     }
 
     /// Reads a state back.
@@ -74,9 +74,9 @@ impl State {
     /// # Errors
     /// [`SnapshotError`] says why the bytes are no snapshot for this binary.
     pub fn decode_snapshot(bytes: &[u8]) -> Result<Self, SnapshotError> {
-        let (version, body) = open(bytes)?;
+        let (version, body) = verify_frame(bytes)?;
         let read = match version {
-            SNAPSHOT_VERSION => numbered::decode(body).map_err(|error| error.to_string()),
+            SNAPSHOT_VERSION => cbor_codec::decode(body).map_err(|error| error.to_string()),
             layout => legacy::decode(body, layout).map_err(|error| error.to_string()),
         };
         let (mut state, left_count) = read.map_err(SnapshotError::Body)?;
@@ -84,28 +84,28 @@ impl State {
             return Err(SnapshotError::Body(format!("{left_count} bytes are left over")));
         }
         // The level in the header is only a copy of this one.
-        if state.level() > FEATURE_LEVEL {
-            return Err(SnapshotError::TooNew { version, level: state.level() });
+        if state.feature_level() > FEATURE_LEVEL {
+            return Err(SnapshotError::TooNew { version, level: state.feature_level() });
         }
-        state.tables.rebuild();
-        state.lanes.rebuild();
+        state.tables.rebuild_indexes();
+        state.reply_cache.rebuild_index();
         if version != SNAPSHOT_VERSION {
             // An older release may write a snapshot after the entry that raises the level.
-            super::legacy::convert::if_due(&mut state);
+            super::legacy::convert::convert_if_due(&mut state);
         }
         Ok(state)
     }
 }
 
-fn layout_of(level: u32) -> u16 {
-    if numbered::is_used_at(level) { SNAPSHOT_VERSION } else { legacy::layout_of(level) }
+fn layout_for_level(level: u32) -> u16 {
+    if cbor_codec::is_used_at(level) { SNAPSHOT_VERSION } else { legacy::layout_of(level) }
 }
 
 /// Puts `body` between header and checksum.
-pub(super) fn seal(level: u32, body: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(HEADER + body.len() + CHECKSUM);
+pub(super) fn frame_body(level: u32, body: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(HEADER_BYTES + body.len() + CHECKSUM_BYTES);
     out.extend_from_slice(MAGIC);
-    out.extend_from_slice(&layout_of(level).to_le_bytes());
+    out.extend_from_slice(&layout_for_level(level).to_le_bytes());
     out.extend_from_slice(&level.to_le_bytes());
     out.extend_from_slice(&(body.len() as u64).to_le_bytes());
     out.extend_from_slice(body);
@@ -115,39 +115,39 @@ pub(super) fn seal(level: u32, body: &[u8]) -> Vec<u8> {
 }
 
 /// Checks header and checksum and gives back the layout and the body.
-pub(super) fn open(bytes: &[u8]) -> Result<(u16, &[u8]), SnapshotError> {
-    let have = bytes.len() as u64;
-    let least = HEADER + CHECKSUM;
+pub(super) fn verify_frame(bytes: &[u8]) -> Result<(u16, &[u8]), SnapshotError> {
+    let actual_bytes = bytes.len() as u64;
+    let least = HEADER_BYTES + CHECKSUM_BYTES;
     if !bytes.starts_with(MAGIC) {
         let cut = bytes.len() < MAGIC.len() && MAGIC.starts_with(bytes);
         return Err(if cut {
-            SnapshotError::Truncated { have, need: least as u64 }
+            SnapshotError::Truncated { actual_bytes, required_bytes: least as u64 }
         } else {
             SnapshotError::NotASnapshot
         });
     }
-    let Some((header, rest)) = bytes.split_first_chunk::<HEADER>() else {
-        return Err(SnapshotError::Truncated { have, need: least as u64 });
+    let Some((header, rest)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
+        return Err(SnapshotError::Truncated { actual_bytes, required_bytes: least as u64 });
     };
     let version = u16::from_le_bytes([header[8], header[9]]);
     let level = u32::from_le_bytes([header[10], header[11], header[12], header[13]]);
     let mut length = [0; 8];
-    length.copy_from_slice(&header[14..HEADER]);
+    length.copy_from_slice(&header[14..HEADER_BYTES]);
     let length = u64::from_le_bytes(length);
     if !(FIRST_VERSION..=SNAPSHOT_VERSION).contains(&version) || level > FEATURE_LEVEL {
         return Err(SnapshotError::TooNew { version, level });
     }
-    let need = length.saturating_add(least as u64);
-    if have < need {
-        return Err(SnapshotError::Truncated { have, need });
+    let required_bytes = length.saturating_add(least as u64);
+    if actual_bytes < required_bytes {
+        return Err(SnapshotError::Truncated { actual_bytes, required_bytes });
     }
-    if have > need {
-        return Err(SnapshotError::Trailing(have - need));
+    if actual_bytes > required_bytes {
+        return Err(SnapshotError::Trailing(actual_bytes - required_bytes));
     }
-    let Some((body, sum)) = rest.split_last_chunk::<CHECKSUM>() else {
-        return Err(SnapshotError::Truncated { have, need });
+    let Some((body, sum)) = rest.split_last_chunk::<CHECKSUM_BYTES>() else {
+        return Err(SnapshotError::Truncated { actual_bytes, required_bytes });
     };
-    let summed = &bytes[..bytes.len() - CHECKSUM];
+    let summed = &bytes[..bytes.len() - CHECKSUM_BYTES];
     if xxh3_128(summed).to_le_bytes() != *sum {
         return Err(SnapshotError::Checksum);
     }
@@ -160,34 +160,37 @@ mod tests {
 
     #[test]
     fn every_single_damaged_byte_is_noticed() {
-        let good = seal(1, b"a body of some bytes");
-        assert_eq!(open(&good), Ok((FIRST_VERSION, &b"a body of some bytes"[..])));
+        let good = frame_body(1, b"a body of some bytes");
+        assert_eq!(verify_frame(&good), Ok((FIRST_VERSION, &b"a body of some bytes"[..])));
         for at in 0..good.len() {
             for bit in 0..8 {
                 let mut bad = good.clone();
                 bad[at] ^= 1 << bit;
-                assert!(open(&bad).is_err(), "byte {at} bit {bit}");
+                assert!(verify_frame(&bad).is_err(), "byte {at} bit {bit}");
             }
         }
     }
 
     #[test]
     fn every_prefix_is_called_cut_short() {
-        let good = seal(1, b"body");
+        let good = frame_body(1, b"body");
         for len in 0..good.len() {
-            let got = open(&good[..len]);
+            let got = verify_frame(&good[..len]);
             assert!(matches!(got, Err(SnapshotError::Truncated { .. })), "{len}: {got:?}");
         }
         let mut long = good;
         long.push(0);
-        assert_eq!(open(&long), Err(SnapshotError::Trailing(1)));
+        assert_eq!(verify_frame(&long), Err(SnapshotError::Trailing(1)));
     }
 
     #[test]
     fn a_newer_release_is_named_and_not_misread() {
-        let newer = seal(FEATURE_LEVEL + 1, b"whatever it means there");
+        let newer = frame_body(FEATURE_LEVEL + 1, b"whatever it means there");
         let want = SnapshotError::TooNew { version: SNAPSHOT_VERSION, level: FEATURE_LEVEL + 1 };
-        assert_eq!(open(&newer), Err(want));
-        assert_eq!(open(b"sqlite format 3 and so on......."), Err(SnapshotError::NotASnapshot));
+        assert_eq!(verify_frame(&newer), Err(want));
+        assert_eq!(
+            verify_frame(b"sqlite format 3 and so on......."),
+            Err(SnapshotError::NotASnapshot)
+        );
     }
 }

@@ -11,17 +11,22 @@ use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
 /// Rows by their keys. Watchers and snapshots share the rows, so a write replaces a row as a whole.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Table<K, V>(BTreeMap<K, Arc<V>>);
+pub(super) struct RowTable<K, V>(BTreeMap<K, Arc<V>>);
 
 /// A row, or its absence.
-pub(super) type Slot<V> = Option<Arc<V>>;
+pub(super) type OptionalRow<V> = Option<Arc<V>>;
 
 /// The rows that one entry has written, as they were before the entry.
-pub(super) type Before<K, V> = BTreeMap<K, Slot<V>>;
+pub(super) type PreviousRows<K, V> = BTreeMap<K, OptionalRow<V>>;
 
-impl<K: Ord + Clone, V> Table<K, V> {
+impl<K: Ord + Clone, V> RowTable<K, V> {
     /// Writes a row, and keeps its first former value in `before`. Returns the row that it replaces.
-    pub fn write(&mut self, before: &mut Before<K, V>, key: &K, row: Option<V>) -> Slot<V> {
+    pub fn write(
+        &mut self,
+        before: &mut PreviousRows<K, V>,
+        key: &K,
+        row: Option<V>,
+    ) -> OptionalRow<V> {
         let old = self.put(key, row.map(Arc::new));
         if !before.contains_key(key) {
             before.insert(key.clone(), old.clone());
@@ -29,7 +34,7 @@ impl<K: Ord + Clone, V> Table<K, V> {
         old
     }
 
-    pub fn roll_back(&mut self, before: Before<K, V>) {
+    pub fn roll_back(&mut self, before: PreviousRows<K, V>) {
         for (key, row) in before {
             self.put(&key, row);
         }
@@ -38,12 +43,12 @@ impl<K: Ord + Clone, V> Table<K, V> {
     /// The rows that an entry has written, as they are now.
     pub fn written<'a>(
         &'a self,
-        before: &'a Before<K, V>,
+        before: &'a PreviousRows<K, V>,
     ) -> impl Iterator<Item = (&'a K, Option<&'a V>)> {
         before.keys().map(|key| (key, self.0.get(key).map(Arc::as_ref)))
     }
 
-    fn put(&mut self, key: &K, row: Slot<V>) -> Slot<V> {
+    fn put(&mut self, key: &K, row: OptionalRow<V>) -> OptionalRow<V> {
         match (row, self.0.get_mut(key)) {
             (None, _) => self.0.remove(key),
             (Some(row), Some(slot)) => Some(std::mem::replace(slot, row)),
@@ -52,13 +57,13 @@ impl<K: Ord + Clone, V> Table<K, V> {
     }
 }
 
-impl<K, V> Default for Table<K, V> {
+impl<K, V> Default for RowTable<K, V> {
     fn default() -> Self {
         Self(BTreeMap::new())
     }
 }
 
-impl<K, V> Deref for Table<K, V> {
+impl<K, V> Deref for RowTable<K, V> {
     type Target = BTreeMap<K, Arc<V>>;
 
     fn deref(&self) -> &Self::Target {
@@ -66,13 +71,13 @@ impl<K, V> Deref for Table<K, V> {
     }
 }
 
-impl<K: Ord, V> FromIterator<(K, V)> for Table<K, V> {
+impl<K: Ord, V> FromIterator<(K, V)> for RowTable<K, V> {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(rows: I) -> Self {
         Self(rows.into_iter().map(|(key, row)| (key, Arc::new(row))).collect())
     }
 }
 
-impl<C, K: Encode<C>, V: Encode<C>> Encode<C> for Table<K, V> {
+impl<C, K: Encode<C>, V: Encode<C>> Encode<C> for RowTable<K, V> {
     fn encode<W: encode::Write>(
         &self,
         to: &mut Encoder<W>,
@@ -91,7 +96,7 @@ impl<C, K: Encode<C>, V: Encode<C>> Encode<C> for Table<K, V> {
     }
 }
 
-impl<'b, C, K: Decode<'b, C> + Ord, V: Decode<'b, C>> Decode<'b, C> for Table<K, V> {
+impl<'b, C, K: Decode<'b, C> + Ord, V: Decode<'b, C>> Decode<'b, C> for RowTable<K, V> {
     fn decode(from: &mut Decoder<'b>, context: &mut C) -> Result<Self, decode::Error> {
         from.map_iter_with::<C, K, V>(context)?.collect()
     }
@@ -101,7 +106,7 @@ impl<'b, C, K: Decode<'b, C> + Ord, V: Decode<'b, C>> Decode<'b, C> for Table<K,
     }
 }
 
-impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for Table<K, V> {
+impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for RowTable<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
@@ -118,16 +123,16 @@ macro_rules! tables {
             pub cluster: ClusterRow,
             /// No [`Table`]: renewals change thousands of these rows in place with each entry.
             #[n(4)]
-            pub sessions: BTreeMap<SessionId, Session>,
-            $(#[n($number)] pub $name: Table<$key, $row>,)*
+            pub sessions: BTreeMap<SessionId, SessionRow>,
+            $(#[n($number)] pub $name: RowTable<$key, $row>,)*
             #[cbor(skip)]
-            pub index: Index,
+            pub index: TableIndexes,
         }
 
         /// The rows that one entry has written, as they were before the entry.
         #[derive(Debug, Default)]
         pub(super) struct Touched {
-            $(pub $name: Before<$key, $row>,)*
+            $(pub $name: PreviousRows<$key, $row>,)*
         }
 
         impl Touched {
@@ -139,9 +144,9 @@ macro_rules! tables {
                 $(tables.$name.roll_back(self.$name);)*
             }
 
-            pub fn hash(&self, tables: &Tables, mixer: &mut Mixer) {
+            pub fn hash(&self, tables: &Tables, mixer: &mut RollingHasher) {
                 $(for (key, row) in tables.$name.written(&self.$name) {
-                    mixer.row($number, key, row);
+                    mixer.add_row($number, key, row);
                 })*
             }
         }
@@ -152,15 +157,15 @@ macro_rules! tables {
             })*
         }
 
-        impl State {
+        impl ReplicatedState {
             $($(#[$doc])*
             pub fn $name(&self) -> &BTreeMap<$key, Arc<$row>> {
                 self.tables.$name()
             })*
         }
 
-        impl Draft<'_> {
-            $(pub fn $write(&mut self, key: &$key, row: Option<$row>) -> Slot<$row> {
+        impl Transaction<'_> {
+            $(pub fn $write(&mut self, key: &$key, row: Option<$row>) -> OptionalRow<$row> {
                 self.write(|tables, touched| (&mut tables.$name, &mut touched.$name), key, row)
             })*
         }

@@ -8,52 +8,52 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::cluster::ClusterRow;
-use super::hash::Mixer;
-use super::index::Index;
-use super::journal::Draft;
+use super::hash::RollingHasher;
+use super::index::TableIndexes;
+use super::journal::Transaction;
 use super::operations::{OperationRecord, RecordKey};
-use super::session::Session;
-use super::table::{Before, Slot, Table, tables};
-use super::{OperationKey, PartitionKey, State};
+use super::session::SessionRow;
+use super::table::{OptionalRow, PreviousRows, RowTable, tables};
+use super::{OperationKey, PartitionKey, ReplicatedState};
 use crate::id::{ElectionName, PartitionName, Revision, ServiceName, SessionId};
 use crate::reason;
 use crate::reply::Rejection;
 
 tables! {
     /// Declared services.
-    1 services, set_service: ServiceName => super::service::Service;
+    1 services, set_service: ServiceName => super::service::DeclaredService;
     /// Partitions of active-active services.
     2 partitions, set_partition: PartitionKey => super::partition::Partition;
     /// The roles of services that have ever had an agent.
     7 roles, set_role_without_index: ServiceName => super::role::row::ServiceRole;
     /// The newest role changes of each service.
-    8 operations, set_operation: OperationKey => super::role::row::Operation;
+    8 operations, set_operation: OperationKey => super::role::row::RoleOperation;
     /// The last renewal of each primary, and the policies that it has not taken up yet.
     9 holders, set_holder: ServiceName => super::role::holder::HolderRow;
     /// What grants of roles have left open, until the new primary has covered its set.
-    10 owed, set_owed: ServiceName => super::role::owed::Owed;
+    10 outstanding, set_outstanding: ServiceName => super::role::outstanding::OutstandingRisks;
     /// The PostgreSQL settings of each service, and its latest restart, reload or reinit.
-    11 upkeep, set_upkeep: ServiceName => super::upkeep::Upkeep;
+    11 maintenance, set_maintenance: ServiceName => super::maintenance::Maintenance;
     /// What can prove the end of each primary, beside receipts.
-    12 outs, set_out: ServiceName => super::role::out::OutRow;
+    12 outs, set_out: ServiceName => super::role::fencing_evidence::FencingEvidenceRow;
     /// Changes of declarations that approvers have allowed.
-    13 allowances, set_allowance: ServiceName => super::allowance::Allowance;
+    13 allowances, set_allowance: ServiceName => super::change_approval::ChangeApproval;
     /// Evacuations and failbacks, by the revision that began them.
-    14 moves, set_move: Revision => super::moves::Move;
+    14 moves, set_move: Revision => super::moves::MoveRow;
     /// Freezes, times of maintenance and scheduled switchovers, by the revision that added them.
     15 windows, set_window: Revision => super::windows::Window;
     /// Drills, by the revision that asked for them.
-    16 drills, set_drill: Revision => super::drills::Drill;
+    16 drills, set_drill: Revision => super::drills::DrillRow;
     /// The recovery targets of tiers.
     17 tiers, set_tier: u32 => super::recovery::TierTargets;
     /// The outages and the last drill of each service.
-    18 records, set_record: ServiceName => super::recovery::Record;
+    18 records, set_record: ServiceName => super::recovery::OutageHistory;
     /// Active-active databases of two sites.
-    19 pairs, set_pair: ServiceName => super::pair::row::Pair;
+    19 pairs, set_pair: ServiceName => super::pair::row::PairRow;
     /// The newest cutover of each service.
-    20 cutovers, set_cutover: ServiceName => super::cutover::row::Cutover;
+    20 cutovers, set_cutover: ServiceName => super::cutover::row::CutoverRow;
     /// The levels of agents, and the goals of operations.
-    21 annexes, set_annex: ServiceName => super::annex::Annex;
+    21 extras, set_extras: ServiceName => super::extras::ServiceExtras;
     /// The operations of all kinds, from feature level 18 on. [`State::all_operations`] has them at each
     /// level.
     22 operation_records, set_operation_record: RecordKey => OperationRecord;
@@ -66,7 +66,7 @@ tables! {
     /// The outbox: the newest notifications, numbered from 1.
     26 notifications, set_notification: u64 => crate::alert::Notification;
     /// The position of each receiver in the outbox.
-    27 subscriptions, set_subscription: String => super::alerts::Subscription;
+    27 subscriptions, set_subscription: String => super::alerts::ReceiverSubscription;
     /// The newest failover of each service that an alert has named.
     28 announced_failovers, set_announced_failover: String => Revision;
     /// Elections.
@@ -79,7 +79,7 @@ impl Tables {
     }
 
     /// Refuses what makes no sense before the cluster is bootstrapped.
-    pub fn bootstrapped(&self) -> Result<(), Rejection> {
+    pub fn require_bootstrapped(&self) -> Result<(), Rejection> {
         if self.cluster.is_bootstrapped() {
             return Ok(());
         }
@@ -87,7 +87,7 @@ impl Tables {
         Err(Rejection::NotFound { what: "cluster".to_owned(), name })
     }
 
-    pub fn sessions(&self) -> &BTreeMap<SessionId, Session> {
+    pub fn sessions(&self) -> &BTreeMap<SessionId, SessionRow> {
         &self.sessions
     }
 
@@ -95,7 +95,7 @@ impl Tables {
     pub fn operations_of<'a>(
         &'a self,
         service: &'a ServiceName,
-    ) -> impl DoubleEndedIterator<Item = (Revision, &'a Arc<super::role::row::Operation>)> {
+    ) -> impl DoubleEndedIterator<Item = (Revision, &'a Arc<super::role::row::RoleOperation>)> {
         let key = |revision| (service.clone(), Revision(revision));
         self.operations.range(key(0)..=key(u64::MAX)).map(|((_, id), row)| (*id, row))
     }

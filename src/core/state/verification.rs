@@ -10,21 +10,24 @@ use std::sync::Arc;
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
-use super::State;
-use super::describe::{check_reason, clip, clipped, invalid, not_found};
-use super::journal::Draft;
+use super::ReplicatedState;
+use super::describe::{check_reason_length, invalid, not_found, truncate_reason, truncate_text};
+use super::journal::Transaction;
 use super::role;
 use super::tables::Tables;
-use super::version::{EVIDENCE_LEVEL, RULED_OUT_LEVEL, VERIFY_LEVEL};
+use super::version::{DIFFERENCE_RETENTION_LEVEL, EVIDENCE_LEVEL, VERIFY_LEVEL};
 use crate::command::VerifyCommand;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
-use crate::site::Side;
+use crate::site::PairSide;
 use crate::time::WallMs;
-use crate::verify::{Aspect, Difference, Effort, Findings, Headway, MAX_LISTED, MAX_WORDS_BYTES};
+use crate::verify::{
+    DatabaseAspect, Difference, MAX_FINDING_TEXT_BYTES, MAX_LISTED, VerifyEffort, VerifyFindings,
+    VerifyProgress,
+};
 
 /// One verification.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Encode, Decode)]
@@ -43,7 +46,7 @@ pub struct Verification {
     pub at: WallMs,
     /// How it reads.
     #[n(4)]
-    pub effort: Effort,
+    pub effort: VerifyEffort,
     /// The service whose primary compares: the subject itself, or the first site of a pair.
     #[n(5)]
     pub site: ServiceName,
@@ -58,7 +61,7 @@ pub struct Verification {
     pub progress: String,
     /// How it ended, and when; `None`: it goes on.
     #[n(9)]
-    pub end: Option<(Ending, WallMs)>,
+    pub end: Option<(VerificationOutcome, WallMs)>,
     /// The differences of this verification and of earlier ones that no later one has ruled out.
     #[n(10)]
     pub known: Vec<Difference>,
@@ -84,10 +87,10 @@ pub enum LastRepair {
 
 /// The end of a verification.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Encode, Decode)]
-pub enum Ending {
+pub enum VerificationOutcome {
     /// It ran to its end.
     #[n(0)]
-    Finished(#[n(0)] Findings),
+    Finished(#[n(0)] VerifyFindings),
     /// It was aborted or has failed, for this reason.
     #[n(1)]
     Aborted(#[n(0)] Reason),
@@ -105,21 +108,22 @@ impl Verification {
     }
 
     /// The command or the step that mends a difference.
-    pub fn repair(&self, subject: &ServiceName, difference: &Difference) -> Reason {
+    pub fn repair_advice(&self, subject: &ServiceName, difference: &Difference) -> Reason {
         let (service, at) = (subject, &difference.at);
         match (difference.aspect, self.other_site.is_some()) {
-            (Aspect::Damage, _) => reason!(repair_damage, service),
-            (Aspect::Settings, false) => reason!(repair_settings),
+            (DatabaseAspect::Damage, _) => reason!(repair_damage, service),
+            (DatabaseAspect::Settings, false) => reason!(repair_settings),
             (_, false) => reason!(repair_standby, service, instance = at),
-            (Aspect::Rows, true) => reason!(repair_sites, pair = subject),
-            (Aspect::LargeObjects, true) => reason!(repair_large_objects),
+            (DatabaseAspect::Rows, true) => reason!(repair_sites, pair = subject),
+            (DatabaseAspect::LargeObjects, true) => reason!(repair_large_objects),
             (_, true) => reason!(repair_migrate, pair = subject),
         }
     }
 
     /// The result in one sentence.
-    pub fn summary(findings: &Findings) -> Reason {
-        let Findings { table_count, row_count, difference_count, omission_count, .. } = findings;
+    pub fn summary(findings: &VerifyFindings) -> Reason {
+        let VerifyFindings { table_count, row_count, difference_count, omission_count, .. } =
+            findings;
         match (findings.differences.first(), omission_count) {
             (Some(first), _) => {
                 reason!(verified_differs, difference_count, object = first.object, at = first.at)
@@ -132,7 +136,7 @@ impl Verification {
 
 impl Tables {
     /// The verifications of a service, and of the pair of which it is a site.
-    pub(super) fn verifications_of(&self, site: &ServiceName) -> Verifications {
+    pub(super) fn verifications_of(&self, site: &ServiceName) -> VerificationList {
         if self.verifications().is_empty() {
             return Vec::new();
         }
@@ -143,62 +147,69 @@ impl Tables {
     }
 
     /// The first known difference in the data of a pair. A hand-over would make the wrong side the owner.
-    pub(super) fn sites_differ(&self, pair: &ServiceName) -> Option<Reason> {
+    pub(super) fn pair_data_difference(&self, pair: &ServiceName) -> Option<Reason> {
         let row = self.verifications().get(pair)?;
-        let is_data = |it: &&Difference| matches!(it.aspect, Aspect::Rows | Aspect::LargeObjects);
+        let is_data = |it: &&Difference| {
+            matches!(it.aspect, DatabaseAspect::Rows | DatabaseAspect::LargeObjects)
+        };
         let first = row.known.iter().find(is_data)?;
-        Some(reason!(sites_differ, object = first.object, repair = row.repair(pair, first), pair))
+        Some(reason!(
+            sites_differ,
+            object = first.object,
+            repair = row.repair_advice(pair, first),
+            pair
+        ))
     }
 }
 
 /// Verifications with their subjects.
-pub type Verifications = Vec<(ServiceName, Arc<Verification>)>;
+pub type VerificationList = Vec<(ServiceName, Arc<Verification>)>;
 
-impl State {
+impl ReplicatedState {
     /// The verifications that concern the agents of a service.
-    pub fn verifications_of(&self, site: &ServiceName) -> Verifications {
+    pub fn verifications_of(&self, site: &ServiceName) -> VerificationList {
         self.tables.verifications_of(site)
     }
 
     /// The known difference for which a pair's hand-overs are refused.
-    pub fn sites_differ(&self, pair: &ServiceName) -> Option<Reason> {
-        self.tables.sites_differ(pair)
+    pub fn pair_data_difference(&self, pair: &ServiceName) -> Option<Reason> {
+        self.tables.pair_data_difference(pair)
     }
 
     /// Why no verification of this service or pair can begin now.
-    pub fn why_no_verification(&self, subject: &ServiceName) -> Option<Rejection> {
-        runner(&self.tables, subject).err()
+    pub fn verification_blocker(&self, subject: &ServiceName) -> Option<Rejection> {
+        select_runner(&self.tables, subject).err()
     }
 }
 
 pub(super) fn run(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     subject: &ServiceName,
     command: VerifyCommand,
 ) -> Result<Reply, Rejection> {
     match command {
-        VerifyCommand::Begin { effort, reason } => begin(draft, subject, effort, reason),
-        VerifyCommand::Report { id, headway } => report(draft, subject, id, *headway),
+        VerifyCommand::Begin { effort, reason } => begin(tx, subject, effort, reason),
+        VerifyCommand::Report { id, headway } => apply_report(tx, subject, id, *headway),
         VerifyCommand::Abort { id, reason } => {
-            check_reason("reason", &reason, MAX_TEXT_BYTES)?;
-            let row = open(draft, subject, id);
+            check_reason_length("reason", &reason, MAX_TEXT_BYTES)?;
+            let row = get_running(tx, subject, id);
             let row =
                 row.ok_or_else(|| not_found("open verification", format!("{subject}/{id}")))?;
-            Ok(end(draft, subject, row, Ending::Aborted(reason)))
+            Ok(end(tx, subject, row, VerificationOutcome::Aborted(reason)))
         }
     }
 }
 
 /// The service, the instance and the epoch that a new verification would run under.
-fn runner(
+fn select_runner(
     rows: &Tables,
     subject: &ServiceName,
 ) -> Result<(ServiceName, InstanceName, Epoch), Rejection> {
     let not_now = |problem| invalid("service", problem, reason!(fix_verify_later));
     let sites = match rows.pairs().get(subject) {
         Some(pair) => {
-            let is_behind = |side: &Side| !pair.is_current(*side);
-            if let Some(side) = Side::BOTH.into_iter().find(is_behind) {
+            let is_behind = |side: &PairSide| !pair.has_readable_copy(*side);
+            if let Some(side) = PairSide::BOTH.into_iter().find(is_behind) {
                 return Err(not_now(reason!(site_not_current, site = pair.spec.sites[side])));
             }
             &pair.spec.sites[..]
@@ -212,7 +223,7 @@ fn runner(
     let (site, role) = (&sites[0], &rows.roles()[&sites[0]]);
     let primary =
         role.holder.clone().ok_or_else(|| not_now(reason!(site_without_primary, site)))?;
-    let level = rows.annexes().get(site).and_then(|annex| annex.agent_levels.get(&primary));
+    let level = rows.extras().get(site).and_then(|extras| extras.agent_levels.get(&primary));
     if level.is_none_or(|level| *level < VERIFY_LEVEL) {
         let problem = reason!(agent_cannot_verify, instance = primary);
         return Err(invalid("service", problem, reason!(fix_upgrade_agent)));
@@ -229,25 +240,25 @@ fn runner(
 }
 
 fn begin(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     subject: &ServiceName,
-    effort: Effort,
+    effort: VerifyEffort,
     reason: Reason,
 ) -> Result<Reply, Rejection> {
-    check_reason("reason", &reason, MAX_TEXT_BYTES)?;
-    let (site, runner, epoch) = runner(draft.rows(), subject)?;
-    role::active(draft, &site)?;
-    let previous = draft.rows().verifications().get(subject);
+    check_reason_length("reason", &reason, MAX_TEXT_BYTES)?;
+    let (site, runner, epoch) = select_runner(tx.tables(), subject)?;
+    role::active_passive_service(tx, &site)?;
+    let previous = tx.tables().verifications().get(subject);
     let known = previous.map(|was| was.known.clone());
     let repaired_at = previous.and_then(|was| was.backups_suspect_until());
-    let last_repair = (draft.rows().cluster().feature_level >= EVIDENCE_LEVEL)
+    let last_repair = (tx.tables().cluster().feature_level >= EVIDENCE_LEVEL)
         .then(|| repaired_at.map_or(LastRepair::Never, LastRepair::At));
-    draft.note("verify.begun", subject.as_str(), &reason, reason!(verifies, instance = runner));
+    tx.audit("verify.begun", subject.as_str(), &reason, reason!(verifies, instance = runner));
     let row = Verification {
-        id: draft.revision,
-        by: draft.by.to_string(),
+        id: tx.revision,
+        by: tx.principal.to_string(),
         reason,
-        at: draft.at,
+        at: tx.proposed_at,
         effort,
         site,
         runner,
@@ -255,46 +266,51 @@ fn begin(
         progress: String::new(),
         end: None,
         known: known.unwrap_or_default(),
-        other_site: draft.rows().pairs().get(subject).map(|pair| pair.spec.sites[1].clone()),
+        other_site: tx.tables().pairs().get(subject).map(|pair| pair.spec.sites[1].clone()),
         last_repair,
     };
-    draft.set_verification(subject, Some(row));
-    Ok(Reply::Done { revision: draft.revision })
+    tx.set_verification(subject, Some(row));
+    Ok(Reply::Done { revision: tx.revision })
 }
 
-fn open(draft: &Draft<'_>, subject: &ServiceName, id: Revision) -> Option<Verification> {
-    let row = draft.rows().verifications().get(subject)?;
+fn get_running(tx: &Transaction<'_>, subject: &ServiceName, id: Revision) -> Option<Verification> {
+    let row = tx.tables().verifications().get(subject)?;
     (row.id == id && row.end.is_none()).then(|| Verification::clone(row))
 }
 
 /// A report that comes late or twice changes nothing, and is no error.
-fn report(
-    draft: &mut Draft<'_>,
+fn apply_report(
+    tx: &mut Transaction<'_>,
     subject: &ServiceName,
     id: Revision,
-    headway: Headway,
+    headway: VerifyProgress,
 ) -> Result<Reply, Rejection> {
-    let unchanged = Reply::Unchanged { revision: draft.revision };
-    let Some(mut row) = open(draft, subject, id) else { return Ok(unchanged) };
-    if draft.by.instance() != Some((row.site.clone(), row.runner.clone())) {
-        let problem = reason!(not_the_runner, by = draft.by, id);
+    let unchanged = Reply::Unchanged { revision: tx.revision };
+    let Some(mut row) = get_running(tx, subject, id) else { return Ok(unchanged) };
+    if tx.principal.instance() != Some((row.site.clone(), row.runner.clone())) {
+        let problem = reason!(not_the_runner, by = tx.principal, id);
         return Err(invalid("report", problem, reason!(fix_end_agent)));
     }
-    if draft.rows().roles().get(&row.site).is_none_or(|role| role.epoch != row.epoch) {
-        return Ok(end(draft, subject, row, Ending::Aborted(reason!(primary_changed))));
+    if tx.tables().roles().get(&row.site).is_none_or(|role| role.epoch != row.epoch) {
+        return Ok(end(tx, subject, row, VerificationOutcome::Aborted(reason!(primary_changed))));
     }
     Ok(match headway {
-        Headway::Progress(text) if clip(&text, MAX_TEXT_BYTES) == row.progress => unchanged,
-        Headway::Progress(text) => {
-            clip(&text, MAX_TEXT_BYTES).clone_into(&mut row.progress);
-            draft.set_verification(subject, Some(row));
-            Reply::Done { revision: draft.revision }
+        VerifyProgress::Progress(text) if truncate_text(&text, MAX_TEXT_BYTES) == row.progress => {
+            unchanged
         }
-        Headway::Failed(why) => {
-            end(draft, subject, row, Ending::Aborted(clipped(why.into(), MAX_TEXT_BYTES)))
+        VerifyProgress::Progress(text) => {
+            truncate_text(&text, MAX_TEXT_BYTES).clone_into(&mut row.progress);
+            tx.set_verification(subject, Some(row));
+            Reply::Done { revision: tx.revision }
         }
-        Headway::Done(findings) => {
-            let findings = bounded(findings);
+        VerifyProgress::Failed(why) => end(
+            tx,
+            subject,
+            row,
+            VerificationOutcome::Aborted(truncate_reason(why.into(), MAX_TEXT_BYTES)),
+        ),
+        VerifyProgress::Done(findings) => {
+            let findings = truncate_findings(findings);
             let is_new = |old: &Difference| {
                 let same = |it: &Difference| {
                     (&it.at, it.aspect, &it.object) == (&old.at, old.aspect, &old.object)
@@ -303,8 +319,8 @@ fn report(
             };
             let source =
                 if row.other_site.is_some() { row.site.as_str() } else { row.runner.as_str() };
-            let has_ended = |old: &Difference| match draft.rows().cluster().feature_level {
-                RULED_OUT_LEVEL.. => findings.rules_out(old, row.effort, source),
+            let has_ended = |old: &Difference| match tx.tables().cluster().feature_level {
+                DIFFERENCE_RETENTION_LEVEL.. => findings.rules_out(old, row.effort, source),
                 _ => findings.covers(old, row.effort),
             };
             let had_differences = !row.known.is_empty();
@@ -312,16 +328,16 @@ fn report(
             row.known.extend(findings.differences.iter().cloned());
             row.known.sort_by_key(|it| it.aspect);
             row.known.truncate(MAX_LISTED);
-            let records_repairs = draft.rows().cluster().feature_level >= EVIDENCE_LEVEL;
+            let records_repairs = tx.tables().cluster().feature_level >= EVIDENCE_LEVEL;
             if records_repairs && had_differences && row.known.is_empty() {
-                row.last_repair = Some(LastRepair::At(draft.at));
+                row.last_repair = Some(LastRepair::At(tx.proposed_at));
             }
-            end(draft, subject, row, Ending::Finished(findings))
+            end(tx, subject, row, VerificationOutcome::Finished(findings))
         }
     })
 }
 
-fn bounded(mut findings: Findings) -> Findings {
+fn truncate_findings(mut findings: VerifyFindings) -> VerifyFindings {
     findings.differences.truncate(MAX_LISTED);
     findings.omissions.truncate(MAX_LISTED);
     findings.delayed.truncate(MAX_LISTED);
@@ -330,24 +346,29 @@ fn bounded(mut findings: Findings) -> Findings {
     let texts = (differences.flat_map(|it| [&mut it.at, &mut it.object, &mut it.detail]))
         .chain(omissions.flat_map(|it| [&mut it.at, &mut it.object, &mut it.why]))
         .chain(&mut findings.delayed);
-    texts.for_each(|text| text.truncate(clip(text, MAX_WORDS_BYTES).len()));
+    texts.for_each(|text| text.truncate(truncate_text(text, MAX_FINDING_TEXT_BYTES).len()));
     findings
 }
 
-fn end(draft: &mut Draft<'_>, subject: &ServiceName, row: Verification, ending: Ending) -> Reply {
+fn end(
+    tx: &mut Transaction<'_>,
+    subject: &ServiceName,
+    row: Verification,
+    ending: VerificationOutcome,
+) -> Reply {
     let (what, outcome) = match &ending {
-        Ending::Finished(findings) => ("verify.done", Verification::summary(findings)),
-        Ending::Aborted(why) => ("verify.aborted", why.clone()),
+        VerificationOutcome::Finished(findings) => ("verify.done", Verification::summary(findings)),
+        VerificationOutcome::Aborted(why) => ("verify.aborted", why.clone()),
     };
-    draft.note(what, subject.as_str(), &row.reason, outcome);
-    let row = Verification { end: Some((ending, draft.at)), progress: String::new(), ..row };
-    draft.set_verification(subject, Some(row));
-    Reply::Done { revision: draft.revision }
+    tx.audit(what, subject.as_str(), &row.reason, outcome);
+    let row = Verification { end: Some((ending, tx.proposed_at)), progress: String::new(), ..row };
+    tx.set_verification(subject, Some(row));
+    Reply::Done { revision: tx.revision }
 }
 
 /// The row goes with its service or its pair.
-pub(super) fn forget(draft: &mut Draft<'_>, subject: &ServiceName) {
-    if draft.rows().verifications().contains_key(subject) {
-        draft.set_verification(subject, None);
+pub(super) fn remove_row(tx: &mut Transaction<'_>, subject: &ServiceName) {
+    if tx.tables().verifications().contains_key(subject) {
+        tx.set_verification(subject, None);
     }
 }

@@ -50,22 +50,22 @@ pub const FEATURE_LEVEL: u32 = 20;
 pub const ROLES_LEVEL: u32 = 2;
 
 /// The level from which renewals of roles carry reports, proofs rest on them, and snapshots hold them.
-pub const REPORTS_LEVEL: u32 = 3;
+pub const RENEWAL_REPORTS_LEVEL: u32 = 3;
 
 /// The level from which a switchover is prepared before its fence, and its resignation cuts.
-pub const PREPARE_LEVEL: u32 = 4;
+pub const PREPARED_SWITCHOVER_LEVEL: u32 = 4;
 /// The level from which a declaration may say that lowered commits are refused.
-pub const STRICT_LEVEL: u32 = 5;
+pub const STRICT_SYNC_COMMIT_LEVEL: u32 = 5;
 /// The level from which a stranger that says its start twice is a stranger still.
-pub const STRANGER_LEVEL: u32 = 6;
+pub const LEASE_TAKEOVER_CHECK_LEVEL: u32 = 6;
 /// The level from which an operation may wait for routers.
-pub const DRAIN_LEVEL: u32 = 7;
+pub const ROUTER_DRAIN_LEVEL: u32 = 7;
 /// The level from which what a grant excuses is forgotten when its holder has covered its set, and
 /// snapshots hold what is open until then.
-pub const LOSS_LEVEL: u32 = 8;
+pub const LOSS_TRACKING_LEVEL: u32 = 8;
 
 /// The level from which the cluster keeps settings and work, and snapshots hold them.
-pub const UPKEEP_LEVEL: u32 = 9;
+pub const MAINTENANCE_LEVEL: u32 = 9;
 
 /// The level from which a declaration may say where its copies are.
 pub const PLACEMENT_LEVEL: u32 = 10;
@@ -84,22 +84,22 @@ pub const PAIRS_LEVEL: u32 = 13;
 pub const CUTOVERS_LEVEL: u32 = 14;
 
 /// The level from which the way back of a cutover keeps all standbys among the uncovered sets.
-pub const KEPT_LEVEL: u32 = 15;
+pub const CUTOVER_ROLLBACK_STANDBYS_LEVEL: u32 = 15;
 
 /// The level from which a refusal for the loss bound names only the limits that the policy has.
-pub const BOUND_WORDS_LEVEL: u32 = 16;
+pub const LOSS_BOUND_MESSAGE_LEVEL: u32 = 16;
 
 /// The level from which the log keeps the annex of a service, and agents stream under tagged names (D18).
-pub const ANNEX_LEVEL: u32 = 17;
+pub const SERVICE_EXTRAS_LEVEL: u32 = 17;
 
 /// The level from which a declaration may have `max_slot_wal_keep_size`.
-pub const SLOT_BOUND_LEVEL: u32 = 19;
+pub const SLOT_WAL_LIMIT_LEVEL: u32 = 19;
 
 /// The level from which a declaration may have times of detection, a check, and `password_encryption`.
 pub const DETECTION_LEVEL: u32 = 17;
 
 /// The level from which commands, snapshots and the hash have numbered fields.
-pub const NUMBERED_LEVEL: u32 = 18;
+pub const CBOR_ENCODING_LEVEL: u32 = 18;
 
 /// The level from which the log keeps a record of each operation, and an operator may abort a hand-over.
 pub const OPERATIONS_LEVEL: u32 = 18;
@@ -112,17 +112,17 @@ pub const VERIFY_LEVEL: u32 = 18;
 
 /// The level from which a known difference also outlasts a verification whose list of differences is cut, or
 /// that compared a promoted copy with only some of the others.
-pub const RULED_OUT_LEVEL: u32 = 19;
+pub const DIFFERENCE_RETENTION_LEVEL: u32 = 19;
 
 /// The level from which an operator's failover may promote data that is in quarantine (B3b).
 pub const LAST_COPY_LEVEL: u32 = 19;
 
 /// The level from which a service and its settings have one revision, approvers guard both, the audit chain
 /// names each changed key, and the log keeps bindings.
-pub const RIGHTS_LEVEL: u32 = 18;
+pub const ACCESS_CONTROL_LEVEL: u32 = 18;
 
 /// The level from which the log keeps measured losses, and the time since which it records outages.
-pub const MEASURES_LEVEL: u32 = 18;
+pub const LOSS_MEASUREMENT_LEVEL: u32 = 18;
 
 /// From this level on, the log keeps alerts and the outbox of their notifications.
 pub const ALERTS_LEVEL: u32 = 18;
@@ -131,10 +131,10 @@ pub const ALERTS_LEVEL: u32 = 18;
 pub const PROBLEMS_LEVEL: u32 = 19;
 
 /// The level from which a declaration may have maps of user names.
-pub const MAPS_LEVEL: u32 = 19;
+pub const USER_NAME_MAPS_LEVEL: u32 = 19;
 
 /// Agents may rest, because each node can call them. No entry changes.
-pub const REST_LEVEL: u32 = 18;
+pub const IDLE_POLLING_LEVEL: u32 = 18;
 
 /// The level from which `regent backup-state` adds older audit records, in a form that the release before
 /// cannot read.
@@ -142,7 +142,7 @@ pub const AUDIT_BACKUP_LEVEL: u32 = 19;
 
 /// The level from which an operator may choose the backup of a restore, and a binding limits the source of
 /// each restore.
-pub const BACKUP_LEVEL: u32 = 19;
+pub const BACKUP_SELECTION_LEVEL: u32 = 19;
 
 /// The level from which a voluntary disruption needs a permit, and streams keep their names until they get
 /// one.
@@ -150,10 +150,10 @@ pub const PERMITS_LEVEL: u32 = 19;
 
 /// The level from which a policy may ask before each failover, block commits for its RPO, or hold in lease
 /// mode, and a drill may have a schedule or lose an area.
-pub const RECOVERY_LEVEL: u32 = 19;
+pub const DISASTER_RECOVERY_LEVEL: u32 = 19;
 
 /// The level from which each leader lets the reports of a resting standby keep its session (Q6).
-pub const RARE_LEVEL: u32 = 19;
+pub const STANDBY_KEEPALIVE_LEVEL: u32 = 19;
 
 /// The level from which a service may be a program without data, or a database behind a driver.
 pub const ENGINES_LEVEL: u32 = 19;
@@ -169,17 +169,17 @@ pub const EVIDENCE_LEVEL: u32 = 20;
 /// This binary is too old for the cluster's level; it must stop before it misreads an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the cluster is at feature level {cluster}, this binary reads up to {binary}: install the newer release"
+    "the cluster is at feature level {cluster_level}, this binary reads up to {binary_level}: install the newer release"
 )]
-pub struct Barrier {
+pub struct VersionBarrier {
     /// The replicated level.
-    pub cluster: u32,
+    pub cluster_level: u32,
     /// [`FEATURE_LEVEL`].
-    pub binary: u32,
+    pub binary_level: u32,
 }
 
 /// Reads the version in front of an entry, whatever the rest looks like. `None` when there is none.
-pub(super) fn of_entry(bytes: &[u8]) -> Option<u16> {
+pub(super) fn entry_version(bytes: &[u8]) -> Option<u16> {
     if bytes.len() > 2 * MAX_ENTRY_BYTES {
         return None;
     }

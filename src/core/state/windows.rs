@@ -8,17 +8,17 @@ use std::fmt;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::State;
-use super::describe::{check_reason, check_text, invalid, not_found};
+use super::ReplicatedState;
+use super::describe::{check_reason_length, check_text_length, invalid, not_found};
 use super::drills::schedule::{self, DrillSchedule};
-use super::journal::Draft;
+use super::journal::Transaction;
 use super::moves::Area;
-use super::role::{by_cluster, plan};
+use super::role::{announcement, require_coordinator};
 use super::tables::Tables;
-use crate::calendar::{LAST, Span, When};
-use crate::drill::Destination;
+use crate::calendar::{MAX_INSTANT, TimeSpan, WindowSchedule};
+use crate::drill::SwitchoverDestination;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
-use crate::limits::{MAX_NAME_BYTES, MAX_SELECTED, MAX_TEXT_BYTES, MAX_WINDOWS};
+use crate::limits::{MAX_NAME_BYTES, MAX_SELECTOR_NAMES, MAX_TEXT_BYTES, MAX_WINDOWS};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reason::fields_as_reason;
@@ -29,11 +29,11 @@ use crate::spec::ServiceSpec;
 use crate::time::WallMs;
 
 /// A scheduled switchover begins at most this late. After that, people no longer expect it.
-pub const SWITCHOVER_WITHIN_MS: u64 = 600_000;
+pub const MAX_SWITCHOVER_DELAY_MS: u64 = 600_000;
 
 /// Which services a window is for. Each part that is not empty must match.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Selector {
+pub struct WindowSelector {
     /// One of these names.
     #[n(0)]
     pub services: Vec<ServiceName>,
@@ -48,18 +48,18 @@ pub struct Selector {
     pub area: Area,
 }
 
-impl Selector {
+impl WindowSelector {
     /// Whether it means this service while `primary` has the role.
     pub fn matches(&self, spec: &ServiceSpec, primary: &InstanceName) -> bool {
         (self.services.is_empty() || self.services.contains(&spec.name))
             && (self.tiers.is_empty() || self.tiers.contains(&spec.policy.placement.tier))
             && (self.tags.is_empty() || self.tags.iter().any(|tag| spec.policy.tags.contains(tag)))
             && (self.area == Area::default()
-                || spec.instance(primary).is_some_and(|one| self.area.holds(&one.locality)))
+                || spec.instance(primary).is_some_and(|one| self.area.contains(&one.locality)))
     }
 }
 
-impl fmt::Display for Selector {
+impl fmt::Display for WindowSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fn part(word: &str, all: &[impl ToString]) -> Option<String> {
             let all: Vec<_> = all.iter().map(ToString::to_string).collect();
@@ -73,7 +73,7 @@ impl fmt::Display for Selector {
     }
 }
 
-fields_as_text!(Selector);
+fields_as_text!(WindowSelector);
 
 /// What a window does while it is open.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -92,7 +92,7 @@ pub enum WindowKind {
         from: InstanceName,
         /// Where to.
         #[n(1)]
-        to: Destination,
+        to: SwitchoverDestination,
         /// It begins during a freeze too.
         #[n(2)]
         overrides_freeze: bool,
@@ -123,10 +123,10 @@ pub struct WindowSpec {
     pub kind: WindowKind,
     /// For which services.
     #[n(1)]
-    pub selector: Selector,
+    pub selector: WindowSelector,
     /// When.
     #[n(2)]
-    pub when: When,
+    pub when: WindowSchedule,
     /// Why.
     #[n(3)]
     pub reason: String,
@@ -149,42 +149,46 @@ pub struct Window {
 impl Window {
     /// The opening that holds `now`, or else the next one. `None`: the window is over. A schedule leaves
     /// out the openings in which its drill is not due.
-    pub fn next(&self, now: WallMs) -> Option<Span> {
+    pub fn current_or_next_opening(&self, now: WallMs) -> Option<TimeSpan> {
         match self.schedule() {
-            Some(schedule) => schedule.next(&self.spec.when, now),
-            None => self.spec.when.next(now).filter(|_| self.end.is_none()),
+            Some(schedule) => schedule.next_due_opening(&self.spec.when, now),
+            None => self.spec.when.current_or_next_opening(now).filter(|_| self.end.is_none()),
         }
     }
 
     /// The times within `span` at which it was open.
-    pub fn open_within(&self, span: Span) -> Vec<Span> {
-        let until = self.end.as_ref().map_or(LAST, |(at, _)| *at).min(span.until);
+    pub fn openings_within(&self, span: TimeSpan) -> Vec<TimeSpan> {
+        let until = self.end.as_ref().map_or(MAX_INSTANT, |(at, _)| *at).min(span.until);
         self.spec
             .when
             .openings(span)
             .into_iter()
-            .filter_map(|it| it.within(Span { until, ..span }))
+            .filter_map(|it| it.intersection(TimeSpan { until, ..span }))
             .collect()
     }
 }
 
 /// A freeze that is in the way.
 #[derive(Clone, Copy, Debug)]
-pub struct Freeze<'s>(pub Revision, pub &'s Window);
+pub struct ActiveFreeze<'s>(pub Revision, pub &'s Window);
 
-impl Freeze<'_> {
+impl ActiveFreeze<'_> {
     /// The freeze as a code with fields.
     pub fn reason(&self) -> Reason {
         reason!(freeze, id = self.0, why = self.1.spec.reason)
     }
 }
 
-fields_as_reason!(Freeze<'_>);
+fields_as_reason!(ActiveFreeze<'_>);
 
-impl State {
+impl ReplicatedState {
     /// The freeze that covers a service now.
-    pub fn freeze_of(&self, service: &ServiceName, now: WallMs) -> Option<Freeze<'_>> {
-        self.freeze_within(service, self.roles().get(service)?.holder.as_ref()?, Span::of(now, 1))
+    pub fn active_freeze(&self, service: &ServiceName, now: WallMs) -> Option<ActiveFreeze<'_>> {
+        self.freeze_within(
+            service,
+            self.roles().get(service)?.holder.as_ref()?,
+            TimeSpan::starting_at(now, 1),
+        )
     }
 
     /// A freeze that covers a service at some time of `span`, if `primary` has the role then.
@@ -192,20 +196,20 @@ impl State {
         &self,
         service: &ServiceName,
         primary: &InstanceName,
-        span: Span,
-    ) -> Option<Freeze<'_>> {
-        freeze_in(&self.tables, service, primary, span)
+        span: TimeSpan,
+    ) -> Option<ActiveFreeze<'_>> {
+        find_freeze(&self.tables, service, primary, span)
     }
 }
 
-pub(super) fn freeze_in<'t>(
+pub(super) fn find_freeze<'t>(
     rows: &'t Tables,
     service: &ServiceName,
     primary: &InstanceName,
-    span: Span,
-) -> Option<Freeze<'t>> {
+    span: TimeSpan,
+) -> Option<ActiveFreeze<'t>> {
     let spec = &rows.services().get(service)?.spec;
-    rows.windows().iter().map(|(id, row)| Freeze(*id, row)).find(|Freeze(_, row)| {
+    rows.windows().iter().map(|(id, row)| ActiveFreeze(*id, row)).find(|ActiveFreeze(_, row)| {
         (&row.spec.kind, &row.end) == (&WindowKind::Freeze, &None)
             && row.spec.selector.matches(spec, primary)
             && !row.spec.when.openings(span).is_empty()
@@ -213,22 +217,22 @@ pub(super) fn freeze_in<'t>(
 }
 
 /// A mistyped selector would protect nothing, so each word of it must mean some service.
-fn check_selector(draft: &Draft<'_>, selector: &Selector) -> Result<(), Rejection> {
-    let Selector { services, tiers, tags, area } = selector;
-    if services.len() + tiers.len() + tags.len() > MAX_SELECTED {
+fn check_selector(tx: &Transaction<'_>, selector: &WindowSelector) -> Result<(), Rejection> {
+    let WindowSelector { services, tiers, tags, area } = selector;
+    if services.len() + tiers.len() + tags.len() > MAX_SELECTOR_NAMES {
         return Err(Rejection::Quota {
             what: reason!(limit_window_names),
-            limit: MAX_SELECTED as u64,
+            limit: MAX_SELECTOR_NAMES as u64,
         });
     }
     for text in tags.iter().chain([&area.region, &area.zone]) {
-        check_text("selector", text, MAX_NAME_BYTES)?;
+        check_text_length("selector", text, MAX_NAME_BYTES)?;
     }
-    let any = Selector::default;
-    let names = services.iter().map(|it| Selector { services: vec![it.clone()], ..any() });
-    let tags = tags.iter().map(|it| Selector { tags: vec![it.clone()], ..any() });
+    let any = WindowSelector::default;
+    let names = services.iter().map(|it| WindowSelector { services: vec![it.clone()], ..any() });
+    let tags = tags.iter().map(|it| WindowSelector { tags: vec![it.clone()], ..any() });
     for part in names.chain(tags).chain([selector.clone()]).filter(|part| *part != any()) {
-        let mut specs = draft.rows().services().values().map(|row| &row.spec);
+        let mut specs = tx.tables().services().values().map(|row| &row.spec);
         if !specs.any(|spec| spec.instances.iter().any(|one| part.matches(spec, &one.name))) {
             return Err(invalid(
                 "selector",
@@ -240,12 +244,12 @@ fn check_selector(draft: &Draft<'_>, selector: &Selector) -> Result<(), Rejectio
     Ok(())
 }
 
-pub(super) fn add(draft: &mut Draft<'_>, mut spec: WindowSpec) -> Result<Reply, Rejection> {
-    check_text("reason", &spec.reason, MAX_TEXT_BYTES / 2)?;
-    spec.when.check(draft.at).map_err(|(problem, fix)| invalid("window", problem, fix))?;
-    check_selector(draft, &spec.selector)?;
-    let replaced = schedule::admit(draft, &mut spec)?;
-    let rows = draft.rows();
+pub(super) fn add(tx: &mut Transaction<'_>, mut spec: WindowSpec) -> Result<Reply, Rejection> {
+    check_text_length("reason", &spec.reason, MAX_TEXT_BYTES / 2)?;
+    spec.when.check(tx.proposed_at).map_err(|(problem, fix)| invalid("window", problem, fix))?;
+    check_selector(tx, &spec.selector)?;
+    let replaced = schedule::prepare_schedule(tx, &mut spec)?;
+    let rows = tx.tables();
     if let WindowKind::Switchover { from, to, .. } = &spec.kind {
         let [name] = &spec.selector.services[..] else {
             return Err(invalid(
@@ -259,79 +263,88 @@ pub(super) fn add(draft: &mut Draft<'_>, mut spec: WindowSpec) -> Result<Reply, 
             .map_err(|why| invalid("to", why, reason!(fix_name_standby)))?;
     }
     if rows.windows().len() >= MAX_WINDOWS && replaced.is_none() {
-        let over =
-            rows.windows().iter().find(|(_, row)| row.next(draft.at).is_none()).map(|(id, _)| *id);
+        let over = rows
+            .windows()
+            .iter()
+            .find(|(_, row)| row.current_or_next_opening(tx.proposed_at).is_none())
+            .map(|(id, _)| *id);
         let full = || Rejection::Quota { what: reason!(limit_windows), limit: MAX_WINDOWS as u64 };
-        draft.set_window(&over.ok_or_else(full)?, None);
+        tx.set_window(&over.ok_or_else(full)?, None);
     }
     let when = match &spec.when {
-        When::Once(once) => reason!(window_once, from_ms = once.from.0, until_ms = once.until.0),
-        When::Weekly(weekly) => weekly.to_string().into(),
+        WindowSchedule::Once(once) => {
+            reason!(window_once, from_ms = once.from.0, until_ms = once.until.0)
+        }
+        WindowSchedule::Weekly(weekly) => weekly.to_string().into(),
     };
-    let id = draft.revision;
-    draft.note(
+    let id = tx.revision;
+    tx.audit(
         "window.added",
         &spec.selector.to_string(),
         &spec.reason,
         reason!(window_added, kind = spec.kind.name(), id, when),
     );
     if let Some(replaced) = replaced {
-        draft.set_window(&replaced, None);
+        tx.set_window(&replaced, None);
     }
-    draft.set_window(&id, Some(Window { spec, by: draft.by.to_string(), end: None }));
+    tx.set_window(&id, Some(Window { spec, by: tx.principal.to_string(), end: None }));
     Ok(Reply::Done { revision: id })
 }
 
-pub(super) fn end(draft: &mut Draft<'_>, id: Revision, reason: Reason) -> Result<Reply, Rejection> {
-    check_reason("reason", &reason, MAX_TEXT_BYTES)?;
+pub(super) fn end(
+    tx: &mut Transaction<'_>,
+    id: Revision,
+    reason: Reason,
+) -> Result<Reply, Rejection> {
+    check_reason_length("reason", &reason, MAX_TEXT_BYTES)?;
     let mut row =
-        Window::clone(draft.rows().windows().get(&id).ok_or_else(|| not_found("window", id))?);
+        Window::clone(tx.tables().windows().get(&id).ok_or_else(|| not_found("window", id))?);
     if row.end.is_some() {
         return Ok(Reply::Unchanged { revision: id });
     }
     let outcome = reason!(window_ended, kind = row.spec.kind.name(), id);
-    draft.note("window.ended", &row.spec.selector.to_string(), &reason, &outcome);
-    row.end = Some((draft.at, reason));
-    draft.set_window(&id, Some(row));
-    Ok(Reply::Done { revision: draft.revision })
+    tx.audit("window.ended", &row.spec.selector.to_string(), &reason, &outcome);
+    row.end = Some((tx.proposed_at, reason));
+    tx.set_window(&id, Some(row));
+    Ok(Reply::Done { revision: tx.revision })
 }
 
 /// The entry that begins a scheduled switchover ends its window, so it begins once.
-pub(super) fn run(
-    draft: &mut Draft<'_>,
+pub(super) fn start_scheduled_switchover(
+    tx: &mut Transaction<'_>,
     id: Revision,
     to: InstanceName,
     seen: Epoch,
 ) -> Result<Reply, Rejection> {
-    by_cluster(draft)?;
-    let row = draft.rows().windows().get(&id).filter(|row| row.end.is_none()).cloned();
+    require_coordinator(tx)?;
+    let row = tx.tables().windows().get(&id).filter(|row| row.end.is_none()).cloned();
     let row = row.ok_or_else(|| not_found("scheduled switchover", id))?;
     let (WindowKind::Switchover { to: goal, .. }, [service]) =
         (&row.spec.kind, &row.spec.selector.services[..])
     else {
         return Err(not_found("scheduled switchover", id));
     };
-    plan::open_for(
-        draft,
+    announcement::announce_on_behalf_of(
+        tx,
         &row.by,
         service,
         FenceKind::Switchover { to: Some(to) },
         seen,
         row.spec.reason.as_str().into(),
     )?;
-    if let Destination::Region(region) = goal
-        && draft.level() >= super::version::ANNEX_LEVEL
+    if let SwitchoverDestination::Region(region) = goal
+        && tx.feature_level() >= super::version::SERVICE_EXTRAS_LEVEL
     {
-        super::annex::aim_at(draft, service, region.clone());
+        super::extras::set_target_region(tx, service, region.clone());
     }
-    end(draft, id, reason!(began_as_operation, id = draft.revision))
+    end(tx, id, reason!(began_as_operation, id = tx.revision))
 }
 
 /// A switchover in a backup may have run since. Freezes stay.
-pub(super) fn begin_anew(draft: &mut Draft<'_>) {
-    for (id, row) in draft.rows().windows().clone() {
+pub(super) fn cancel_switchovers_after_restore(tx: &mut Transaction<'_>) {
+    for (id, row) in tx.tables().windows().clone() {
         if matches!(row.spec.kind, WindowKind::Switchover { .. }) {
-            end(draft, id, reason!(cluster_restored)).expect("the row was just read");
+            end(tx, id, reason!(cluster_restored)).expect("the row was just read");
         }
     }
 }

@@ -5,9 +5,9 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn bounded(message: &[u8], over: Over, reply: Option<&[u8]>) {
+fn bounded(message: &[u8], over: DnsTransport, reply: Option<&[u8]>) {
     let Some(reply) = reply else { return };
-    let limit = if over == Over::Udp { 1232 } else { usize::from(u16::MAX) };
+    let limit = if over == DnsTransport::Udp { 1232 } else { usize::from(u16::MAX) };
     assert!(reply.len() <= limit, "{} bytes", reply.len());
     assert_eq!(reply[..2], message[..2], "the same number");
     assert_eq!(reply[2] & 0x80, 0x80, "it is an answer");
@@ -53,7 +53,7 @@ proptest! {
         bytes in proptest::collection::vec(any::<u8>(), 0..600),
         tcp in any::<bool>(),
     ) {
-        let over = if tcp { Over::Tcp } else { Over::Udp };
+        let over = if tcp { DnsTransport::Tcp } else { DnsTransport::Udp };
         let world = world(routes(&three(), None));
         let (reply, _) = answer(&zone(), &world, &bytes, over);
         bounded(&bytes, over, reply.as_deref());
@@ -84,8 +84,8 @@ proptest! {
             bytes.truncate(cut.index(bytes.len()));
         }
         let world = world(routes(&three(), None));
-        let (reply, _) = answer(&zone(), &world, &bytes, Over::Udp);
-        bounded(&bytes, Over::Udp, reply.as_deref());
+        let (reply, _) = answer(&zone(), &world, &bytes, DnsTransport::Udp);
+        bounded(&bytes, DnsTransport::Udp, reply.as_deref());
     }
 
     #[test]
@@ -95,7 +95,7 @@ proptest! {
         open in any::<bool>(),
         id in any::<u16>(),
     ) {
-        let closed = (!open).then_some(Closed::Fenced { kind: "failover" });
+        let closed = (!open).then_some(NoWriteRouteReason::Fenced { kind: "failover" });
         let world = world(routes(&three(), closed));
         let mut message = question(&name, kind.into());
         message.metadata.id = id;
@@ -116,27 +116,27 @@ proptest! {
 #[test]
 fn answers_and_scraps_are_dropped_and_promises_cost_nothing() {
     let world = world(routes(&three(), None));
-    let ask = |bytes: &[u8]| answer(&zone(), &world, bytes, Over::Udp);
+    let ask = |bytes: &[u8]| answer(&zone(), &world, bytes, DnsTransport::Udp);
     let good = question("primary.orders.db.example.org", 1.into()).to_vec().unwrap();
     let mut is_answer = good.clone();
     is_answer[2] |= 0x80;
-    assert_eq!(ask(&is_answer), (None, Outcome::Dropped));
+    assert_eq!(ask(&is_answer), (None, QueryOutcome::Dropped));
     for length in 0..12 {
-        assert_eq!(ask(&good[..length]), (None, Outcome::Dropped), "{length}");
+        assert_eq!(ask(&good[..length]), (None, QueryOutcome::Dropped), "{length}");
     }
     for count in [[0, 0], [0, 2], [0xff, 0xff]] {
         let mut many = good.clone();
         many[4..6].copy_from_slice(&count);
         let (reply, outcome) = ask(&many);
-        assert_eq!((reply.unwrap().len(), outcome), (12, Outcome::Malformed));
+        assert_eq!((reply.unwrap().len(), outcome), (12, QueryOutcome::Malformed));
     }
     for at in [6, 8, 10] {
         let mut promised = good.clone();
         promised[at..at + 2].copy_from_slice(&[0xff, 0xff]);
-        assert_eq!(ask(&promised).1, Outcome::Malformed);
+        assert_eq!(ask(&promised).1, QueryOutcome::Malformed);
     }
     // A name that leads to itself.
     let mut looped = good[..12].to_vec();
     looped.extend([0xc0, 12, 0, 1, 0, 1]);
-    assert_eq!(ask(&looped).1, Outcome::Malformed);
+    assert_eq!(ask(&looped).1, QueryOutcome::Malformed);
 }

@@ -13,29 +13,29 @@ use hickory_proto::op::{Message, OpCode, Query};
 use hickory_proto::rr::{Name, Record, RecordType};
 use parking_lot::Mutex;
 use regent_core::id::{Epoch, Incarnation, Locality, Revision};
-use regent_core::route::table::{Closed, Endpoint, Routes, Write};
+use regent_core::route::table::{NoWriteRouteReason, RouteEndpoint, Routes, WriteRoute};
 
-use crate::{Known, Outcome, Over, Source, Zone, answer};
+use crate::{DnsTransport, QueryOutcome, RouteSource, ServiceLookup, Zone, answer};
 
 /// A node with some services, and a bug.
 #[derive(Default)]
 struct World {
-    services: Mutex<BTreeMap<String, Known>>,
-    noted: Mutex<Vec<Outcome>>,
+    services: Mutex<BTreeMap<String, ServiceLookup>>,
+    noted: Mutex<Vec<QueryOutcome>>,
 }
 
-impl Source for World {
-    fn find(&self, label: &str) -> Known {
+impl RouteSource for World {
+    fn find(&self, label: &str) -> ServiceLookup {
         assert_ne!(label, "bug", "a panic that bytes bring about");
-        self.services.lock().get(label).cloned().unwrap_or(Known::Nothing)
+        self.services.lock().get(label).cloned().unwrap_or(ServiceLookup::Nothing)
     }
     fn serial(&self) -> u32 {
         7
     }
-    fn place(&self) -> Locality {
+    fn client_locality(&self) -> Locality {
         at("eu", "a")
     }
-    fn noted(&self, outcome: Outcome) {
+    fn record_outcome(&self, outcome: QueryOutcome) {
         self.noted.lock().push(outcome);
     }
 }
@@ -44,8 +44,8 @@ fn at(region: &str, zone: &str) -> Locality {
     Locality { region: region.into(), zone: zone.into(), host: String::new() }
 }
 
-fn one(name: &str, address: &str, locality: Locality) -> Endpoint {
-    Endpoint {
+fn one(name: &str, address: &str, locality: Locality) -> RouteEndpoint {
+    RouteEndpoint {
         instance: name.parse().unwrap(),
         address: address.into(),
         check: String::new(),
@@ -56,8 +56,8 @@ fn one(name: &str, address: &str, locality: Locality) -> Endpoint {
 }
 
 /// Routes of `orders`: the first of `all` is the primary, or else it is closed; the others read.
-fn routes(all: &[Endpoint], closed: Option<Closed>) -> Routes {
-    let write = closed.map_or_else(|| Write::To(all[0].clone()), Write::Nobody);
+fn routes(all: &[RouteEndpoint], closed: Option<NoWriteRouteReason>) -> Routes {
+    let write = closed.map_or_else(|| WriteRoute::To(all[0].clone()), WriteRoute::Nobody);
     Routes {
         service: "orders".parse().unwrap(),
         partition: None,
@@ -73,7 +73,7 @@ fn routes(all: &[Endpoint], closed: Option<Closed>) -> Routes {
 
 fn world(routes: Routes) -> World {
     let world = World::default();
-    world.services.lock().insert("orders".into(), Known::Routes(Arc::new(routes)));
+    world.services.lock().insert("orders".into(), ServiceLookup::Routes(Arc::new(routes)));
     world
 }
 
@@ -83,7 +83,7 @@ fn zone() -> Zone {
 }
 
 /// Three instances with IP addresses: the primary, a standby in its zone and one elsewhere.
-fn three() -> Vec<Endpoint> {
+fn three() -> Vec<RouteEndpoint> {
     vec![
         one("pg1", "10.0.0.1:5432", at("eu", "a")),
         one("pg2", "10.0.0.2:5433", at("eu", "a")),
@@ -100,8 +100,8 @@ fn question(name: &str, kind: RecordType) -> Message {
 }
 
 /// The answer to `message` over UDP.
-fn reply(world: &World, message: &Message) -> (Message, Outcome) {
-    let (bytes, outcome) = answer(&zone(), world, &message.to_vec().unwrap(), Over::Udp);
+fn reply(world: &World, message: &Message) -> (Message, QueryOutcome) {
+    let (bytes, outcome) = answer(&zone(), world, &message.to_vec().unwrap(), DnsTransport::Udp);
     (Message::from_vec(&bytes.unwrap()).unwrap(), outcome)
 }
 

@@ -30,14 +30,14 @@ fn the_primary_has_its_address_and_nothing_else() {
 #[test]
 fn whoever_is_no_primary_any_more_or_not_yet_is_not_named() {
     let closed = [
-        Closed::NoPrimary,
-        Closed::Fenced { kind: "failover" },
-        Closed::Promoting,
-        Closed::Lapsed,
-        Closed::Undeclared,
-        Closed::Unproven { holds: false },
+        NoWriteRouteReason::NoPrimary,
+        NoWriteRouteReason::Fenced { kind: "failover" },
+        NoWriteRouteReason::Promoting,
+        NoWriteRouteReason::Lapsed,
+        NoWriteRouteReason::Undeclared,
+        NoWriteRouteReason::Unproven { keeps_route: false },
         // DNS cannot keep an earlier answer in force: clients ask for a name anew each time.
-        Closed::Unproven { holds: true },
+        NoWriteRouteReason::Unproven { keeps_route: true },
     ];
     for closed in closed {
         let world = world(routes(&three(), Some(closed)));
@@ -60,7 +60,7 @@ fn replicas_are_standbys_and_the_primary_where_there_is_none() {
     assert_eq!(told(&both, replicas, AAAA), format!("Answered\n{owner} AAAA fd00::3"));
     let alone = world(routes(&three()[..1], None));
     assert_eq!(told(&alone, replicas, A), format!("Answered\n{owner} A 10.0.0.1"));
-    let nobody = world(routes(&three()[..1], Some(Closed::Lapsed)));
+    let nobody = world(routes(&three()[..1], Some(NoWriteRouteReason::Lapsed)));
     assert_eq!(told(&nobody, replicas, A), none());
     // One address, one record, however many listen there.
     let mut all = three();
@@ -106,7 +106,7 @@ fn srv_has_ports_the_nearest_first_and_the_primary_last() {
     );
     assert_eq!(told(&world, replicas, A), none());
     // What it names is there, fenced or not: it is no role.
-    let closed = super::world(routes(&three(), Some(Closed::Lapsed)));
+    let closed = super::world(routes(&three(), Some(NoWriteRouteReason::Lapsed)));
     for world in [&world, &closed] {
         let got = told(world, "pg1.orders.db.example.org", A);
         assert_eq!(got, "Answered\npg1.orders.db.example.org. 1 A 10.0.0.1");
@@ -168,8 +168,9 @@ fn who_cannot_be_said_in_dns_is_left_out_with_a_reason() {
     assert_eq!(ports.lines().count(), 2, "{ports}");
     assert!(ports.ends_with("d.example.net."), "{ports}");
     assert_eq!(told(&world, "c.orders.db.example.org", A), none(), "no alias to itself");
-    let why =
-        |one: &Endpoint| zone().leaves_out("orders", one.instance.as_str(), &one.address).is_some();
+    let why = |one: &RouteEndpoint| {
+        zone().exclusion_reason("orders", one.instance.as_str(), &one.address).is_some()
+    };
     assert_eq!(all.each_ref().map(why), [true, true, true, false]);
 }
 
@@ -224,18 +225,18 @@ fn the_zone_has_an_soa_and_servers() {
     let named = Zone::new("db.example.org", 5, &ns, ([0, 0, 0, 0], 53).into()).unwrap();
     let ask = |name, kind| {
         let bytes = question(name, kind).to_vec().unwrap();
-        let (bytes, outcome) = answer(&named, &world, &bytes, Over::Udp);
+        let (bytes, outcome) = answer(&named, &world, &bytes, DnsTransport::Udp);
         (Message::from_vec(&bytes.unwrap()).unwrap(), outcome)
     };
     let (reply, _) = ask(zone, NS);
     assert_eq!((reply.answers.len(), reply.additionals.len()), (2, 0));
-    assert_eq!(ask("ns.db.example.org", A).1, Outcome::NoName);
+    assert_eq!(ask("ns.db.example.org", A).1, QueryOutcome::NoName);
 }
 
 #[test]
 fn the_header_says_who_answers_and_what_is_not_done_is_said_so() {
     let world = world(routes(&three(), None));
-    world.services.lock().insert("young".into(), Known::NotHere);
+    world.services.lock().insert("young".into(), ServiceLookup::NotHere);
     let ask = |name: &str, kind: RecordType, change: &dyn Fn(&mut Message)| {
         let mut message = question(name, kind);
         change(&mut message);
@@ -295,22 +296,22 @@ fn what_is_too_long_for_a_datagram_is_had_over_tcp() {
         message.to_vec().unwrap()
     };
     for (room, limit) in [(None, 512), (Some(100), 512), (Some(600), 600), (Some(65_535), 1232)] {
-        let (bytes, outcome) = answer(&zone(), &world, &with(room), Over::Udp);
+        let (bytes, outcome) = answer(&zone(), &world, &with(room), DnsTransport::Udp);
         let bytes = bytes.unwrap();
         assert!(bytes.len() <= limit, "{} {room:?}", bytes.len());
         let reply = Message::from_vec(&bytes).unwrap();
         assert!(reply.truncation && reply.answers.is_empty(), "{room:?}");
-        assert_eq!((reply.edns.is_some(), outcome), (room.is_some(), Outcome::Answered));
+        assert_eq!((reply.edns.is_some(), outcome), (room.is_some(), QueryOutcome::Answered));
     }
-    let (bytes, _) = answer(&zone(), &world, &with(None), Over::Tcp);
+    let (bytes, _) = answer(&zone(), &world, &with(None), DnsTransport::Tcp);
     let reply = Message::from_vec(&bytes.unwrap()).unwrap();
     assert_eq!((reply.answers.len(), reply.additionals.len()), (60, 60));
     assert!(!reply.truncation);
 
     // What only saves another question goes first, and is not missed.
     let few = super::world(routes(&many[..7], None));
-    assert!(answer(&zone(), &few, &with(None), Over::Tcp).0.unwrap().len() > 512);
-    let (bytes, _) = answer(&zone(), &few, &with(None), Over::Udp);
+    assert!(answer(&zone(), &few, &with(None), DnsTransport::Tcp).0.unwrap().len() > 512);
+    let (bytes, _) = answer(&zone(), &few, &with(None), DnsTransport::Udp);
     let reply = Message::from_vec(&bytes.unwrap()).unwrap();
     assert_eq!((reply.answers.len(), reply.additionals.len()), (7, 0));
     assert!(!reply.truncation);

@@ -9,7 +9,7 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout};
 
 use super::*;
-use crate::{Bounds, Ports, serve};
+use crate::{DnsSockets, TcpLimits, serve};
 
 const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -25,8 +25,8 @@ impl Drop for Running {
     }
 }
 
-async fn start(bounds: Bounds) -> Running {
-    let ports = Ports::open(([127, 0, 0, 1], 0).into()).await.unwrap();
+async fn start(bounds: TcpLimits) -> Running {
+    let ports = DnsSockets::open(([127, 0, 0, 1], 0).into()).await.unwrap();
     let at = ports.address().unwrap();
     let world = Arc::new(world(routes(&three(), None)));
     let task = tokio::spawn(serve(ports, zone(), world.clone(), bounds));
@@ -67,7 +67,7 @@ async fn over_tcp(at: SocketAddr, id: u16) -> Option<Message> {
 
 #[tokio::test]
 async fn both_ports_answer_and_many_questions_of_one_connection_in_their_order() {
-    let running = start(Bounds::default()).await;
+    let running = start(TcpLimits::default()).await;
     assert_eq!(over_udp(running.at, 5).await.id, 5);
     let mut stream = TcpStream::connect(running.at).await.unwrap();
     let all: Vec<u8> = (0..200).flat_map(|id| framed(&ask(id))).collect();
@@ -86,7 +86,7 @@ async fn both_ports_answer_and_many_questions_of_one_connection_in_their_order()
 
 #[tokio::test]
 async fn garbage_ends_its_own_connection_and_nothing_else() {
-    let running = start(Bounds::default()).await;
+    let running = start(TcpLimits::default()).await;
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     for length in [0, 1, 11, 12, 13, 300, 5_000, 60_000] {
         socket.send_to(&vec![0xff; length], running.at).await.unwrap();
@@ -104,7 +104,7 @@ async fn garbage_ends_its_own_connection_and_nothing_else() {
 
 #[tokio::test]
 async fn a_panic_over_one_message_is_the_end_of_none_but_that() {
-    let running = start(Bounds::default()).await;
+    let running = start(TcpLimits::default()).await;
     let bug = question("primary.bug.db.example.org", RecordType::A).to_vec().unwrap();
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.send_to(&bug, running.at).await.unwrap();
@@ -113,14 +113,15 @@ async fn a_panic_over_one_message_is_the_end_of_none_but_that() {
     assert!(read(&mut stream).await.is_none());
     assert_eq!(over_udp(running.at, 9).await.answers.len(), 1);
     assert_eq!(over_tcp(running.at, 9).await.unwrap().answers.len(), 1);
-    let dropped = running.world.noted.lock().iter().filter(|it| **it == Outcome::Dropped).count();
+    let dropped =
+        running.world.noted.lock().iter().filter(|it| **it == QueryOutcome::Dropped).count();
     assert_eq!(dropped, 2);
 }
 
 #[tokio::test]
 async fn those_who_keep_connections_are_few_and_not_for_long() {
-    let idle = Duration::from_millis(300);
-    let bounds = Bounds { of_one_address: 2, idle, ..Bounds::default() };
+    let idle_timeout = Duration::from_millis(300);
+    let bounds = TcpLimits { max_per_address: 2, idle_timeout, ..TcpLimits::default() };
     let running = start(bounds).await;
     let mut first = TcpStream::connect(running.at).await.unwrap();
     // Half a question, and never the rest.
@@ -131,7 +132,7 @@ async fn those_who_keep_connections_are_few_and_not_for_long() {
     while over_tcp_or_closed(running.at).await.is_none() {
         assert!(begun.elapsed() < PATIENCE);
     }
-    assert!(begun.elapsed() >= idle / 2, "{:?}", begun.elapsed());
+    assert!(begun.elapsed() >= idle_timeout / 2, "{:?}", begun.elapsed());
     assert!(read(&mut first).await.is_none());
     drop(second);
 }
@@ -144,12 +145,12 @@ async fn over_tcp_or_closed(at: SocketAddr) -> Option<Message> {
 
 #[tokio::test]
 async fn a_connection_has_an_end_however_busy_it_is() {
-    let life = Duration::from_millis(300);
-    let running = start(Bounds { life, ..Bounds::default() }).await;
+    let max_lifetime = Duration::from_millis(300);
+    let running = start(TcpLimits { max_lifetime, ..TcpLimits::default() }).await;
     let mut stream = TcpStream::connect(running.at).await.unwrap();
     let begun = Instant::now();
     while stream.write_all(&framed(&ask(1))).await.is_ok() && read(&mut stream).await.is_some() {
         assert!(begun.elapsed() < PATIENCE);
     }
-    assert!(begun.elapsed() >= life);
+    assert!(begun.elapsed() >= max_lifetime);
 }

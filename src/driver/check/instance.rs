@@ -16,23 +16,23 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::handle::{CallError, Driver};
-use crate::process::{bound_to_thread, kill_group};
-use crate::wire::{Call, Found, Hello, Observed, State, VERSION};
+use crate::process::{kill_group, thread_bound_command};
+use crate::wire::{CheckReadResponse, DriverCall, DriverObservation, Hello, ServerState, VERSION};
 
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How much of the output of a server that has exited a failure repeats.
 const QUOTED_LINES: usize = 5;
 
 /// The error is a sentence for the driver's author.
-pub(super) type Verdict<T = ()> = Result<T, String>;
+pub(super) type CheckResult<T = ()> = Result<T, String>;
 
 /// An instance on loopback. This type starts and stops the server in the agent's place.
-pub struct Instance {
+pub struct TestInstance {
     pub driver: Driver,
     pub hello: Hello,
     /// The server's `host:port`.
     pub address: String,
-    patience: Duration,
+    timeout: Duration,
     server: Option<Child>,
     dir: TempDir,
     _reservation: OwnedFd,
@@ -48,13 +48,13 @@ fn reserve_port() -> io::Result<(OwnedFd, SocketAddrV4)> {
     Ok((fd, address))
 }
 
-impl Instance {
+impl TestInstance {
     /// Starts nothing yet. `patience` limits each call and each wait.
     pub fn new(
         name: &str,
         command: &[String],
         settings: &Value,
-        patience: Duration,
+        timeout: Duration,
     ) -> io::Result<Self> {
         let private = Permissions::from_mode(0o700);
         let dir =
@@ -73,25 +73,29 @@ impl Instance {
         fs::DirBuilder::new().mode(0o700).create(&hello.run_dir)?;
         let driver = Driver::new(command.to_vec(), hello.clone(), None);
         let address = address.to_string();
-        Ok(Self { driver, hello, address, patience, server: None, dir, _reservation: reservation })
+        Ok(Self { driver, hello, address, timeout, server: None, dir, _reservation: reservation })
     }
 
     /// Names the instance and the call in an error.
-    pub(super) fn failed(&self, call: &'static str) -> impl FnOnce(CallError) -> String {
+    pub(super) fn error_context(&self, call: &'static str) -> impl FnOnce(CallError) -> String {
         move |error| format!("{call} on {}: {error}", self.hello.instance)
     }
 
     /// Starts the server, after a kill if one runs. Returns the first observation with a role.
-    pub async fn start(&mut self) -> Verdict<Observed> {
+    pub async fn start(&mut self) -> CheckResult<DriverObservation> {
         self.kill();
-        let start = self.driver.prepare(self.patience).await.map_err(self.failed("prepare"))?;
+        let start =
+            self.driver.prepare(self.timeout).await.map_err(self.error_context("prepare"))?;
         let spawned = File::create(self.dir.path().join("log")).and_then(|log| {
-            let mut command = bound_to_thread(&start.command);
+            let mut command = thread_bound_command(&start.command);
             command.envs(&start.env).current_dir(self.dir.path());
             command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()
         });
         self.server = Some(spawned.map_err(|error| format!("cannot start the server: {error}"))?);
-        self.until("start", |it| matches!(it.state, State::Standby | State::Primary)).await
+        self.wait_until("start", |it| {
+            matches!(it.state, ServerState::Standby | ServerState::Primary)
+        })
+        .await
     }
 
     pub fn kill(&mut self) {
@@ -105,8 +109,8 @@ impl Instance {
     /// Stops the server's process group with SIGSTOP.
     pub async fn freeze(&self) {
         let is_sent = self.pid().is_some_and(|it| kill_process_group(it, Signal::STOP).is_ok());
-        while is_sent && !self.is_in(WaitIdOptions::STOPPED | WaitIdOptions::EXITED) {
-            tokio::time::sleep(POLL).await;
+        while is_sent && !self.is_in_state(WaitIdOptions::STOPPED | WaitIdOptions::EXITED) {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -115,66 +119,70 @@ impl Instance {
     }
 
     /// Does not reap the server, so that its id stays valid for the kill of its group.
-    fn is_in(&self, states: WaitIdOptions) -> bool {
+    fn is_in_state(&self, states: WaitIdOptions) -> bool {
         let options = states | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
         self.pid().is_some_and(|it| matches!(waitid(WaitId::Pid(it), options), Ok(Some(_))))
     }
 
     /// Sends SIGTERM, and waits for the server's exit.
-    pub async fn terminate(&mut self) -> Verdict {
+    pub async fn terminate(&mut self) -> CheckResult {
         let _ = self.pid().map(|it| kill_process(it, Signal::TERM));
         let began_at = Instant::now();
-        while !self.is_in(WaitIdOptions::EXITED) {
-            if began_at.elapsed() > self.patience {
+        while !self.is_in_state(WaitIdOptions::EXITED) {
+            if began_at.elapsed() > self.timeout {
                 return Err(format!(
                     "the server is still running {:?} after SIGTERM",
-                    self.patience
+                    self.timeout
                 ));
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         self.kill();
         Ok(())
     }
 
     /// Observes until the condition holds. `what` continues the words "did not".
-    pub async fn until(&self, what: &str, holds: impl Fn(&Observed) -> bool) -> Verdict<Observed> {
+    pub async fn wait_until(
+        &self,
+        what: &str,
+        holds: impl Fn(&DriverObservation) -> bool,
+    ) -> CheckResult<DriverObservation> {
         let (name, began_at) = (&self.hello.instance, Instant::now());
         loop {
-            let last = match self.driver.observe(self.patience).await {
+            let last = match self.driver.observe(self.timeout).await {
                 Ok(seen)
                     if seen.position.is_some()
-                        && (seen.is_empty || seen.state == State::Loading) =>
+                        && (seen.is_empty || seen.state == ServerState::Loading) =>
                 {
                     return Err(format!("{name} reports a position while it is empty or loading"));
                 }
                 Ok(seen) if holds(&seen) => return Ok(seen),
                 Ok(seen) => serde_json::json!(seen).to_string(),
                 Err(CallError::Answered(why)) => why,
-                Err(error) => return Err(self.failed("observe")(error)),
+                Err(error) => return Err(self.error_context("observe")(error)),
             };
-            if self.is_in(WaitIdOptions::EXITED) {
+            if self.is_in_state(WaitIdOptions::EXITED) {
                 let log = fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
                 let lines: Vec<_> = log.lines().collect();
                 let tail = lines[lines.len().saturating_sub(QUOTED_LINES)..].join(" | ");
                 return Err(format!("the server of {name} has exited: {tail}"));
             }
-            if began_at.elapsed() > self.patience {
+            if began_at.elapsed() > self.timeout {
                 return Err(format!(
                     "{name} did not {what} within {:?}; the last observe returned: {last}",
-                    self.patience
+                    self.timeout
                 ));
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    pub async fn observe(&self) -> Verdict<Observed> {
-        self.until("answer", |it| it.state != State::Busy).await
+    pub async fn observe(&self) -> CheckResult<DriverObservation> {
+        self.wait_until("answer", |it| it.state != ServerState::Busy).await
     }
 
-    pub async fn admit(&self, open: bool) -> Verdict {
-        self.driver.admit(open, self.patience).await.map_err(self.failed("admit"))?;
+    pub async fn admit(&self, open: bool) -> CheckResult {
+        self.driver.admit(open, self.timeout).await.map_err(self.error_context("admit"))?;
         if self.observe().await?.is_open != open {
             return Err(format!(
                 "observe on {} does not report is_open = \
@@ -186,32 +194,32 @@ impl Instance {
     }
 
     /// Follows, waits until both sides report the stream, and admits clients.
-    pub async fn join(&self, primary: &Self, discard: bool) -> Verdict {
-        let followed = self.driver.follow(&primary.address, discard, self.patience).await;
-        followed.map_err(self.failed("follow"))?;
-        self.until("stream", |it| primary.feeds(it)).await?;
+    pub async fn join(&self, primary: &Self, discard: bool) -> CheckResult {
+        let followed = self.driver.follow(&primary.address, discard, self.timeout).await;
+        followed.map_err(self.error_context("follow"))?;
+        self.wait_until("stream", |it| primary.is_upstream_of(it)).await?;
         let name = &self.hello.instance;
-        let is_listed = |it: &Observed| it.streams.iter().any(|it| it.instance == *name);
-        primary.until(&format!("list the stream of {name}"), is_listed).await?;
+        let is_listed = |it: &DriverObservation| it.streams.iter().any(|it| it.instance == *name);
+        primary.wait_until(&format!("list the stream of {name}"), is_listed).await?;
         self.admit(true).await
     }
 
     /// Whether the observed server streams from this one.
-    pub(super) fn feeds(&self, standby: &Observed) -> bool {
-        standby.state == State::Standby
+    pub(super) fn is_upstream_of(&self, standby: &DriverObservation) -> bool {
+        standby.state == ServerState::Standby
             && standby.upstream.as_ref().is_some_and(|it| it.streams && it.address == self.address)
     }
 
     /// Writes a key as a client.
     pub async fn write(&self, key: &str) -> Result<(), CallError> {
-        let call = Call::CheckWrite { key: key.into(), value: Some(value_of(key)) };
-        self.driver.call::<Value>(call, self.patience).await.map(drop)
+        let call = DriverCall::CheckWrite { key: key.into(), value: Some(value_of(key)) };
+        self.driver.call::<Value>(call, self.timeout).await.map(drop)
     }
 
     /// Whether a client reads the value that [`Self::write`] gives this key.
-    pub async fn has(&self, key: &str) -> Result<bool, CallError> {
-        let found: Found =
-            self.driver.call(Call::CheckRead { key: key.into() }, self.patience).await?;
+    pub async fn has_key(&self, key: &str) -> Result<bool, CallError> {
+        let found: CheckReadResponse =
+            self.driver.call(DriverCall::CheckRead { key: key.into() }, self.timeout).await?;
         Ok(found.value == Some(value_of(key)))
     }
 }
@@ -220,7 +228,7 @@ fn value_of(key: &str) -> String {
     format!("value-of-{key}")
 }
 
-impl Drop for Instance {
+impl Drop for TestInstance {
     fn drop(&mut self) {
         self.kill();
     }

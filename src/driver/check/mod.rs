@@ -4,7 +4,7 @@
 
 mod instance;
 mod run;
-mod walk;
+mod scenario;
 
-pub use instance::Instance;
-pub use run::{Check, Failure, Options, run};
+pub use instance::TestInstance;
+pub use run::{CheckFailure, CheckOptions, ContractCheck, run};

@@ -5,22 +5,22 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::instance::{Instance, Verdict};
-use super::walk::Walk;
+use super::instance::{CheckResult, TestInstance};
+use super::scenario::CheckScenario;
 
 /// The driver to check.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct CheckOptions {
     pub command: Vec<String>,
     /// The `settings` of each `hello`.
     pub settings: Value,
     /// The limit of each call, and of each wait for a server.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 /// One rule of the contract.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Check {
+pub struct ContractCheck {
     /// A stable word for programs.
     pub name: &'static str,
     pub rule: &'static str,
@@ -28,23 +28,23 @@ pub struct Check {
 
 /// Why a run has not passed.
 #[derive(Debug, thiserror::Error)]
-pub enum Failure {
+pub enum CheckFailure {
     #[error("cannot create a temporary directory or find a free port")]
     Setup(#[from] std::io::Error),
     #[error("the driver fails the check {}: {why}", check.name)]
-    Broken { check: Check, why: String },
+    Broken { check: ContractCheck, why: String },
 }
 
-type Step = fn(&mut Walk) -> Pin<Box<dyn Future<Output = Verdict> + Send + '_>>;
+type CheckFn = fn(&mut CheckScenario) -> Pin<Box<dyn Future<Output = CheckResult> + Send + '_>>;
 
 /// Each name is also a method of [`Walk`].
 macro_rules! checks {
     ($($name:ident: $rule:literal,)*) => {
-        &[$((Check { name: stringify!($name), rule: $rule }, |walk| Box::pin(walk.$name()))),*]
+        &[$((ContractCheck { name: stringify!($name), rule: $rule }, |walk| Box::pin(walk.$name()))),*]
     };
 }
 
-const CHECKS: &[(Check, Step)] = checks! {
+const CHECKS: &[(ContractCheck, CheckFn)] = checks! {
     hello: "the driver answers hello, and reports that no server is running",
     closed_start: "a new server is empty, has no upstream, and refuses clients",
     read_only_start: "a new server refuses writes, even when it admits clients",
@@ -64,14 +64,18 @@ const CHECKS: &[(Check, Step)] = checks! {
 };
 
 /// Runs all checks, and calls `passed` after each. Dropping the future kills the servers and the drivers.
-pub async fn run(options: &Options, passed: &mut (dyn FnMut(Check) + Send)) -> Result<(), Failure> {
+pub async fn run(
+    options: &CheckOptions,
+    passed: &mut (dyn FnMut(ContractCheck) + Send),
+) -> Result<(), CheckFailure> {
     let instance =
-        |name| Instance::new(name, &options.command, &options.settings, options.patience);
-    let mut walk = Walk::new([instance("a")?, instance("b")?, instance("c")?], options.patience);
+        |name| TestInstance::new(name, &options.command, &options.settings, options.timeout);
+    let mut walk =
+        CheckScenario::new([instance("a")?, instance("b")?, instance("c")?], options.timeout);
     let mut outcome = Ok(());
     for &(check, step) in CHECKS {
         if let Err(why) = step(&mut walk).await {
-            outcome = Err(Failure::Broken { check, why });
+            outcome = Err(CheckFailure::Broken { check, why });
             break;
         }
         passed(check);
@@ -87,7 +91,7 @@ mod tests {
     #[test]
     fn the_guide_lists_each_check() {
         let guide = include_str!("../../../docs/drivers.md");
-        for (Check { name, rule }, _) in CHECKS {
+        for (ContractCheck { name, rule }, _) in CHECKS {
             assert!(guide.contains(&format!("| `{name}` | {rule} |")), "{name}");
         }
     }

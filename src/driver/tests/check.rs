@@ -1,11 +1,11 @@
 //! The check passes the driver for Valkey, and fails each lying driver at the rule that it breaks.
 
-use regent_driver::check::{self, Failure, Options};
+use regent_driver::check::{self, CheckFailure, CheckOptions};
 
 use crate::rig::{DRIVER, LONG, Rig, python};
 
-async fn run(rig: &Rig, command: Vec<String>) -> Result<(), Failure> {
-    let options = Options { command, settings: rig.settings.clone(), patience: LONG };
+async fn run(rig: &Rig, command: Vec<String>) -> Result<(), CheckFailure> {
+    let options = CheckOptions { command, settings: rig.settings.clone(), timeout: LONG };
     // As in the command, the future must be `Send`.
     regent_tasks::erased(async move { check::run(&options, &mut drop).await }).await
 }
@@ -39,7 +39,7 @@ async fn the_driver_passes_with_the_users_of_the_manual_and_shows_no_password() 
 
 async fn fails(command: Vec<String>, name: &str, part: &str) {
     match run(&Rig::new("redis-server", ""), command).await {
-        Err(Failure::Broken { check, why }) if check.name == name && why.contains(part) => {}
+        Err(CheckFailure::Broken { check, why }) if check.name == name && why.contains(part) => {}
         other => panic!("expected a failure of {name}: {other:?}"),
     }
 }

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 use std::{env, fs};
 
-use regent_driver::check::Instance;
+use regent_driver::check::TestInstance;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -54,18 +54,18 @@ impl Rig {
         self.settings[setting] = json!(path);
     }
 
-    pub fn instance(&self, name: &str) -> Instance {
-        Instance::new(name, &[DRIVER.into()], &self.settings, LONG).unwrap()
+    pub fn instance(&self, name: &str) -> TestInstance {
+        TestInstance::new(name, &[DRIVER.into()], &self.settings, LONG).unwrap()
     }
 
-    pub async fn started(&self, name: &str) -> Instance {
+    pub async fn started(&self, name: &str) -> TestInstance {
         let mut it = self.instance(name);
         it.start().await.unwrap();
         it
     }
 
     /// An open primary that has its own name as a key.
-    pub async fn primary(&self, name: &str) -> Instance {
+    pub async fn primary(&self, name: &str) -> TestInstance {
         let it = self.started(name).await;
         it.driver.promote(None, LONG).await.unwrap();
         it.admit(true).await.unwrap();
@@ -73,7 +73,7 @@ impl Rig {
         it
     }
 
-    pub async fn pair(&self) -> (Instance, Instance) {
+    pub async fn pair(&self) -> (TestInstance, TestInstance) {
         let (a, b) = (self.primary("a").await, self.started("b").await);
         b.join(&a, false).await.unwrap();
         (a, b)
@@ -84,7 +84,7 @@ impl Rig {
 pub struct Client(BufReader<TcpStream>);
 
 impl Client {
-    pub fn of(instance: &Instance) -> Self {
+    pub fn of(instance: &TestInstance) -> Self {
         let stream = TcpStream::connect(&instance.address).unwrap();
         stream.set_read_timeout(Some(LONG)).unwrap();
         Self(BufReader::new(stream))

@@ -4,14 +4,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use regent_driver::check::Instance;
+use regent_driver::check::TestInstance;
 use regent_driver::{CallError, Driver};
 use serde_json::Value;
 
 use crate::rig::{LONG, SHORT, eventually, python};
 
 fn driver(command: Vec<String>, user: Option<(u32, u32)>) -> Driver {
-    let hello = Instance::new("a", &command, &Value::Null, LONG).unwrap().hello.clone();
+    let hello = TestInstance::new("a", &command, &Value::Null, LONG).unwrap().hello.clone();
     Driver::new(command, hello, user)
 }
 
@@ -40,7 +40,7 @@ async fn a_driver_that_crashes_hangs_or_prints_nonsense_is_killed_and_replaced()
         let driver = faulty();
         let first = process(&driver).await;
         let error = driver.follow(fault, false, within).await.unwrap_err();
-        assert!(!error.is_answered() && error.to_string().contains(part), "{fault}: {error}");
+        assert!(!error.is_driver_reply() && error.to_string().contains(part), "{fault}: {error}");
         driver.admit(true, LONG).await.unwrap();
         assert!(!first.exists(), "{fault}");
     }
@@ -52,7 +52,7 @@ async fn an_error_keeps_the_process_and_a_malformed_result_kills_it() {
     let first = process(&driver).await;
     assert_eq!(driver.follow("error", false, LONG).await, Err(CallError::Answered("no".into())));
     assert_eq!(process(&driver).await, first);
-    assert!(!driver.promote(None, LONG).await.unwrap_err().is_answered());
+    assert!(!driver.promote(None, LONG).await.unwrap_err().is_driver_reply());
     eventually(async || !first.exists()).await;
 }
 
@@ -92,7 +92,7 @@ async fn a_driver_that_cannot_start_says_nothing_about_the_server() {
         (greets(r#""ok":{"version":9,"engine":"x"}"#), "version 9"),
     ] {
         let error = driver(command, None).observe(LONG).await.unwrap_err();
-        assert!(!error.is_answered() && error.to_string().contains(part), "{error}");
+        assert!(!error.is_driver_reply() && error.to_string().contains(part), "{error}");
     }
 }
 

@@ -4,14 +4,14 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::{fs, iter, thread};
 
-use regent_driver::check::Instance;
-use regent_driver::{Pong, State};
+use regent_driver::check::TestInstance;
+use regent_driver::{PingResult, ServerState};
 use serde_json::json;
 
 use crate::rig::{Client, LONG, Rig, SHORT, eventually};
 
-async fn warns(instance: &Instance, part: &str) {
-    instance.until(part, |it| it.warnings.iter().any(|it| it.contains(part))).await.unwrap();
+async fn warns(instance: &TestInstance, part: &str) {
+    instance.wait_until(part, |it| it.warnings.iter().any(|it| it.contains(part))).await.unwrap();
 }
 
 #[tokio::test]
@@ -42,7 +42,7 @@ async fn a_switchover_under_load_loses_no_write() {
         let writer = thread::spawn(move || {
             iter::from_fn(|| stream.write_all(b"INCR n\r\n").ok()).zip(replies).count()
         });
-        a.until("take writes", |it| it.position.as_ref().unwrap().end > 10_000).await.unwrap();
+        a.wait_until("take writes", |it| it.position.as_ref().unwrap().end > 10_000).await.unwrap();
         a.admit(false).await.unwrap();
         let last = a.observe().await.unwrap().position;
         assert_eq!(a.driver.sync(1, LONG).await, Ok(1));
@@ -61,8 +61,8 @@ async fn a_standby_that_is_promoted_by_hand_takes_no_write() {
         client.expect("REPLICAOF NO ONE", "+OK");
         client.expect("SET k v", "-NOREPLICAS");
         client.expect("CONFIG REWRITE", "-ERR");
-        assert_eq!(b.observe().await.unwrap().state, State::Primary);
-        assert!(b.driver.promote(old.as_ref(), LONG).await.unwrap_err().is_answered());
+        assert_eq!(b.observe().await.unwrap().state, ServerState::Primary);
+        assert!(b.driver.promote(old.as_ref(), LONG).await.unwrap_err().is_driver_reply());
     }
 }
 
@@ -125,14 +125,14 @@ async fn a_full_copy_that_breaks_off_leaves_the_old_data_and_position() {
         Client::of(&other).expect("CONFIG SET rdb-key-save-delay 2000", "+OK");
         let old = b.driver.detach(LONG).await.unwrap().position;
         b.driver.follow(&other.address, true, LONG).await.unwrap();
-        assert_eq!(b.observe().await.unwrap().state, State::Loading);
+        assert_eq!(b.observe().await.unwrap().state, ServerState::Loading);
         eventually(async || Client::of(&b).run("INFO persistence").contains("loading:1")).await;
         b.driver.stop().await;
         b.driver.follow(&other.address, true, LONG).await.unwrap();
-        assert_eq!(b.observe().await.unwrap().state, State::Loading);
+        assert_eq!(b.observe().await.unwrap().state, ServerState::Loading);
         other.kill();
         assert_eq!(b.driver.detach(LONG).await.unwrap().position, old);
-        assert_eq!(b.has("a").await, Ok(true));
+        assert_eq!(b.has_key("a").await, Ok(true));
     }
 }
 
@@ -144,13 +144,13 @@ async fn a_slow_copy_of_discarded_data_spans_calls_and_can_be_loaded() {
         Client::of(&b).expect("CONFIG SET rdb-key-save-delay 400000", "+OK");
         eventually(async || b.driver.follow(&a.address, true, SHORT).await.is_ok()).await;
         b.join(&a, true).await.unwrap();
-        assert_eq!(b.has("b").await, Ok(false));
+        assert_eq!(b.has_key("b").await, Ok(false));
         let files: Vec<_> = fs::read_dir(&dir).unwrap().map(|it| it.unwrap().path()).collect();
         assert_eq!(files.len(), 1, "{files:?}");
         fs::rename(&files[0], dir.join("dump.rdb")).unwrap();
         b.start().await.unwrap();
         b.admit(true).await.unwrap();
-        assert_eq!(b.has("b").await, Ok(true));
+        assert_eq!(b.has_key("b").await, Ok(true));
     }
 }
 
@@ -167,7 +167,7 @@ async fn only_redundant_copies_are_rotated_and_the_others_are_reported() {
         let gone = rig.started("gone").await;
         b.driver.follow_redundant(&gone.address, LONG).await.unwrap();
         b.join(&a, true).await.unwrap();
-        b.until("report both copies", |it| it.discarded.len() == 2).await.unwrap();
+        b.wait_until("report both copies", |it| it.discarded.len() == 2).await.unwrap();
         let names = fs::read_dir(dir).unwrap().map(|it| it.unwrap().file_name());
         let names: Vec<_> = names.map(|it| it.into_string().unwrap()).collect();
         assert_eq!(names.iter().filter(|it| it.starts_with("redundant-")).count(), 1, "{names:?}");
@@ -191,9 +191,9 @@ async fn a_long_script_a_wrong_password_and_too_many_clients_do_not_look_like_de
             } else {
                 client.expect(command, "+OK")
             }
-            let seen = a.until("turn busy", |it| it.state == State::Busy).await.unwrap();
+            let seen = a.wait_until("turn busy", |it| it.state == ServerState::Busy).await.unwrap();
             assert!(seen.warnings.concat().contains(warning), "{seen:?}");
-            assert_eq!(a.driver.ping(&a.address, LONG).await, Ok(Pong::Answers));
+            assert_eq!(a.driver.ping(&a.address, LONG).await, Ok(PingResult::Answers));
         }
     }
 }
@@ -206,7 +206,7 @@ async fn a_password_that_only_its_file_has_gives_warnings_and_locks_no_driver_ou
         rig.set_file("password_file", "new");
         // The closing ends the session of the observations too.
         a.admit(false).await.unwrap();
-        assert_eq!(a.observe().await.unwrap().state, State::Primary);
+        assert_eq!(a.observe().await.unwrap().state, ServerState::Primary);
         a.admit(true).await.unwrap();
         b.driver.detach(LONG).await.unwrap();
         b.driver.follow(&a.address, false, LONG).await.unwrap();
@@ -220,9 +220,9 @@ async fn a_frozen_server_with_a_full_accept_queue_does_not_hang_the_driver() {
     let (a, b) = Rig::new("redis-server", "tcp-backlog 2").pair().await;
     a.freeze().await;
     for _ in 0..6 {
-        assert!(a.driver.observe(SHORT).await.unwrap_err().is_answered());
+        assert!(a.driver.observe(SHORT).await.unwrap_err().is_driver_reply());
     }
-    b.until("notice", |it| it.upstream.as_ref().unwrap().silent_ms > 200).await.unwrap();
+    b.wait_until("notice", |it| it.upstream.as_ref().unwrap().silent_ms > 200).await.unwrap();
     a.thaw();
     assert_eq!(a.driver.sync(1, LONG).await, Ok(1));
 }
@@ -232,7 +232,7 @@ async fn a_port_in_use_fails_admit_until_it_is_free() {
     for rig in Rig::each("") {
         let a = rig.started("a").await;
         let foreign = TcpListener::bind(&a.address).unwrap();
-        assert!(a.driver.admit(true, LONG).await.unwrap_err().is_answered());
+        assert!(a.driver.admit(true, LONG).await.unwrap_err().is_driver_reply());
         assert!(!a.observe().await.unwrap().is_open);
         drop(foreign);
         eventually(async || a.admit(true).await.is_ok()).await;

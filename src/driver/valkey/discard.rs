@@ -9,15 +9,15 @@ use std::time::SystemTime;
 use std::{fs, io};
 
 use super::error::{Error, Result};
-use super::info::Info;
-use super::resp::{Connection, pause};
-use super::server::Server;
+use super::info::ServerInfo;
+use super::resp::{RespConnection, wait_for_next_poll};
+use super::server::ValkeyServer;
 
 /// These notes hold the fingerprint of the data whose snapshot has begun, and whose copy is complete.
-const SAVING: &str = "valkey.saving";
-const DISCARDED: &str = "valkey.discarded";
+const SAVING_NOTE: &str = "valkey.saving";
+const DISCARDED_NOTE: &str = "valkey.discarded";
 /// The fingerprint of the data in the newest [`CopyKind::Discarded`] copy.
-const KEPT: &str = "valkey.kept";
+const KEPT_COPY_NOTE: &str = "valkey.kept";
 /// Each copy is as large as a snapshot, and with an append-only file each restart adds a redundant one.
 const DEFAULT_KEPT_COPIES: usize = 3;
 
@@ -54,32 +54,32 @@ impl CopyKind {
 
 /// Whether the present data has such a copy. A redundant one is not enough once the primary that had the same
 /// data has failed.
-pub fn has_copy(server: &Server, info: &Info, kind: CopyKind) -> bool {
+pub fn has_copy(server: &ValkeyServer, info: &ServerInfo, kind: CopyKind) -> bool {
     is_discarded(server, info)
-        && (kind == CopyKind::Redundant || server.note(KEPT) == info.fingerprint())
+        && (kind == CopyKind::Redundant || server.read_note(KEPT_COPY_NOTE) == info.fingerprint())
 }
 
-pub fn is_discarded(server: &Server, info: &Info) -> bool {
-    server.note(DISCARDED) == info.fingerprint()
+pub fn is_discarded(server: &ValkeyServer, info: &ServerInfo) -> bool {
+    server.read_note(DISCARDED_NOTE) == info.fingerprint()
 }
 
 /// Keeps a snapshot of a detached standby in its data directory.
 pub fn keep_copy(
-    server: &Server,
-    connection: &mut Connection,
-    info: &Info,
+    server: &ValkeyServer,
+    connection: &mut RespConnection,
+    info: &ServerInfo,
     kind: CopyKind,
 ) -> Result {
     if info.has_data() {
-        if server.note(SAVING) != info.fingerprint() {
-            await_children(connection)?;
+        if server.read_note(SAVING_NOTE) != info.fingerprint() {
+            await_background_saves(connection)?;
             connection.run(&["BGSAVE"])?;
-            server.write_note(SAVING, &info.fingerprint())?;
+            server.write_note(SAVING_NOTE, &info.fingerprint())?;
         }
-        let saved = await_children(connection)?;
+        let saved = await_background_saves(connection)?;
         let (name, is_persistent) =
-            (connection.get("dbfilename")?, !connection.get("save")?.is_empty());
-        server.write_note(SAVING, "")?;
+            (connection.config_get("dbfilename")?, !connection.config_get("save")?.is_empty());
+        server.write_note(SAVING_NOTE, "")?;
         if saved.text("rdb_last_bgsave_status") != "ok" {
             return Err(Error::other(
                 "cannot save the data before discarding it; see the server's log",
@@ -87,29 +87,34 @@ pub fn keep_copy(
         }
         let dir = &server.hello.data_dir;
         let kept_count = server.settings.kept_copies.map_or(DEFAULT_KEPT_COPIES, usize::from);
-        set_aside(dir, &name, is_persistent, kind)
-            .and_then(|()| rotate(dir, kept_count))
+        preserve_snapshot(dir, &name, is_persistent, kind)
+            .and_then(|()| prune_redundant_copies(dir, kept_count))
             .map_err(|error| Error::file("save a copy in", dir, &error))?;
     }
     if kind == CopyKind::Discarded {
-        server.write_note(KEPT, &info.fingerprint())?;
+        server.write_note(KEPT_COPY_NOTE, &info.fingerprint())?;
     }
-    server.write_note(DISCARDED, &info.fingerprint())
+    server.write_note(DISCARDED_NOTE, &info.fingerprint())
 }
 
-fn await_children(connection: &mut Connection) -> Result<Info> {
+fn await_background_saves(connection: &mut RespConnection) -> Result<ServerInfo> {
     loop {
-        let info = Info::read(connection)?;
+        let info = ServerInfo::read(connection)?;
         if info.number("rdb_bgsave_in_progress") + info.number("aof_rewrite_in_progress") == 0 {
             return Ok(info);
         }
-        if !pause(connection.deadline()) {
+        if !wait_for_next_poll(connection.deadline()) {
             return Err(Error::other("the server is still saving the data that it will discard"));
         }
     }
 }
 
-fn set_aside(dir: &Path, snapshot: &str, is_persistent: bool, kind: CopyKind) -> io::Result<()> {
+fn preserve_snapshot(
+    dir: &Path,
+    snapshot: &str,
+    is_persistent: bool,
+    kind: CopyKind,
+) -> io::Result<()> {
     let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
     let copy = dir.join(format!("{}{now_ms}.rdb", kind.prefix()));
     if is_persistent {
@@ -123,6 +128,6 @@ fn set_aside(dir: &Path, snapshot: &str, is_persistent: bool, kind: CopyKind) ->
     Ok(())
 }
 
-fn rotate(dir: &Path, kept_count: usize) -> io::Result<()> {
+fn prune_redundant_copies(dir: &Path, kept_count: usize) -> io::Result<()> {
     CopyKind::Redundant.list(dir)?.iter().skip(kept_count).try_for_each(fs::remove_file)
 }

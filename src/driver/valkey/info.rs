@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::error::{Error, Result};
-use super::resp::{Connection, join_address};
-use crate::wire::{Place, Stream};
+use super::resp::{RespConnection, join_address};
+use crate::wire::{ReplicationPosition, StandbyStream};
 
 /// No server can listen on port 0. A replica of it stays read-only, and keeps its history and offset.
 pub const NO_UPSTREAM: (&str, &str) = ("127.0.0.1", "0");
@@ -13,13 +13,13 @@ const MAX_SILENT_S: u64 = 3;
 /// A standby announces its instance name with this suffix, which tells it from a replica outside Regent.
 pub const NAME_SUFFIX: &str = ".regent.invalid";
 
-pub struct Info(BTreeMap<String, String>);
+pub struct ServerInfo(BTreeMap<String, String>);
 
-impl Info {
+impl ServerInfo {
     /// One command reads all sections, so they describe one instant.
-    pub fn read(connection: &mut Connection) -> Result<Self> {
+    pub fn read(connection: &mut RespConnection) -> Result<Self> {
         let words = ["INFO", "server", "memory", "persistence", "replication", "keyspace"];
-        let info = Self::parse(&connection.text(&words)?);
+        let info = Self::parse(&connection.run_for_text(&words)?);
         if info.text("role").is_empty() || info.text("master_replid").is_empty() {
             return Err(Error::other("the server's INFO output has no role or no replication ID"));
         }
@@ -41,7 +41,7 @@ impl Info {
     }
 
     /// The values of fields such as `db0` and `db1`.
-    fn numbered(&self, prefix: &'static str) -> impl Iterator<Item = &str> {
+    fn numbered_fields(&self, prefix: &'static str) -> impl Iterator<Item = &str> {
         self.0.iter().filter_map(move |(name, value)| {
             name.strip_prefix(prefix)?.parse::<u32>().ok().map(|_| value.as_str())
         })
@@ -51,7 +51,7 @@ impl Info {
         self.text("role") == "master"
     }
 
-    pub fn is_open(&self) -> bool {
+    pub fn accepts_clients(&self) -> bool {
         self.number("tcp_port") != 0
     }
 
@@ -67,7 +67,7 @@ impl Info {
 
     /// Whether writes arrive. After a full copy the link is up for as long as a second before the primary
     /// sends any, and the new backlog is empty until then.
-    pub fn is_fed(&self) -> bool {
+    pub fn is_receiving_writes(&self) -> bool {
         self.is_streaming() && self.number("repl_backlog_histlen") > 0
     }
 
@@ -76,10 +76,10 @@ impl Info {
     }
 
     pub fn has_data(&self) -> bool {
-        self.numbered("db").next().is_some() || self.number("number_of_functions") > 0
+        self.numbered_fields("db").next().is_some() || self.number("number_of_functions") > 0
     }
 
-    pub fn position(&self) -> Option<Place> {
+    pub fn position(&self) -> Option<ReplicationPosition> {
         let end = if self.is_loading() {
             None
         } else if self.is_primary() {
@@ -88,7 +88,7 @@ impl Info {
             // A replica's `master_repl_offset` survives the loss of its data. This field then becomes 1.
             Some(self.number("slave_repl_offset")).filter(|it| *it > 1)
         };
-        Some(Place { history: self.text("master_replid").into(), end: end? })
+        Some(ReplicationPosition { history: self.text("master_replid").into(), end: end? })
     }
 
     /// Changes whenever a standby's data may have changed.
@@ -102,7 +102,7 @@ impl Info {
     }
 
     /// The instances that have acknowledged a position, each once.
-    pub fn streams(&self) -> Vec<Stream> {
+    pub fn streams(&self) -> Vec<StandbyStream> {
         let stream = |line: &str| {
             let field = |name| line.split(',').find_map(|it| it.strip_prefix(name));
             let instance = field("ip=")?.strip_suffix(NAME_SUFFIX)?.to_owned();
@@ -111,9 +111,9 @@ impl Info {
             let is_heard = field("lag=").and_then(|it| it.parse().ok()) <= Some(MAX_SILENT_S);
             // A replica is `online` with offset 0 while it still loads its copy.
             (field("state=")? == "online" && end > 0 && is_heard)
-                .then_some(Stream { instance, end })
+                .then_some(StandbyStream { instance, end })
         };
-        let mut all: Vec<_> = self.numbered("slave").filter_map(stream).collect();
+        let mut all: Vec<_> = self.numbered_fields("slave").filter_map(stream).collect();
         // After a cut, the old connection of a standby is listed beside its new one.
         all.sort_by(|a, b| a.instance.cmp(&b.instance).then(b.end.cmp(&a.end)));
         all.dedup_by(|a, b| a.instance == b.instance);
@@ -135,7 +135,7 @@ mod tests {
             ("role:master\nrepl_backlog_active:1", Some(90)),
             ("role:master\nrepl_backlog_active:0", None),
         ] {
-            let info = Info::parse(&format!("master_repl_offset:90\n{fields}"));
+            let info = ServerInfo::parse(&format!("master_repl_offset:90\n{fields}"));
             assert_eq!(info.position().map(|it| it.end), end, "{fields}");
         }
     }
@@ -143,20 +143,21 @@ mod tests {
     #[test]
     fn a_link_that_has_brought_only_a_copy_is_no_stream() {
         let is_fed = |bytes| {
-            Info::parse(&format!("master_link_status:up\nrepl_backlog_histlen:{bytes}")).is_fed()
+            ServerInfo::parse(&format!("master_link_status:up\nrepl_backlog_histlen:{bytes}"))
+                .is_receiving_writes()
         };
         assert_eq!([0, 14].map(is_fed), [false, true]);
     }
 
     #[test]
     fn streams_leave_out_foreign_loading_silent_and_repeated_replicas() {
-        let info = Info::parse(
+        let info = ServerInfo::parse(
             "slave0:ip=a.regent.invalid,state=online,offset=5\n\
              slave1:ip=a.regent.invalid,state=online,offset=9\n\
              slave2:ip=b.regent.invalid,state=online,offset=0\n\
              slave4:ip=c.regent.invalid,state=online,offset=9,lag=4\n\
              slave3:ip=127.0.0.1,state=online,offset=9",
         );
-        assert_eq!(info.streams(), [Stream { instance: "a".into(), end: 9 }]);
+        assert_eq!(info.streams(), [StandbyStream { instance: "a".into(), end: 9 }]);
     }
 }

@@ -15,7 +15,7 @@ mod server;
 mod start;
 
 pub use error::Error;
-pub use resp::Connection;
+pub use resp::RespConnection;
 pub(crate) use resp::split_address;
 pub use serve::serve;
-pub use start::program;
+pub use start::find_server_binary;

@@ -7,66 +7,78 @@ use parking_lot::Mutex;
 
 use super::discard;
 use super::error::{Error, Result};
-use super::info::Info;
-use super::resp::{Connection, with_kept};
-use super::review::{Findings, Review};
-use super::server::Server;
-use crate::wire::{Observed, State, Upstream};
+use super::info::ServerInfo;
+use super::resp::{RespConnection, with_cached_connection};
+use super::review::{ReviewFindings, ValkeyConfigReview};
+use super::server::ValkeyServer;
+use crate::wire::{DriverObservation, ServerState, Upstream};
 
 #[derive(Default)]
 pub struct Observer {
     /// Kept, so that the driver still sees a server that has reached `maxclients`.
-    connection: Mutex<Option<Connection>>,
+    connection: Mutex<Option<RespConnection>>,
     /// The counters of the stream from the upstream, and when the driver first saw these values.
-    heard: Mutex<Option<(String, Instant)>>,
-    review: Mutex<Review>,
+    last_progress: Mutex<Option<(String, Instant)>>,
+    review: Mutex<ValkeyConfigReview>,
 }
 
 impl Observer {
-    pub fn observe(&self, server: &Arc<Server>, deadline: Instant) -> Result<Observed> {
+    pub fn observe(
+        &self,
+        server: &Arc<ValkeyServer>,
+        deadline: Instant,
+    ) -> Result<DriverObservation> {
         let mut kept = self.connection.lock().take();
-        let info = with_kept(&mut kept, deadline, || server.connect(deadline), Info::read);
+        let info = with_cached_connection(
+            &mut kept,
+            deadline,
+            || server.connect(deadline),
+            ServerInfo::read,
+        );
         if kept.is_some() {
             *self.connection.lock() = kept;
         }
         match info {
             Ok(info) => Ok(self.describe(server, &info)),
-            Err(Error::Down) => Ok(Observed::only(State::Down)),
+            Err(Error::Down) => Ok(DriverObservation::from_state(ServerState::Down)),
             Err(error @ (Error::Silent | Error::Closed)) => Err(error),
-            Err(error) if error.code() == Some("BUSY") => Ok(Observed::only(State::Busy)),
-            // A wrong or unreadable password must not look like a dead server.
-            Err(error) => {
-                Ok(Observed { warnings: vec![error.to_string()], ..Observed::only(State::Busy) })
+            Err(error) if error.code() == Some("BUSY") => {
+                Ok(DriverObservation::from_state(ServerState::Busy))
             }
+            // A wrong or unreadable password must not look like a dead server.
+            Err(error) => Ok(DriverObservation {
+                warnings: vec![error.to_string()],
+                ..DriverObservation::from_state(ServerState::Busy)
+            }),
         }
     }
 
-    pub fn describe(&self, server: &Arc<Server>, info: &Info) -> Observed {
+    pub fn describe(&self, server: &Arc<ValkeyServer>, info: &ServerInfo) -> DriverObservation {
         let awaits_copy = info.upstream().is_some()
             && !info.is_streaming()
             && (info.position().is_none() || discard::is_discarded(server, info));
         let is_loading = info.is_loading() || awaits_copy;
-        let role = if info.is_primary() { State::Primary } else { State::Standby };
+        let role = if info.is_primary() { ServerState::Primary } else { ServerState::Standby };
         let silent_ms = self.silent_ms(info);
-        let Findings { warnings, discarded } = self.review.lock().findings(server, info);
-        Observed {
-            state: if is_loading { State::Loading } else { role },
+        let ReviewFindings { warnings, discarded } = self.review.lock().findings(server, info);
+        DriverObservation {
+            state: if is_loading { ServerState::Loading } else { role },
             is_empty: !is_loading && !info.has_data() && info.position().is_none(),
             position: info.position().filter(|_| !is_loading),
             upstream: info.upstream().map(|address| Upstream {
                 address,
-                streams: info.is_fed(),
+                streams: info.is_receiving_writes(),
                 silent_ms,
             }),
             streams: info.streams(),
-            is_open: info.is_open(),
+            is_open: info.accepts_clients(),
             warnings,
             discarded,
         }
     }
 
     /// A lower bound. The server counts whole seconds, so its "1" can mean a millisecond.
-    fn silent_ms(&self, info: &Info) -> u64 {
+    fn silent_ms(&self, info: &ServerInfo) -> u64 {
         let names = [
             "run_id",
             "master_host",
@@ -75,7 +87,7 @@ impl Observer {
             "loading_loaded_bytes",
         ];
         let counters = names.map(|it| info.text(it)).join(" ");
-        let mut heard = self.heard.lock();
+        let mut heard = self.last_progress.lock();
         heard.take_if(|(seen, _)| *seen != counters);
         let (_, seen_at) = heard.get_or_insert_with(|| (counters, Instant::now()));
         let by_server = info.number("master_last_io_seconds_ago").saturating_sub(1) * 1_000;

@@ -18,7 +18,7 @@ use super::error::{Error, Result};
 /// The longest reply is `CLIENT LIST`, with about 500 bytes for each client.
 const MAX_REPLY_BYTES: u64 = 64 << 20;
 /// The pause between two polls of the server.
-const POLL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 fn time_left(deadline: Instant) -> io::Result<Duration> {
     let left = deadline.saturating_duration_since(Instant::now());
@@ -26,24 +26,24 @@ fn time_left(deadline: Instant) -> io::Result<Duration> {
 }
 
 /// Pauses before another poll. Returns false if there is no time for one.
-pub fn pause(deadline: Instant) -> bool {
-    thread::sleep(POLL);
-    Instant::now() + POLL < deadline
+pub fn wait_for_next_poll(deadline: Instant) -> bool {
+    thread::sleep(POLL_INTERVAL);
+    Instant::now() + POLL_INTERVAL < deadline
 }
 
-struct Socket {
+struct DeadlineSocket {
     fd: OwnedFd,
     deadline: Instant,
 }
 
-impl Read for Socket {
+impl Read for DeadlineSocket {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         set_socket_timeout(&self.fd, Timeout::Recv, Some(time_left(self.deadline)?))?;
         Ok(rustix::io::read(&self.fd, into)?)
     }
 }
 
-impl Write for Socket {
+impl Write for DeadlineSocket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         set_socket_timeout(&self.fd, Timeout::Send, Some(time_left(self.deadline)?))?;
         Ok(rustix::net::send(&self.fd, bytes, SendFlags::NOSIGNAL)?)
@@ -54,14 +54,14 @@ impl Write for Socket {
     }
 }
 
-pub struct Connection {
-    socket: BufReader<Socket>,
+pub struct RespConnection {
+    socket: BufReader<DeadlineSocket>,
     awaits_reply: bool,
 }
 
-impl Connection {
+impl RespConnection {
     fn new(fd: OwnedFd, deadline: Instant) -> Self {
-        Self { socket: BufReader::new(Socket { fd, deadline }), awaits_reply: false }
+        Self { socket: BufReader::new(DeadlineSocket { fd, deadline }), awaits_reply: false }
     }
 
     pub fn unix(path: &Path, deadline: Instant) -> io::Result<Self> {
@@ -121,34 +121,34 @@ impl Connection {
     }
 
     /// Runs a command, and returns the last element of its reply.
-    pub fn text(&mut self, words: &[&str]) -> Result<String> {
+    pub fn run_for_text(&mut self, words: &[&str]) -> Result<String> {
         Ok(self.run(words)?.pop().unwrap_or_default())
     }
 
-    pub fn get(&mut self, setting: &str) -> Result<String> {
-        self.text(&["CONFIG", "GET", setting])
+    pub fn config_get(&mut self, setting: &str) -> Result<String> {
+        self.run_for_text(&["CONFIG", "GET", setting])
     }
 
-    pub fn set(&mut self, setting: &str, value: &str) -> Result {
+    pub fn config_set(&mut self, setting: &str, value: &str) -> Result {
         self.run(&["CONFIG", "SET", setting, value]).map(drop)
     }
 }
 
 /// Does repeatable work on a kept connection, or on a new one if the server has closed that.
-pub fn with_kept<T>(
-    kept: &mut Option<Connection>,
+pub fn with_cached_connection<T>(
+    kept: &mut Option<RespConnection>,
     deadline: Instant,
-    connect: impl Fn() -> Result<Connection>,
-    mut work: impl FnMut(&mut Connection) -> Result<T>,
+    connect: impl Fn() -> Result<RespConnection>,
+    mut work: impl FnMut(&mut RespConnection) -> Result<T>,
 ) -> Result<T> {
     loop {
         let result = kept.take().map_or_else(&connect, Ok).and_then(|mut connection| {
             connection.set_deadline(deadline);
             let result = work(&mut connection);
-            *kept = Some(connection).filter(Connection::is_reusable);
+            *kept = Some(connection).filter(RespConnection::is_reusable);
             result
         });
-        if !matches!(result, Err(Error::Closed)) || !pause(deadline) {
+        if !matches!(result, Err(Error::Closed)) || !wait_for_next_poll(deadline) {
             return result;
         }
     }
@@ -159,9 +159,9 @@ fn resolve(address: &str, deadline: Instant) -> Result<Vec<SocketAddr>> {
     if let Ok(numeric) = address.parse() {
         return Ok(vec![numeric]);
     }
-    let (name, (tell, told)) = (address.to_owned(), mpsc::channel());
-    thread::Builder::new().spawn(move || drop(tell.send(name.to_socket_addrs())))?;
-    let found = told.recv_timeout(time_left(deadline)?).ok().and_then(io::Result::ok);
+    let (name, (result_tx, result_rx)) = (address.to_owned(), mpsc::channel());
+    thread::Builder::new().spawn(move || drop(result_tx.send(name.to_socket_addrs())))?;
+    let found = result_rx.recv_timeout(time_left(deadline)?).ok().and_then(io::Result::ok);
     found.map(Iterator::collect).ok_or_else(|| Error::other(format!("cannot resolve {address}")))
 }
 

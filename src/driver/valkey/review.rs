@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 
 use super::discard::CopyKind;
 use super::error::{Error, Result};
-use super::info::Info;
-use super::resp::Connection;
-use super::server::{DEFAULT_USER, Server, authenticate};
-use super::start::FIXED;
+use super::info::ServerInfo;
+use super::resp::RespConnection;
+use super::server::{DEFAULT_USER, ValkeyServer, authenticate};
+use super::start::REQUIRED_SETTINGS;
 
 /// A configuration seldom changes. A restart or a new stream causes a review at once.
 const INTERVAL: Duration = Duration::from_secs(10);
-const WITHIN: Duration = Duration::from_secs(2);
+const REVIEW_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `PSYNC` is here because its argument `FAILOVER` promotes a replica.
 const ROLE_COMMANDS: [&[&str]; 5] = [
@@ -29,23 +29,23 @@ const ROLE_COMMANDS: [&[&str]; 5] = [
 ];
 
 #[derive(Default)]
-pub struct Review {
+pub struct ValkeyConfigReview {
     /// The server process and the stream that the last review saw, and its start.
     last: Option<(String, Instant)>,
-    running: Option<JoinHandle<Result<Findings>>>,
-    findings: Findings,
+    running: Option<JoinHandle<Result<ReviewFindings>>>,
+    findings: ReviewFindings,
 }
 
 /// The result of one review.
 #[derive(Clone, Default)]
-pub struct Findings {
+pub struct ReviewFindings {
     pub warnings: Vec<String>,
     pub discarded: Vec<String>,
 }
 
-impl Review {
+impl ValkeyConfigReview {
     /// Returns the findings of the last complete review, and begins another if one is due.
-    pub fn findings(&mut self, server: &Arc<Server>, info: &Info) -> Findings {
+    pub fn findings(&mut self, server: &Arc<ValkeyServer>, info: &ServerInfo) -> ReviewFindings {
         if let Some(Ok(Ok(found))) =
             self.running.take_if(|it| it.is_finished()).map(JoinHandle::join)
         {
@@ -63,39 +63,47 @@ impl Review {
     }
 }
 
-fn review(server: &Server) -> Result<Findings> {
+fn review(server: &ValkeyServer) -> Result<ReviewFindings> {
     let (mut warnings, dir) = (review_configuration(server)?, &server.hello.data_dir);
     let copies = CopyKind::Discarded.list(dir).unwrap_or_else(|error| {
         warnings.push(Error::file("list the discarded copies in", dir, &error).to_string());
         Vec::new()
     });
-    Ok(Findings { warnings, discarded: copies.iter().map(|it| it.display().to_string()).collect() })
+    Ok(ReviewFindings {
+        warnings,
+        discarded: copies.iter().map(|it| it.display().to_string()).collect(),
+    })
 }
 
-fn review_configuration(server: &Server) -> Result<Vec<String>> {
-    let deadline = Instant::now() + WITHIN;
+fn review_configuration(server: &ValkeyServer) -> Result<Vec<String>> {
+    let deadline = Instant::now() + REVIEW_TIMEOUT;
     let mut found = Vec::new();
-    for login in BTreeSet::from([server.login(), server.replication_login()]) {
-        found.extend(refusal("this server", Connection::unix(&server.socket, deadline)?, login));
+    for login in BTreeSet::from([server.credentials(), server.replication_credentials()]) {
+        found.extend(login_warning(
+            "this server",
+            RespConnection::unix(&server.socket, deadline)?,
+            login,
+        ));
     }
     let mut connection = match server.connect(deadline) {
         Err(_) if !found.is_empty() => return Ok(found),
         connected => connected?,
     };
-    let own = Info::read(&mut connection)?;
+    let own = ServerInfo::read(&mut connection)?;
     found.extend(review_users(server, &mut connection)?);
-    for (name, wanted) in FIXED {
-        let value = connection.get(name)?;
-        if value != wanted {
-            found.push(format!("{name} was changed to {value}; a safe failover needs {wanted}"));
+    for (name, required) in REQUIRED_SETTINGS {
+        let value = connection.config_get(name)?;
+        if value != required {
+            found.push(format!("{name} was changed to {value}; a safe failover needs {required}"));
         }
     }
     let broken = own.upstream().filter(|_| !own.is_streaming());
-    if let Some(Ok(upstream)) = broken.map(|address| Connection::tcp(&address, deadline)) {
-        found.splice(..0, refusal("the primary", upstream, server.replication_login()));
+    if let Some(Ok(upstream)) = broken.map(|address| RespConnection::tcp(&address, deadline)) {
+        found.splice(..0, login_warning("the primary", upstream, server.replication_credentials()));
     }
-    let read =
-        |address: String| Info::read(&mut server.log_in(Connection::tcp(&address, deadline)?)?);
+    let read = |address: String| {
+        ServerInfo::read(&mut server.log_in(RespConnection::tcp(&address, deadline)?)?)
+    };
     if let Some(Ok(upstream)) = own.upstream().filter(|_| own.is_streaming()).map(read) {
         for name in ["maxmemory", "maxmemory_policy"] {
             let (here, there) = (own.text(name), upstream.text(name));
@@ -111,7 +119,11 @@ fn review_configuration(server: &Server) -> Result<Vec<String>> {
 }
 
 /// A warning if a login with the password of its file fails. Open sessions and streams hide that.
-fn refusal(by: &str, mut connection: Connection, login: Option<(&str, &Path)>) -> Option<String> {
+fn login_warning(
+    by: &str,
+    mut connection: RespConnection,
+    login: Option<(&str, &Path)>,
+) -> Option<String> {
     let (user, file) = login?;
     match authenticate(&mut connection, user, file).err()? {
         error if error.code() == Some("WRONGPASS") => Some(format!(
@@ -124,7 +136,7 @@ fn refusal(by: &str, mut connection: Connection, login: Option<(&str, &Path)>) -
     }
 }
 
-fn review_users(server: &Server, connection: &mut Connection) -> Result<Vec<String>> {
+fn review_users(server: &ValkeyServer, connection: &mut RespConnection) -> Result<Vec<String>> {
     let own = [&server.settings.user, &server.settings.replication_user].map(Option::as_deref);
     let host = &server.hello.listen_host;
     let is_local = ["127.0.0.1", "::1", "localhost"].contains(&host.as_str());
@@ -136,7 +148,7 @@ fn review_users(server: &Server, connection: &mut Connection) -> Result<Vec<Stri
         if is_default
             && rules.contains(&"nopass")
             && !is_local
-            && connection.get("protected-mode")? == "yes"
+            && connection.config_get("protected-mode")? == "yes"
         {
             found.push(
                 "protected mode refuses connections from other hosts; give the default user a \
@@ -149,7 +161,7 @@ fn review_users(server: &Server, connection: &mut Connection) -> Result<Vec<Stri
         }
         let may_run = |command: &&[&str]| {
             connection
-                .text(&[&["ACL", "DRYRUN", user], *command].concat())
+                .run_for_text(&[&["ACL", "DRYRUN", user], *command].concat())
                 .is_ok_and(|it| it == "OK")
         };
         if ROLE_COMMANDS.iter().any(may_run) {

@@ -8,46 +8,46 @@ use serde::{Deserialize, Serialize};
 
 use super::discard::{self, CopyKind};
 use super::error::{Error, Result};
-use super::info::{Info, NO_UPSTREAM};
-use super::resp::{Connection, pause, split_address};
-use super::server::Server;
+use super::info::{NO_UPSTREAM, ServerInfo};
+use super::resp::{RespConnection, split_address, wait_for_next_poll};
+use super::server::ValkeyServer;
 use super::start::WRITE_GUARD;
-use crate::wire::Place;
+use crate::wire::ReplicationPosition;
 
 /// The client name of the connection that changes the server.
-const SESSION: &str = "regent-driver";
+const CLIENT_NAME: &str = "regent-driver";
 /// The channel of marks, and the key of the test write. A message moves the offset, and stores nothing.
-const MARK: &str = "__regent__:mark";
+const MARKER_NAME: &str = "__regent__:mark";
 /// The note that holds the last [`Promotion`].
-const PROMOTED: &str = "valkey.promoted";
+const PROMOTION_NOTE: &str = "valkey.promoted";
 /// The server notices the timeout of `WAIT` only at its next tick, by default within 100 ms.
 const WAIT_GRACE: Duration = Duration::from_millis(500);
 
 #[derive(Serialize, Deserialize)]
 struct Promotion {
-    from: Option<Place>,
-    fork: Place,
+    from: Option<ReplicationPosition>,
+    fork: ReplicationPosition,
 }
 
 /// Connects, and kills earlier changing sessions: a command that one has abandoned could still run.
-pub fn take_over(server: &Server, deadline: Instant) -> Result<Connection> {
+pub fn connect_exclusively(server: &ValkeyServer, deadline: Instant) -> Result<RespConnection> {
     let mut connection = server.connect(deadline)?;
-    let name = format!(" name={SESSION} ");
-    let clients = connection.text(&["CLIENT", "LIST", "TYPE", "normal"])?;
+    let name = format!(" name={CLIENT_NAME} ");
+    let clients = connection.run_for_text(&["CLIENT", "LIST", "TYPE", "normal"])?;
     for line in clients.lines().filter(|it| it.contains(&name)) {
         if let Some(id) = line.split(' ').find_map(|it| it.strip_prefix("id=")) {
             connection.run(&["CLIENT", "KILL", "ID", id])?;
         }
     }
-    connection.run(&["CLIENT", "SETNAME", SESSION])?;
+    connection.run(&["CLIENT", "SETNAME", CLIENT_NAME])?;
     Ok(connection)
 }
 
-pub fn admit(server: &Server, connection: &mut Connection, open: bool) -> Result {
+pub fn admit(server: &ValkeyServer, connection: &mut RespConnection, open: bool) -> Result {
     if open {
-        return connection.set("port", &server.hello.port.to_string());
+        return connection.config_set("port", &server.hello.port.to_string());
     }
-    connection.set("port", "0")?;
+    connection.config_set("port", "0")?;
     // Sessions outlive their listener. `CLIENT PAUSE` would only delay their writes.
     for kind in ["normal", "pubsub"] {
         connection.run(&["CLIENT", "KILL", "TYPE", kind])?;
@@ -56,19 +56,21 @@ pub fn admit(server: &Server, connection: &mut Connection, open: bool) -> Result
 }
 
 /// Waits for the end of a load, because the server refuses `REPLICAOF` until then.
-fn replicate(connection: &mut Connection, (host, port): (&str, &str)) -> Result {
+fn replicate(connection: &mut RespConnection, (host, port): (&str, &str)) -> Result {
     loop {
-        let guarded = connection.set(WRITE_GUARD.0, WRITE_GUARD.1);
+        let guarded = connection.config_set(WRITE_GUARD.0, WRITE_GUARD.1);
         match guarded.and_then(|()| connection.run(&["REPLICAOF", host, port])) {
-            Err(error) if error.code() == Some("LOADING") && pause(connection.deadline()) => {}
+            Err(error)
+                if error.code() == Some("LOADING") && wait_for_next_poll(connection.deadline()) => {
+            }
             result => return result.map(drop),
         }
     }
 }
 
-pub fn detach(connection: &mut Connection) -> Result<Info> {
+pub fn detach(connection: &mut RespConnection) -> Result<ServerInfo> {
     replicate(connection, NO_UPSTREAM)?;
-    let info = Info::read(connection)?;
+    let info = ServerInfo::read(connection)?;
     if info.is_loading() || info.is_primary() || info.upstream().is_some() {
         return Err(Error::other("the server has not stopped replicating yet"));
     }
@@ -76,14 +78,14 @@ pub fn detach(connection: &mut Connection) -> Result<Info> {
 }
 
 pub fn follow(
-    server: &Server,
-    connection: &mut Connection,
+    server: &ValkeyServer,
+    connection: &mut RespConnection,
     upstream: &str,
     discard: Option<CopyKind>,
 ) -> Result {
     let address = split_address(upstream)?;
     server.set_replication_login(connection)?;
-    let info = Info::read(connection)?;
+    let info = ServerInfo::read(connection)?;
     if info.upstream().as_deref() == Some(upstream) && (info.is_streaming() || info.is_loading()) {
         return Ok(());
     }
@@ -95,61 +97,64 @@ pub fn follow(
     replicate(connection, address)
 }
 
-fn require(position: Option<&Place>, at_least: Option<&Place>) -> Result {
-    let Some(wanted) = at_least else { return Ok(()) };
+fn require_position(
+    position: Option<&ReplicationPosition>,
+    at_least: Option<&ReplicationPosition>,
+) -> Result {
+    let Some(required) = at_least else { return Ok(()) };
     let has = match position {
-        Some(it) if it.history == wanted.history && it.end >= wanted.end => return Ok(()),
+        Some(it) if it.history == required.history && it.end >= required.end => return Ok(()),
         Some(it) => format!("is at {} of history {}", it.end, it.history),
         None => "has no position".into(),
     };
-    let Place { history, end } = wanted;
+    let ReplicationPosition { history, end } = required;
     Err(Error::other(format!(
         "the server {has}, but the promotion requires {end} of history {history}"
     )))
 }
 
 pub fn promote(
-    server: &Server,
-    connection: &mut Connection,
-    at_least: Option<&Place>,
-) -> Result<Place> {
-    let info = Info::read(connection)?;
-    let noted = serde_json::from_str::<Promotion>(&server.note(PROMOTED)).ok();
+    server: &ValkeyServer,
+    connection: &mut RespConnection,
+    at_least: Option<&ReplicationPosition>,
+) -> Result<ReplicationPosition> {
+    let info = ServerInfo::read(connection)?;
+    let noted = serde_json::from_str::<Promotion>(&server.read_note(PROMOTION_NOTE)).ok();
     let fork = match noted
         .filter(|it| info.is_primary() && it.fork.history == info.text("master_replid"))
     {
         Some(done) => {
-            require(done.from.as_ref(), at_least)
-                .or_else(|_| require(info.position().as_ref(), at_least))?;
+            require_position(done.from.as_ref(), at_least)
+                .or_else(|_| require_position(info.position().as_ref(), at_least))?;
             done.fork
         }
         None => {
-            require(info.position().as_ref(), at_least)?;
+            require_position(info.position().as_ref(), at_least)?;
             begin_history(server, connection, at_least)?
         }
     };
-    connection.set(WRITE_GUARD.0, "0")?;
+    connection.config_set(WRITE_GUARD.0, "0")?;
     Ok(fork)
 }
 
 /// Makes the server a closed primary whose write guard is still on.
 fn begin_history(
-    server: &Server,
-    connection: &mut Connection,
-    at_least: Option<&Place>,
-) -> Result<Place> {
+    server: &ValkeyServer,
+    connection: &mut RespConnection,
+    at_least: Option<&ReplicationPosition>,
+) -> Result<ReplicationPosition> {
     admit(server, connection, false)?;
     // A full copy may have replaced the data since the caller's check.
     let before = detach(connection)?;
     let from = before.position();
-    require(from.as_ref(), at_least)?;
+    require_position(from.as_ref(), at_least)?;
     connection.run(&["REPLICAOF", "NO", "ONE"])?;
-    if !Info::read(connection)?.has_backlog() {
+    if !ServerInfo::read(connection)?.has_backlog() {
         create_backlog(server, connection)?;
     }
-    connection.set("repl-diskless-sync-delay", "0")?;
+    connection.config_set("repl-diskless-sync-delay", "0")?;
     // The mark lifts a new offset above 1, which on a replica means "no position".
-    let after = mark(connection)?;
+    let after = publish_marker(connection)?;
     let end = from.as_ref().map_or(before.number("master_repl_offset"), |it| it.end);
     if after.end <= end || after.history == before.text("master_replid") {
         return Err(Error::other(
@@ -157,9 +162,10 @@ fn begin_history(
              advance",
         ));
     }
-    let promotion = Promotion { from, fork: Place { history: after.history, end } };
+    let promotion = Promotion { from, fork: ReplicationPosition { history: after.history, end } };
     // A full disk must not stop a failover. Without the note, a repeated call fails its `at_least`.
-    if let Err(error) = server.write_note(PROMOTED, &serde_json::json!(promotion).to_string()) {
+    if let Err(error) = server.write_note(PROMOTION_NOTE, &serde_json::json!(promotion).to_string())
+    {
         eprintln!("{error}");
     }
     Ok(promotion.fork)
@@ -167,13 +173,13 @@ fn begin_history(
 
 /// Only a replica's request creates the backlog, and that changes the history.
 /// So the driver asks as a replica, and leaves before the delayed snapshot forks.
-fn create_backlog(server: &Server, connection: &mut Connection) -> Result {
-    connection.set("repl-diskless-sync-delay", "60")?;
+fn create_backlog(server: &ValkeyServer, connection: &mut RespConnection) -> Result {
+    connection.config_set("repl-diskless-sync-delay", "60")?;
     let mut replica = server.connect(connection.deadline())?;
     replica.run(&["REPLCONF", "capa", "eof"])?;
     replica.send(&["PSYNC", "?", "-1"])?;
-    while !Info::read(connection)?.has_backlog() {
-        if !pause(connection.deadline()) {
+    while !ServerInfo::read(connection)?.has_backlog() {
+        if !wait_for_next_poll(connection.deadline()) {
             return Err(Error::other(
                 "the server did not create a replication backlog; the driver's user needs the ACL \
                  rule +psync",
@@ -184,19 +190,19 @@ fn create_backlog(server: &Server, connection: &mut Connection) -> Result {
 }
 
 /// Sends a mark, and returns a position at or after it.
-fn mark(connection: &mut Connection) -> Result<Place> {
-    connection.run(&["PUBLISH", MARK, ""])?;
-    let info = Info::read(connection)?;
+fn publish_marker(connection: &mut RespConnection) -> Result<ReplicationPosition> {
+    connection.run(&["PUBLISH", MARKER_NAME, ""])?;
+    let info = ServerInfo::read(connection)?;
     let position = info.position().filter(|_| info.is_primary());
     position.ok_or_else(|| Error::other("the server is not a primary"))
 }
 
-pub fn sync(connection: &mut Connection, standbys: u32) -> Result<u32> {
-    let marked = mark(connection)?;
+pub fn sync(connection: &mut RespConnection, standbys: u32) -> Result<u32> {
+    let marked = publish_marker(connection)?;
     if standbys == 0 {
         // The server judges this as a write, and it changes no key. A switchover skips it, because that
         // must be able to leave a primary with a full disk.
-        connection.run(&["SETRANGE", MARK, "0", ""])?;
+        connection.run(&["SETRANGE", MARKER_NAME, "0", ""])?;
         return Ok(0);
     }
     let deadline = connection.deadline();
@@ -205,9 +211,9 @@ pub fn sync(connection: &mut Connection, standbys: u32) -> Result<u32> {
         let left_ms = deadline.saturating_duration_since(Instant::now()).as_millis().max(1);
         connection.run(&["WAIT", &standbys.to_string(), &left_ms.to_string()])?;
         // The result of `WAIT` includes replicas outside Regent.
-        let streams = Info::read(connection)?.streams();
+        let streams = ServerInfo::read(connection)?.streams();
         let count = streams.iter().filter(|it| it.end >= marked.end).count() as u32;
-        if count >= standbys || !pause(deadline) {
+        if count >= standbys || !wait_for_next_poll(deadline) {
             return Ok(count);
         }
     }

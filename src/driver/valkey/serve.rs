@@ -13,25 +13,25 @@ use super::discard::CopyKind;
 use super::error::{Error, Result};
 use super::observe::Observer;
 use super::peers::Peers;
-use super::resp::{Connection, join_address, with_kept};
-use super::server::Server;
+use super::resp::{RespConnection, join_address, with_cached_connection};
+use super::server::ValkeyServer;
 use super::{roles, start};
-use crate::wire::{Call, Found, Greeting, Pinged, Synced, VERSION};
+use crate::wire::{CheckReadResponse, DriverCall, Greeting, PingResponse, SyncResponse, VERSION};
 
 #[derive(Default)]
-struct Valkey {
-    server: OnceLock<Arc<Server>>,
+struct ValkeyDriver {
+    server: OnceLock<Arc<ValkeyServer>>,
     observer: Observer,
     peers: Peers,
     /// The connection of the changing calls.
-    session: Mutex<Option<Connection>>,
+    session: Mutex<Option<RespConnection>>,
     /// The client session of `regent driver check` and of a drill.
-    client: Mutex<Option<Connection>>,
+    client: Mutex<Option<RespConnection>>,
 }
 
 /// Answers the requests of stdin on stdout, until stdin ends. The caller must then exit the process.
 pub fn serve() {
-    let valkey = Arc::new(Valkey::default());
+    let valkey = Arc::new(ValkeyDriver::default());
     for line in io::stdin().lines().map_while(io::Result::ok) {
         let request: Value = serde_json::from_str(&line).unwrap_or_default();
         let (Some(id), Some(within_ms)) = (request["id"].as_u64(), request["within_ms"].as_u64())
@@ -42,7 +42,7 @@ pub fn serve() {
         let (valkey, deadline) =
             (valkey.clone(), Instant::now() + Duration::from_millis(within_ms));
         let answer = move |request: Value| {
-            let call = Call::deserialize(&request)
+            let call = DriverCall::deserialize(&request)
                 .map_err(|error| Error::other(format!("bad request: {error}")));
             let answer = match call.and_then(|call| valkey.answer(call, deadline)) {
                 Ok(value) => json!({ "id": id, "ok": value }),
@@ -59,76 +59,82 @@ pub fn serve() {
     }
 }
 
-impl Valkey {
-    fn server(&self) -> Result<&Arc<Server>> {
+impl ValkeyDriver {
+    fn server(&self) -> Result<&Arc<ValkeyServer>> {
         self.server.get().ok_or_else(|| Error::other("the first call must be hello"))
     }
 
-    fn answer(&self, call: Call, deadline: Instant) -> Result<Value> {
+    fn answer(&self, call: DriverCall, deadline: Instant) -> Result<Value> {
         Ok(match call {
-            Call::Hello(hello) => {
-                let server = Arc::new(Server::new(hello)?);
+            DriverCall::Hello(hello) => {
+                let server = Arc::new(ValkeyServer::new(hello)?);
                 self.server.get_or_init(|| server);
                 json!(Greeting { version: VERSION, engine: "valkey".into() })
             }
-            Call::Prepare {} => json!(start::prepare(self.server()?)?),
-            Call::Observe {} => json!(self.observer.observe(self.server()?, deadline)?),
-            Call::Ping { address } => json!(Pinged { pong: self.peers.ping(&address, deadline)? }),
-            Call::Detach {} => {
-                let info = self.change(deadline, |_, it| roles::detach(it))?;
+            DriverCall::Prepare {} => json!(start::prepare(self.server()?)?),
+            DriverCall::Observe {} => json!(self.observer.observe(self.server()?, deadline)?),
+            DriverCall::Ping { address } => {
+                json!(PingResponse { pong: self.peers.ping(&address, deadline)? })
+            }
+            DriverCall::Detach {} => {
+                let info = self.run_mutation(deadline, |_, it| roles::detach(it))?;
                 json!(self.observer.describe(self.server()?, &info))
             }
-            Call::Follow { upstream, discard, redundant } => {
+            DriverCall::Follow { upstream, discard, redundant } => {
                 let kind = if redundant { CopyKind::Redundant } else { CopyKind::Discarded };
                 let discard = discard.then_some(kind);
-                self.change(deadline, |server, it| roles::follow(server, it, &upstream, discard))?;
+                self.run_mutation(deadline, |server, it| {
+                    roles::follow(server, it, &upstream, discard)
+                })?;
                 json!({})
             }
-            Call::Promote { at_least } => {
+            DriverCall::Promote { at_least } => {
                 let promote =
                     |server: &_, it: &mut _| roles::promote(server, it, at_least.as_ref());
-                json!(self.change(deadline, promote)?)
+                json!(self.run_mutation(deadline, promote)?)
             }
-            Call::Admit { open } => {
-                self.change(deadline, |server, it| roles::admit(server, it, open))?;
+            DriverCall::Admit { open } => {
+                self.run_mutation(deadline, |server, it| roles::admit(server, it, open))?;
                 json!({})
             }
-            Call::Sync { standbys } => {
-                let standbys = self.change(deadline, |_, it| roles::sync(it, standbys))?;
-                json!(Synced { standbys })
+            DriverCall::Sync { standbys } => {
+                let standbys = self.run_mutation(deadline, |_, it| roles::sync(it, standbys))?;
+                json!(SyncResponse { standbys })
             }
-            Call::CheckWrite { key, value } => {
+            DriverCall::CheckWrite { key, value } => {
                 match value {
-                    Some(value) => self.as_client(&["SET", &key, &value], deadline)?,
-                    None => self.as_client(&["DEL", &key], deadline)?,
+                    Some(value) => self.run_as_client(&["SET", &key, &value], deadline)?,
+                    None => self.run_as_client(&["DEL", &key], deadline)?,
                 };
                 json!({})
             }
-            Call::CheckRead { key } => {
-                json!(Found { value: self.as_client(&["GET", &key], deadline)?.pop() })
+            DriverCall::CheckRead { key } => {
+                json!(CheckReadResponse {
+                    value: self.run_as_client(&["GET", &key], deadline)?.pop()
+                })
             }
         })
     }
 
     /// Runs a change once. It is not retried on a new connection, which could reach a restarted server.
-    fn change<T>(
+    fn run_mutation<T>(
         &self,
         deadline: Instant,
-        work: impl FnOnce(&Server, &mut Connection) -> Result<T>,
+        work: impl FnOnce(&ValkeyServer, &mut RespConnection) -> Result<T>,
     ) -> Result<T> {
         let server = self.server()?;
         let mut session = self.session.try_lock_until(deadline).ok_or(Error::Silent)?;
-        let connect = || roles::take_over(server, deadline);
-        with_kept(&mut session, deadline, connect, |it| it.run(&["CLIENT", "ID"]))?;
+        let connect = || roles::connect_exclusively(server, deadline);
+        with_cached_connection(&mut session, deadline, connect, |it| it.run(&["CLIENT", "ID"]))?;
         let result = work(server, session.as_mut().ok_or(Error::Closed)?);
         session.take_if(|it| !it.is_reusable());
         result
     }
 
-    fn as_client(&self, words: &[&str], deadline: Instant) -> Result<Vec<String>> {
+    fn run_as_client(&self, words: &[&str], deadline: Instant) -> Result<Vec<String>> {
         let server = self.server()?;
         let address = join_address(&server.hello.listen_host, &server.hello.port.to_string());
-        let connect = || server.log_in(Connection::tcp(&address, deadline)?);
-        with_kept(&mut self.client.lock(), deadline, connect, |it| it.run(words))
+        let connect = || server.log_in(RespConnection::tcp(&address, deadline)?);
+        with_cached_connection(&mut self.client.lock(), deadline, connect, |it| it.run(words))
     }
 }

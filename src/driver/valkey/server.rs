@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 
 use super::error::{Error, Result};
-use super::resp::Connection;
+use super::resp::RespConnection;
 use crate::wire::{Hello, VERSION};
 
 /// Linux's limit for the path of a Unix socket.
@@ -22,7 +22,7 @@ pub const DEFAULT_USER: &str = "default";
 /// The table `[driver.settings]`.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Settings {
+pub struct ValkeySettings {
     pub server: Option<String>,
     pub config_file: Option<PathBuf>,
     pub user: Option<String>,
@@ -32,15 +32,15 @@ pub struct Settings {
     pub kept_copies: Option<NonZeroUsize>,
 }
 
-pub struct Server {
+pub struct ValkeyServer {
     pub hello: Hello,
-    pub settings: Settings,
+    pub settings: ValkeySettings,
     pub socket: PathBuf,
     /// The last password that this instance's server has accepted.
-    accepted: Mutex<Option<String>>,
+    accepted_password: Mutex<Option<String>>,
 }
 
-impl Server {
+impl ValkeyServer {
     pub fn new(hello: Hello) -> Result<Self> {
         if !hello.versions.contains(&VERSION) {
             return Err(Error::other(format!(
@@ -51,7 +51,7 @@ impl Server {
         {
             return Err(Error::other("this driver does not support TLS"));
         }
-        let settings = Option::<Settings>::deserialize(&hello.settings)
+        let settings = Option::<ValkeySettings>::deserialize(&hello.settings)
             .map_err(|error| Error::other(format!("[driver.settings]: {error}")))?
             .unwrap_or_default();
         for (prefix, user, file) in [
@@ -78,17 +78,17 @@ impl Server {
                 socket.display()
             )));
         }
-        Ok(Self { hello, settings, socket, accepted: Mutex::default() })
+        Ok(Self { hello, settings, socket, accepted_password: Mutex::default() })
     }
 
     /// Logs in over the private socket, which also works while the server is closed.
-    pub fn connect(&self, deadline: Instant) -> Result<Connection> {
-        let mut connection = Connection::unix(&self.socket, deadline)?;
-        let Some((user, file)) = self.login() else { return Ok(connection) };
+    pub fn connect(&self, deadline: Instant) -> Result<RespConnection> {
+        let mut connection = RespConnection::unix(&self.socket, deadline)?;
+        let Some((user, file)) = self.credentials() else { return Ok(connection) };
         match authenticate(&mut connection, user, file) {
-            Ok(password) => *self.accepted.lock() = Some(password),
+            Ok(password) => *self.accepted_password.lock() = Some(password),
             Err(error @ (Error::Reply { .. } | Error::Other(_))) => {
-                let former = self.accepted.lock().clone();
+                let former = self.accepted_password.lock().clone();
                 match former.map(|it| connection.run(&["AUTH", user, &it])) {
                     Some(Ok(_)) => {}
                     None | Some(Err(Error::Reply { .. })) => return Err(error),
@@ -102,35 +102,35 @@ impl Server {
     }
 
     /// The driver's user, and the file of its password.
-    pub fn login(&self) -> Option<(&str, &Path)> {
-        let Settings { user, password_file, .. } = &self.settings;
+    pub fn credentials(&self) -> Option<(&str, &Path)> {
+        let ValkeySettings { user, password_file, .. } = &self.settings;
         Some((user.as_deref().unwrap_or(DEFAULT_USER), password_file.as_deref()?))
     }
 
     /// The same for a stream from an upstream.
-    pub fn replication_login(&self) -> Option<(&str, &Path)> {
-        let Settings { replication_user: user, replication_password_file: file, .. } =
+    pub fn replication_credentials(&self) -> Option<(&str, &Path)> {
+        let ValkeySettings { replication_user: user, replication_password_file: file, .. } =
             &self.settings;
         let own = file.as_deref().map(|it| (user.as_deref().unwrap_or(DEFAULT_USER), it));
-        own.or(self.login())
+        own.or(self.credentials())
     }
 
-    pub fn log_in(&self, mut connection: Connection) -> Result<Connection> {
-        if let Some((user, file)) = self.login() {
+    pub fn log_in(&self, mut connection: RespConnection) -> Result<RespConnection> {
+        if let Some((user, file)) = self.credentials() {
             authenticate(&mut connection, user, file)?;
         }
         Ok(connection)
     }
 
     /// Gives the server the login for its upstream, if the settings have one.
-    pub fn set_replication_login(&self, connection: &mut Connection) -> Result {
-        let Some((user, file)) = self.replication_login() else { return Ok(()) };
-        connection.set("masteruser", user)?;
-        connection.set("masterauth", &read_password(file)?).map_err(Error::redacted)
+    pub fn set_replication_login(&self, connection: &mut RespConnection) -> Result {
+        let Some((user, file)) = self.replication_credentials() else { return Ok(()) };
+        connection.config_set("masteruser", user)?;
+        connection.config_set("masterauth", &read_password(file)?).map_err(Error::redacted)
     }
 
     /// A note that is missing reads as empty.
-    pub fn note(&self, name: &str) -> String {
+    pub fn read_note(&self, name: &str) -> String {
         fs::read_to_string(self.hello.run_dir.join(name)).unwrap_or_default()
     }
 
@@ -142,7 +142,7 @@ impl Server {
 }
 
 /// Logs in with the password of a file, and returns that password.
-pub fn authenticate(connection: &mut Connection, user: &str, file: &Path) -> Result<String> {
+pub fn authenticate(connection: &mut RespConnection, user: &str, file: &Path) -> Result<String> {
     let password = read_password(file)?;
     connection.run(&["AUTH", user, &password]).map_err(Error::redacted)?;
     Ok(password)

@@ -10,8 +10,8 @@ use std::{env, fs};
 
 use super::error::{Error, Result};
 use super::info::{NAME_SUFFIX, NO_UPSTREAM};
-use super::server::Server;
-use crate::wire::Start;
+use super::server::ValkeyServer;
+use crate::wire::ServerStartCommand;
 
 /// A standby demands more replicas than it can have, so it refuses writes even after `REPLICAOF NO ONE`.
 pub const WRITE_GUARD: (&str, &str) = ("min-replicas-to-write", "99");
@@ -25,7 +25,7 @@ const DEFAULTS: [(&str, &str); 2] = [
 ];
 
 /// The contract rests on these, in each role.
-pub const FIXED: [(&str, &str); 6] = [
+pub const REQUIRED_SETTINGS: [(&str, &str); 6] = [
     ("replica-read-only", "yes"),
     // With 0, the write guard would be off.
     ("min-replicas-max-lag", "10"),
@@ -39,7 +39,7 @@ pub const FIXED: [(&str, &str); 6] = [
     ("replica-serve-stale-data", "yes"),
 ];
 
-const AT_START: [(&str, &str); 8] = [
+const STARTUP_SETTINGS: [(&str, &str); 8] = [
     WRITE_GUARD,
     ("port", "0"),
     ("daemonize", "no"),
@@ -56,16 +56,16 @@ const NEEDED_COMMANDS: &str =
 /// Ends a circle of `include` lines.
 const MAX_INCLUDE_DEPTH: usize = 8;
 
-pub fn prepare(server: &Server) -> Result<Start> {
+pub fn prepare(server: &ValkeyServer) -> Result<ServerStartCommand> {
     let hello = &server.hello;
-    let mut command = vec![program(server.settings.server.as_deref())?];
+    let mut command = vec![find_server_binary(server.settings.server.as_deref())?];
     let mut add = |(name, value): (&str, &str)| command.extend([format!("--{name}"), value.into()]);
     DEFAULTS.into_iter().for_each(&mut add);
     if let Some(file) = &server.settings.config_file {
         refuse_unsupported(file, 0)?;
         add(("include", &file.to_string_lossy()));
     }
-    FIXED.into_iter().chain(AT_START).for_each(&mut add);
+    REQUIRED_SETTINGS.into_iter().chain(STARTUP_SETTINGS).for_each(&mut add);
     add(("dir", &hello.data_dir.to_string_lossy()));
     add(("unixsocket", &server.socket.to_string_lossy()));
     add(("bind", &hello.listen_host));
@@ -76,11 +76,11 @@ pub fn prepare(server: &Server) -> Result<Start> {
         let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
         made.map_err(|error| Error::file("create", dir, &error))?;
     }
-    Ok(Start { command, env: BTreeMap::new() })
+    Ok(ServerStartCommand { command, env: BTreeMap::new() })
 }
 
 /// The path of the chosen server, or else of Valkey's or Redis's.
-pub fn program(chosen: Option<&str>) -> Result<String> {
+pub fn find_server_binary(chosen: Option<&str>) -> Result<String> {
     let names = chosen.map_or(vec!["valkey-server", "redis-server"], |it| vec![it]);
     let path = env::var_os("PATH").unwrap_or_default();
     // Joining keeps an absolute name as it is.

@@ -1,16 +1,16 @@
 //! The archive.
 
 use async_trait::async_trait;
-use regent_core::role::observe::Restorable;
+use regent_core::role::observe::RestorableRanges;
 
 use crate::error::{DiskError, SqlError};
 use crate::facts::HistoryFile;
 
 /// What a look at the archive has found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ArchiveSurvey {
+pub struct ArchiveScan {
     /// The times to which the service can be restored.
-    pub restorable: Restorable,
+    pub restorable: RestorableRanges,
     /// The first segment that the archive lacks after its newest backup.
     pub gap: Option<String>,
     /// A restore, an upgrade or the way back has replaced the data, and no backup has followed that a restore
@@ -49,7 +49,7 @@ pub trait Archiver: Send + Sync {
     ///
     /// # Errors
     /// When the backup program fails.
-    async fn survey_archive(&self) -> Result<ArchiveSurvey, DiskError>;
+    async fn scan_archive(&self) -> Result<ArchiveScan, DiskError>;
 
     /// Whether the archive has a timeline that the next promotion is likely to take. It is much faster than a
     /// survey.

@@ -3,21 +3,21 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use regent_core::agent::outside::SourceHost;
+use regent_core::agent::outside::SourceHostStatus;
 use regent_core::role::Position;
 
 use crate::engine::ServerProcess;
 use crate::error::{ChangeError, DiskError};
-use crate::orders::{OutsideSource, Source};
+use crate::orders::{ExternalPrimarySource, SourceServer};
 
 /// Follows an outside primary. Such a copy lacks Regent's roles until it has replayed the takeover.
 #[async_trait]
-pub trait Followers: Send + Sync {
+pub trait ExternalFollower: Send + Sync {
     /// From now on each operation reaches these hosts with the source's login.
-    fn name_source(&self, source: Option<OutsideSource>);
+    fn set_external_source(&self, source: Option<ExternalPrimarySource>);
 
     /// Whether the data is a copy of an outside primary, and has not replayed a takeover.
-    fn is_copy(&self) -> bool;
+    fn is_external_copy(&self) -> bool;
 
     /// Records that the data is such a copy, or will be one. Returns a short checksum of the passwords that
     /// Regent's roles will get.
@@ -27,10 +27,10 @@ pub trait Followers: Send + Sync {
     async fn become_copy(&self) -> Result<u32, DiskError>;
 
     /// Asks one listed host what it is.
-    async fn ask_source(&self, host: &Source, within: Duration) -> SourceHost;
+    async fn ask_source(&self, host: &SourceServer, within: Duration) -> SourceHostStatus;
 
     /// Whether this host says that it has removed the WAL at `from`.
-    async fn lacks_wal(&self, host: &Source, from: Position) -> bool;
+    async fn lacks_wal(&self, host: &SourceServer, from: Position) -> bool;
 
     /// Whether the record before this end of the copy's WAL is a shutdown checkpoint.
     ///

@@ -11,18 +11,27 @@ mod slots;
 mod stager;
 mod verifier;
 
-pub use self::archiver::{ArchiveSurvey, Archiver};
-pub use self::followers::Followers;
-pub use self::probes::{Ping, Probes, Served};
-pub use self::rebuilds::{CloneOrder, CloneSource, Rebuilds};
-pub use self::settings::Settings;
-pub use self::sites::{Gates, Lane, Pulse, SiteError, SiteSession, Sites};
-pub use self::slots::Slots;
-pub use self::stager::{Built, Differences, Progress, StageError, Stager};
-pub use self::verifier::{Against, Verified, Verifier};
+pub use self::archiver::{ArchiveScan, Archiver};
+pub use self::followers::ExternalFollower;
+pub use self::probes::{Ping, Probes, ServedCertificate};
+pub use self::rebuilds::{CloneRequest, CloneSource, Rebuilds};
+pub use self::settings::ServerSettings;
+pub use self::sites::{
+    ReceivedHeartbeats, SiteError, SiteSession, SiteSessionPurpose, Sites, WriteGateOutcome,
+};
+pub use self::slots::ReplicationSlots;
+pub use self::stager::{KnownDifferences, ProgressCallback, StageError, StagedBuildResult, Stager};
+pub use self::verifier::{ComparisonOutcome, Verifier, VerifyTargets};
 use crate::engine::Engine;
 
 /// An engine with each capability that belongs to its one server.
-pub trait Database: Engine + Probes + Settings + Slots + Rebuilds + Archiver + Followers {}
+pub trait DatabaseCapabilities:
+    Engine + Probes + ServerSettings + ReplicationSlots + Rebuilds + Archiver + ExternalFollower
+{
+}
 
-impl<T: Engine + Probes + Settings + Slots + Rebuilds + Archiver + Followers> Database for T {}
+impl<
+    T: Engine + Probes + ServerSettings + ReplicationSlots + Rebuilds + Archiver + ExternalFollower,
+> DatabaseCapabilities for T
+{
+}

@@ -5,17 +5,17 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use regent_core::spec::Check;
+use regent_core::spec::HealthCheckQuery;
 
 use crate::checks::PeerFault;
-use crate::checks::{Health, Replay};
+use crate::checks::{DatabaseHealth, WalReplayState};
 use crate::error::{DiskError, SqlError};
-use crate::facts::{Cause, Login, Lowered};
-use crate::orders::Source;
+use crate::facts::{CommitWaitCause, LoweredSessionScan, SuccessfulLogin};
+use crate::orders::SourceServer;
 
 /// What a server serves.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Served {
+pub struct ServedCertificate {
     /// The file that it is to serve.
     pub file: PathBuf,
     /// The certificate that clients get, in DER.
@@ -31,7 +31,7 @@ pub struct Served {
 pub trait Ping: Send + Sync {
     /// Whether the server answers. The question starts no process and leaves no line in any log. It has no
     /// time limit.
-    async fn answers(&self) -> bool;
+    async fn responds(&self) -> bool;
 }
 
 /// Facts about a server that say whether it works for the application.
@@ -42,7 +42,7 @@ pub trait Probes: Send + Sync {
     /// # Errors
     /// No session or no answer within `within`. [`SqlError::answer`] tells a server that refuses the
     /// agent from one that is not there.
-    async fn probe(&self, within: Duration) -> Result<Login, SqlError>;
+    async fn probe(&self, within: Duration) -> Result<SuccessfulLogin, SqlError>;
 
     /// Whether the server has begun to shut down, and so refuses logins. It answers its open sessions
     /// meanwhile. The question opens no session, and takes as long as the disk does.
@@ -66,7 +66,7 @@ pub trait Probes: Send + Sync {
     ///
     /// # Errors
     /// No answer within `within`.
-    async fn waits(&self, within: Duration) -> Result<Option<Cause>, SqlError>;
+    async fn waits(&self, within: Duration) -> Result<Option<CommitWaitCause>, SqlError>;
 
     /// What the server itself says of slow logins; `None`: nothing.
     ///
@@ -85,7 +85,7 @@ pub trait Probes: Send + Sync {
     ///
     /// # Errors
     /// No answer within `within`.
-    async fn replay(&self, within: Duration) -> Result<Replay, SqlError>;
+    async fn replay(&self, within: Duration) -> Result<WalReplayState, SqlError>;
 
     /// Whether this is such a standby, and its replay waits for the delay now.
     async fn waits_for_delay(&self, within: Duration) -> bool;
@@ -100,21 +100,24 @@ pub trait Probes: Send + Sync {
     ///
     /// # Errors
     /// When the server does not answer the agent.
-    async fn health(&self) -> Result<Health, SqlError>;
+    async fn health(&self) -> Result<DatabaseHealth, SqlError>;
 
     /// Runs the service's check as a client that connects to `own`, the declared address. Returns why it
     /// fails.
-    async fn fails(&self, check: &Check, own: &Source) -> Option<String>;
+    async fn fails(&self, check: &HealthCheckQuery, own: &SourceServer) -> Option<String>;
 
     /// Logs in to another instance as this one does before it follows that instance. Returns why that fails,
     /// unless the other server is only down.
-    async fn try_peer(&self, peer: &Source) -> Option<PeerFault>;
+    async fn try_peer(&self, peer: &SourceServer) -> Option<PeerFault>;
 
     /// Sessions of clients whose commits wait for less than the names ask for, as far as that can be
     /// seen. `postmaster` is the first process as this host numbers it.
     ///
     /// # Errors
     /// No answer within `within`.
-    async fn lowered(&self, postmaster: Option<i32>, within: Duration)
-    -> Result<Lowered, SqlError>;
+    async fn lowered(
+        &self,
+        postmaster: Option<i32>,
+        within: Duration,
+    ) -> Result<LoweredSessionScan, SqlError>;
 }

@@ -4,13 +4,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use regent_core::role::observe::{Discarded, Fork};
+use regent_core::role::observe::{DiscardedCommits, TimelineForkPoint};
 use regent_core::time::WallMs;
 
 use crate::engine::ServerProcess;
 use crate::error::{ChangeError, DiskError, RebuildError, SqlError};
-use crate::facts::{Copied, GenerationId, HistoryFile, LostTransactions, Relation, SourceLine};
-use crate::orders::{Secrets, Source, Upstream};
+use crate::facts::{
+    CopiedBytes, GenerationId, HistoryFile, LostTransactions, SourceTimeline, TimelineRelation,
+};
+use crate::orders::{Secrets, SourceServer, Upstream};
 
 /// Where a clone gets its files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,20 +23,20 @@ pub enum CloneSource {
         newer_than: Option<WallMs>,
     },
     /// A base backup of a standby with `clone_source = true`. It need not have all of the primary's WAL.
-    Declared(Source),
+    Declared(SourceServer),
     /// A base backup of this standby.
-    Standby(Source),
+    Standby(SourceServer),
     /// A base backup of the primary.
     Primary,
 }
 
 /// One attempt to clone an instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CloneOrder {
+pub struct CloneRequest {
     /// Where the files come from.
     pub from: CloneSource,
     /// The primary that the instance will follow.
-    pub primary: Source,
+    pub primary: SourceServer,
     /// The instance, which has a slot there.
     pub instance: String,
     /// As for [`Rebuilds::clone_from`].
@@ -61,13 +63,17 @@ pub trait Rebuilds: Send + Sync {
     ///
     /// # Errors
     /// It cannot be reached within `within`, or is no primary yet.
-    async fn source_line(&self, source: &Source, within: Duration) -> Result<SourceLine, SqlError>;
+    async fn source_line(
+        &self,
+        source: &SourceServer,
+        within: Duration,
+    ) -> Result<SourceTimeline, SqlError>;
 
     /// How this directory relates to that line. Only for a server that is down.
     ///
     /// # Errors
     /// When the control file or the WAL cannot be read.
-    async fn compare(&self, source: &SourceLine) -> Result<Relation, DiskError>;
+    async fn compare(&self, source: &SourceTimeline) -> Result<TimelineRelation, DiskError>;
 
     /// Whether this directory has WAL that the timeline `timeline` of the source, with its history,
     /// does not have. Only for a server that is down.
@@ -84,7 +90,7 @@ pub trait Rebuilds: Send + Sync {
     async fn restream(
         &self,
         upstream: &Upstream,
-        line: &SourceLine,
+        line: &SourceTimeline,
         postmaster: &dyn ServerProcess,
     ) -> Result<(), ChangeError>;
 
@@ -96,23 +102,23 @@ pub trait Rebuilds: Send + Sync {
     /// quarantined then and needs a clone.
     async fn rewind(
         &self,
-        source: &Source,
+        source: &SourceServer,
         timeline: u32,
         history: &str,
     ) -> Result<(GenerationId, LostTransactions), RebuildError>;
 
     /// The transactions that a rewind has counted within this time, also one that has then failed.
-    fn discarded(&self, within: Duration) -> Option<Discarded>;
+    fn discarded(&self, within: Duration) -> Option<DiscardedCommits>;
 
     /// The fork at which [`Self::compare`] last found the WAL of this former primary to end.
-    fn ended_at_fork(&self) -> Option<Fork>;
+    fn ended_at_fork(&self) -> Option<TimelineForkPoint>;
 
     /// Before a clone from a standby: lets `primary` begin a new WAL segment, if it still writes in the
     /// segment of its promotion (D16). A rewind and a clone from the primary do that by themselves.
     ///
     /// # Errors
     /// When `primary` does not answer, or is no primary yet.
-    async fn leave_fork(&self, primary: &Source) -> Result<(), RebuildError>;
+    async fn leave_fork(&self, primary: &SourceServer) -> Result<(), RebuildError>;
 
     /// Copies `source` anew. The old directory is kept if it may have data that the source lacks, the
     /// newest only. `discard`: an operator allows its removal before the copy, if the disk has no room for
@@ -123,9 +129,9 @@ pub trait Rebuilds: Send + Sync {
     /// first.
     async fn clone_from(
         &self,
-        source: &Source,
+        source: &SourceServer,
         discard: bool,
-        progress: &(dyn Fn(Copied) + Sync),
+        progress: &(dyn Fn(CopiedBytes) + Sync),
     ) -> Result<GenerationId, RebuildError>;
 
     /// As [`Self::clone_from`], for an instance that is down. The clone has all WAL that the primary had at
@@ -136,8 +142,8 @@ pub trait Rebuilds: Send + Sync {
     /// As [`Self::clone_from`]. The next call continues a clone from the archive.
     async fn clone_by(
         &self,
-        order: &CloneOrder,
-        progress: &(dyn Fn(Copied) + Sync),
+        order: &CloneRequest,
+        progress: &(dyn Fn(CopiedBytes) + Sync),
     ) -> Result<Option<GenerationId>, RebuildError> {
         match &order.from {
             CloneSource::Declared(source) => {
@@ -163,7 +169,7 @@ pub trait Rebuilds: Send + Sync {
     /// When `source` does not answer within `within`.
     async fn make_tablespaces(
         &self,
-        source: &Source,
+        source: &SourceServer,
         within: Duration,
     ) -> Result<Vec<PathBuf>, SqlError>;
 }

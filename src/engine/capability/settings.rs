@@ -4,22 +4,22 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::probes::Served;
-use crate::checks::{Pending, Review};
-use crate::engine::{ServerProcess, Turn};
+use super::probes::ServedCertificate;
+use crate::checks::{ConfigReview, PendingRestartSetting};
+use crate::engine::{ServerProcess, StandbyRestartGuard};
 use crate::error::{ChangeError, DiskError, SqlError};
-use crate::facts::{LoweredSession, Override};
-use crate::orders::{DeclaredSettings, Source};
+use crate::facts::{LoweredSession, SyncCommitOverride};
+use crate::orders::{DeclaredSettings, SourceServer};
 
 /// The settings, certificates and access rules of a server.
 #[async_trait]
-pub trait Settings: Send + Sync {
+pub trait ServerSettings: Send + Sync {
     /// What a start, a reload or a role change would find wrong with the configuration. Cheap while
     /// nothing has changed, unless `anew`.
     ///
     /// # Errors
     /// When the server's programs cannot be asked.
-    async fn review(&self, anew: bool) -> Result<Review, DiskError>;
+    async fn review(&self, anew: bool) -> Result<ConfigReview, DiskError>;
 
     /// What PostgreSQL would refuse of these settings: the name of a parameter or `access[N]`, and why.
     /// Changes nothing.
@@ -28,7 +28,7 @@ pub trait Settings: Send + Sync {
     /// When its programs cannot be asked.
     async fn judge_settings(
         &self,
-        wanted: &DeclaredSettings,
+        desired: &DeclaredSettings,
     ) -> Result<Vec<(String, String)>, DiskError>;
 
     /// Puts the settings of the service's declaration in force, as far as that needs no restart. Returns
@@ -38,7 +38,7 @@ pub trait Settings: Send + Sync {
     /// When they cannot be written, or the server cannot be told.
     async fn declare(
         &self,
-        wanted: DeclaredSettings,
+        desired: DeclaredSettings,
         postmaster: Option<&dyn ServerProcess>,
     ) -> Result<Vec<(String, String)>, ChangeError>;
 
@@ -46,7 +46,7 @@ pub trait Settings: Send + Sync {
     ///
     /// # Errors
     /// No answer within `within`.
-    async fn pending(&self, within: Duration) -> Result<Vec<Pending>, SqlError>;
+    async fn pending(&self, within: Duration) -> Result<Vec<PendingRestartSetting>, SqlError>;
 
     /// Each setting that is in force otherwise than the site asks: its name, and a sentence with the reason.
     ///
@@ -62,16 +62,20 @@ pub trait Settings: Send + Sync {
     /// When the server does not answer.
     async fn served(
         &self,
-        last: Option<&Served>,
+        last: Option<&ServedCertificate>,
         postmaster: &dyn ServerProcess,
-    ) -> Result<Option<Served>, ChangeError>;
+    ) -> Result<Option<ServedCertificate>, ChangeError>;
 
     /// Waits until no other standby of `source` restarts, and until this standby has replayed that `source`
     /// has lowered its settings.
     ///
     /// # Errors
     /// When that takes longer than `within`, or `source` does not answer.
-    async fn turn_to_restart(&self, source: &Source, within: Duration) -> Result<Turn, SqlError>;
+    async fn turn_to_restart(
+        &self,
+        source: &SourceServer,
+        within: Duration,
+    ) -> Result<StandbyRestartGuard, SqlError>;
 
     /// Says whether this is a delayed standby that no role change needs. Its replay then stays behind during
     /// a failover.
@@ -84,7 +88,7 @@ pub trait Settings: Send + Sync {
     /// When that was not done in time.
     async fn shut_out(
         &self,
-        refused: &[Override],
+        refused: &[SyncCommitOverride],
         sessions: &[LoweredSession],
         postmaster: &dyn ServerProcess,
         within: Duration,

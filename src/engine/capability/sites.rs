@@ -4,8 +4,11 @@ use std::io;
 
 use async_trait::async_trait;
 use regent_core::id::{Epoch, ServiceName};
-use regent_core::site::judge::BeforeShut;
-use regent_core::site::{Beat, Export, Fact, Heard, SiteOrder, Source, Survey};
+use regent_core::site::checks::HandoverReadiness;
+use regent_core::site::{
+    AppliedPosition, LostTransactionExport, PeerPrimary, SiteFact, SiteHeartbeat, SiteInventory,
+    SiteOrder,
+};
 
 use crate::error::{DiskError, SqlError};
 
@@ -13,7 +16,7 @@ use crate::error::{DiskError, SqlError};
 #[derive(Debug, thiserror::Error)]
 pub enum SiteError {
     /// The site's own server, or a session with the other site.
-    #[error("{}", with_words(.0))]
+    #[error("{}", describe_sql_error(.0))]
     Sql(#[from] SqlError),
     /// A file.
     #[error(transparent)]
@@ -34,29 +37,31 @@ pub enum SiteError {
     Unfit(String),
 }
 
-pub(crate) fn with_words(error: &SqlError) -> String {
+pub(crate) fn describe_sql_error(error: &SqlError) -> String {
     match error {
-        SqlError::Connect(_) | SqlError::Statement { .. } => format!("{error}: {}", error.words()),
-        other => other.words(),
+        SqlError::Connect(_) | SqlError::Statement { .. } => {
+            format!("{error}: {}", error.server_message())
+        }
+        other => other.server_message(),
     }
 }
 
 /// What a session is for. Each has its own, so that none waits for another's statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lane {
+pub enum SiteSessionPurpose {
     /// The gates, before clients are let in.
     Start,
     /// Orders and their tasks.
     Orders,
     /// Beats.
-    Beats,
+    Heartbeats,
     /// The stream and its refills.
     Stream,
 }
 
 /// How the gates are after an order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Gates {
+pub enum WriteGateOutcome {
     /// As ordered.
     Set,
     /// Some stay shut until a refill: the site has lost the barrier of their hand-over.
@@ -67,11 +72,11 @@ pub enum Gates {
 
 /// What a site has of the other one's beats.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pulse {
+pub struct ReceivedHeartbeats {
     /// The newest beat of the other site.
-    pub beat: Option<Beat>,
+    pub heartbeat: Option<SiteHeartbeat>,
     /// The newest beat of this site that the other one had then.
-    pub echo: Option<Beat>,
+    pub echo: Option<SiteHeartbeat>,
 }
 
 /// An instance as a member of a site.
@@ -85,7 +90,7 @@ pub trait Sites: Send + Sync {
     async fn open(
         &self,
         database: &str,
-        lane: Lane,
+        purpose: SiteSessionPurpose,
     ) -> Result<Option<Box<dyn SiteSession>>, SiteError>;
 
     /// Whether the server has the settings that a site needs.
@@ -110,19 +115,27 @@ pub trait SiteSession: Send + Sync {
     async fn commit(&self) -> Result<(), SiteError>;
 
     /// Records the order, and sets the gates.
-    async fn obey(&self, me: &ServiceName, order: &SiteOrder) -> Result<Gates, SiteError>;
+    async fn apply_order(
+        &self,
+        me: &ServiceName,
+        order: &SiteOrder,
+    ) -> Result<WriteGateOutcome, SiteError>;
 
     /// Refuses a database that was installed as another site, or that knows partitions which the order lacks.
-    async fn belongs_to(&self, me: &ServiceName, order: &SiteOrder) -> Result<(), SiteError>;
+    async fn check_site_identity(
+        &self,
+        me: &ServiceName,
+        order: &SiteOrder,
+    ) -> Result<(), SiteError>;
 
     /// What is wrong with the tables; empty: nothing.
-    async fn unguarded(&self) -> Result<String, SiteError>;
+    async fn guard_problems(&self) -> Result<String, SiteError>;
 
     /// What the database has recorded.
-    async fn survey(&self) -> Result<Survey, SiteError>;
+    async fn read_recorded_state(&self) -> Result<SiteInventory, SiteError>;
 
     /// The writers of a partition, and the guards. The caller adds the echo.
-    async fn before_shut(&self, value: u32) -> Result<BeforeShut, SiteError>;
+    async fn check_before_closing(&self, value: u32) -> Result<HandoverReadiness, SiteError>;
 
     /// Returns when a partition with a shut gate has no writer. It ends those that take longer than `ms`, and
     /// returns their number.
@@ -135,30 +148,43 @@ pub trait SiteSession: Send + Sync {
     async fn has_barrier(&self, epoch: Epoch) -> Result<bool, SiteError>;
 
     /// A barrier says nothing of a table that the subscription does not have.
-    async fn receives_all(&self) -> Result<(), SiteError>;
+    async fn check_all_tables_subscribed(&self) -> Result<(), SiteError>;
 
     /// Commits a beat, which the caller has read from its clock before.
-    async fn beat(&self, beat: Beat) -> Result<Pulse, SiteError>;
+    async fn commit_heartbeat(
+        &self,
+        heartbeat: SiteHeartbeat,
+    ) -> Result<ReceivedHeartbeats, SiteError>;
 
     /// Ends the stream from the other site for good, and drops the slots that this site kept for it. Returns
     /// how far the stream had come.
-    async fn pledge(&self) -> Result<(Heard, Option<Beat>), SiteError>;
+    async fn detach_permanently(
+        &self,
+    ) -> Result<(AppliedPosition, Option<SiteHeartbeat>), SiteError>;
 
     /// Returns when nothing of the other site is applied any more.
-    async fn deafen(&self) -> Result<(), SiteError>;
+    async fn stop_applying(&self) -> Result<(), SiteError>;
 
     /// Whether the subscription is there and enabled. An error of the worker disables it.
-    async fn listens(&self) -> Result<bool, SiteError>;
+    async fn is_subscribed(&self) -> Result<bool, SiteError>;
 
     /// Makes the subscription of the primary of `role` listen to `source`. It disturbs none that does so
     /// already. Returns the fact to report if only a refill helps.
-    async fn attach(&self, role: Epoch, source: &Source) -> Result<Option<Fact>, SiteError>;
+    async fn attach(
+        &self,
+        role: Epoch,
+        source: &PeerPrimary,
+    ) -> Result<Option<SiteFact>, SiteError>;
 
     /// Lets the other site forget what this site's sync set has.
-    async fn trail(&self, role: Epoch, source: &Source) -> Result<(), SiteError>;
+    async fn advance_trailing_slot(
+        &self,
+        role: Epoch,
+        source: &PeerPrimary,
+    ) -> Result<(), SiteError>;
 
     /// How the other site's schema differs, or what a migration has left to do there; empty: nothing.
-    async fn differs(&self, source: &Source) -> Result<String, SiteError>;
+    async fn schema_differences(&self, source: &PeerPrimary) -> Result<String, SiteError>;
 
     /// Ends sessions that idle in a transaction while the apply worker waits for them. Returns a sentence
     /// about one that blocks it and stays.
@@ -174,7 +200,7 @@ pub trait SiteSession: Send + Sync {
     async fn refill(
         self: Box<Self>,
         role: Epoch,
-        source: &Source,
+        source: &PeerPrimary,
         values: Option<&[u32]>,
         progress: &(dyn for<'t> Fn(&'t str, u64) + Sync),
     ) -> Result<u64, SiteError>;
@@ -184,5 +210,9 @@ pub trait SiteSession: Send + Sync {
     ///
     /// # Errors
     /// [`SiteError`], also if this server has not kept all of them.
-    async fn export(&self, heard: Heard, epoch: Epoch) -> Result<Export, SiteError>;
+    async fn export(
+        &self,
+        heard: AppliedPosition,
+        epoch: Epoch,
+    ) -> Result<LostTransactionExport, SiteError>;
 }

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use regent_core::agent::retention::{Retention, Space};
+use regent_core::agent::retention::{DiskSpace, WalRetention};
 
 use crate::error::{ChangeError, DiskError, SqlError};
-use crate::orders::Source;
+use crate::orders::SourceServer;
 
 /// Replication slots, which keep the log for standbys and subscribers.
 #[async_trait]
-pub trait Slots: Send + Sync {
+pub trait ReplicationSlots: Send + Sync {
     /// Keeps one usable slot for each of `instances`, and drops those that Regent made for others, once
     /// they are not used. On a standby they keep no WAL.
     ///
@@ -26,7 +26,7 @@ pub trait Slots: Send + Sync {
     /// When one of the two does not answer, or `upstream` is no primary yet.
     async fn hand_over_slots(
         &self,
-        upstream: &Source,
+        upstream: &SourceServer,
         within: Duration,
     ) -> Result<Vec<String>, ChangeError>;
 
@@ -37,7 +37,7 @@ pub trait Slots: Send + Sync {
     /// When one of the two does not answer, or refuses.
     async fn copy_logical_slots(
         &self,
-        upstream: &Source,
+        upstream: &SourceServer,
         within: Duration,
     ) -> Result<Vec<String>, ChangeError>;
 
@@ -45,19 +45,19 @@ pub trait Slots: Send + Sync {
     ///
     /// # Errors
     /// When there is no data directory.
-    async fn spaces(&self) -> Result<(Space, Space), DiskError>;
+    async fn disk_space(&self) -> Result<(DiskSpace, DiskSpace), DiskError>;
 
     /// The slots that keep WAL, and the WAL that would stay without them.
     ///
     /// # Errors
     /// When the server does not answer.
-    async fn retention(&self, within: Duration) -> Result<Retention, ChangeError>;
+    async fn retention(&self, within: Duration) -> Result<WalRetention, ChangeError>;
 
     /// Drops a slot unless it is in use, and returns whether it did. The next checkpoint removes its WAL.
     ///
     /// # Errors
     /// When the server refuses.
-    async fn give_up_slot(&self, name: &str, within: Duration) -> Result<bool, ChangeError>;
+    async fn drop_inactive_slot(&self, name: &str, within: Duration) -> Result<bool, ChangeError>;
 
     /// Standby: why the slot that `upstream` has for the instance `me` is of no use; `None`: it is.
     ///
@@ -65,7 +65,7 @@ pub trait Slots: Send + Sync {
     /// When `upstream` does not answer.
     async fn slot_defect(
         &self,
-        upstream: &Source,
+        upstream: &SourceServer,
         me: &str,
         within: Duration,
     ) -> Result<Option<String>, ChangeError>;
@@ -74,7 +74,7 @@ pub trait Slots: Send + Sync {
     ///
     /// # Errors
     /// When one of the two servers does not answer.
-    async fn advance_slot(&self, _instance: &str, _standby: &Source) -> Result<(), SqlError> {
+    async fn advance_slot(&self, _instance: &str, _standby: &SourceServer) -> Result<(), SqlError> {
         Ok(())
     }
 

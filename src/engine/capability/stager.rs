@@ -1,11 +1,11 @@
 //! The staged copy of a restore or an upgrade (protocol.md R).
 
 use async_trait::async_trait;
-use regent_core::cutover::{CutoverOrder, Staged};
+use regent_core::cutover::{CutoverOrder, StagedCopyInfo};
 use regent_core::time::WallMs;
 
 use crate::error::{DiskError, RebuildError, SqlError};
-use crate::orders::Source;
+use crate::orders::SourceServer;
 
 /// Why a stage cannot be done.
 #[derive(Debug, thiserror::Error)]
@@ -25,14 +25,14 @@ pub enum StageError {
 }
 
 /// Hears what a long stage does.
-pub type Progress<'p> = &'p (dyn Fn(String) + Sync);
+pub type ProgressCallback<'p> = &'p (dyn Fn(String) + Sync);
 
 /// What a stage has made: notes for people, and the copy for the other agents.
-pub type Built = (Vec<String>, Staged);
+pub type StagedBuildResult = (Vec<String>, StagedCopyInfo);
 
 /// What verifications have found in the data of the service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Differences {
+pub struct KnownDifferences {
     /// Some instances are known to differ now.
     pub are_known: bool,
     /// A backup that ended at this time or earlier may contain a difference that has been repaired since.
@@ -43,7 +43,7 @@ pub struct Differences {
 #[async_trait]
 pub trait Stager: Send + Sync {
     /// Records what verifications have found, for the stages that follow.
-    fn note_differences(&mut self, differences: Differences);
+    fn note_differences(&mut self, differences: KnownDifferences);
 
     /// Returns the plan, if this is the builder.
     ///
@@ -52,7 +52,7 @@ pub trait Stager: Send + Sync {
     async fn check(
         &self,
         order: &CutoverOrder,
-        delayed: Option<&Source>,
+        delayed: Option<&SourceServer>,
     ) -> Result<Vec<String>, StageError>;
 
     /// Makes the staged copy while the service goes on.
@@ -62,9 +62,9 @@ pub trait Stager: Send + Sync {
     async fn build(
         &mut self,
         order: &CutoverOrder,
-        delayed: Option<&Source>,
-        progress: Progress<'_>,
-    ) -> Result<Built, StageError>;
+        delayed: Option<&SourceServer>,
+        progress: ProgressCallback<'_>,
+    ) -> Result<StagedBuildResult, StageError>;
 
     /// Of the other instances: copies the builder's copy at `source`, and follows it.
     ///
@@ -73,8 +73,8 @@ pub trait Stager: Send + Sync {
     async fn copy(
         &mut self,
         order: &CutoverOrder,
-        source: &Source,
-        progress: Progress<'_>,
+        source: &SourceServer,
+        progress: ProgressCallback<'_>,
     ) -> Result<(), StageError>;
 
     /// Does before the stop all that would make it longer.
@@ -84,7 +84,7 @@ pub trait Stager: Send + Sync {
     async fn get_ready(
         &mut self,
         order: &CutoverOrder,
-        progress: Progress<'_>,
+        progress: ProgressCallback<'_>,
     ) -> Result<(), StageError>;
 
     /// Of a logical upgrade, while the primary runs without clients.
@@ -100,8 +100,8 @@ pub trait Stager: Send + Sync {
     async fn complete(
         &mut self,
         order: &CutoverOrder,
-        progress: Progress<'_>,
-    ) -> Result<Built, StageError>;
+        progress: ProgressCallback<'_>,
+    ) -> Result<StagedBuildResult, StageError>;
 
     /// Of the other instances: completes the copy, and stops its server (R4).
     ///
@@ -110,8 +110,8 @@ pub trait Stager: Send + Sync {
     async fn seal(
         &mut self,
         order: &CutoverOrder,
-        source: &Source,
-        progress: Progress<'_>,
+        source: &SourceServer,
+        progress: ProgressCallback<'_>,
     ) -> Result<(), StageError>;
 
     /// The notes of [`Self::seal`] for the report.
@@ -129,13 +129,13 @@ pub trait Stager: Send + Sync {
     ///
     /// # Errors
     /// Why not.
-    async fn look(&mut self) -> Result<(), StageError>;
+    async fn check_staged_copy(&mut self) -> Result<(), StageError>;
 
     /// Removes all that a cutover has left on this host, except kept data.
     ///
     /// # Errors
     /// When a file cannot be removed.
-    async fn tidy(&mut self) -> Result<(), StageError>;
+    async fn clean_up(&mut self) -> Result<(), StageError>;
 
     /// Removes the slots and publications of a logical upgrade that was given up, from the running server.
     ///

@@ -1,21 +1,21 @@
 //! The comparison of a primary with its copies.
 
 use async_trait::async_trait;
-use regent_core::verify::{Effort, Findings};
+use regent_core::verify::{VerifyEffort, VerifyFindings};
 
-use super::Progress;
+use super::ProgressCallback;
 use crate::error::SqlError;
-use crate::orders::Source;
+use crate::orders::SourceServer;
 
 /// The copies of a primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Against {
+pub enum VerifyTargets {
     /// The standbys of its service.
     Standbys {
         /// The primary's own name.
         primary: String,
         /// Each standby with its name.
-        standbys: Vec<(String, Source)>,
+        standbys: Vec<(String, SourceServer)>,
         /// The parameters that may differ between the instances.
         own_parameters: Vec<String>,
     },
@@ -24,7 +24,7 @@ pub enum Against {
         /// The names of its own site and of the other one.
         names: [String; 2],
         /// The other site's primary.
-        other: Source,
+        other: SourceServer,
         /// The pair's database.
         database: String,
     },
@@ -32,9 +32,9 @@ pub enum Against {
 
 /// The result of a comparison.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Verified {
+pub struct ComparisonOutcome {
     /// The part that may go into the log.
-    pub findings: Findings,
+    pub findings: VerifyFindings,
     /// For each listed difference, the first keys of its rows. They are data of the application.
     pub keys: Vec<Vec<String>>,
 }
@@ -48,8 +48,8 @@ pub trait Verifier: Send + Sync {
     /// When the primary itself does not answer.
     async fn verify(
         &self,
-        against: &Against,
-        effort: Effort,
-        progress: Progress<'_>,
-    ) -> Result<Verified, SqlError>;
+        against: &VerifyTargets,
+        effort: VerifyEffort,
+        progress: ProgressCallback<'_>,
+    ) -> Result<ComparisonOutcome, SqlError>;
 }

@@ -4,52 +4,55 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use regent_core::agent::outside::SourceHost;
-use regent_core::agent::retention::{Retention, Space};
+use regent_core::agent::outside::SourceHostStatus;
+use regent_core::agent::retention::{DiskSpace, WalRetention};
 use regent_core::role::Position;
-use regent_core::role::observe::{Discarded, Fork};
-use regent_core::spec::Check;
+use regent_core::role::observe::{DiscardedCommits, TimelineForkPoint};
+use regent_core::spec::HealthCheckQuery;
 use tokio::time::Instant;
 
 use crate::capability::{
-    ArchiveSurvey, Archiver, CloneOrder, CloneSource, Followers, Ping, Probes, Rebuilds, Served,
-    Settings, Slots,
+    ArchiveScan, Archiver, CloneRequest, CloneSource, ExternalFollower, Ping, Probes, Rebuilds,
+    ReplicationSlots, ServedCertificate, ServerSettings,
 };
 use crate::checks::PeerFault;
-use crate::checks::{Health, Pending, Replay, Review};
-use crate::engine::{ServerProcess, Turn};
+use crate::checks::{ConfigReview, DatabaseHealth, PendingRestartSetting, WalReplayState};
+use crate::engine::{ServerProcess, StandbyRestartGuard};
 use crate::error::{ChangeError, DiskError, RebuildError, SqlError};
 use crate::facts::{
-    Cause, Copied, GenerationId, HistoryFile, Login, LostTransactions, Lowered, LoweredSession,
-    Override, Relation, SourceLine,
+    CommitWaitCause, CopiedBytes, GenerationId, HistoryFile, LostTransactions, LoweredSession,
+    LoweredSessionScan, SourceTimeline, SuccessfulLogin, SyncCommitOverride, TimelineRelation,
 };
-use crate::orders::{DeclaredSettings, OutsideSource, Secrets, Source, Upstream};
+use crate::orders::{DeclaredSettings, ExternalPrimarySource, Secrets, SourceServer, Upstream};
 use crate::postgres::basebackup;
 use crate::postgres::instance::Postgres;
 use crate::postgres::replication::retention;
 
 #[regent_boxed::boxed]
 impl Probes for Postgres {
-    async fn probe(&self, within: Duration) -> Result<Login, SqlError>;
+    async fn probe(&self, within: Duration) -> Result<SuccessfulLogin, SqlError>;
     async fn is_stopping(&self) -> bool;
     async fn knock(&self, address: &str) -> io::Result<()>;
     async fn open_ping(&self, address: &str, within: Duration) -> Result<Box<dyn Ping>, SqlError>;
-    async fn waits(&self, within: Duration) -> Result<Option<Cause>, SqlError>;
+    async fn waits(&self, within: Duration) -> Result<Option<CommitWaitCause>, SqlError>;
     async fn why_logins_wait(&self, within: Duration) -> Result<Option<String>, SqlError>;
     async fn touch_disk(&self) -> Result<u64, DiskError>;
-    async fn replay(&self, within: Duration) -> Result<Replay, SqlError>;
+    async fn replay(&self, within: Duration) -> Result<WalReplayState, SqlError>;
     async fn waits_for_delay(&self, within: Duration) -> bool;
     async fn health_inputs(&self) -> Result<String, SqlError>;
-    async fn health(&self) -> Result<Health, SqlError>;
-    async fn fails(&self, check: &Check, own: &Source) -> Option<String>;
-    async fn try_peer(&self, peer: &Source) -> Option<PeerFault>;
-    async fn lowered(&self, postmaster: Option<i32>, within: Duration)
-    -> Result<Lowered, SqlError>;
+    async fn health(&self) -> Result<DatabaseHealth, SqlError>;
+    async fn fails(&self, check: &HealthCheckQuery, own: &SourceServer) -> Option<String>;
+    async fn try_peer(&self, peer: &SourceServer) -> Option<PeerFault>;
+    async fn lowered(
+        &self,
+        postmaster: Option<i32>,
+        within: Duration,
+    ) -> Result<LoweredSessionScan, SqlError>;
 }
 
 #[regent_boxed::boxed]
-impl Settings for Postgres {
-    async fn review(&self, anew: bool) -> Result<Review, DiskError>;
+impl ServerSettings for Postgres {
+    async fn review(&self, anew: bool) -> Result<ConfigReview, DiskError>;
     async fn judge_settings(
         &self,
         wanted: &DeclaredSettings,
@@ -59,14 +62,18 @@ impl Settings for Postgres {
         wanted: DeclaredSettings,
         postmaster: Option<&dyn ServerProcess>,
     ) -> Result<Vec<(String, String)>, ChangeError>;
-    async fn pending(&self, within: Duration) -> Result<Vec<Pending>, SqlError>;
+    async fn pending(&self, within: Duration) -> Result<Vec<PendingRestartSetting>, SqlError>;
     async fn overridden(&self) -> Result<Vec<(String, String)>, SqlError>;
     async fn served(
         &self,
-        last: Option<&Served>,
+        last: Option<&ServedCertificate>,
         postmaster: &dyn ServerProcess,
-    ) -> Result<Option<Served>, ChangeError>;
-    async fn turn_to_restart(&self, source: &Source, within: Duration) -> Result<Turn, SqlError>;
+    ) -> Result<Option<ServedCertificate>, ChangeError>;
+    async fn turn_to_restart(
+        &self,
+        source: &SourceServer,
+        within: Duration,
+    ) -> Result<StandbyRestartGuard, SqlError>;
 
     fn keep_delay(&self, keeps: bool) {
         Postgres::keep_delay(self, keeps)
@@ -74,7 +81,7 @@ impl Settings for Postgres {
 
     async fn shut_out(
         &self,
-        refused: &[Override],
+        refused: &[SyncCommitOverride],
         sessions: &[LoweredSession],
         postmaster: &dyn ServerProcess,
         within: Duration,
@@ -87,55 +94,55 @@ impl Settings for Postgres {
 }
 
 #[regent_boxed::boxed]
-impl Followers for Postgres {
-    fn name_source(&self, source: Option<OutsideSource>) {
+impl ExternalFollower for Postgres {
+    fn set_external_source(&self, source: Option<ExternalPrimarySource>) {
         *self.options.shared.source.lock() = source;
     }
 
-    fn is_copy(&self) -> bool {
+    fn is_external_copy(&self) -> bool {
         self.options.borrowed().is_some()
     }
 
     async fn become_copy(&self) -> Result<u32, DiskError>;
-    async fn ask_source(&self, host: &Source, within: Duration) -> SourceHost;
-    async fn lacks_wal(&self, host: &Source, from: Position) -> bool;
+    async fn ask_source(&self, host: &SourceServer, within: Duration) -> SourceHostStatus;
+    async fn lacks_wal(&self, host: &SourceServer, from: Position) -> bool;
     async fn ends_with_shutdown(&self, end: Position) -> Result<bool, DiskError>;
     async fn end_copy(&self, server: &dyn ServerProcess) -> Result<(), ChangeError>;
 }
 
 #[regent_boxed::boxed]
-impl Slots for Postgres {
-    async fn advance_slot(&self, instance: &str, standby: &Source) -> Result<(), SqlError>;
+impl ReplicationSlots for Postgres {
+    async fn advance_slot(&self, instance: &str, standby: &SourceServer) -> Result<(), SqlError>;
     async fn has_failover_slots(&self) -> Result<bool, SqlError>;
     async fn ensure_slots(&self, instances: &[String], within: Duration)
     -> Result<(), ChangeError>;
     async fn hand_over_slots(
         &self,
-        upstream: &Source,
+        upstream: &SourceServer,
         within: Duration,
     ) -> Result<Vec<String>, ChangeError>;
     async fn copy_logical_slots(
         &self,
-        upstream: &Source,
+        upstream: &SourceServer,
         within: Duration,
     ) -> Result<Vec<String>, ChangeError>;
     async fn slot_defect(
         &self,
-        upstream: &Source,
+        upstream: &SourceServer,
         me: &str,
         within: Duration,
     ) -> Result<Option<String>, ChangeError>;
 
-    async fn spaces(&self) -> Result<(Space, Space), DiskError> {
-        retention::spaces(self).await
+    async fn disk_space(&self) -> Result<(DiskSpace, DiskSpace), DiskError> {
+        retention::wal_and_data_space(self).await
     }
 
-    async fn retention(&self, within: Duration) -> Result<Retention, ChangeError> {
-        retention::look(self, Instant::now() + within).await
+    async fn retention(&self, within: Duration) -> Result<WalRetention, ChangeError> {
+        retention::read_retention(self, Instant::now() + within).await
     }
 
-    async fn give_up_slot(&self, name: &str, within: Duration) -> Result<bool, ChangeError> {
-        retention::give_up(self, name, Instant::now() + within).await
+    async fn drop_inactive_slot(&self, name: &str, within: Duration) -> Result<bool, ChangeError> {
+        retention::drop_unused_slot(self, name, Instant::now() + within).await
     }
 }
 
@@ -143,61 +150,65 @@ impl Slots for Postgres {
 impl Rebuilds for Postgres {
     async fn init(&self, secrets: &Secrets) -> Result<GenerationId, RebuildError>;
     async fn read_history(&self) -> Result<Vec<HistoryFile>, DiskError>;
-    async fn source_line(&self, source: &Source, within: Duration) -> Result<SourceLine, SqlError>;
-    async fn compare(&self, source: &SourceLine) -> Result<Relation, DiskError>;
+    async fn source_line(
+        &self,
+        source: &SourceServer,
+        within: Duration,
+    ) -> Result<SourceTimeline, SqlError>;
+    async fn compare(&self, source: &SourceTimeline) -> Result<TimelineRelation, DiskError>;
     async fn needs_rewind(&self, timeline: u32, history: &str) -> Result<bool, DiskError>;
     async fn restream(
         &self,
         upstream: &Upstream,
-        line: &SourceLine,
+        line: &SourceTimeline,
         postmaster: &dyn ServerProcess,
     ) -> Result<(), ChangeError>;
     async fn rewind(
         &self,
-        source: &Source,
+        source: &SourceServer,
         timeline: u32,
         history: &str,
     ) -> Result<(GenerationId, LostTransactions), RebuildError>;
 
-    fn discarded(&self, within: Duration) -> Option<Discarded> {
+    fn discarded(&self, within: Duration) -> Option<DiscardedCommits> {
         let last = self.discarded.lock();
         last.as_ref().filter(|(_, at)| at.elapsed() < within).map(|(it, _)| it.clone())
     }
 
-    fn ended_at_fork(&self) -> Option<Fork> {
+    fn ended_at_fork(&self) -> Option<TimelineForkPoint> {
         *self.ended_at_fork.lock()
     }
 
     async fn clone_by(
         &self,
-        order: &CloneOrder,
-        progress: &(dyn Fn(Copied) + Sync),
+        order: &CloneRequest,
+        progress: &(dyn Fn(CopiedBytes) + Sync),
     ) -> Result<Option<GenerationId>, RebuildError> {
         match &order.from {
             CloneSource::Archive { newer_than } => {
                 self.clone_archive(order, *newer_than, progress).await
             }
             CloneSource::Declared(standby) => {
-                basebackup::of_declared(self, order, standby, progress).await
+                basebackup::clone_from_declared_source(self, order, standby, progress).await
             }
             CloneSource::Standby(standby) => {
-                basebackup::of_standby(self, order, standby, progress).await
+                basebackup::clone_from_standby(self, order, standby, progress).await
             }
             CloneSource::Primary => basebackup::copy(self, order, None, progress).await.map(Some),
         }
     }
 
     async fn data_bytes(&self) -> Option<u64>;
-    async fn leave_fork(&self, primary: &Source) -> Result<(), RebuildError>;
+    async fn leave_fork(&self, primary: &SourceServer) -> Result<(), RebuildError>;
     async fn clone_from(
         &self,
-        source: &Source,
+        source: &SourceServer,
         discard: bool,
-        progress: &(dyn Fn(Copied) + Sync),
+        progress: &(dyn Fn(CopiedBytes) + Sync),
     ) -> Result<GenerationId, RebuildError>;
     async fn make_tablespaces(
         &self,
-        source: &Source,
+        source: &SourceServer,
         within: Duration,
     ) -> Result<Vec<PathBuf>, SqlError>;
 }
@@ -206,7 +217,7 @@ impl Rebuilds for Postgres {
 impl Archiver for Postgres {
     async fn prepare_archive(&self) -> Result<usize, DiskError>;
     async fn archive_kept(&self) -> Result<usize, DiskError>;
-    async fn survey_archive(&self) -> Result<ArchiveSurvey, DiskError>;
+    async fn scan_archive(&self) -> Result<ArchiveScan, DiskError>;
     async fn has_next_timeline(&self) -> bool;
     async fn back_up(&self) -> Result<(), DiskError>;
     async fn last_backup(&self) -> String;

@@ -10,62 +10,74 @@ use regent_core::role::Position;
 use tokio::time::{Instant, timeout_at};
 
 use super::auth::{borrowed, hba_rules};
-use super::clients::admission::{self, Doors};
+use super::clients::admission::{self, ClientAdmission};
 use super::clients::synchronous_commit;
-use super::config::managed::Managed;
+use super::config::managed::ManagedSettings;
 use super::config::{declared, review, standby_minimums};
 use super::connection::{link, login, observe, ping};
 use super::instance::{self, Postgres};
-use super::names::NAMES;
+use super::names::SYNC_NAMES_SETTING;
 use super::pgdata::{initdb, pg_control, pg_rewind, start};
-use super::replication::canary::CANARY;
+use super::replication::canary::CANARY_SQL;
 use super::replication::{
-    identify_system, logical_slots, outside, replay, restart_lock, slots, standby,
+    external_primary, identify_system, logical_slots, replay, restart_lock, slots, standby,
     synchronous_standbys, timeline_fork, wait_events,
 };
 use super::wal::{
     checkpoint, disk_probe, shutdown_checkpoint, switch_wal, timeline_history, waldump,
 };
 use super::{DeclaredSettings, basebackup};
-use crate::capability::{CloneOrder, CloneSource};
-use crate::checks::{Pending, Replay, Review};
-use crate::engine::{Engine, ServerProcess, Turn};
+use crate::capability::{CloneRequest, CloneSource};
+use crate::checks::{ConfigReview, PendingRestartSetting, WalReplayState};
+use crate::engine::{Engine, ServerProcess, StandbyRestartGuard};
 use crate::error::{ChangeError, CommitError, DiskError, RebuildError, SqlError};
 use crate::facts::{
-    Cause, CleanStop, Copied, Discovery, GenerationId, HistoryFile, Login, LostTransactions,
-    Lowered, LoweredSession, Observation, Override, Relation, SourceLine, Switch,
+    CleanStop, CommitWaitCause, CopiedBytes, DataDirInspection, GenerationId, HistoryFile,
+    LostTransactions, LoweredSession, LoweredSessionScan, ServerObservation, SourceTimeline,
+    SuccessfulLogin, SyncCommitOverride, TimelineRelation, TimelineSwitch,
 };
-use crate::orders::{Secrets, Source, StartAs, StartCommand, SyncNames, Upstream};
+use crate::orders::{Secrets, SourceServer, StartAs, StartCommand, SyncNames, Upstream};
 
-fn after(within: Duration) -> Instant {
+fn deadline_after(within: Duration) -> Instant {
     Instant::now() + within
 }
 
 #[regent_boxed::boxed]
 impl Engine for Postgres {
-    async fn settled(&self) {
-        drop(self.turn().await);
+    async fn wait_for_cancelled_writes(&self) {
+        drop(self.lock_data_dir().await);
     }
 
-    async fn check(&self) -> Result<Discovery, DiskError> {
+    async fn check(&self) -> Result<DataDirInspection, DiskError> {
         pg_control::discover(&self.options, self.programs()).await
     }
 
     async fn prepare_start(&self, start: &StartAs) -> Result<StartCommand, DiskError> {
-        hba_rules::settle(&self.options, self.programs()).await;
+        hba_rules::resolve_effective_rules(&self.options, self.programs()).await;
         start::prepare_all(self, start.clone()).await
     }
 
-    async fn close_on_disk(&self) -> Result<(), DiskError> {
-        hba_rules::settle(&self.options, self.programs()).await;
+    async fn persist_detached_standby(&self) -> Result<(), DiskError> {
+        hba_rules::resolve_effective_rules(&self.options, self.programs()).await;
         let closed = StartAs::Standby { upstream: None };
-        self.change(move |options, programs| start::prepare(options, programs, &closed).map(drop))
-            .await
+        self.modify_files(move |options, programs| {
+            start::prepare(options, programs, &closed).map(drop)
+        })
+        .await
     }
 
-    async fn fit_start(&self, start: &StartAs, mut command: StartCommand) -> StartCommand {
-        if let Err(error) =
-            standby_minimums::fit(&self.options, self.programs(), start, &mut command).await
+    async fn apply_standby_minimums(
+        &self,
+        start: &StartAs,
+        mut command: StartCommand,
+    ) -> StartCommand {
+        if let Err(error) = standby_minimums::adjust_start_command(
+            &self.options,
+            self.programs(),
+            start,
+            &mut command,
+        )
+        .await
         {
             tracing::warn!(
                 %error,
@@ -76,25 +88,25 @@ impl Engine for Postgres {
     }
 
     async fn after_start(&self) -> Result<(), DiskError> {
-        self.change(|options, _| start::after(options)).await
+        self.modify_files(|options, _| start::remove_start_options(options)).await
     }
 
-    async fn is_open(&self, within: Duration) -> Result<bool, SqlError> {
+    async fn accepts_clients(&self, within: Duration) -> Result<bool, SqlError> {
         // A server without a free connection is full of clients: the closed list ends all of them.
-        Ok(link::lets_clients_in(&self.options, after(within)).await? != Some(false))
+        Ok(link::accepts_clients(&self.options, deadline_after(within)).await? != Some(false))
     }
 
-    async fn observe(&self, within: Duration) -> Result<Observation, SqlError> {
-        observe::facts(self, after(within)).await
+    async fn observe(&self, within: Duration) -> Result<ServerObservation, SqlError> {
+        observe::read_server_state(self, deadline_after(within)).await
     }
 
-    async fn nudge(&self, within: Duration) -> Result<(), ChangeError> {
-        let by = after(within);
-        synchronous_standbys::nudge(&*self.monitor(by).await?, by).await
+    async fn commit_locally(&self, within: Duration) -> Result<(), ChangeError> {
+        let by = deadline_after(within);
+        synchronous_standbys::prompt_standby_replies(&*self.monitor(by).await?, by).await
     }
 
-    async fn canary(&self, within: Duration) -> Result<Duration, CommitError> {
-        self.canary.run(&self.options, CANARY, after(within)).await
+    async fn commit_canary(&self, within: Duration) -> Result<Duration, CommitError> {
+        self.canary.run(&self.options, CANARY_SQL, deadline_after(within)).await
     }
 
     async fn write_epoch(
@@ -109,17 +121,19 @@ impl Engine for Postgres {
              ON CONFLICT (incarnation, revision) DO UPDATE SET at = now()",
             epoch.incarnation, epoch.revision
         );
-        let by = after(within);
-        borrowed::make(self, by).await?;
+        let by = deadline_after(within);
+        borrowed::create_regent_roles(self, by).await?;
         let names = self
-            .disk(|options, programs| {
-                Ok(Managed::load(&options.data_dir, programs.owner)?.get(NAMES).to_owned())
+            .run_file_io(|options, programs| {
+                Ok(ManagedSettings::load(&options.data_dir, programs.owner)?
+                    .get(SYNC_NAMES_SETTING)
+                    .to_owned())
             })
             .await?;
         if !self.epoch.is_ready(&names, by).await? {
-            synchronous_standbys::in_use(self, &names, postmaster, by).await?;
+            synchronous_standbys::ensure_loaded(self, &names, postmaster, by).await?;
         }
-        Ok(self.epoch.run_under(&self.options, &names, &statement, by).await?)
+        Ok(self.epoch.run_with_names(&self.options, &names, &statement, by).await?)
     }
 
     async fn promote(
@@ -127,12 +141,12 @@ impl Engine for Postgres {
         timeline: u32,
         postmaster: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<Switch, ChangeError> {
-        standby::promote(self, timeline, postmaster, after(within)).await
+    ) -> Result<TimelineSwitch, ChangeError> {
+        standby::promote(self, timeline, postmaster, deadline_after(within)).await
     }
 
     async fn erase_upstream(&self) -> Result<(), DiskError> {
-        standby::erase(self).await
+        standby::clear_upstream(self).await
     }
 
     async fn detach(
@@ -145,16 +159,16 @@ impl Engine for Postgres {
         Ok(began.elapsed())
     }
 
-    async fn recruit(
+    async fn finish_replay(
         &self,
         postmaster: &dyn ServerProcess,
         within: Duration,
     ) -> Result<Position, ChangeError> {
-        standby::recruit(self, postmaster, after(within)).await
+        standby::replay_to_end(self, postmaster, deadline_after(within)).await
     }
 
-    fn expect_upstreams(&self, sources: &[Source], begins: bool) {
-        self.early_logins.aim(&self.options, sources, begins);
+    fn expect_upstreams(&self, sources: &[SourceServer], begins: bool) {
+        self.early_logins.set_candidates(&self.options, sources, begins);
     }
 
     async fn may_follow(
@@ -163,7 +177,7 @@ impl Engine for Postgres {
         postmaster: &dyn ServerProcess,
         within: Duration,
     ) -> Result<bool, ChangeError> {
-        timeline_fork::may_follow(self, upstream, postmaster, after(within)).await
+        timeline_fork::may_follow(self, upstream, postmaster, deadline_after(within)).await
     }
 
     async fn follow(
@@ -174,8 +188,8 @@ impl Engine for Postgres {
         standby::follow(self, upstream, postmaster).await
     }
 
-    async fn stay_connected(&self, within: Duration) -> Result<(), SqlError> {
-        instance::open_all(self, after(within)).await
+    async fn ensure_sessions(&self, within: Duration) -> Result<(), SqlError> {
+        instance::open_all(self, deadline_after(within)).await
     }
 
     async fn set_sync_names(
@@ -185,28 +199,40 @@ impl Engine for Postgres {
         within: Duration,
     ) -> Result<Duration, ChangeError> {
         let began = Instant::now();
-        borrowed::make(self, began + within).await?;
+        borrowed::create_regent_roles(self, began + within).await?;
         synchronous_standbys::set(self, names, postmaster, began + within).await?;
         Ok(began.elapsed())
     }
 
     async fn open_clients(
         &self,
-        refused: &[Override],
+        refused: &[SyncCommitOverride],
         postmaster: &dyn ServerProcess,
         within: Duration,
     ) -> Result<(), ChangeError> {
-        hba_rules::settle(&self.options, self.programs()).await;
-        admission::open(self, Doors::Open(refused), postmaster, after(within)).await
+        hba_rules::resolve_effective_rules(&self.options, self.programs()).await;
+        admission::admit_clients(
+            self,
+            ClientAdmission::Open(refused),
+            postmaster,
+            deadline_after(within),
+        )
+        .await
     }
 
-    async fn greet_clients(
+    async fn allow_logins_only(
         &self,
         postmaster: &dyn ServerProcess,
         within: Duration,
     ) -> Result<(), ChangeError> {
-        hba_rules::settle(&self.options, self.programs()).await;
-        admission::open(self, Doors::Greeting, postmaster, after(within)).await
+        hba_rules::resolve_effective_rules(&self.options, self.programs()).await;
+        admission::admit_clients(
+            self,
+            ClientAdmission::Greeting,
+            postmaster,
+            deadline_after(within),
+        )
+        .await
     }
 
     async fn close_clients(
@@ -214,12 +240,12 @@ impl Engine for Postgres {
         postmaster: &dyn ServerProcess,
         within: Duration,
     ) -> Result<(), ChangeError> {
-        hba_rules::settle(&self.options, self.programs()).await;
-        admission::close(self, postmaster, after(within)).await
+        hba_rules::resolve_effective_rules(&self.options, self.programs()).await;
+        admission::lock_out_clients(self, postmaster, deadline_after(within)).await
     }
 
     async fn checkpoint(&self, within: Duration) -> Result<(), SqlError> {
-        let by = after(within);
+        let by = deadline_after(within);
         let link = self.checkpoints.link(&self.options, by).await?;
         timeout_at(by, checkpoint::write(&link, self.programs().version))
             .await
@@ -228,7 +254,7 @@ impl Engine for Postgres {
 
     async fn clean_stop(&self) -> Result<Option<CleanStop>, DiskError> {
         if let Some(stop) =
-            self.disk(|options, _| Ok(shutdown_checkpoint::read(&options.data_dir))).await?
+            self.run_file_io(|options, _| Ok(shutdown_checkpoint::read(&options.data_dir))).await?
         {
             return Ok(Some(stop));
         }
@@ -240,7 +266,7 @@ impl Engine for Postgres {
     async fn wal_end(&self) -> Result<CleanStop, DiskError> {
         let dir = &self.options.data_dir;
         let cluster = pg_control::read(dir, self.programs()).await?;
-        let (end, line) = waldump::end(dir, self.programs(), &cluster).await?;
+        let (end, line) = waldump::end_of_wal(dir, self.programs(), &cluster).await?;
         Ok(CleanStop { end, timeline: line.timeline })
     }
 }
@@ -248,11 +274,11 @@ impl Engine for Postgres {
 impl Postgres {
     /// See [`crate::Rebuilds::init`].
     pub async fn init(&self, secrets: &Secrets) -> Result<GenerationId, RebuildError> {
-        self.init_with(secrets, &initdb::FirstUsers::default()).await
+        self.init_with_users(secrets, &initdb::InitialUsers::default()).await
     }
 
     /// See [`crate::Settings::review`].
-    pub async fn review(&self, anew: bool) -> Result<Review, DiskError> {
+    pub async fn review(&self, anew: bool) -> Result<ConfigReview, DiskError> {
         let mut review = review::review(self, anew).await?;
         review.faults.extend(self.refusals.faults());
         Ok(review)
@@ -261,35 +287,35 @@ impl Postgres {
     /// See [`crate::Settings::judge_settings`].
     pub async fn judge_settings(
         &self,
-        wanted: &DeclaredSettings,
+        desired: &DeclaredSettings,
     ) -> Result<Vec<(String, String)>, DiskError> {
-        let problems = declared::judge(&self.options, self.programs(), wanted).await?;
+        let problems = declared::validate(&self.options, self.programs(), desired).await?;
         if !problems.is_empty() {
             return Ok(problems);
         }
-        super::config::late_settings::judge(&self.options, self.programs(), &wanted.parameters)
+        super::config::late_settings::validate(&self.options, self.programs(), &desired.parameters)
             .await
     }
 
     /// See [`crate::Settings::declare`].
     pub async fn declare(
         &self,
-        wanted: DeclaredSettings,
+        desired: DeclaredSettings,
         postmaster: Option<&dyn ServerProcess>,
     ) -> Result<Vec<(String, String)>, ChangeError> {
-        declared::apply(self, wanted, postmaster).await
+        declared::apply(self, desired, postmaster).await
     }
 
     /// See [`crate::Settings::pending`].
-    pub async fn pending(&self, within: Duration) -> Result<Vec<Pending>, SqlError> {
-        let by = after(within);
+    pub async fn pending(&self, within: Duration) -> Result<Vec<PendingRestartSetting>, SqlError> {
+        let by = deadline_after(within);
         let link = self.monitor(by).await?;
-        declared::pending(self, &link, by).await
+        declared::pending_restart_settings(self, &link, by).await
     }
 
     /// See [`crate::Probes::replay`].
-    pub async fn replay(&self, within: Duration) -> Result<Replay, SqlError> {
-        let by = after(within);
+    pub async fn replay(&self, within: Duration) -> Result<WalReplayState, SqlError> {
+        let by = deadline_after(within);
         let link = self.monitor(by).await?;
         replay::state(self, &link, by).await
     }
@@ -297,17 +323,22 @@ impl Postgres {
     /// See [`crate::Settings::turn_to_restart`].
     pub fn turn_to_restart<'a>(
         &'a self,
-        source: &'a Source,
+        source: &'a SourceServer,
         within: Duration,
-    ) -> BoxFuture<'a, Result<Turn, SqlError>> {
+    ) -> BoxFuture<'a, Result<StandbyRestartGuard, SqlError>> {
         Box::pin(async move {
-            let lock = restart_lock::take(&self.options, self.programs(), source, after(within));
-            Ok(Box::new(lock.await?) as Turn)
+            let lock = restart_lock::acquire(
+                &self.options,
+                self.programs(),
+                source,
+                deadline_after(within),
+            );
+            Ok(Box::new(lock.await?) as StandbyRestartGuard)
         })
     }
 
     /// See [`crate::Probes::probe`].
-    pub async fn probe(&self, within: Duration) -> Result<Login, SqlError> {
+    pub async fn probe(&self, within: Duration) -> Result<SuccessfulLogin, SqlError> {
         let login = login::probe(&self.options, Instant::now() + within).await;
         if login.as_ref().is_err_and(SqlError::cannot_connect_now) {
             super::instance::close_all_if_stopping(self).await;
@@ -317,41 +348,41 @@ impl Postgres {
 
     /// See [`crate::Probes::knock`].
     pub async fn knock(&self, address: &str) -> std::io::Result<()> {
-        ping::knock(address).await
+        ping::check_responds(address).await
     }
 
     /// See [`crate::Probes::waits`].
-    pub async fn waits(&self, within: Duration) -> Result<Option<Cause>, SqlError> {
-        let by = after(within);
+    pub async fn waits(&self, within: Duration) -> Result<Option<CommitWaitCause>, SqlError> {
+        let by = deadline_after(within);
         let link = self.monitor(by).await?;
-        wait_events::ask(&link, by).await
+        wait_events::canary_wait_cause(&link, by).await
     }
 
     /// See [`crate::Probes::why_logins_wait`].
     pub async fn why_logins_wait(&self, within: Duration) -> Result<Option<String>, SqlError> {
-        let by = after(within);
+        let by = deadline_after(within);
         let link = self.monitor(by).await?;
-        login::why_slow(&link, by).await
+        login::diagnose_slow_login(&link, by).await
     }
 
     /// See [`crate::Probes::touch_disk`].
     pub async fn touch_disk(&self) -> Result<u64, DiskError> {
-        disk_probe::touch(&self.options, self.programs().owner).await
+        disk_probe::probe_disk(&self.options, self.programs().owner).await
     }
 
     /// See [`crate::Rebuilds::read_history`].
     pub async fn read_history(&self) -> Result<Vec<HistoryFile>, DiskError> {
-        self.disk(|o, _| timeline_history::read_all(&o.data_dir)).await
+        self.run_file_io(|o, _| timeline_history::read_all(&o.data_dir)).await
     }
 
     /// See [`crate::Rebuilds::restream`].
     pub async fn restream(
         &self,
         upstream: &Upstream,
-        line: &SourceLine,
+        line: &SourceTimeline,
         postmaster: &dyn ServerProcess,
     ) -> Result<(), ChangeError> {
-        standby::restream(self, upstream, postmaster).await?;
+        standby::refresh_upstream(self, upstream, postmaster).await?;
         crate::postgres::wal::restore_command::allow_if_needed(self, line).await
     }
 
@@ -361,35 +392,35 @@ impl Postgres {
         instances: &[String],
         within: Duration,
     ) -> Result<(), ChangeError> {
-        slots::ensure(self, instances, after(within)).await
+        slots::ensure(self, instances, deadline_after(within)).await
     }
 
     /// See [`crate::Slots::hand_over_slots`].
     pub async fn hand_over_slots(
         &self,
-        upstream: &Source,
+        upstream: &SourceServer,
         within: Duration,
     ) -> Result<Vec<String>, ChangeError> {
-        slots::hand_over(self, upstream, after(within)).await
+        slots::move_to_primary(self, upstream, deadline_after(within)).await
     }
 
     /// See [`crate::Slots::copy_logical_slots`].
     pub async fn copy_logical_slots(
         &self,
-        source: &Source,
+        source: &SourceServer,
         within: Duration,
     ) -> Result<Vec<String>, ChangeError> {
-        logical_slots::copy(self, source, within).await
+        logical_slots::sync_slots(self, source, within).await
     }
 
     /// See [`crate::Slots::slot_defect`].
     pub async fn slot_defect(
         &self,
-        upstream: &Source,
+        upstream: &SourceServer,
         me: &str,
         within: Duration,
     ) -> Result<Option<String>, ChangeError> {
-        slots::defect(self, upstream, me, after(within)).await
+        slots::upstream_slot_problem(self, upstream, me, deadline_after(within)).await
     }
 
     /// See [`crate::Probes::lowered`].
@@ -397,48 +428,60 @@ impl Postgres {
         &self,
         postmaster: Option<i32>,
         within: Duration,
-    ) -> Result<Lowered, SqlError> {
-        synchronous_commit::look(self, postmaster, after(within)).await
+    ) -> Result<LoweredSessionScan, SqlError> {
+        synchronous_commit::find_lowered_sessions(self, postmaster, deadline_after(within)).await
     }
 
     /// See [`crate::Settings::shut_out`].
     pub async fn shut_out(
         &self,
-        refused: &[Override],
+        refused: &[SyncCommitOverride],
         sessions: &[LoweredSession],
         postmaster: &dyn ServerProcess,
         within: Duration,
     ) -> Result<(), ChangeError> {
-        synchronous_commit::shut_out(self, refused, sessions, postmaster, after(within)).await
+        synchronous_commit::lock_out_lowered_sessions(
+            self,
+            refused,
+            sessions,
+            postmaster,
+            deadline_after(within),
+        )
+        .await
     }
 
     /// See [`crate::Rebuilds::source_line`].
     pub async fn source_line(
         &self,
-        source: &Source,
+        source: &SourceServer,
         within: Duration,
-    ) -> Result<SourceLine, SqlError> {
-        match self.options.outside(&source.host, source.port) {
-            Some(it) => Ok(outside::line(&self.options, (source, &it), within).await?.0),
-            None => identify_system::line(&self.options, source, within).await,
+    ) -> Result<SourceTimeline, SqlError> {
+        match self.options.external_source_at(&source.host, source.port) {
+            Some(it) => {
+                Ok(external_primary::fetch_external_history(&self.options, (source, &it), within)
+                    .await?
+                    .0)
+            }
+            None => identify_system::fetch_source_history(&self.options, source, within).await,
         }
     }
 
     /// See [`crate::Rebuilds::compare`].
-    pub async fn compare(&self, source: &SourceLine) -> Result<Relation, DiskError> {
+    pub async fn compare(&self, source: &SourceTimeline) -> Result<TimelineRelation, DiskError> {
         pg_rewind::compare(self, source).await
     }
 
     /// See [`crate::Rebuilds::needs_rewind`].
     pub async fn needs_rewind(&self, timeline: u32, history: &str) -> Result<bool, DiskError> {
-        let parting = pg_rewind::parting(&self.options, self.programs(), timeline, history).await?;
-        Ok(parting.from.is_none_or(|from| from < parting.end))
+        let parting =
+            pg_rewind::find_divergence(&self.options, self.programs(), timeline, history).await?;
+        Ok(parting.fork_lsn.is_none_or(|from| from < parting.wal_end))
     }
 
     /// See [`crate::Rebuilds::rewind`].
     pub async fn rewind(
         &self,
-        source: &Source,
+        source: &SourceServer,
         timeline: u32,
         history: &str,
     ) -> Result<(GenerationId, LostTransactions), RebuildError> {
@@ -446,25 +489,25 @@ impl Postgres {
     }
 
     /// See [`crate::Rebuilds::leave_fork`].
-    pub async fn leave_fork(&self, primary: &Source) -> Result<(), RebuildError> {
-        switch_wal::leave(&self.options, primary, None).await
+    pub async fn leave_fork(&self, primary: &SourceServer) -> Result<(), RebuildError> {
+        switch_wal::leave_fork_segment(&self.options, primary, None).await
     }
 
     /// See [`crate::Rebuilds::clone_from`].
     pub async fn clone_from(
         &self,
-        source: &Source,
+        source: &SourceServer,
         discard: bool,
-        progress: &(dyn Fn(Copied) + Sync),
+        progress: &(dyn Fn(CopiedBytes) + Sync),
     ) -> Result<GenerationId, RebuildError> {
         let (from, primary) = (CloneSource::Primary, source.clone());
-        let order = CloneOrder { from, primary, instance: String::new(), discard };
+        let order = CloneRequest { from, primary, instance: String::new(), discard };
         basebackup::copy(self, &order, None, progress).await
     }
 
     /// See [`crate::Rebuilds::data_bytes`].
     pub async fn data_bytes(&self) -> Option<u64> {
-        let sum = self.disk(|options, _| {
+        let sum = self.run_file_io(|options, _| {
             let parts = ["base", "global", "pg_xact"].map(|it| options.data_dir.join(it));
             Ok(parts.iter().map(|dir| basebackup::paths::bytes_below(dir)).sum())
         });
@@ -474,9 +517,9 @@ impl Postgres {
     /// See [`crate::Rebuilds::make_tablespaces`].
     pub async fn make_tablespaces(
         &self,
-        source: &Source,
+        source: &SourceServer,
         within: Duration,
     ) -> Result<Vec<PathBuf>, SqlError> {
-        basebackup::make_spaces(self, source, after(within)).await
+        basebackup::create_tablespace_dirs(self, source, deadline_after(within)).await
     }
 }

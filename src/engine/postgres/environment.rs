@@ -11,11 +11,11 @@ use std::sync::Arc;
 
 use nix::unistd::{Uid, User};
 
-use super::pgdata::durable::Owner;
+use super::pgdata::durable::FileOwner;
 
 /// Beginnings of names that are not inherited. Some are the agent's line to systemd. The language is fixed,
 /// because the agent reads what the programs say.
-const OWN: [&str; 10] = [
+const NOT_INHERITED_PREFIXES: [&str; 10] = [
     "REGENT_",
     "NOTIFY_SOCKET",
     "LISTEN_",
@@ -28,7 +28,7 @@ const OWN: [&str; 10] = [
     "OLDPWD",
 ];
 /// The fencer's limit for a start command leaves room for so many inherited bytes.
-const MAX_BYTES: usize = 16 << 10;
+const MAX_INHERITED_BYTES: usize = 16 << 10;
 
 /// Variables by name. They may be secrets, so their debug text has no values.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -50,18 +50,22 @@ fn is_inherited(name: &str) -> bool {
     // With PGPASSWORD or PGSSLMODE, libpq would change how a standby logs in.
     let is_libpq =
         name.starts_with("PG") && !name.starts_with("PG_") && !name.starts_with("PGBACKREST_");
-    !is_libpq && !OWN.iter().any(|own| name.starts_with(own))
+    !is_libpq && !NOT_INHERITED_PREFIXES.iter().any(|own| name.starts_with(own))
 }
 
 impl Environment {
     /// The variables of a program that runs as `owner`. These, the named ones, override the inherited ones.
-    pub(super) fn whole(&self, owner: Owner) -> Self {
-        self.beside(std::env::vars_os(), owner)
+    pub(super) fn with_inherited(&self, owner: FileOwner) -> Self {
+        self.merge_over(std::env::vars_os(), owner)
     }
 
-    fn beside(&self, own: impl Iterator<Item = (OsString, OsString)>, owner: Owner) -> Self {
+    fn merge_over(
+        &self,
+        own: impl Iterator<Item = (OsString, OsString)>,
+        owner: FileOwner,
+    ) -> Self {
         let mut all = BTreeMap::from([("PATH".into(), OsString::from("/usr/bin:/bin"))]);
-        let mut left = MAX_BYTES;
+        let mut left = MAX_INHERITED_BYTES;
         for (name, value) in own.filter(|(name, _)| name.to_str().is_some_and(is_inherited)) {
             match left.checked_sub(name.len() + value.len()) {
                 Some(rest) => (left, _) = (rest, all.insert(name, value)),
@@ -97,7 +101,7 @@ impl Environment {
     }
 
     /// Those for PostgreSQL's own tools, which the agent gives their targets.
-    pub(super) fn of_tools(&self) -> impl Iterator<Item = (&OsString, &OsString)> {
+    pub(super) fn for_tools(&self) -> impl Iterator<Item = (&OsString, &OsString)> {
         self.all().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"PG"))
     }
 }
@@ -111,14 +115,14 @@ mod tests {
         let passed = ["AWS_PROFILE", "LD_LIBRARY_PATH", "PGBACKREST_STANZA", "PG_OOM_ADJUST_FILE"];
         let kept = ["NOTIFY_SOCKET", "PGPASSWORD", "PGHOST", "REGENT_KEY", "LC_MESSAGES"];
         let own = passed.iter().chain(&kept).chain(&["HOME"]).map(|it| (it.into(), "own".into()));
-        let large = [("LARGE".into(), "x".repeat(MAX_BYTES).into())];
+        let large = [("LARGE".into(), "x".repeat(MAX_INHERITED_BYTES).into())];
         let named = Environment::from_iter([("PGHOST", "named"), ("AWS_PROFILE", "named")]);
-        let whole = named.beside(own.chain(large), Some((0, 0)));
+        let whole = named.merge_over(own.chain(large), Some((0, 0)));
         let value = |name: &str| whole.0.get(&OsString::from(name)).and_then(|it| it.to_str());
         assert_eq!(passed.map(value), [Some("named"), Some("own"), Some("own"), Some("own")]);
         assert_eq!(kept.map(value), [None, None, Some("named"), None, None]);
         assert_eq!(["HOME", "LC_ALL", "LARGE"].map(value), [Some("/root"), Some("C"), None]);
-        assert!(whole.of_tools().all(|(name, _)| name != "PGHOST"));
+        assert!(whole.for_tools().all(|(name, _)| name != "PGHOST"));
         assert!(!format!("{whole:?}").contains("named"));
     }
 }

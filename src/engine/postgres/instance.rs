@@ -5,59 +5,59 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use regent_core::role::Lsn;
-use regent_core::role::observe::{Discarded, Fork};
+use regent_core::role::observe::{DiscardedCommits, TimelineForkPoint};
 use regent_core::time::WallMs;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
 
-use super::auth::refusals::Refusals;
-use super::clients::synchronous_commit::Eyes;
+use super::auth::refusals::LoginRefusals;
+use super::clients::synchronous_commit::CommitLevelProbe;
 use super::config::declared_file;
 use super::config::reload_proof::ReloadedFiles;
-use super::connection::link::{For, Link};
+use super::connection::link::{SessionPurpose, SqlSession};
 use super::connection::persistent::PersistentSession;
-use super::names::{AGENT, REPLICATION};
-use super::options::Options;
+use super::names::{AGENT_ROLE, REPLICATION_ROLE};
+use super::options::PostgresOptions;
 use super::pgdata::{durable, pg_control};
 use super::programs::Programs;
-use super::replication::canary::Lane;
+use super::replication::canary::CommitSession;
 use super::task;
-use crate::checks::Review;
+use crate::checks::ConfigReview;
 use crate::error::{CommitError, DiskError, SqlError};
 
 /// One PostgreSQL instance.
 pub struct Postgres {
-    pub(crate) options: Arc<Options>,
+    pub(crate) options: Arc<PostgresOptions>,
     pub(crate) programs: Programs,
     /// Those of the version that the first copy has, if they are others.
-    pub(crate) of_source: OnceLock<Programs>,
+    pub(crate) source_programs: OnceLock<Programs>,
     /// Each operation that changes the directory holds this until it has ended, even if no caller
     /// waits for it any more.
-    pub(crate) turn: Arc<Mutex<()>>,
+    pub(crate) data_dir_lock: Arc<Mutex<()>>,
     pub(crate) monitor: PersistentSession,
     /// The agent's own role may not make slots; the one that streams may.
     pub(crate) slots: PersistentSession,
-    pub(crate) drafts: Drafts,
+    pub(crate) temporary_slots: TemporarySlots,
     pub(crate) checkpoints: PersistentSession,
-    pub(crate) canary: Lane,
-    pub(crate) epoch: Lane,
-    pub(crate) probe: Lane,
+    pub(crate) canary: CommitSession,
+    pub(crate) epoch: CommitSession,
+    pub(crate) probe: CommitSession,
     pub(crate) early_logins: super::replication::early_logins::EarlyLogins,
     /// How its processes are looked into.
-    pub(crate) eyes: Mutex<Option<Eyes>>,
-    pub(crate) reviewed: Mutex<LastReview>,
-    pub(crate) refusals: Refusals,
+    pub(crate) process_inspector: Mutex<Option<CommitLevelProbe>>,
+    pub(crate) last_review: Mutex<LastReview>,
+    pub(crate) refusals: LoginRefusals,
     /// The room on the disk of the data, and when it was looked at.
-    pub(crate) room: parking_lot::Mutex<Option<(u64, Instant)>>,
+    pub(crate) cached_free_bytes: parking_lot::Mutex<Option<(u64, Instant)>>,
     /// Inode and time of change of the server's program, and its version.
     pub(crate) installed: parking_lot::Mutex<Option<((u64, i64), String)>>,
     /// A standby was told to read the names of its coming role, and nothing has proven yet that it did.
-    pub(crate) told_names: Mutex<Option<ReloadedFiles>>,
+    pub(crate) unverified_names_reload: Mutex<Option<ReloadedFiles>>,
     /// What the last rewind has counted, and when.
-    pub(crate) discarded: parking_lot::Mutex<Option<(Discarded, Instant)>>,
+    pub(crate) discarded: parking_lot::Mutex<Option<(DiscardedCommits, Instant)>>,
     /// See [`crate::Rebuilds::ended_at_fork`].
-    pub(crate) ended_at_fork: parking_lot::Mutex<Option<Fork>>,
-    pub(crate) setbacks: parking_lot::Mutex<Setbacks>,
+    pub(crate) ended_at_fork: parking_lot::Mutex<Option<TimelineForkPoint>>,
+    pub(crate) clone_failures: parking_lot::Mutex<CloneFailures>,
     /// The newest commit in the archived segments before gaps, by system and file name.
     pub(super) last_commits: Mutex<BTreeMap<(u64, String), Option<WallMs>>>,
 }
@@ -67,54 +67,55 @@ impl Postgres {
     ///
     /// # Errors
     /// Names what is missing and where it was looked for.
-    pub fn new(options: Options) -> Result<Self, DiskError> {
-        let options = Options { data_dir: behind_link(&options.data_dir), ..options };
+    pub fn new(options: PostgresOptions) -> Result<Self, DiskError> {
+        let options = PostgresOptions { data_dir: resolve_symlink(&options.data_dir), ..options };
         declared_file::load(&options)?;
-        options.load_borrowed()?;
-        let wanted = pg_control::data_version(&options.data_dir)?;
-        let programs = wanted.map_or_else(|| options.any_programs(), |it| options.programs(it))?;
+        options.load_borrowed_login()?;
+        let data_version = pg_control::data_version(&options.data_dir)?;
+        let programs =
+            data_version.map_or_else(|| options.any_programs(), |it| options.programs(it))?;
         Ok(Self {
             options: Arc::new(options),
             programs,
-            of_source: OnceLock::new(),
-            turn: Arc::default(),
+            source_programs: OnceLock::new(),
+            data_dir_lock: Arc::default(),
             early_logins: Default::default(),
-            monitor: PersistentSession::new(AGENT, For::Facts),
-            slots: PersistentSession::new(REPLICATION, For::Facts),
-            drafts: Drafts::default(),
-            checkpoints: PersistentSession::new(AGENT, For::Commits),
-            canary: Lane::default(),
-            epoch: Lane::default(),
-            probe: Lane::default(),
-            eyes: Mutex::default(),
-            reviewed: Mutex::default(),
-            refusals: Refusals::default(),
-            room: parking_lot::Mutex::default(),
+            monitor: PersistentSession::new(AGENT_ROLE, SessionPurpose::Facts),
+            slots: PersistentSession::new(REPLICATION_ROLE, SessionPurpose::Facts),
+            temporary_slots: TemporarySlots::default(),
+            checkpoints: PersistentSession::new(AGENT_ROLE, SessionPurpose::Commits),
+            canary: CommitSession::default(),
+            epoch: CommitSession::default(),
+            probe: CommitSession::default(),
+            process_inspector: Mutex::default(),
+            last_review: Mutex::default(),
+            refusals: LoginRefusals::default(),
+            cached_free_bytes: parking_lot::Mutex::default(),
             installed: parking_lot::Mutex::default(),
-            told_names: Mutex::default(),
+            unverified_names_reload: Mutex::default(),
             discarded: parking_lot::Mutex::default(),
             ended_at_fork: parking_lot::Mutex::default(),
-            setbacks: parking_lot::Mutex::default(),
+            clone_failures: parking_lot::Mutex::default(),
             last_commits: Mutex::default(),
         })
     }
 
     /// The programs in use.
     pub fn programs(&self) -> &Programs {
-        self.of_source.get().unwrap_or(&self.programs)
+        self.source_programs.get().unwrap_or(&self.programs)
     }
 
     /// A host with several versions and no data yet has chosen one. The source of its first copy decides.
-    pub(crate) fn use_version(&self, of_source: u32) -> Result<(), DiskError> {
-        if self.programs().version != of_source {
-            let found = self.options.programs(of_source)?;
+    pub(crate) fn use_version(&self, source_version: u32) -> Result<(), DiskError> {
+        if self.programs().version != source_version {
+            let found = self.options.programs(source_version)?;
             tracing::info!(
-                version = of_source,
+                version = source_version,
                 "switching to the PostgreSQL binaries that match the major version of the server \
                  being cloned"
             );
             found.untested().inspect(|warning| tracing::warn!("{warning}"));
-            let _ = self.of_source.set(found);
+            let _ = self.source_programs.set(found);
         }
         Ok(())
     }
@@ -122,17 +123,17 @@ impl Postgres {
     /// The right to change what is on disk. An operation whose caller gave it up may still run, in
     /// a thread or a program that does not stop at once. It keeps this right until it has ended.
     /// The next operation waits for that, so that its own work is what is on disk afterwards.
-    pub(crate) async fn turn(&self) -> OwnedMutexGuard<()> {
-        Arc::clone(&self.turn).lock_owned().await
+    pub(crate) async fn lock_data_dir(&self) -> OwnedMutexGuard<()> {
+        Arc::clone(&self.data_dir_lock).lock_owned().await
     }
 
     /// File work that changes something.
-    pub(crate) async fn change<T: Send + 'static>(
+    pub(crate) async fn modify_files<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Options, &Programs) -> Result<T, DiskError> + Send + 'static,
+        work: impl FnOnce(&PostgresOptions, &Programs) -> Result<T, DiskError> + Send + 'static,
     ) -> Result<T, DiskError> {
-        let turn = self.turn().await;
-        self.disk(move |options, programs| {
+        let turn = self.lock_data_dir().await;
+        self.run_file_io(move |options, programs| {
             let _turn = turn;
             work(options, programs)
         })
@@ -140,31 +141,32 @@ impl Postgres {
     }
 
     /// File work, away from the threads that answer: a disk that hangs must not stop the agent.
-    pub(crate) async fn disk<T: Send + 'static>(
+    pub(crate) async fn run_file_io<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Options, &Programs) -> Result<T, DiskError> + Send + 'static,
+        work: impl FnOnce(&PostgresOptions, &Programs) -> Result<T, DiskError> + Send + 'static,
     ) -> Result<T, DiskError> {
         let (options, programs) = (Arc::clone(&self.options), self.programs().clone());
-        task::beside(move || work(&options, &programs)).await
+        task::run_blocking(move || work(&options, &programs)).await
     }
 
     /// See [`crate::Probes::is_stopping`].
     pub async fn is_stopping(&self) -> bool {
         /// The line of `postmaster.pid` with the server's status.
-        const STATUS: usize = 7;
-        let read = self.disk(|options, _| durable::read(&options.data_dir.join("postmaster.pid")));
+        const STATUS_LINE: usize = 7;
+        let read =
+            self.run_file_io(|options, _| durable::read(&options.data_dir.join("postmaster.pid")));
         let text = read.await.ok().flatten().unwrap_or_default();
-        text.lines().nth(STATUS).is_some_and(|status| status.trim() == "stopping")
+        text.lines().nth(STATUS_LINE).is_some_and(|status| status.trim() == "stopping")
     }
 
     /// The session that stays open, opened again if it ended.
-    pub(crate) async fn monitor(&self, by: Instant) -> Result<Arc<Link>, SqlError> {
+    pub(crate) async fn monitor(&self, by: Instant) -> Result<Arc<SqlSession>, SqlError> {
         self.monitor.link(&self.options, by).await
     }
 }
 
 /// The directory that a link leads to: a copy replaces that one, on its own disk, and not the link.
-pub(crate) fn behind_link(dir: &Path) -> PathBuf {
+pub(crate) fn resolve_symlink(dir: &Path) -> PathBuf {
     let Ok(target) = std::fs::read_link(dir) else { return dir.to_owned() };
     let target = durable::parent(dir).join(target);
     target.canonicalize().unwrap_or(target)
@@ -176,8 +178,8 @@ pub(crate) async fn open_all(pg: &Postgres, by: Instant) -> Result<(), SqlError>
     for kept in [&pg.slots, &pg.checkpoints] {
         outcome = outcome.and(kept.link(&pg.options, by).await.map(drop));
     }
-    for lane in [&pg.epoch, &pg.canary, &pg.probe] {
-        let opened = lane.open(&pg.options, by).await;
+    for session in [&pg.epoch, &pg.canary, &pg.probe] {
+        let opened = session.open(&pg.options, by).await;
         outcome = outcome.and(opened.map_err(|error| match error {
             CommitError::Sql(error) => error,
             _ => SqlError::TimedOut("open a session for the agent's commits"),
@@ -196,15 +198,15 @@ pub(crate) async fn close_all_if_stopping(pg: &Postgres) {
 /// Closes the idle sessions.
 pub(crate) fn close_all(pg: &Postgres) {
     [&pg.monitor, &pg.slots, &pg.checkpoints].into_iter().for_each(PersistentSession::close);
-    [&pg.epoch, &pg.canary, &pg.probe].into_iter().for_each(Lane::close);
+    [&pg.epoch, &pg.canary, &pg.probe].into_iter().for_each(CommitSession::close);
 }
 
 /// The failures of clones since the last complete one.
 #[derive(Debug, Default)]
-pub(crate) struct Setbacks {
+pub(crate) struct CloneFailures {
     pub(crate) stall_count: u32,
     /// Attempts from the archive in a row that did not get beyond `furthest` bytes.
-    pub(crate) futile_count: u32,
+    pub(crate) no_progress_count: u32,
     pub(crate) furthest: u64,
 }
 
@@ -212,17 +214,17 @@ pub(crate) struct Setbacks {
 #[derive(Debug, Default)]
 pub(crate) struct LastReview {
     pub(crate) files: Vec<Option<(i64, i64, u64)>>,
-    pub(crate) found: Option<(Instant, Review)>,
+    pub(crate) found: Option<(Instant, ConfigReview)>,
     /// The server answered then: some things only it can tell.
-    pub(crate) ran: bool,
+    pub(crate) server_responded: bool,
 }
 
 /// Temporary slots, each with the session that has it: it ends with that.
 #[derive(Default)]
-pub(crate) struct Drafts(pub(crate) Mutex<BTreeMap<String, Draft>>);
+pub(crate) struct TemporarySlots(pub(crate) Mutex<BTreeMap<String, TemporarySlot>>);
 
-pub(crate) struct Draft {
-    pub(crate) link: Link,
+pub(crate) struct TemporarySlot {
+    pub(crate) link: SqlSession,
     pub(crate) name: String,
     pub(crate) from: Lsn,
 }

@@ -44,19 +44,21 @@ mod task;
 mod times;
 mod wal;
 
-pub use crate::capability::Served;
+pub use crate::capability::ServedCertificate;
 pub use crate::orders::DeclaredSettings;
-pub use archive::{Backup, Breach, Listing, Retention};
-pub use auth::ssl::TlsFiles;
-pub use catalog::Catalog;
+pub use archive::{ArchivedBackup, BackupListing, ContractViolation, RetentionMode};
+pub use auth::ssl::PostgresTlsFiles;
+pub use catalog::DeclaredCatalog;
 pub use connection::{dsn, probe_table};
 pub use environment::Environment;
 pub use instance::Postgres;
-pub use names::{REPLICATION, slot_name};
-pub use options::{Access, Archive, Compression, Declared, Options};
+pub use names::{REPLICATION_ROLE, slot_name};
+pub use options::{
+    Archive, Compression, EffectiveAccessRules, PostgresOptions, SharedDeclaredSettings,
+};
 /// The name of [`AdoptChoices`] in earlier releases.
 pub use pgdata::adopt::AdoptChoices as Ask;
-pub use pgdata::adopt::{AdoptChoices, Survey};
-pub use pgdata::initdb::FirstUsers;
-pub use pgdata::pg_control::Running;
+pub use pgdata::adopt::{AdoptChoices, AdoptionReport};
+pub use pgdata::initdb::InitialUsers;
+pub use pgdata::pg_control::RunningServer;
 pub use programs::Programs;

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 
-use super::auth::ssl::TlsFiles;
-use super::programs::{NEWEST, Programs};
+use super::auth::ssl::PostgresTlsFiles;
+use super::programs::{NEWEST_TESTED_VERSION, Programs};
 use crate::error::DiskError;
-use crate::orders::{DeclaredSettings, OutsideSource};
+use crate::orders::{DeclaredSettings, ExternalPrimarySource};
 
 /// Settings of one instance. None of them is secret: passwords are in the passfile.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct PostgresOptions {
     /// The data directory. Its parent must be writable for a clone.
     pub data_dir: PathBuf,
     /// Regent's own files about this directory; outside of it, because a rewind removes there
@@ -43,13 +43,13 @@ pub struct Options {
     /// Addresses, as `pg_hba.conf` writes them, from which other instances stream and rewind.
     pub peers: Vec<String>,
     /// Certificates for sessions between instances, which need no others then; clients may use TLS.
-    pub tls: Option<TlsFiles>,
+    pub tls: Option<PostgresTlsFiles>,
     /// Lines of `pg_hba.conf` for clients.
     pub client_hba: Vec<String>,
     /// Which of `peers` and `client_hba` are in force.
-    pub access: Access,
+    pub access: EffectiveAccessRules,
     /// What the service declares for this instance.
-    pub declared: Declared,
+    pub declared: SharedDeclaredSettings,
     /// Further settings for the server. They do not override those that Regent needs.
     pub settings: BTreeMap<String, String>,
     /// Restores WAL from an archive, as `restore_command`; not while detached.
@@ -73,7 +73,7 @@ pub struct Options {
     /// How the source compresses a base backup.
     pub copy_compression: Option<Compression>,
     /// A copy that has got no byte for this long is given up.
-    pub copy_stall: Duration,
+    pub copy_stall_timeout: Duration,
     /// Most bytes of a diverged instance's own WAL that are kept aside before a rewind.
     pub orphaned_max_bytes: u64,
     /// Where the programs of other major versions are, beside `bin_dir` or the usual places.
@@ -102,24 +102,25 @@ pub enum Compression {
 #[derive(Debug, Default)]
 pub struct LiveOptions {
     /// The access rules that let a superuser in, although the instance is closed.
-    pub(super) admitted: parking_lot::Mutex<BTreeMap<crate::postgres::options::Purpose, String>>,
+    pub(super) admitted:
+        parking_lot::Mutex<BTreeMap<crate::postgres::options::SuperuserAccessPurpose, String>>,
     /// A standby without an upstream keeps its declared delay.
     pub(super) keeps_delay: AtomicBool,
     /// The outside primary that the instance follows.
-    pub(super) source: parking_lot::Mutex<Option<OutsideSource>>,
+    pub(super) source: parking_lot::Mutex<Option<ExternalPrimarySource>>,
     /// Set while the data lacks Regent's roles.
-    pub(super) borrowed: parking_lot::Mutex<Option<Borrowed>>,
+    pub(super) borrowed: parking_lot::Mutex<Option<BorrowedLogin>>,
 }
 
 /// The login of the agent on a copy of an outside primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Borrowed {
+pub(crate) struct BorrowedLogin {
     pub superuser: String,
     /// The comments on the schema `regent` by which this copy knows its takeover, the newest last.
     pub tags: Vec<String>,
 }
 
-impl Options {
+impl PostgresOptions {
     /// The usual ones for a data directory and a port, on loopback only.
     pub fn new(data_dir: impl Into<PathBuf>, port: u16) -> Self {
         let data_dir = data_dir.into();
@@ -143,8 +144,8 @@ impl Options {
             peers: Vec::new(),
             tls: None,
             client_hba: vec!["host all all all scram-sha-256".to_owned()],
-            access: Access::default(),
-            declared: Declared::default(),
+            access: EffectiveAccessRules::default(),
+            declared: SharedDeclaredSettings::default(),
             settings: BTreeMap::new(),
             restore_command: None,
             system_identifier: None,
@@ -156,7 +157,7 @@ impl Options {
             tablespaces: BTreeMap::new(),
             copy_max_mib_s: None,
             copy_compression: None,
-            copy_stall: Duration::from_secs(45),
+            copy_stall_timeout: Duration::from_secs(45),
             orphaned_max_bytes: 1 << 30,
             other_bin_dirs: Vec::new(),
             staging_port: None,
@@ -165,12 +166,16 @@ impl Options {
         }
     }
 
-    pub(super) fn borrowed(&self) -> Option<Borrowed> {
+    pub(super) fn borrowed(&self) -> Option<BorrowedLogin> {
         self.shared.borrowed.lock().clone()
     }
 
     /// The outside primary, if this is one of its hosts.
-    pub(super) fn outside(&self, host: &str, port: u16) -> Option<OutsideSource> {
+    pub(super) fn external_source_at(
+        &self,
+        host: &str,
+        port: u16,
+    ) -> Option<ExternalPrimarySource> {
         let source = self.shared.source.lock();
         source
             .as_ref()
@@ -180,7 +185,7 @@ impl Options {
 
     /// The newest major version that may run.
     pub(super) fn newest_version(&self) -> u32 {
-        self.allow_untested_version.unwrap_or(NEWEST).max(NEWEST)
+        self.allow_untested_version.unwrap_or(NEWEST_TESTED_VERSION).max(NEWEST_TESTED_VERSION)
     }
 
     fn find(&self, dir: Option<&Path>, version: Option<u32>) -> Result<Programs, DiskError> {
@@ -216,7 +221,7 @@ impl Options {
 
 /// Rules for other instances and for clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Rules {
+pub(crate) struct HbaRuleSet {
     /// Addresses from which other instances stream and rewind.
     pub peers: Vec<String>,
     /// Lines for clients.
@@ -225,35 +230,35 @@ pub(crate) struct Rules {
 
 /// What became of the configured rules.
 #[derive(Debug)]
-pub(crate) struct Settled {
+pub(crate) struct ValidatedAccessRules {
     /// In force in their place.
-    pub(crate) instead: Option<Rules>,
+    pub(crate) replacement: Option<HbaRuleSet>,
     /// Clients that the configured rules let in may be kept out.
-    pub(crate) shuts_out: bool,
+    pub(crate) may_reject_clients: bool,
 }
 
 /// Which rules are in force; shared by all copies of an instance's options.
 #[derive(Clone, Debug, Default)]
-pub struct Access(pub(crate) Arc<RwLock<Option<Arc<Settled>>>>);
+pub struct EffectiveAccessRules(pub(crate) Arc<RwLock<Option<Arc<ValidatedAccessRules>>>>);
 
-impl Access {
-    pub(crate) fn settled(&self) -> Option<Arc<Settled>> {
+impl EffectiveAccessRules {
+    pub(crate) fn validation(&self) -> Option<Arc<ValidatedAccessRules>> {
         self.0.read().clone()
     }
 
     /// Other rules are configured from now on: they are judged anew.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn invalidate(&self) {
         *self.0.write() = None;
     }
 }
 
 /// The declared settings in force; shared by all copies of an instance's options.
 #[derive(Clone, Debug, Default)]
-pub struct Declared(pub(crate) Arc<RwLock<DeclaredSettings>>);
+pub struct SharedDeclaredSettings(pub(crate) Arc<RwLock<DeclaredSettings>>);
 
-impl Declared {
+impl SharedDeclaredSettings {
     /// The settings as they are now.
-    pub(crate) fn now(&self) -> DeclaredSettings {
+    pub(crate) fn current(&self) -> DeclaredSettings {
         self.0.read().clone()
     }
 }
@@ -269,7 +274,7 @@ pub struct Archive {
 
 /// Why a superuser is let in on this host, whichever list is in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Purpose {
+pub(crate) enum SuperuserAccessPurpose {
     Upgrade,
     Repair,
     /// One login of the agent itself.

@@ -19,17 +19,17 @@ use tokio::task::JoinSet;
 use super::environment::Environment;
 use crate::error::DiskError;
 
-const NEEDED: [&str; 6] =
+const REQUIRED_PROGRAMS: [&str; 6] =
     ["postgres", "initdb", "pg_controldata", "pg_waldump", "pg_rewind", "pg_basebackup"];
 /// Where packages put them, newest version first; `{}` is the major version.
-const PLACES: [&str; 3] =
+const PACKAGE_BIN_DIRS: [&str; 3] =
     ["/usr/lib/postgresql/{}/bin", "/usr/pgsql-{}/bin", "/opt/postgresql/{}/bin"];
-pub(super) const OLDEST: u32 = *TESTED_POSTGRES.start();
-pub(super) const NEWEST: u32 = *TESTED_POSTGRES.end();
+pub(super) const OLDEST_TESTED_VERSION: u32 = *TESTED_POSTGRES.start();
+pub(super) const NEWEST_TESTED_VERSION: u32 = *TESTED_POSTGRES.end();
 /// The places of so many later versions are searched too, so that an error can name what is installed.
-const LATER: u32 = 10;
+const LATER_VERSIONS_SEARCHED: u32 = 10;
 /// Asking a program for its version, or for the control file, takes milliseconds.
-pub(super) const SHORT: Duration = Duration::from_secs(10);
+pub(super) const QUICK_COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How much of what a failed program said goes into the error.
 const LAST_LINES: usize = 6;
 /// Most output kept of a program that is read as a whole.
@@ -49,18 +49,18 @@ pub struct Programs {
 }
 
 /// What a program said and how it ended.
-pub(super) struct Ended {
+pub(super) struct FinishedProgram {
     pub ok: bool,
     pub status: String,
-    pub out: String,
-    pub err: String,
+    pub stdout: String,
+    pub stderr: String,
 }
 
-impl Ended {
+impl FinishedProgram {
     pub(super) fn failure(&self, program: &str) -> DiskError {
-        let said = if self.err.trim().is_empty() { &self.out } else { &self.err };
+        let output = if self.stderr.trim().is_empty() { &self.stdout } else { &self.stderr };
         // A server in single mode repeats the statement that failed; it may hold a verifier.
-        let lines: Vec<_> = said
+        let lines: Vec<_> = output
             .lines()
             .map(str::trim)
             .filter(|l| !l.is_empty() && !l.contains("STATEMENT:") && !l.contains("SCRAM-"))
@@ -75,15 +75,15 @@ impl Ended {
 
 fn version_of(bin: &Path) -> Result<u32, DiskError> {
     let program = bin.join("postgres");
-    let said = std::process::Command::new(&program)
+    let output = std::process::Command::new(&program)
         .arg("--version")
         .env("LC_ALL", "C")
         .output()
         .map_err(|source| DiskError::Io { what: "run", path: program.clone(), source })?;
-    let said = String::from_utf8_lossy(&said.stdout).trim().to_owned();
-    let number = said.rsplit_once("(PostgreSQL) ").map_or(said.as_str(), |(_, rest)| rest);
+    let output = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+    let number = output.rsplit_once("(PostgreSQL) ").map_or(output.as_str(), |(_, rest)| rest);
     let major: String = number.chars().take_while(char::is_ascii_digit).collect();
-    major.parse().map_err(|_| DiskError::Version(said))
+    major.parse().map_err(|_| DiskError::Version(output))
 }
 
 impl Programs {
@@ -94,25 +94,35 @@ impl Programs {
     /// Names what is missing and where it was looked for.
     pub fn find(
         bin_dir: Option<&Path>,
-        wanted: Option<u32>,
+        requested: Option<u32>,
         run_as: Option<&str>,
     ) -> Result<Self, DiskError> {
-        Self::find_up_to(NEWEST, bin_dir, wanted, (run_as, &Environment::default()))
+        Self::find_up_to(
+            NEWEST_TESTED_VERSION,
+            bin_dir,
+            requested,
+            (run_as, &Environment::default()),
+        )
     }
 
     /// Like [`Self::find`], for versions up to `newest`. Programs of other versions are passed over.
     pub(super) fn find_up_to(
         newest: u32,
         bin_dir: Option<&Path>,
-        wanted: Option<u32>,
+        requested: Option<u32>,
         (run_as, named): (Option<&str>, &Environment),
     ) -> Result<Self, DiskError> {
         let places: Vec<PathBuf> = match bin_dir {
             Some(dir) => vec![dir.to_owned()],
             None => {
-                let packaged = (OLDEST..=NEWEST + LATER).rev().flat_map(|v| {
-                    PLACES.iter().map(move |p| PathBuf::from(p.replace("{}", &v.to_string())))
-                });
+                let packaged = (OLDEST_TESTED_VERSION
+                    ..=NEWEST_TESTED_VERSION + LATER_VERSIONS_SEARCHED)
+                    .rev()
+                    .flat_map(|v| {
+                        PACKAGE_BIN_DIRS
+                            .iter()
+                            .map(move |p| PathBuf::from(p.replace("{}", &v.to_string())))
+                    });
                 let path = std::env::var_os("PATH").unwrap_or_default();
                 // A link on PATH leads to one directory that has all of them.
                 std::env::split_paths(&path)
@@ -132,7 +142,7 @@ impl Programs {
                 }
                 Err(error) => return Err(error),
             };
-            if wanted.is_some_and(|wanted| wanted != version) {
+            if requested.is_some_and(|requested| requested != version) {
                 other = other.or(Some((version, bin.clone())));
                 continue;
             }
@@ -140,20 +150,25 @@ impl Programs {
                 refused = Some(DiskError::Untested { version, bin: bin.clone() });
                 continue;
             }
-            if version < OLDEST {
+            if version < OLDEST_TESTED_VERSION {
                 refused.get_or_insert(DiskError::Version(version.to_string()));
                 continue;
             }
-            if let Some(missing) = NEEDED.iter().find(|p| !bin.join(p).is_file()) {
+            if let Some(missing) = REQUIRED_PROGRAMS.iter().find(|p| !bin.join(p).is_file()) {
                 return Err(DiskError::NoProgram {
                     program: (*missing).to_owned(),
                     places: vec![bin.display().to_string()],
                 });
             }
             let owner = owner(run_as)?;
-            return Ok(Self { bin: bin.clone(), version, owner, environment: named.whole(owner) });
+            return Ok(Self {
+                bin: bin.clone(),
+                version,
+                owner,
+                environment: named.with_inherited(owner),
+            });
         }
-        match (refused, other, wanted) {
+        match (refused, other, requested) {
             (Some(error), ..) => Err(error),
             (None, Some((programs, bin)), Some(data)) => {
                 Err(DiskError::OtherVersion { data, programs, bin })
@@ -167,9 +182,9 @@ impl Programs {
 
     /// A warning for the operator, if this version is newer than the tested ones.
     pub fn untested(&self) -> Option<String> {
-        (self.version > NEWEST).then(|| {
+        (self.version > NEWEST_TESTED_VERSION).then(|| {
             format!(
-                "PostgreSQL {} is newer than the tested versions ({OLDEST} to {NEWEST}); \
+                "PostgreSQL {} is newer than the tested versions ({OLDEST_TESTED_VERSION} to {NEWEST_TESTED_VERSION}); \
                  rehearse a failover before you rely on it",
                 self.version
             )
@@ -182,7 +197,7 @@ impl Programs {
     }
 
     /// A program with its first arguments, wrapped so that it runs as the owner of the data.
-    pub(super) fn line(&self, program: &str) -> (PathBuf, Vec<OsString>) {
+    pub(super) fn command_line(&self, program: &str) -> (PathBuf, Vec<OsString>) {
         let full = self.bin.join(program);
         match self.owner {
             None => (full, Vec::new()),
@@ -201,11 +216,11 @@ impl Programs {
     fn command(&self, program: &str, args: &[&OsStr]) -> Command {
         // The site's backup program is named by its whole path.
         let is_tool = !program.starts_with('/');
-        let (program, before) = self.line(program);
+        let (program, before) = self.command_line(program);
         let mut command = Command::new(program);
         command.args(before).args(args).env_clear();
         match is_tool {
-            true => command.envs(self.environment.of_tools()),
+            true => command.envs(self.environment.for_tools()),
             false => command.envs(self.environment.all()),
         };
         // The agent reads times in their output.
@@ -223,12 +238,12 @@ impl Programs {
         env: &[(&str, &OsStr)],
         within: Duration,
         mut line: impl FnMut(&str),
-    ) -> Result<Ended, DiskError> {
+    ) -> Result<FinishedProgram, DiskError> {
         let mut command = self.command(program, args);
         command.envs(env.iter().copied()).stdin(Stdio::null());
         let mut child = command.spawn().map_err(|e| self.cannot_run(program, e))?;
         let out = child.stdout.take().expect("it was asked to be a pipe");
-        let err = child.stderr.take().expect("it was asked to be a pipe");
+        let stderr = child.stderr.take().expect("it was asked to be a pipe");
         let work = async {
             let read = async {
                 let mut lines = tokio::io::AsyncBufReadExt::lines(tokio::io::BufReader::new(out));
@@ -236,13 +251,18 @@ impl Programs {
                     line(&text);
                 }
             };
-            let ((), err) = tokio::join!(read, all(err));
-            (child.wait().await, err)
+            let ((), stderr) = tokio::join!(read, read_output(stderr));
+            (child.wait().await, stderr)
         };
-        let (status, err) =
+        let (status, stderr) =
             tokio::time::timeout(within, work).await.map_err(|_| timed_out(program, within))?;
         let status = status.map_err(|e| self.cannot_run(program, e))?;
-        Ok(Ended { ok: status.success(), status: status.to_string(), out: String::new(), err })
+        Ok(FinishedProgram {
+            ok: status.success(),
+            status: status.to_string(),
+            stdout: String::new(),
+            stderr,
+        })
     }
 
     /// Runs a program to its end, with `input` on its standard input.
@@ -253,26 +273,26 @@ impl Programs {
         env: &[(&str, &OsStr)],
         input: &str,
         within: Duration,
-    ) -> Result<Ended, DiskError> {
+    ) -> Result<FinishedProgram, DiskError> {
         let mut command = self.command(program, args);
         command.envs(env.iter().copied());
         let mut child = command.spawn().map_err(|e| self.cannot_run(program, e))?;
         let mut stdin = child.stdin.take().expect("it was asked to be a pipe");
-        let out = child.stdout.take().expect("it was asked to be a pipe");
-        let err = child.stderr.take().expect("it was asked to be a pipe");
+        let stdout = child.stdout.take().expect("it was asked to be a pipe");
+        let stderr = child.stderr.take().expect("it was asked to be a pipe");
         let work = async {
             let feed = async {
                 // A program that ends before it read everything says why on its error output.
                 let _ = stdin.write_all(input.as_bytes()).await;
                 drop(stdin);
             };
-            let ((), out, err) = tokio::join!(feed, all(out), all(err));
-            (child.wait().await, out, err)
+            let ((), stdout, stderr) = tokio::join!(feed, read_output(stdout), read_output(stderr));
+            (child.wait().await, stdout, stderr)
         };
-        let (status, out, err) =
+        let (status, stdout, stderr) =
             tokio::time::timeout(within, work).await.map_err(|_| timed_out(program, within))?;
         let status = status.map_err(|e| self.cannot_run(program, e))?;
-        Ok(Ended { ok: status.success(), status: status.to_string(), out, err })
+        Ok(FinishedProgram { ok: status.success(), status: status.to_string(), stdout, stderr })
     }
 
     /// Writes each file of a cluster to its disk, also those of its WAL and its tablespaces.
@@ -285,38 +305,38 @@ impl Programs {
     /// Runs a program that changes the directory, with the right to do so. `turn` is released only
     /// when no process of the program can write any more, even if this future is dropped or the
     /// time is up.
-    pub(super) async fn run_alone(
+    pub(super) async fn run_exclusive(
         &self,
         turn: OwnedMutexGuard<()>,
         program: &str,
         args: &[&OsStr],
         env: &[(&str, &OsStr)],
         within: Duration,
-    ) -> Result<Ended, DiskError> {
+    ) -> Result<FinishedProgram, DiskError> {
         let mut command = self.command(program, args);
         // A group of its own: what the program starts itself is ended with it.
         command.envs(env.iter().copied()).stdin(Stdio::null()).process_group(0);
         let child = command.spawn().map_err(|e| self.cannot_run(program, e))?;
-        self.finish_alone(turn, program, child, within).await
+        self.wait_exclusive(turn, program, child, within).await
     }
 
     /// The rest of [`Self::run_alone`], for a program that runs in a group of its own with both pipes.
-    pub(super) async fn finish_alone(
+    pub(super) async fn wait_exclusive(
         &self,
         turn: OwnedMutexGuard<()>,
         program: &str,
         mut child: tokio::process::Child,
         within: Duration,
-    ) -> Result<Ended, DiskError> {
+    ) -> Result<FinishedProgram, DiskError> {
         let group = child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw);
-        let out = child.stdout.take().expect("it was asked to be a pipe");
-        let err = child.stderr.take().expect("it was asked to be a pipe");
+        let stdout = child.stdout.take().expect("it was asked to be a pipe");
+        let stderr = child.stderr.take().expect("it was asked to be a pipe");
         // When this future ends, in whatever way, `wanted` is dropped, and the program is given up.
-        let (wanted, given_up) = oneshot::channel::<()>();
+        let (requested, given_up) = oneshot::channel::<()>();
         let work = tokio::spawn(async move {
             let _turn = turn;
-            let mut said = JoinSet::new();
-            said.spawn(async move { tokio::join!(all(out), all(err)) });
+            let mut output = JoinSet::new();
+            output.spawn(async move { tokio::join!(read_output(stdout), read_output(stderr)) });
             let ended = tokio::select! {
                 ended = child.wait() => ended,
                 _ = given_up => {
@@ -327,18 +347,18 @@ impl Programs {
                     return child.wait().await.map(|status| (status, String::new(), String::new()));
                 }
             };
-            let (out, err) = match said.join_next().await {
-                Some(Ok(said)) => said,
+            let (stdout, stderr) = match output.join_next().await {
+                Some(Ok(output)) => output,
                 _ => (String::new(), String::new()),
             };
-            ended.map(|status| (status, out, err))
+            ended.map(|status| (status, stdout, stderr))
         });
         let ended = tokio::time::timeout(within, work).await;
-        drop(wanted);
+        drop(requested);
         let ended = ended.map_err(|_| timed_out(program, within))?;
-        let ended = super::task::joined(ended).await;
-        let (status, out, err) = ended.map_err(|e| self.cannot_run(program, e))?;
-        Ok(Ended { ok: status.success(), status: status.to_string(), out, err })
+        let ended = super::task::unwrap_joined(ended).await;
+        let (status, stdout, stderr) = ended.map_err(|e| self.cannot_run(program, e))?;
+        Ok(FinishedProgram { ok: status.success(), status: status.to_string(), stdout, stderr })
     }
 
     fn cannot_run(&self, program: &str, source: std::io::Error) -> DiskError {
@@ -350,7 +370,7 @@ fn timed_out(program: &str, after: Duration) -> DiskError {
     DiskError::ProgramTimedOut { program: program.to_owned(), after }
 }
 
-async fn all(from: impl AsyncRead + Unpin) -> String {
+async fn read_output(from: impl AsyncRead + Unpin) -> String {
     let mut bytes = Vec::new();
     let mut from = from.take(MAX_OUTPUT);
     let _ = from.read_to_end(&mut bytes).await;
@@ -374,7 +394,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::os::unix::fs::PermissionsExt as _;
 
-    use crate::postgres::Options;
+    use crate::postgres::PostgresOptions;
 
     use super::*;
 
@@ -382,7 +402,7 @@ mod tests {
     fn installed(dir: &Path, version: &str) -> PathBuf {
         let bin = dir.join(version);
         std::fs::create_dir_all(&bin).unwrap();
-        for program in NEEDED {
+        for program in REQUIRED_PROGRAMS {
             let path = bin.join(program);
             std::fs::write(&path, format!("#!/bin/sh\necho 'postgres (PostgreSQL) {version}'\n"))
                 .unwrap();
@@ -398,8 +418,8 @@ mod tests {
     #[test]
     fn a_newer_version_names_the_key_that_allows_it_and_then_runs_with_a_warning() {
         let dir = std::env::temp_dir().join(format!("regent-versions-{}", std::process::id()));
-        let next = NEWEST + 1;
-        let mut options = Options::new(dir.join("data"), 5432);
+        let next = NEWEST_TESTED_VERSION + 1;
+        let mut options = PostgresOptions::new(dir.join("data"), 5432);
         options.bin_dir = Some(installed(&dir, &format!("{next}.0")));
         let refused = options.any_programs().unwrap_err().to_string();
         assert!(

@@ -3,12 +3,14 @@
 use tokio::task::JoinError;
 
 /// File work away from the threads that answer: a disk that hangs must not stop the agent.
-pub(super) async fn beside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    joined(regent_tasks::spawn_blocking(work).await).await
+pub(super) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    unwrap_joined(regent_tasks::spawn_blocking(work).await).await
 }
 
 /// A panic goes on in the caller. Only a runtime that ends cancels such a task, and it drops the caller next.
-pub(super) async fn joined<T>(ended: Result<T, JoinError>) -> T {
+pub(super) async fn unwrap_joined<T>(ended: Result<T, JoinError>) -> T {
     match ended.map_err(JoinError::try_into_panic) {
         Ok(result) => result,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),
@@ -26,6 +28,10 @@ mod tests {
     async fn a_cancelled_task_is_no_panic() {
         let task = tokio::spawn(std::future::pending::<()>());
         task.abort();
-        assert!(tokio::time::timeout(Duration::from_millis(1), joined(task.await)).await.is_err());
+        assert!(
+            tokio::time::timeout(Duration::from_millis(1), unwrap_joined(task.await))
+                .await
+                .is_err()
+        );
     }
 }

@@ -37,14 +37,14 @@ fn instant(year: u16, month: u8, day: u8, time: &str) -> Option<WallMs> {
 
 #[cfg(test)]
 mod tests {
-    use regent_core::calendar::utc;
+    use regent_core::calendar::format_utc;
 
     use super::*;
 
     #[test]
     fn printed_times_are_read_back_and_other_text_is_unknown() {
         for at in (0..5_000_000_000_000).step_by(86_400_000 + 3_661_007).map(WallMs) {
-            assert_eq!(from_rfc_3339(&utc(at)), Some(at));
+            assert_eq!(from_rfc_3339(&format_utc(at)), Some(at));
         }
         let exact = from_rfc_3339("2027-03-06T09:41:00.000917Z");
         assert!(exact.is_some() && exact == from_control_file("Sat Mar  6 09:41:00 2027"));

@@ -4,9 +4,9 @@
 //! call fails with [`ClientError::Silent`], the heartbeat has stopped. Then
 //! [`Fencer::kill_namespace`] is the sure way to end PostgreSQL.
 
+mod connection;
 mod container;
-mod end;
-mod line;
+mod termination;
 
 use std::ffi::OsString;
 use std::io;
@@ -20,42 +20,42 @@ use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use regent_core::id::Revision;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
-pub use self::end::{EndError, Gone, await_end};
-use self::line::Line;
-use crate::container::access::Container;
+use self::connection::FencerConnection;
+pub use self::termination::{ExitedFencer, TerminationError, await_fencer_exit};
+use crate::container::access::FencerContainer;
 use crate::disk;
-use crate::launch::{READY_WITHIN, Report, read_report};
-use crate::options::Options;
-use crate::receipt::Receipt;
+use crate::launch::{STARTUP_TIMEOUT, StartupReport, read_report};
+use crate::options::FencerOptions;
+use crate::receipt::StopRecord;
 use crate::wire::{
-    AgentId, Arm, Event, Notice, Protection, Refusal, Reply, Request, StartCommand, Status,
-    StopMode, Target,
+    AgentId, Containment, FencerDeadline, FencerEvent, FencerRefusal, FencerReply, FencerRequest,
+    FencerStatus, ServerSignal, SignalTarget, StartCommand, StopMode,
 };
 
 /// Default bound on one answer.
-pub const ANSWER_WITHIN: Duration = Duration::from_millis(250);
+pub const DEFAULT_REPLY_TIMEOUT: Duration = Duration::from_millis(250);
 /// Pause between two looks at a fencer that is ending something.
-const LOOK_AGAIN: Duration = Duration::from_millis(2);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Decides, after the bound on an answer has passed, whether the client waits for one more step.
 #[derive(Clone)]
-pub struct Patience(Arc<dyn Fn(Duration) -> bool + Send + Sync>);
+pub struct TimeoutExtension(Arc<dyn Fn(Duration) -> bool + Send + Sync>);
 
-impl Patience {
+impl TimeoutExtension {
     /// The client asks again after this time.
-    pub const STEP: Duration = Duration::from_millis(20);
+    pub const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
 
     /// `lasts` gets the time for which the fencer has been silent.
-    pub fn new(lasts: impl Fn(Duration) -> bool + Send + Sync + 'static) -> Self {
-        Self(Arc::new(lasts))
+    pub fn new(keep_waiting: impl Fn(Duration) -> bool + Send + Sync + 'static) -> Self {
+        Self(Arc::new(keep_waiting))
     }
 
-    fn lasts(&self, silent: Duration) -> bool {
+    fn should_keep_waiting(&self, silent: Duration) -> bool {
         (self.0)(silent)
     }
 }
 
-impl std::fmt::Debug for Patience {
+impl std::fmt::Debug for TimeoutExtension {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Patience")
     }
@@ -67,14 +67,14 @@ pub struct LaunchOptions {
     /// The program that holds the fencer; normally this very one.
     pub program: PathBuf,
     /// Its options; the stage is set by the launch.
-    pub options: Options,
+    pub options: FencerOptions,
     /// The agent that commands it.
     pub agent: AgentId,
 }
 
 /// Why the fencer did not do what was asked.
 #[derive(Debug, thiserror::Error)]
-pub enum ClientError {
+pub enum FencerClientError {
     /// There is no fencer on this state directory.
     #[error("no fencer answers on {path}")]
     Absent {
@@ -101,7 +101,7 @@ pub enum ClientError {
     Strange(String),
     /// It refused; nothing has changed.
     #[error("the fencer refused the request")]
-    Refused(#[from] Refusal),
+    Refused(#[from] FencerRefusal),
     /// A system call on this side failed.
     #[error("{step}")]
     Step {
@@ -115,56 +115,57 @@ pub enum ClientError {
 
 /// A fencer this agent commands.
 #[derive(Debug)]
-pub struct Fencer {
+pub struct FencerClient {
     state_dir: PathBuf,
     agent: AgentId,
     /// `None` for a fencer in another container.
     pid: Option<Pid>,
-    container: Option<Container>,
+    container: Option<FencerContainer>,
     pidfd: OwnedFd,
-    line: Option<Line>,
-    answer_within: Duration,
-    patience: Option<Patience>,
+    connection: Option<FencerConnection>,
+    reply_timeout: Duration,
+    timeout_extension: Option<TimeoutExtension>,
     fence_budget: Option<Duration>,
     /// Last status heard, for the receipt the agent writes itself when the fencer is silent.
-    seen: Option<Status>,
+    last_status: Option<FencerStatus>,
 }
 
-impl Fencer {
+impl FencerClient {
     /// Starts a fencer and says hello to it.
     ///
     /// # Errors
     /// [`ClientError::AlreadyRunning`] if one lives there, or one whose namespace has not ended;
     /// [`ClientError::NotLaunched`] with the reason.
-    pub fn launch(launch: &LaunchOptions) -> Result<Self, ClientError> {
-        let args: Vec<OsString> = launch.options.at(crate::Stage::Launch).args();
+    pub fn launch(launch: &LaunchOptions) -> Result<Self, FencerClientError> {
+        let args: Vec<OsString> = launch.options.with_stage(crate::FencerStage::Launch).to_args();
         let mut command = Command::new(&launch.program);
         command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut child = crate::capability::lend(|| command.spawn()).map_err(|source| {
-            ClientError::Step { step: "cannot start the fencer's launcher", source }
-        })?;
+        let mut child =
+            crate::capability::with_inheritance(|| command.spawn()).map_err(|source| {
+                FencerClientError::Step { step: "cannot start the fencer's launcher", source }
+            })?;
         let stdout = child.stdout.take().expect("it was asked for");
         // Longer than the launcher's own bound, so that its reason is heard.
-        let report = read_report(stdout, READY_WITHIN + Duration::from_secs(2));
+        let report = read_report(stdout, STARTUP_TIMEOUT + Duration::from_secs(2));
         if report.is_err() {
             let _ = child.kill();
         }
         let _ = child.wait();
         match report {
-            Ok(Report::Ready { pid }) => {
+            Ok(StartupReport::Ready { pid }) => {
                 let mut fencer = Self::attach(&launch.options.state_dir, launch.agent)?;
                 if fencer.pid() != pid {
-                    return Err(ClientError::Strange(format!("pid {pid} was launched")));
+                    return Err(FencerClientError::Strange(format!("pid {pid} was launched")));
                 }
                 // Nothing runs under it yet, so a slow first answer does no harm.
-                fencer.answer_within = READY_WITHIN;
+                fencer.reply_timeout = STARTUP_TIMEOUT;
                 fencer.status()?;
-                fencer.answer_within = ANSWER_WITHIN;
+                fencer.reply_timeout = DEFAULT_REPLY_TIMEOUT;
                 Ok(fencer)
             }
-            Ok(Report::AlreadyRunning) => Err(ClientError::AlreadyRunning),
-            Ok(Report::Failed { why }) => Err(ClientError::NotLaunched(why)),
-            Err(source) => Err(ClientError::Step {
+            Ok(StartupReport::AlreadyRunning) => Err(FencerClientError::AlreadyRunning),
+            Ok(StartupReport::Failed { why }) => Err(FencerClientError::NotLaunched(why)),
+            Err(source) => Err(FencerClientError::Step {
                 step: "cannot read the report of the fencer's launcher",
                 source,
             }),
@@ -176,18 +177,19 @@ impl Fencer {
     ///
     /// # Errors
     /// [`ClientError::Absent`] if no fencer listens there.
-    pub fn attach(state_dir: &Path, agent: AgentId) -> Result<Self, ClientError> {
-        let line = match Line::connect(&state_dir.join(disk::SOCKET_FILE)) {
-            Ok(line) => Some(line),
-            Err(ClientError::Silent(_)) => None,
+    pub fn attach(state_dir: &Path, agent: AgentId) -> Result<Self, FencerClientError> {
+        let connection = match FencerConnection::connect(&state_dir.join(disk::SOCKET_FILE)) {
+            Ok(connection) => Some(connection),
+            Err(FencerClientError::Silent(_)) => None,
             Err(error) => return Err(error),
         };
-        let (pid, pidfd) = match &line {
-            Some(line) => Self::who_listens(line)?,
-            None => Self::who_is_recorded(state_dir)?,
+        let (pid, pidfd) = match &connection {
+            Some(connection) => Self::pidfd_from_socket(connection)?,
+            None => Self::pidfd_from_record(state_dir)?,
         };
         let mut fencer = Self::new(state_dir, agent, Some(pid), pidfd);
-        fencer.line = line.map(|line| fencer.greet(line, false)).transpose()?;
+        fencer.connection =
+            connection.map(|connection| fencer.send_hello(connection, false)).transpose()?;
         Ok(fencer)
     }
 
@@ -198,47 +200,49 @@ impl Fencer {
             pid,
             container: None,
             pidfd,
-            line: None,
-            answer_within: ANSWER_WITHIN,
-            patience: None,
+            connection: None,
+            reply_timeout: DEFAULT_REPLY_TIMEOUT,
+            timeout_extension: None,
             fence_budget: None,
-            seen: None,
+            last_status: None,
         }
     }
 
     /// The kernel has kept which process began to listen, so no file has to be believed.
-    fn who_listens(line: &Line) -> Result<(Pid, OwnedFd), ClientError> {
-        let step = |step| move |source| ClientError::Step { step, source };
-        let peer = getsockopt(line.stream(), PeerCredentials).map_err(|e| {
+    fn pidfd_from_socket(
+        connection: &FencerConnection,
+    ) -> Result<(Pid, OwnedFd), FencerClientError> {
+        let step = |step| move |source| FencerClientError::Step { step, source };
+        let peer = getsockopt(connection.stream(), PeerCredentials).map_err(|e| {
             step("cannot read the peer credentials of the fencer's socket")(e.into())
         })?;
         let pid = Pid::from_raw(peer.pid())
-            .ok_or_else(|| ClientError::Strange("it is in another PID namespace".into()))?;
+            .ok_or_else(|| FencerClientError::Strange("it is in another PID namespace".into()))?;
         let pidfd = pidfd_open(pid, PidfdFlags::empty())
             .map_err(|e| step("cannot open a pidfd for the fencer")(e.into()))?;
         // The listener still lives, so the number was still its own when the pidfd was opened.
-        line.check_alive()?;
+        connection.check_alive()?;
         Ok((pid, pidfd))
     }
 
     /// Finds a fencer by its record, if it has been frozen for so long that its queue is full.
-    fn who_is_recorded(state_dir: &Path) -> Result<(Pid, OwnedFd), ClientError> {
-        let step = |step| move |source| ClientError::Step { step, source };
+    fn pidfd_from_record(state_dir: &Path) -> Result<(Pid, OwnedFd), FencerClientError> {
+        let step = |step| move |source| FencerClientError::Step { step, source };
         let unknown = || {
-            ClientError::Strange(
+            FencerClientError::Strange(
                 "it accepts no connections (its queue is full), and the state directory has no \
                  record of its process"
                     .into(),
             )
         };
-        let record = disk::read_init(state_dir)
+        let record = disk::read_init_record(state_dir)
             .map_err(step("cannot read the fencer's process record"))?
             .ok_or_else(unknown)?;
         let pid = Pid::from_raw(record.pid).ok_or_else(unknown)?;
         let pidfd = pidfd_open(pid, PidfdFlags::empty())
             .map_err(|e| step("cannot open a pidfd for the fencer")(e.into()))?;
         // It exists after the opening, so the number was its own at the opening.
-        if !record.exists().map_err(step("cannot read the fencer's process record"))? {
+        if !record.is_process_alive().map_err(step("cannot read the fencer's process record"))? {
             return Err(unknown());
         }
         Ok((pid, pidfd))
@@ -246,28 +250,32 @@ impl Fencer {
 
     /// Sends hello; its answer is read with the first request, so that a frozen fencer can be
     /// attached to.
-    fn greet(&self, mut line: Line, watch: bool) -> Result<Line, ClientError> {
+    fn send_hello(
+        &self,
+        mut connection: FencerConnection,
+        watch: bool,
+    ) -> Result<FencerConnection, FencerClientError> {
         let fence_budget_ms =
             self.fence_budget.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX));
-        let hello = Request::Hello { agent: self.agent, watch, fence_budget_ms };
-        line.send(&hello, self.answer_within)?;
-        line.owe();
-        line.expected = self.container.as_ref().map(|it| it.fencer);
-        line.patience.clone_from(&self.patience);
-        Ok(line)
+        let hello = FencerRequest::Hello { agent: self.agent, watch, fence_budget_ms };
+        connection.send(&hello, self.reply_timeout)?;
+        connection.expect_hello_reply();
+        connection.expected_fencer = self.container.as_ref().map(|it| it.fencer);
+        connection.timeout_extension.clone_from(&self.timeout_extension);
+        Ok(connection)
     }
 
     /// Changes the bound on one answer; the agent's is its fence budget.
-    pub fn set_answer_within(&mut self, within: Duration) {
-        self.answer_within = within;
+    pub fn set_reply_timeout(&mut self, within: Duration) {
+        self.reply_timeout = within;
     }
 
     /// Lets `patience` extend the bound on each answer.
-    pub fn set_patience(&mut self, patience: Patience) {
-        if let Some(line) = &mut self.line {
-            line.patience = Some(patience.clone());
+    pub fn set_timeout_extension(&mut self, extension: TimeoutExtension) {
+        if let Some(connection) = &mut self.connection {
+            connection.timeout_extension = Some(extension.clone());
         }
-        self.patience = Some(patience);
+        self.timeout_extension = Some(extension);
     }
 
     /// Sets how long after a deadline everything must have ended. The kernel's deadline lies in the
@@ -276,7 +284,7 @@ impl Fencer {
     pub fn set_fence_budget(&mut self, budget: Duration) {
         self.fence_budget = Some(budget);
         // The fencer hears of it in the next greeting, so the next call has to connect anew.
-        self.line = None;
+        self.connection = None;
     }
 
     /// Pid of the init as this process sees it. For a fencer in another container it is 1, as
@@ -291,40 +299,49 @@ impl Fencer {
     }
 
     /// The last status heard, without asking.
-    pub fn last_status(&self) -> Option<&Status> {
-        self.seen.as_ref()
+    pub fn last_status(&self) -> Option<&FencerStatus> {
+        self.last_status.as_ref()
     }
 
-    fn ask(&mut self, request: &Request) -> Result<Option<Status>, ClientError> {
-        let until = Instant::now() + self.answer_within;
-        let mut line = match self.line.take() {
-            Some(line) => line,
+    fn send_request(
+        &mut self,
+        request: &FencerRequest,
+    ) -> Result<Option<FencerStatus>, FencerClientError> {
+        let until = Instant::now() + self.reply_timeout;
+        let mut connection = match self.connection.take() {
+            Some(connection) => connection,
             None => {
-                let line = Line::connect(&self.state_dir.join(disk::SOCKET_FILE))?;
-                self.greet(line, false)?
+                let connection =
+                    FencerConnection::connect(&self.state_dir.join(disk::SOCKET_FILE))?;
+                self.send_hello(connection, false)?
             }
         };
         // If a line failed in the middle of an answer, it is not used again: its later answers
         // would be taken for those to other requests. The next call connects anew.
-        let answered = line.ask(request, until, self.answer_within);
-        let keep = matches!(answered, Ok(_) | Err(ClientError::Refused(_)));
+        let answered = connection.round_trip(request, until, self.reply_timeout);
+        let keep = matches!(answered, Ok(_) | Err(FencerClientError::Refused(_)));
         if keep {
-            self.line = Some(line);
+            self.connection = Some(connection);
         }
         match answered? {
-            Reply::Status(status) => {
-                self.seen = Some((*status).clone());
+            FencerReply::Status(status) => {
+                self.last_status = Some((*status).clone());
                 Ok(Some(*status))
             }
-            Reply::Quitting => Ok(None),
-            Reply::Refused(refusal) => Err(refusal.into()),
+            FencerReply::Quitting => Ok(None),
+            FencerReply::Refused(refusal) => Err(refusal.into()),
         }
     }
 
-    fn ask_status(&mut self, request: &Request) -> Result<Status, ClientError> {
-        let status = self.ask(request)?;
+    fn request_status(
+        &mut self,
+        request: &FencerRequest,
+    ) -> Result<FencerStatus, FencerClientError> {
+        let status = self.send_request(request)?;
         status.ok_or_else(|| {
-            ClientError::Strange("it is exiting, although the agent did not request that".into())
+            FencerClientError::Strange(
+                "it is exiting, although the agent did not request that".into(),
+            )
         })
     }
 
@@ -332,8 +349,8 @@ impl Fencer {
     ///
     /// # Errors
     /// [`ClientError`]; `Silent` means frozen, `Absent` or `Lost` gone, `Refused` superseded.
-    pub fn status(&mut self) -> Result<Status, ClientError> {
-        self.ask_status(&Request::Status)
+    pub fn status(&mut self) -> Result<FencerStatus, FencerClientError> {
+        self.request_status(&FencerRequest::Status)
     }
 
     /// Raises the deadline. The status says what is in force, which is the older deadline if that is
@@ -341,16 +358,16 @@ impl Fencer {
     ///
     /// # Errors
     /// As [`Fencer::status`]; refused when it fired or the numbers are older.
-    pub fn arm(&mut self, arm: &Arm) -> Result<Status, ClientError> {
-        self.ask_status(&Request::Arm(*arm))
+    pub fn arm(&mut self, arm: &FencerDeadline) -> Result<FencerStatus, FencerClientError> {
+        self.request_status(&FencerRequest::Arm(*arm))
     }
 
     /// Takes the deadline away, for a committed pause.
     ///
     /// # Errors
     /// As [`Fencer::status`]; refused when it fired or the pause is older.
-    pub fn disarm(&mut self, pause: Revision) -> Result<Status, ClientError> {
-        self.ask_status(&Request::Disarm { pause })
+    pub fn disarm(&mut self, pause: Revision) -> Result<FencerStatus, FencerClientError> {
+        self.request_status(&FencerRequest::Disarm { pause })
     }
 
     /// Starts a program; the status holds its pid as seen inside.
@@ -358,8 +375,8 @@ impl Fencer {
     /// # Errors
     /// As [`Fencer::status`]; refused when one runs, the last receipt is not named, the lease is not
     /// above what fired, or the program does not start.
-    pub fn start(&mut self, command: &StartCommand) -> Result<Status, ClientError> {
-        self.ask_status(&Request::Start(command.clone()))
+    pub fn start(&mut self, command: &StartCommand) -> Result<FencerStatus, FencerClientError> {
+        self.request_status(&FencerRequest::Start(command.clone()))
     }
 
     /// Asks for a stop, without waiting for it.
@@ -370,16 +387,20 @@ impl Fencer {
         &mut self,
         mode: StopMode,
         kill_after: Duration,
-    ) -> Result<Status, ClientError> {
+    ) -> Result<FencerStatus, FencerClientError> {
         let kill_after_ms = u64::try_from(kill_after.as_millis()).unwrap_or(u64::MAX);
-        self.ask_status(&Request::Stop { mode, kill_after_ms })
+        self.request_status(&FencerRequest::Stop { mode, kill_after_ms })
     }
 
     /// Stops what runs and waits for the receipt. Everything left is killed after `kill_after`.
     ///
     /// # Errors
     /// As [`Fencer::request_stop`]; `Silent` if no receipt came within `kill_after` and 5 s more.
-    pub fn stop(&mut self, mode: StopMode, kill_after: Duration) -> Result<Receipt, ClientError> {
+    pub fn stop(
+        &mut self,
+        mode: StopMode,
+        kill_after: Duration,
+    ) -> Result<StopRecord, FencerClientError> {
         let before = self.status()?.receipt.map_or(0, |receipt| receipt.sequence);
         let within = kill_after + Duration::from_secs(5);
         let until = Instant::now() + within;
@@ -389,9 +410,9 @@ impl Fencer {
                 return Ok(receipt);
             }
             if Instant::now() > until {
-                return Err(ClientError::Silent(within));
+                return Err(FencerClientError::Silent(within));
             }
-            std::thread::sleep(LOOK_AGAIN);
+            std::thread::sleep(STOP_POLL_INTERVAL);
             status = self.status()?;
         }
     }
@@ -400,27 +421,31 @@ impl Fencer {
     ///
     /// # Errors
     /// As [`Fencer::status`]; refused when nothing runs, or it is not for that process.
-    pub fn signal(&mut self, target: Target, notice: Notice) -> Result<Status, ClientError> {
-        self.ask_status(&Request::Signal { target, notice })
+    pub fn signal(
+        &mut self,
+        target: SignalTarget,
+        notice: ServerSignal,
+    ) -> Result<FencerStatus, FencerClientError> {
+        self.request_status(&FencerRequest::Signal { target, notice })
     }
 
     /// Ends the fencer.
     ///
     /// # Errors
     /// As [`Fencer::status`]; refused while anything runs.
-    pub fn quit(&mut self) -> Result<(), ClientError> {
-        self.ask(&Request::Quit).map(drop)
+    pub fn quit(&mut self) -> Result<(), FencerClientError> {
+        self.send_request(&FencerRequest::Quit).map(drop)
     }
 
     /// A second connection, on which the fencer tells of ends as they happen.
     ///
     /// # Errors
     /// As [`Fencer::status`].
-    pub fn watch(&self) -> Result<Events, ClientError> {
-        let line = Line::connect(&self.state_dir.join(disk::SOCKET_FILE))?;
-        let mut line = self.greet(line, true)?;
-        line.settle(Instant::now() + self.answer_within, self.answer_within)?;
-        Ok(Events { line })
+    pub fn watch(&self) -> Result<FencerEventStream, FencerClientError> {
+        let connection = FencerConnection::connect(&self.state_dir.join(disk::SOCKET_FILE))?;
+        let mut connection = self.send_hello(connection, true)?;
+        connection.finish_handshake(Instant::now() + self.reply_timeout, self.reply_timeout)?;
+        Ok(FencerEventStream { connection })
     }
 
     /// Ends everything through the init's pidfd, whether it runs or is frozen, and writes the
@@ -430,19 +455,19 @@ impl Fencer {
     ///
     /// # Errors
     /// [`EndError`]: then it is not known that everything ended. A container needs [`Self::kill`].
-    pub fn kill_namespace(&mut self, within: Duration) -> Result<Receipt, EndError> {
+    pub fn kill_namespace(&mut self, within: Duration) -> Result<StopRecord, TerminationError> {
         if self.container.is_some() {
-            return Err(EndError::Signal(io::ErrorKind::Unsupported.into()));
+            return Err(TerminationError::Signal(io::ErrorKind::Unsupported.into()));
         }
-        self.line = None;
-        let seen = self.seen.as_ref();
-        end::kill(&self.state_dir, self.pid(), &self.pidfd, seen, within)
+        self.connection = None;
+        let seen = self.last_status.as_ref();
+        termination::kill_and_record(&self.state_dir, self.pid(), &self.pidfd, seen, within)
     }
 
     /// Whether the fencer's process has ended. With [`Protection::Namespace`] this means that all it
     /// started has ended too.
-    pub fn has_ended(&self) -> bool {
-        end::ended(&self.pidfd, Duration::ZERO).unwrap_or(false)
+    pub fn has_exited(&self) -> bool {
+        termination::wait_for_exit(&self.pidfd, Duration::ZERO).unwrap_or(false)
     }
 
     /// Host pid of the process that is `inside` to the namespace; `None` if there is none. For a fencer in
@@ -455,11 +480,11 @@ impl Fencer {
             return Ok(Some(inside));
         }
         let weak = matches!(
-            self.seen.as_ref().map(|seen| &seen.protection),
-            Some(Protection::Weak { .. })
+            self.last_status.as_ref().map(|seen| &seen.protection),
+            Some(Containment::Weak { .. })
         );
-        for pid in crate::descendants::of(self.pid())? {
-            let same = if weak { Some(pid) } else { end::inside_pid(pid) };
+        for pid in crate::descendants::find_descendants(self.pid())? {
+            let same = if weak { Some(pid) } else { termination::namespace_pid(pid) };
             if same == Some(inside) {
                 return Ok(Some(pid));
             }
@@ -470,17 +495,20 @@ impl Fencer {
 
 /// Events of one fencer, in order.
 #[derive(Debug)]
-pub struct Events {
-    line: Line,
+pub struct FencerEventStream {
+    connection: FencerConnection,
 }
 
-impl Events {
+impl FencerEventStream {
     /// The next event; `None` if none came within `within`.
     ///
     /// # Errors
     /// [`ClientError::Lost`] when the connection ended: the fencer is gone, or another agent took
     /// over; `attach` tells which.
-    pub fn next(&mut self, within: Duration) -> Result<Option<Event>, ClientError> {
-        self.line.event(Instant::now() + within)
+    pub fn next_event(
+        &mut self,
+        within: Duration,
+    ) -> Result<Option<FencerEvent>, FencerClientError> {
+        self.connection.read_event(Instant::now() + within)
     }
 }

@@ -29,11 +29,11 @@ use serde::{Deserialize, Serialize};
 use crate::wire;
 
 /// Each side waits so long for the other's one message.
-const WITHIN: Duration = Duration::from_secs(1);
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What an agent asks of the keeper. A pid has a meaning only in the container of the named fencer.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) enum Call {
+pub(crate) enum ContainerRequest {
     Proc,
     Pidfd { fencer: Nonce, pid: i32 },
     Kill { fencer: Nonce, pid: i32 },
@@ -41,7 +41,7 @@ pub(crate) enum Call {
 
 /// What the keeper answers. The descriptor, if one was asked for, comes with the same message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Answer {
+pub(crate) struct ContainerReply {
     fencer: Nonce,
     error: Option<String>,
 }
@@ -59,22 +59,25 @@ pub(super) fn serve(state_dir: &Path, fencer: Nonce) -> io::Result<()> {
         for stream in listener.incoming() {
             match stream {
                 // The caller learns of a failure by the closed connection.
-                Ok(stream) => drop(answer(&stream, fencer)),
-                Err(_) => std::thread::sleep(WITHIN),
+                Ok(stream) => drop(serve_connection(&stream, fencer)),
+                Err(_) => std::thread::sleep(MESSAGE_TIMEOUT),
             }
         }
     };
     std::thread::Builder::new().name("access".to_owned()).spawn(body).map(drop)
 }
 
-fn answer(stream: &UnixStream, fencer: Nonce) -> io::Result<()> {
+fn serve_connection(stream: &UnixStream, fencer: Nonce) -> io::Result<()> {
     let peer = getsockopt(stream, PeerCredentials)?;
     if peer.pid() != 0 || ![0, geteuid().as_raw()].contains(&peer.uid()) {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
-    stream.set_read_timeout(Some(WITHIN))?;
-    let done = obey(super::start::read(stream)?, fencer);
-    let line = wire::line(&Answer { fencer, error: done.as_ref().err().map(ToString::to_string) });
+    stream.set_read_timeout(Some(MESSAGE_TIMEOUT))?;
+    let done = execute_request(super::start::read_json_line(stream)?, fencer);
+    let line = wire::encode_line(&ContainerReply {
+        fencer,
+        error: done.as_ref().err().map(ToString::to_string),
+    });
     let files: Vec<_> = done.iter().flatten().map(AsFd::as_fd).collect();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
@@ -83,17 +86,17 @@ fn answer(stream: &UnixStream, fencer: Nonce) -> io::Result<()> {
     Ok(())
 }
 
-fn obey(call: Call, own: Nonce) -> io::Result<Option<OwnedFd>> {
+fn execute_request(call: ContainerRequest, own: Nonce) -> io::Result<Option<OwnedFd>> {
     let process = |fencer, pid: i32| {
         let pid = Pid::from_raw(pid.max(0)).filter(|_| fencer == own);
         pid.ok_or_else(|| io::Error::other("the process does not belong to this container"))
     };
     match call {
-        Call::Proc => Ok(Some(File::open("/proc")?.into())),
-        Call::Pidfd { fencer, pid } => {
+        ContainerRequest::Proc => Ok(Some(File::open("/proc")?.into())),
+        ContainerRequest::Pidfd { fencer, pid } => {
             Ok(Some(pidfd_open(process(fencer, pid)?, PidfdFlags::empty())?))
         }
-        Call::Kill { fencer, pid } => {
+        ContainerRequest::Kill { fencer, pid } => {
             let pid = process(fencer, pid)?;
             // Only the end of its tracer kills process 1.
             kill_process(if pid.is_init() { getpid() } else { pid }, Signal::KILL)?;
@@ -105,33 +108,33 @@ fn obey(call: Call, own: Nonce) -> io::Result<Option<OwnedFd>> {
 /// One run of the fencer's container, as an agent in another container reaches it. Each call blocks for at
 /// most a second.
 #[derive(Clone, Debug)]
-pub struct Container {
-    socket: String,
+pub struct FencerContainer {
+    socket_name: String,
     pub(crate) fencer: Nonce,
 }
 
-impl Container {
+impl FencerContainer {
     /// Finds the keeper of `state_dir` in this network namespace.
     pub(crate) fn find(state_dir: &Path) -> io::Result<Self> {
         let socket = socket_name(state_dir)?;
-        let (fencer, _) = call(&socket, Call::Proc)?;
-        Ok(Self { socket, fencer })
+        let (fencer, _) = call_supervisor(&socket, ContainerRequest::Proc)?;
+        Ok(Self { socket_name: socket, fencer })
     }
 
     /// The container's `/proc`, as an open directory.
     ///
     /// # Errors
     /// The keeper does not answer, or the container has ended.
-    pub fn proc(&self) -> io::Result<OwnedFd> {
-        self.open(Call::Proc)
+    pub fn open_proc_dir(&self) -> io::Result<OwnedFd> {
+        self.request_fd(ContainerRequest::Proc)
     }
 
     /// A pidfd of the process that has this pid in the container.
     ///
     /// # Errors
     /// As [`Self::proc`], or there is no such process.
-    pub fn pidfd(&self, pid: i32) -> io::Result<OwnedFd> {
-        self.open(Call::Pidfd { fencer: self.fencer, pid })
+    pub fn open_pidfd(&self, pid: i32) -> io::Result<OwnedFd> {
+        self.request_fd(ContainerRequest::Pidfd { fencer: self.fencer, pid })
     }
 
     /// Sends SIGKILL to one process of the container.
@@ -139,11 +142,12 @@ impl Container {
     /// # Errors
     /// As [`Self::pidfd`].
     pub fn kill(&self, pid: i32) -> io::Result<()> {
-        call(&self.socket, Call::Kill { fencer: self.fencer, pid }).map(drop)
+        call_supervisor(&self.socket_name, ContainerRequest::Kill { fencer: self.fencer, pid })
+            .map(drop)
     }
 
-    fn open(&self, what: Call) -> io::Result<OwnedFd> {
-        match call(&self.socket, what)? {
+    fn request_fd(&self, request: ContainerRequest) -> io::Result<OwnedFd> {
+        match call_supervisor(&self.socket_name, request)? {
             (fencer, _) if fencer != self.fencer => {
                 Err(io::Error::other("the container has exited"))
             }
@@ -157,7 +161,7 @@ impl Container {
     }
 }
 
-fn call(name: &str, what: Call) -> io::Result<(Nonce, Option<OwnedFd>)> {
+fn call_supervisor(name: &str, request: ContainerRequest) -> io::Result<(Nonce, Option<OwnedFd>)> {
     // A blocking connect would wait for ever at the full queue of a frozen keeper.
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
@@ -168,8 +172,8 @@ fn call(name: &str, what: Call) -> io::Result<(Nonce, Option<OwnedFd>)> {
         return Err(io::Error::other("the fencer's container runs as another user"));
     }
     stream.set_nonblocking(false)?;
-    stream.set_read_timeout(Some(WITHIN))?;
-    stream.write_all(&wire::line(&what))?;
+    stream.set_read_timeout(Some(MESSAGE_TIMEOUT))?;
+    stream.write_all(&wire::encode_line(&request))?;
     let mut bytes = [0; 1024];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -180,6 +184,6 @@ fn call(name: &str, what: Call) -> io::Result<(Nonce, Option<OwnedFd>)> {
         RecvAncillaryMessage::ScmRights(mut files) => files.next(),
         _ => None,
     });
-    let Answer { fencer, error } = serde_json::from_slice(&bytes[..got.bytes])?;
+    let ContainerReply { fencer, error } = serde_json::from_slice(&bytes[..got.bytes])?;
     error.map_or(Ok((fencer, file)), |why| Err(io::Error::other(why)))
 }

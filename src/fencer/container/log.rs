@@ -13,21 +13,21 @@ use std::time::Duration;
 use rustix::fs::{FallocateFlags, fallocate};
 
 /// Pause between two looks at the file.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The init waits so long before it exits, so that the last lines are copied.
-pub(crate) const LAST_LINES_WITHIN: Duration = Duration::from_millis(250);
+pub(crate) const FINAL_FLUSH_DELAY: Duration = Duration::from_millis(250);
 /// So much of the copied log stays on the volume. No logrotate runs in a container.
-const KEPT_BYTES: u64 = 8 << 20;
+const RETAINED_LOG_BYTES: u64 = 8 << 20;
 
 /// Starts the thread. It begins at the present end of the file.
-pub(super) fn copy(path: &Path) -> io::Result<()> {
+pub(super) fn spawn_copy_thread(path: &Path) -> io::Result<()> {
     let mut out = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     let mut copied = std::fs::metadata(path).map_or(0, |file| file.len());
     let path = path.to_owned();
     let body = move || {
         let mut has_failed = false;
         loop {
-            match copy_news(&path, &mut copied, &mut out) {
+            match copy_new_data(&path, &mut copied, &mut out) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::NotFound => copied = 0,
                 Err(_) if has_failed => {}
@@ -36,13 +36,13 @@ pub(super) fn copy(path: &Path) -> io::Result<()> {
                     eprintln!("cannot copy or truncate {}: {error}", path.display());
                 }
             }
-            std::thread::sleep(LOOK_AGAIN);
+            std::thread::sleep(LOG_POLL_INTERVAL);
         }
     };
     std::thread::Builder::new().name("log".to_owned()).spawn(body).map(drop)
 }
 
-fn copy_news(path: &Path, copied: &mut u64, out: &mut impl Write) -> io::Result<()> {
+fn copy_new_data(path: &Path, copied: &mut u64, out: &mut impl Write) -> io::Result<()> {
     let end = std::fs::metadata(path)?.len();
     if end == *copied {
         return Ok(());
@@ -57,10 +57,10 @@ fn copy_news(path: &Path, copied: &mut u64, out: &mut impl Write) -> io::Result<
         out.write_all(&chunk[..count])?;
         *copied += count as u64;
     }
-    if *copied > KEPT_BYTES {
+    if *copied > RETAINED_LOG_BYTES {
         // A truncation would lose the lines that the program appends meanwhile.
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        fallocate(&file, hole, 0, *copied - KEPT_BYTES)?;
+        fallocate(&file, hole, 0, *copied - RETAINED_LOG_BYTES)?;
     }
     Ok(())
 }
@@ -78,13 +78,13 @@ mod tests {
         let (text, mut copied, mut out) = (vec![b'x'; 12 << 20], 0, Vec::new());
         std::fs::write(&path, &text).unwrap();
         for _ in 0..2 {
-            copy_news(&path, &mut copied, &mut out).unwrap();
+            copy_new_data(&path, &mut copied, &mut out).unwrap();
         }
         assert!(out == text);
         assert!(std::fs::metadata(&path).unwrap().blocks() * 512 < 9 << 20);
         assert!(std::fs::read(&path).unwrap().ends_with(&text[..8 << 20]));
         std::fs::write(&path, "emptied").unwrap();
-        copy_news(&path, &mut copied, &mut out).unwrap();
+        copy_new_data(&path, &mut copied, &mut out).unwrap();
         assert!(out.ends_with(b"xemptied"));
         std::fs::remove_file(&path).unwrap();
     }

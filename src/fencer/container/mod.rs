@@ -11,7 +11,7 @@
 //! The init is the same loop as on a host. This module has what differs.
 
 pub(crate) mod access;
-pub(crate) mod keeper;
 pub(crate) mod log;
+pub(crate) mod predecessor;
 pub(crate) mod start;
-pub(crate) mod succession;
+pub(crate) mod supervisor;

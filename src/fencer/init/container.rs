@@ -3,25 +3,25 @@
 use std::io;
 
 use nix::sys::signalfd::SignalFd;
-use regent_core::time::Reading;
+use regent_core::time::ClockReading;
 
-use super::kernel::Kernel;
-use super::life::LifeStage;
-use super::processes::Processes;
-use super::{Init, InitError, NAME, random, read_signals};
-use crate::container::{log, start, succession};
-use crate::options::{Options, Stage};
-use crate::rights;
-use crate::wire::{Event, StopMode};
+use super::kernel_deadline::SupervisorLink;
+use super::lifecycle::ProgramRunState;
+use super::processes::ManagedProcesses;
+use super::{InitError, InitProcess, PROCESS_NAME, open_signal_fd, random_nonce};
+use crate::container::{log, predecessor, start};
+use crate::options::{FencerOptions, FencerStage};
+use crate::privileges;
+use crate::wire::{FencerEvent, StopMode};
 
 /// A container that stops waits so long for an agent that restarts. The rest of a lease is left for the
 /// shutdown.
-const AGENT_WITHIN_US: u64 = 1_000_000;
+const AGENT_RECONNECT_TIMEOUT_US: u64 = 1_000_000;
 
 /// Runs the fencer until the container was told to stop, and has neither a program nor an agent.
-pub(crate) fn run(options: &Options) -> Result<(), InitError> {
-    let mut init = begin(options, read_signals()?)?;
-    match &init.untraced {
+pub(crate) fn run(options: &FencerOptions) -> Result<(), InitError> {
+    let mut init = start_in_container(options, open_signal_fd()?)?;
+    match &init.trace_failure {
         None => eprintln!(
             "the fencer is armed: the kernel kills the server if the fencer dies or its deadline \
              passes"
@@ -33,9 +33,9 @@ pub(crate) fn run(options: &Options) -> Result<(), InitError> {
             )
         }
     }
-    let ended = init.serve();
+    let ended = init.run_main_loop();
     if ended.is_ok() {
-        std::thread::sleep(log::LAST_LINES_WITHIN);
+        std::thread::sleep(log::FINAL_FLUSH_DELAY);
     } else {
         // Only the exit ends the program now, so the error's message must not wait for a reader.
         let _ = rustix::io::ioctl_fionbio(io::stderr(), true);
@@ -45,50 +45,60 @@ pub(crate) fn run(options: &Options) -> Result<(), InitError> {
     ended
 }
 
-fn begin(options: &Options, signals: SignalFd) -> Result<Init<'_>, InitError> {
+fn start_in_container(
+    options: &FencerOptions,
+    signals: SignalFd,
+) -> Result<InitProcess<'_>, InitError> {
     let step = |step| move |source: io::Error| InitError::Step { step, source };
-    let _ = rustix::thread::set_name(NAME);
+    let _ = rustix::thread::set_name(PROCESS_NAME);
     let dir = &options.state_dir;
-    start::check_alone().map_err(step("the fencer needs a container of its own"))?;
+    start::check_dedicated_namespace().map_err(step("the fencer needs a container of its own"))?;
     let lock = start::await_lock(dir, &signals).map_err(step("cannot lock the state directory"))?;
-    let nonce = random().map_err(step("cannot get a random number"))?;
-    succession::settle(dir, &lock, nonce)
+    let nonce = random_nonce().map_err(step("cannot get a random number"))?;
+    predecessor::record_predecessor_exit(dir, &lock, nonce)
         .map_err(step("cannot process the previous fencer's record"))?;
-    let (line, untraced) = start::keeper(options, nonce)
+    let (line, untraced) = start::spawn_supervisor(options, nonce)
         .map_err(step("cannot start the process that enforces the deadline"))?;
-    let processes = Processes::of_container();
-    rights::keep_only(rights::init_keeps()).map_err(step("cannot drop capabilities"))?;
-    let kernel =
-        Kernel::of_container(line).map_err(step("cannot set up the kernel's deadline timer"))?;
-    let mut init = Init::new(options, nonce, processes, kernel, signals, lock)?;
-    init.untraced = untraced;
+    let processes = ManagedProcesses::for_container();
+    privileges::retain_capabilities(privileges::init_capabilities())
+        .map_err(step("cannot drop capabilities"))?;
+    let kernel = SupervisorLink::for_container(line)
+        .map_err(step("cannot set up the kernel's deadline timer"))?;
+    let mut init = InitProcess::new(options, nonce, processes, kernel, signals, lock)?;
+    init.trace_failure = untraced;
     init.open_watchdog()?;
     Ok(init)
 }
 
-impl Init<'_> {
+impl InitProcess<'_> {
     pub(super) fn is_container(&self) -> bool {
-        self.options.stage == Stage::Container
+        self.options.stage == FencerStage::Container
     }
 
     /// The agent hands the role over and stops the program, so the fencer only tells it.
-    pub(super) fn container_signalled(&mut self, signal: u32) {
-        if start::is_stop_signal(signal) && !std::mem::replace(&mut self.is_terminated, true) {
-            self.tell(&Event::ContainerStops);
+    pub(super) fn handle_container_signal(&mut self, signal: u32) {
+        if start::is_stop_signal(signal) && !std::mem::replace(&mut self.has_stop_signal, true) {
+            self.broadcast_event(&FencerEvent::ContainerStops);
         }
     }
 
     /// Fails without a keeper. Stops the program in order if the container stops and no agent does that.
-    pub(super) fn tend_container(&mut self, now: Reading) -> Result<(), InitError> {
-        if self.kernel.line().is_none() {
-            return Err(InitError::KeeperGone);
+    pub(super) fn check_container(&mut self, now: ClockReading) -> Result<(), InitError> {
+        if self.supervisor.socket_fd().is_none() {
+            return Err(InitError::SupervisorGone);
         }
-        let runs = self.life.as_ref().is_some_and(|it| matches!(it.stage, LifeStage::Running));
-        let is_left = runs && self.is_terminated && self.peers.all.is_empty();
-        self.left_at = is_left.then(|| self.left_at.unwrap_or(now));
-        if self.left_at.is_some_and(|at| now.boottime_us >= at.boottime_us + AGENT_WITHIN_US) {
+        let runs = self
+            .current_run
+            .as_ref()
+            .is_some_and(|it| matches!(it.state, ProgramRunState::Running));
+        let is_left = runs && self.has_stop_signal && self.peers.connections.is_empty();
+        self.unattended_since = is_left.then(|| self.unattended_since.unwrap_or(now));
+        if self
+            .unattended_since
+            .is_some_and(|at| now.boottime_us >= at.boottime_us + AGENT_RECONNECT_TIMEOUT_US)
+        {
             // The lease and the runtime's grace period bound this stop.
-            let _ = self.stop(StopMode::Fast, u64::MAX, now);
+            let _ = self.stop_program(StopMode::Fast, u64::MAX, now);
         }
         Ok(())
     }

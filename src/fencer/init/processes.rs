@@ -13,34 +13,34 @@ use rustix::event::{PollFd, PollFlags, poll};
 
 use crate::descendants;
 use crate::disk;
-use crate::exec::Handover;
-use crate::options::{Options, Stage};
-use crate::receipt::ExitStatus;
-use crate::rights;
-use crate::wire::{Protection, StartCommand};
+use crate::exec::ExecRequest;
+use crate::options::{FencerOptions, FencerStage};
+use crate::privileges;
+use crate::receipt::ProgramExit;
+use crate::wire::{Containment, StartCommand};
 
 /// Longest time the init waits to hear that the exec worked; an exec takes a few milliseconds. The
 /// init answers no agent meanwhile, so this stays below every fence budget. Later failures are seen
 /// as an exit with code 127 or 1.
-const EXEC_WITHIN_US: u64 = 150_000;
+const EXEC_TIMEOUT_US: u64 = 150_000;
 
 /// The right to kill everything, with the check that "everything" is this fencer's own.
 #[derive(Clone, Debug)]
-pub(super) struct Processes {
-    protection: Protection,
+pub(super) struct ManagedProcesses {
+    protection: Containment,
     /// What the program gets back of what the fencer changed for itself.
     oom_score_adj: Option<String>,
 }
 
 /// What one round of reaping found.
 #[derive(Debug, Default)]
-pub(super) struct Reaped {
-    pub(super) exits: Vec<(Pid, ExitStatus)>,
+pub(super) struct ReapedChildren {
+    pub(super) exits: Vec<(Pid, ProgramExit)>,
     /// No child is left, dead or alive.
-    pub(super) none_left: bool,
+    pub(super) no_children_left: bool,
 }
 
-impl Processes {
+impl ManagedProcesses {
     /// Finds out whether this process is pid 1 of a PID namespace that is its own and still empty.
     /// `kill(-1)` anywhere else would end the machine, so three things must hold at once.
     ///
@@ -48,13 +48,13 @@ impl Processes {
     pub(super) fn new(weak: Option<&str>) -> io::Result<Self> {
         let reason = match weak {
             Some(reason) => Some(reason.to_owned()),
-            None => not_alone()?,
+            None => find_namespace_problem()?,
         };
         let protection = match reason {
-            None => Protection::Namespace,
+            None => Containment::Namespace,
             Some(reason) => {
                 let own = nix::unistd::getpid().as_raw();
-                if own == 1 || disk::stat("self")?.pid != own {
+                if own == 1 || disk::read_proc_stat("self")?.pid != own {
                     // Descendants are found in /proc, and killed by their numbers there. As pid 1,
                     // or with a /proc of another namespace, those numbers would be of other
                     // processes.
@@ -67,39 +67,42 @@ impl Processes {
                 // Orphans of the program then become children of this process, so that they can be
                 // found, and their end be waited for.
                 rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
-                Protection::Weak { reason }
+                Containment::Weak { reason }
             }
         };
-        Ok(Self { protection, oom_score_adj: rights::harden(rights::Pages::All) })
+        Ok(Self {
+            protection,
+            oom_score_adj: privileges::harden_process(privileges::MemoryLockScope::All),
+        })
     }
 
     /// For process 1 of a container that was found empty. Hardens this process too.
-    pub(super) fn of_container() -> Self {
+    pub(super) fn for_container() -> Self {
         Self {
-            protection: Protection::Namespace,
-            oom_score_adj: rights::harden(rights::Pages::All),
+            protection: Containment::Namespace,
+            oom_score_adj: privileges::harden_process(privileges::MemoryLockScope::All),
         }
     }
 
-    pub(super) fn protection(&self) -> &Protection {
+    pub(super) fn protection(&self) -> &Containment {
         &self.protection
     }
 
     /// Starts the program through the exec stage. Gives its pid as seen in here.
     pub(super) fn spawn(
         &self,
-        options: &Options,
+        options: &FencerOptions,
         command: StartCommand,
         left_us: u64,
     ) -> Result<Pid, String> {
-        let mut stage = options.at(Stage::Exec);
-        stage.weak = match &self.protection {
-            Protection::Weak { reason } => Some(reason.clone()),
-            Protection::Namespace => None,
+        let mut stage = options.with_stage(FencerStage::Exec);
+        stage.weak_reason = match &self.protection {
+            Containment::Weak { reason } => Some(reason.clone()),
+            Containment::Namespace => None,
         };
         let mut child = Command::new("/proc/self/exe")
             .arg0("regent")
-            .args(stage.args())
+            .args(stage.to_args())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
@@ -108,12 +111,12 @@ impl Processes {
         let pid = Pid::from_raw(i32::try_from(child.id()).map_err(|e| e.to_string())?);
         let mut stdin = child.stdin.take().expect("it was asked for");
         // Fits the pipe, so it does not block; see MAX_LINE_BYTES.
-        let handover = Handover { command, oom_score_adj: self.oom_score_adj.clone() };
-        let written = stdin.write_all(&crate::wire::line(&handover));
+        let handover = ExecRequest { command, oom_score_adj: self.oom_score_adj.clone() };
+        let written = stdin.write_all(&crate::wire::encode_line(&handover));
         drop(stdin);
         let mut stdout = child.stdout.take().expect("it was asked for");
         let mut ready = [PollFd::from_borrowed_fd(stdout.as_fd(), PollFlags::IN)];
-        let timeout = crate::clock::timespec(EXEC_WITHIN_US.min(left_us));
+        let timeout = crate::clock::micros_to_timespec(EXEC_TIMEOUT_US.min(left_us));
         if poll(&mut ready, Some(&timeout)).unwrap_or(0) == 0 {
             return Ok(pid);
         }
@@ -131,20 +134,20 @@ impl Processes {
     }
 
     /// Reaps whatever ended, orphans too, without waiting.
-    pub(super) fn reap(&self) -> Reaped {
-        let mut reaped = Reaped::default();
+    pub(super) fn reap(&self) -> ReapedChildren {
+        let mut reaped = ReapedChildren::default();
         loop {
             match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
                 Ok(WaitStatus::Exited(pid, code)) => {
-                    reaped.exits.push((pid, ExitStatus::Code(code)));
+                    reaped.exits.push((pid, ProgramExit::Code(code)));
                 }
                 Ok(WaitStatus::Signaled(pid, signal, _)) => {
-                    reaped.exits.push((pid, ExitStatus::Signal(signal as i32)));
+                    reaped.exits.push((pid, ProgramExit::Signal(signal as i32)));
                 }
                 Ok(WaitStatus::StillAlive) => return reaped,
                 Ok(_) | Err(Errno::EINTR) => {}
                 Err(_) => {
-                    reaped.none_left = true;
+                    reaped.no_children_left = true;
                     return reaped;
                 }
             }
@@ -155,9 +158,9 @@ impl Processes {
     pub(super) fn kill_all(&self) -> bool {
         match self.protection {
             // To the kernel, -1 means all processes in the caller's namespace but the caller.
-            Protection::Namespace => kill(Pid::from_raw(-1), Signal::SIGKILL) == Err(Errno::ESRCH),
-            Protection::Weak { .. } => {
-                let found = descendants::kill_once(nix::unistd::getpid().as_raw());
+            Containment::Namespace => kill(Pid::from_raw(-1), Signal::SIGKILL) == Err(Errno::ESRCH),
+            Containment::Weak { .. } => {
+                let found = descendants::kill_descendants_once(nix::unistd::getpid().as_raw());
                 found.is_ok_and(|found| found.is_empty())
             }
         }
@@ -165,7 +168,7 @@ impl Processes {
 }
 
 /// Why this is not the fresh namespace of its own that a fencer needs; `None` if it is.
-fn not_alone() -> io::Result<Option<String>> {
+fn find_namespace_problem() -> io::Result<Option<String>> {
     if nix::unistd::getpid().as_raw() != 1 {
         return Ok(Some("not pid 1".into()));
     }
@@ -184,6 +187,6 @@ fn not_alone() -> io::Result<Option<String>> {
 }
 
 /// The host's pid of this process, and its start.
-pub(super) fn own_stat() -> io::Result<disk::Stat> {
-    disk::stat("self")
+pub(super) fn own_stat() -> io::Result<disk::ProcStat> {
+    disk::read_proc_stat("self")
 }

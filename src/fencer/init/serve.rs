@@ -2,149 +2,163 @@
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use regent_core::time::Reading;
+use regent_core::time::ClockReading;
 
-use super::Init;
-use super::life::{Life, LifeStage, Program};
+use super::InitProcess;
+use super::lifecycle::{MainProcess, ProgramRun, ProgramRunState};
 use crate::clock;
-use crate::receipt::Reason;
+use crate::receipt::TerminationReason;
 use crate::wire::{
-    AgentId, Event, Message, Notice, Phase, Protection, Refusal, Reply, Request, Running,
-    StartCommand, Status, StopMode, Target,
+    AgentId, Containment, FencerEvent, FencerMessage, FencerPhase, FencerRefusal, FencerReply,
+    FencerRequest, FencerStatus, RunningProgram, ServerSignal, SignalTarget, StartCommand,
+    StopMode,
 };
 
-impl Init<'_> {
+impl InitProcess<'_> {
     pub(super) fn serve_peers(&mut self) {
-        for at in 0..self.peers.all.len() {
-            self.peers.all[at].flush();
-            for line in self.peers.all[at].lines() {
-                self.serve_line(at, &line);
+        for at in 0..self.peers.connections.len() {
+            self.peers.connections[at].flush();
+            for line in self.peers.connections[at].read_lines() {
+                self.handle_request_line(at, &line);
             }
         }
-        self.peers.sweep();
+        self.peers.remove_closed();
     }
 
-    fn serve_line(&mut self, at: usize, line: &[u8]) {
-        let request = match serde_json::from_slice::<Request>(line) {
+    fn handle_request_line(&mut self, at: usize, line: &[u8]) {
+        let request = match serde_json::from_slice::<FencerRequest>(line) {
             Ok(request) => request,
             Err(error) => {
-                self.peers.all[at].refuse_and_close(Refusal::Malformed(error.to_string()));
+                self.peers.connections[at]
+                    .refuse_and_close(FencerRefusal::Malformed(error.to_string()));
                 return;
             }
         };
-        if let Request::Hello { agent, watch, fence_budget_ms } = request {
-            if self.hello(at, agent, watch) {
-                self.kernel.set_budget(fence_budget_ms);
+        if let FencerRequest::Hello { agent, watch, fence_budget_ms } = request {
+            if self.handle_hello(at, agent, watch) {
+                self.supervisor.set_fence_budget(fence_budget_ms);
             }
             return;
         }
-        let Some(agent) = self.peers.all[at].agent else {
-            self.peers.all[at].refuse_and_close(Refusal::NoHello);
+        let Some(agent) = self.peers.connections[at].agent else {
+            self.peers.connections[at].refuse_and_close(FencerRefusal::NoHello);
             return;
         };
-        if let Some(have) = self.agent.filter(|have| *have != agent) {
-            self.peers.all[at].refuse_and_close(Refusal::Superseded { have });
+        if let Some(current) = self.agent.filter(|current| *current != agent) {
+            self.peers.connections[at]
+                .refuse_and_close(FencerRefusal::Superseded { have: current });
             return;
         }
         let now = clock::now();
         // Lines that came in one round were read at once, but are handled one after the other.
         self.check_deadline(now);
-        let reply = match self.obey(request, now) {
+        let reply = match self.execute_request(request, now) {
             Ok(reply) => reply,
-            Err(refusal) => Reply::Refused(refusal),
+            Err(refusal) => FencerReply::Refused(refusal),
         };
-        self.peers.all[at].send(&Message::Reply(reply));
+        self.peers.connections[at].send(&FencerMessage::Reply(reply));
         // An arm in the past is due now; its agent has been answered.
         self.check_deadline(clock::now());
     }
 
     /// F5: a later start of the agent takes over for good. Earlier connections learn it at their next
     /// request, and get no events any more. `false`: it is not in command.
-    fn hello(&mut self, at: usize, agent: AgentId, watch: bool) -> bool {
-        let older = |have: &AgentId| agent.boot_count <= have.boot_count && agent != *have;
-        if let Some(have) = self.agent.filter(older) {
-            self.peers.all[at].refuse_and_close(Refusal::Superseded { have });
+    fn handle_hello(&mut self, at: usize, agent: AgentId, watch: bool) -> bool {
+        let older = |current: &AgentId| agent.boot_count <= current.boot_count && agent != *current;
+        if let Some(current) = self.agent.filter(older) {
+            self.peers.connections[at]
+                .refuse_and_close(FencerRefusal::Superseded { have: current });
             return false;
         }
-        self.is_terminated &= self.agent == Some(agent) || self.is_container();
+        self.has_stop_signal &= self.agent == Some(agent) || self.is_container();
         self.agent = Some(agent);
-        for peer in &mut self.peers.all {
-            peer.watch &= peer.agent == Some(agent);
+        for peer in &mut self.peers.connections {
+            peer.is_subscribed &= peer.agent == Some(agent);
         }
-        self.peers.all[at].agent = Some(agent);
-        self.peers.all[at].watch = watch;
-        let status = Reply::Status(Box::new(self.status(clock::now())));
-        self.peers.all[at].send(&Message::Reply(status));
-        if watch && self.is_terminated && self.is_container() {
-            self.peers.all[at].send(&Message::Event(Event::ContainerStops));
+        self.peers.connections[at].agent = Some(agent);
+        self.peers.connections[at].is_subscribed = watch;
+        let status = FencerReply::Status(Box::new(self.status(clock::now())));
+        self.peers.connections[at].send(&FencerMessage::Reply(status));
+        if watch && self.has_stop_signal && self.is_container() {
+            self.peers.connections[at].send(&FencerMessage::Event(FencerEvent::ContainerStops));
         }
         true
     }
 
-    fn obey(&mut self, request: Request, now: Reading) -> Result<Reply, Refusal> {
+    fn execute_request(
+        &mut self,
+        request: FencerRequest,
+        now: ClockReading,
+    ) -> Result<FencerReply, FencerRefusal> {
         match request {
             // Hello was taken before; a status is what every reply is.
-            Request::Hello { .. } | Request::Status => {}
-            Request::Arm(arm) => {
+            FencerRequest::Hello { .. } | FencerRequest::Status => {}
+            FencerRequest::Arm(arm) => {
                 self.lease.arm(&arm)?;
                 // One that is past already is obeyed here, right after the answer.
-                if !self.lease.due(now) {
-                    let last = self.last_instant();
-                    self.kernel.want(last);
+                if !self.lease.is_due(now) {
+                    let last = self.kernel_deadline_us();
+                    self.supervisor.request_deadline(last);
                     // The answer says whether it does.
-                    self.kernel.confirms();
+                    self.supervisor.await_confirmation();
                 }
             }
-            Request::Disarm { pause } => self.lease.disarm(pause)?,
-            Request::Start(command) => self.start(command, now)?,
-            Request::Stop { mode, kill_after_ms } => self.stop(mode, kill_after_ms, now)?,
-            Request::Signal { target, notice } => self.signal(target, notice)?,
-            Request::Quit => {
-                if self.life.is_some() {
-                    return Err(Refusal::Running);
+            FencerRequest::Disarm { pause } => self.lease.disarm(pause)?,
+            FencerRequest::Start(command) => self.start_program(command, now)?,
+            FencerRequest::Stop { mode, kill_after_ms } => {
+                self.stop_program(mode, kill_after_ms, now)?
+            }
+            FencerRequest::Signal { target, notice } => self.send_signal(target, notice)?,
+            FencerRequest::Quit => {
+                if self.current_run.is_some() {
+                    return Err(FencerRefusal::Running);
                 }
                 // The kubelet would start the container again, each time after a longer pause.
-                self.quit = self.is_terminated || !self.is_container();
-                return Ok(Reply::Quitting);
+                self.should_quit = self.has_stop_signal || !self.is_container();
+                return Ok(FencerReply::Quitting);
             }
         }
-        Ok(Reply::Status(Box::new(self.status(clock::now()))))
+        Ok(FencerReply::Status(Box::new(self.status(clock::now()))))
     }
 
-    fn start(&mut self, command: StartCommand, now: Reading) -> Result<(), Refusal> {
-        if self.life.is_some() || self.quit {
-            return Err(Refusal::Running);
+    fn start_program(
+        &mut self,
+        command: StartCommand,
+        now: ClockReading,
+    ) -> Result<(), FencerRefusal> {
+        if self.current_run.is_some() || self.should_quit {
+            return Err(FencerRefusal::Running);
         }
-        let last = self.receipt.as_ref().map_or(0, |receipt| receipt.sequence);
+        let last = self.last_stop_record.as_ref().map_or(0, |receipt| receipt.sequence);
         if command.acknowledges != last {
-            return Err(Refusal::Unacknowledged { last });
+            return Err(FencerRefusal::Unacknowledged { last });
         }
-        let lease = self.lease.started(&command.bound, now)?;
-        let last = self.kernel.behind(lease.view().until);
-        self.kernel.want(last);
-        if !self.kernel.confirms() {
+        let lease = self.lease.after_start(&command.bound, now)?;
+        let last = self.supervisor.kernel_deadline_for(lease.view().until);
+        self.supervisor.request_deadline(last);
+        if !self.supervisor.await_confirmation() {
             let why = "the helper process that enforces the fencer's deadline does not respond: it \
                 is frozen or CPU-starved";
-            return Err(Refusal::CannotStart(why.to_owned()));
+            return Err(FencerRefusal::CannotStart(why.to_owned()));
         }
-        let left_us = lease.left_us(now).unwrap_or(u64::MAX);
+        let left_us = lease.remaining_us(now).unwrap_or(u64::MAX);
         let started = self.processes.spawn(self.options, command, left_us);
-        let pid = started.map_err(Refusal::CannotStart)?;
+        let pid = started.map_err(FencerRefusal::CannotStart)?;
         // Only now: a start that failed leaves the latch as it was.
         self.lease = lease;
-        let program = Some(Program { pid, since: now });
-        let stage = LifeStage::Running;
-        self.life = Some(Life { program, stage, exit: None, is_struck: false });
+        let program = Some(MainProcess { pid, started_at: now });
+        let state = ProgramRunState::Running;
+        self.current_run = Some(ProgramRun { program, state, exit: None, is_kill_sent: false });
         Ok(())
     }
 
-    pub(super) fn stop(
+    pub(super) fn stop_program(
         &mut self,
         mode: StopMode,
         kill_after_ms: u64,
-        now: Reading,
-    ) -> Result<(), Refusal> {
-        let Some(life) = &mut self.life else { return Err(Refusal::NotRunning) };
+        now: ClockReading,
+    ) -> Result<(), FencerRefusal> {
+        let Some(run) = &mut self.current_run else { return Err(FencerRefusal::NotRunning) };
         let signal = match mode {
             StopMode::Fast => Some(Signal::SIGINT),
             StopMode::Immediate => Some(Signal::SIGQUIT),
@@ -152,32 +166,34 @@ impl Init<'_> {
             StopMode::Kill => None,
         };
         let asked_at_us = now.boottime_us.saturating_add(kill_after_ms.saturating_mul(1000));
-        let (reason, earlier_us) = match &life.stage {
-            LifeStage::Running => (Reason::Stop(mode), u64::MAX),
+        let (reason, earlier_us) = match &run.state {
+            ProgramRunState::Running => (TerminationReason::Stop(mode), u64::MAX),
             // A second stop may hurry the first, never slow it down.
-            LifeStage::Stopping { kill_at_us, .. } => (Reason::Stop(mode), *kill_at_us),
-            LifeStage::Killing { .. } | LifeStage::Ended { .. } => return Ok(()),
+            ProgramRunState::Stopping { kill_at_us, .. } => {
+                (TerminationReason::Stop(mode), *kill_at_us)
+            }
+            ProgramRunState::Killing { .. } | ProgramRunState::Ended { .. } => return Ok(()),
         };
         let kill_at_us = match signal {
             Some(_) => asked_at_us.min(earlier_us),
             None => now.boottime_us,
         };
-        life.stage = LifeStage::Stopping { reason, kill_at_us };
-        if let (Some(signal), Some(program)) = (signal, life.program) {
+        run.state = ProgramRunState::Stopping { reason, kill_at_us };
+        if let (Some(signal), Some(program)) = (signal, run.program) {
             // It may have ended just now, which the next reaping sees.
             let _ = kill(program.pid, signal);
         }
         Ok(())
     }
 
-    fn signal(&self, target: Target, notice: Notice) -> Result<(), Refusal> {
-        let program = self.life.as_ref().and_then(|life| life.program);
-        let program = program.ok_or(Refusal::NotRunning)?.pid;
+    fn send_signal(&self, target: SignalTarget, notice: ServerSignal) -> Result<(), FencerRefusal> {
+        let program = self.current_run.as_ref().and_then(|run| run.program);
+        let program = program.ok_or(FencerRefusal::NotRunning)?.pid;
         let pid = match target {
-            Target::Postmaster => program,
-            Target::Inside(pid) => Pid::from_raw(pid),
+            SignalTarget::Postmaster => program,
+            SignalTarget::Inside(pid) => Pid::from_raw(pid),
         };
-        let cannot = |why: &str| Err(Refusal::CannotSignal(why.to_owned()));
+        let cannot = |why: &str| Err(FencerRefusal::CannotSignal(why.to_owned()));
         // Zero and below mean groups and all processes; one is the fencer.
         if pid.as_raw() <= 1 {
             return cannot(
@@ -185,50 +201,51 @@ impl Init<'_> {
                 server",
             );
         }
-        let weak = *self.processes.protection() != Protection::Namespace;
+        let weak = *self.processes.protection() != Containment::Namespace;
         if weak && pid != program {
             // Without a namespace the number may be that of any process on this host.
-            let own = crate::descendants::of(nix::unistd::getpid().as_raw()).unwrap_or_default();
+            let own = crate::descendants::find_descendants(nix::unistd::getpid().as_raw())
+                .unwrap_or_default();
             if !own.contains(&pid.as_raw()) {
                 return cannot("the PID does not belong to the database server");
             }
         }
         let signal = match notice {
-            Notice::Reload => Signal::SIGHUP,
-            Notice::Promote => Signal::SIGUSR1,
-            Notice::Terminate | Notice::Cancel if pid == program => {
+            ServerSignal::Reload => Signal::SIGHUP,
+            ServerSignal::Promote => Signal::SIGUSR1,
+            ServerSignal::Terminate | ServerSignal::Cancel if pid == program => {
                 return cannot("only a stop request may end the database server's main process");
             }
-            Notice::Terminate => Signal::SIGTERM,
-            Notice::Cancel => Signal::SIGINT,
+            ServerSignal::Terminate => Signal::SIGTERM,
+            ServerSignal::Cancel => Signal::SIGINT,
         };
-        kill(pid, signal).map_err(|e| Refusal::CannotSignal(e.desc().to_owned()))
+        kill(pid, signal).map_err(|e| FencerRefusal::CannotSignal(e.desc().to_owned()))
     }
 
-    fn status(&self, now: Reading) -> Status {
-        let life = self.life.as_ref();
-        let (phase, receipt_error) = match life.map(|life| &life.stage) {
-            None => (Phase::Idle, None),
-            Some(LifeStage::Running) => (Phase::Running, None),
-            Some(LifeStage::Stopping { .. }) => (Phase::Stopping, None),
-            Some(LifeStage::Killing { .. }) => (Phase::Killing, None),
-            Some(LifeStage::Ended { error, .. }) => (Phase::Receipt, error.clone()),
+    fn status(&self, now: ClockReading) -> FencerStatus {
+        let run = self.current_run.as_ref();
+        let (phase, receipt_error) = match run.map(|run| &run.state) {
+            None => (FencerPhase::Idle, None),
+            Some(ProgramRunState::Running) => (FencerPhase::Running, None),
+            Some(ProgramRunState::Stopping { .. }) => (FencerPhase::Stopping, None),
+            Some(ProgramRunState::Killing { .. }) => (FencerPhase::Killing, None),
+            Some(ProgramRunState::Ended { error, .. }) => (FencerPhase::Receipt, error.clone()),
         };
-        let program = life.and_then(|life| life.program);
-        Status {
+        let program = run.and_then(|run| run.program);
+        FencerStatus {
             fencer: self.nonce,
             boot_id: self.boot_id.clone(),
-            protection: match self.untraced.clone() {
-                Some(reason) => Protection::Weak { reason },
+            protection: match self.trace_failure.clone() {
+                Some(reason) => Containment::Weak { reason },
                 None => self.processes.protection().clone(),
             },
             agent: self.agent,
             lease: self.lease.view(),
             phase,
-            running: program.map(|p| Running { pid: p.pid.as_raw(), since: p.since }),
-            receipt: self.receipt.clone(),
+            running: program.map(|p| RunningProgram { pid: p.pid.as_raw(), since: p.started_at }),
+            receipt: self.last_stop_record.clone(),
             receipt_error,
-            kernel: self.kernel.view().filter(|_| self.untraced.is_none()),
+            kernel: self.supervisor.deadline_status().filter(|_| self.trace_failure.is_none()),
             version: crate::VERSION.get().copied().unwrap_or_default().to_owned(),
             now,
         }

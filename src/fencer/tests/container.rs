@@ -5,36 +5,36 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use regent_fencer::receipt::{ExitStatus, Proof, Reason};
-use regent_fencer::wire::{Bound, Event, Phase, StopMode};
-use regent_fencer::{ClientError, Fencer, Protection, clock};
+use regent_fencer::receipt::{ProgramExit, TerminationProof, TerminationReason};
+use regent_fencer::wire::{FencerEvent, FencerPhase, StartDeadline, StopMode};
+use regent_fencer::{Containment, FencerClient, FencerClientError, clock};
 
 use crate::pod::{Pod, attach, copy};
 use crate::rig::{LONG, RUNAWAY_COUNT, RUNAWAYS, Rig, arm, in_ms, signal, wait};
 
 const POLITE: &str = "trap 'echo stopped; exit 0' INT; touch ready; while :; do sleep 0.05; done";
 
-pub fn start(rig: &Rig, fencer: &mut Fencer, script: &str) -> i32 {
-    let mut command = rig.script(script, Bound::Unbound);
+pub fn start(rig: &Rig, fencer: &mut FencerClient, script: &str) -> i32 {
+    let mut command = rig.script(script, StartDeadline::Unbound);
     command.acknowledges = rig.last_receipt().map_or(0, |it| it.sequence);
     fencer.start(&command).unwrap().running.unwrap().pid
 }
 
-pub fn start_runaways(rig: &Rig, fencer: &mut Fencer) {
+pub fn start_runaways(rig: &Rig, fencer: &mut FencerClient) {
     start(rig, fencer, RUNAWAYS);
     rig.wait_left(|count| count >= RUNAWAY_COUNT);
 }
 
-fn pod(name: &str) -> (Rig, Pod, Fencer) {
+fn pod(name: &str) -> (Rig, Pod, FencerClient) {
     let rig = Rig::new(name);
     let pod = Pod::start(&rig);
     let fencer = attach(&rig, 1);
     (rig, pod, fencer)
 }
 
-pub fn is_end_proven(fencer: &mut Fencer) -> bool {
+pub fn is_end_proven(fencer: &mut FencerClient) -> bool {
     let status = fencer.status().unwrap();
-    status.receipt.unwrap().proves_end(&status.boot_id)
+    status.receipt.unwrap().proves_termination(&status.boot_id)
 }
 
 #[test]
@@ -49,11 +49,14 @@ fn fences_are_proven_and_neither_they_nor_a_quit_end_the_container() {
             0 => fencer.request_stop(StopMode::Kill, Duration::ZERO).unwrap(),
             _ => fencer.arm(&arm(5, round, in_ms(100))).unwrap(),
         };
-        assert_eq!((rig.wait_receipt(round).proof, rig.left()), (Proof::Namespace, vec![]));
+        assert_eq!(
+            (rig.wait_receipt(round).proof, rig.left()),
+            (TerminationProof::Namespace, vec![])
+        );
         fencer.quit().unwrap();
     }
-    let facts = fencer.status().unwrap().facts();
-    assert_eq!((facts.is_armed, facts.guard.kernel_deadline), (true, Some(true)));
+    let facts = fencer.status().unwrap().to_fencer_facts();
+    assert_eq!((facts.is_armed, facts.guard.has_kernel_deadline), (true, Some(true)));
 }
 
 #[test]
@@ -71,7 +74,7 @@ fn the_kernel_ends_a_frozen_container_at_the_deadline_and_the_next_fencer_proves
         let late_ms = clock::now().since(until).0 / 1_000;
         // A fencer whose keeper does not kill gives up only after 2 s.
         assert!((120..1_900).contains(&late_ms), "{late_ms} ms");
-        assert!(!pod.ends_well() && fencer.has_ended() && rig.last_receipt().is_none());
+        assert!(!pod.ends_well() && fencer.has_exited() && rig.last_receipt().is_none());
         let _next = Pod::start(&rig);
         assert!(is_end_proven(&mut attach(&rig, 2)));
     }
@@ -97,10 +100,10 @@ fn an_agent_ends_a_silent_fencer_and_cannot_touch_the_next_one() {
     assert!(rig.left().is_empty());
     let mut next = Pod::start(&rig);
     next.says("armed");
-    let started = old.start(&rig.script(RUNAWAYS, Bound::Unbound));
-    assert!(matches!(started, Err(ClientError::Lost(_))), "{started:?}");
+    let started = old.start(&rig.script(RUNAWAYS, StartDeadline::Unbound));
+    assert!(matches!(started, Err(FencerClientError::Lost(_))), "{started:?}");
     old.kill(LONG).unwrap();
-    assert_eq!(attach(&rig, 3).status().unwrap().phase, Phase::Idle);
+    assert_eq!(attach(&rig, 3).status().unwrap().phase, FencerPhase::Idle);
 }
 
 #[test]
@@ -108,7 +111,7 @@ fn the_agent_sees_and_kills_a_process_by_its_pid_in_the_container() {
     let (rig, _pod, mut fencer) = pod("pod-proc");
     let pid = start(&rig, &mut fencer, "exec sleep 1000");
     let container = fencer.container().unwrap();
-    let proc = container.proc().unwrap();
+    let proc = container.open_proc_dir().unwrap();
     let file = |name: &str| format!("/proc/self/fd/{}/{pid}/{name}", proc.as_raw_fd());
     wait(|| std::fs::read_to_string(file("comm")).unwrap() == "sleep\n");
     assert_eq!(std::fs::read_link(file("cwd")).unwrap(), rig.dir.join("work"));
@@ -118,7 +121,7 @@ fn the_agent_sees_and_kills_a_process_by_its_pid_in_the_container() {
     assert!(holds_lock, "F7 rests on the inherited lock");
     assert!(container.kill(0).is_err() && container.kill(-1).is_err());
     container.kill(pid).unwrap();
-    assert_eq!(rig.wait_receipt(1).exit, Some(ExitStatus::Signal(9)));
+    assert_eq!(rig.wait_receipt(1).exit, Some(ProgramExit::Signal(9)));
 }
 
 #[test]
@@ -128,8 +131,8 @@ fn a_second_pod_on_the_volume_waits_and_its_agent_does_not_find_the_first() {
     first.says("armed");
     let mut second = Pod::start(&rig);
     second.says("waiting");
-    let found = Fencer::attach_container(&rig.options.state_dir, Rig::agent(1));
-    assert!(matches!(found, Err(ClientError::Absent { .. })));
+    let found = FencerClient::attach_container(&rig.options.state_dir, Rig::agent(1));
+    assert!(matches!(found, Err(FencerClientError::Absent { .. })));
     drop(first);
     assert!(is_end_proven(&mut attach(&rig, 1)));
 }
@@ -138,7 +141,7 @@ fn a_second_pod_on_the_volume_waits_and_its_agent_does_not_find_the_first() {
 fn a_snapshot_proves_no_end_by_an_old_receipt_or_by_a_restart() {
     let (rig, _pod, mut fencer) = pod("pod-original");
     start(&rig, &mut fencer, "true");
-    assert_eq!(rig.wait_receipt(1).proof, Proof::Namespace);
+    assert_eq!(rig.wait_receipt(1).proof, TerminationProof::Namespace);
     start_runaways(&rig, &mut fencer);
     let snapshot = Rig::new("pod-snapshot");
     copy(&rig.options.state_dir, &snapshot.options.state_dir);
@@ -155,11 +158,11 @@ fn a_container_that_stops_tells_each_agent_and_waits_for_it() {
     wait(|| rig.dir.join("work/ready").exists());
     let mut events = fencer.watch().unwrap();
     signal("TERM", pod.init());
-    assert_eq!(events.next(LONG).unwrap(), Some(Event::ContainerStops));
-    assert_eq!(events.next(Duration::from_millis(2_500)).unwrap(), None);
+    assert_eq!(events.next_event(LONG).unwrap(), Some(FencerEvent::ContainerStops));
+    assert_eq!(events.next_event(Duration::from_millis(2_500)).unwrap(), None);
     let mut next = attach(&rig, 2);
-    assert_eq!(next.watch().unwrap().next(LONG).unwrap(), Some(Event::ContainerStops));
-    assert_eq!(next.stop(StopMode::Fast, LONG).unwrap().exit, Some(ExitStatus::Code(0)));
+    assert_eq!(next.watch().unwrap().next_event(LONG).unwrap(), Some(FencerEvent::ContainerStops));
+    assert_eq!(next.stop(StopMode::Fast, LONG).unwrap().exit, Some(ProgramExit::Code(0)));
     next.quit().unwrap();
     assert!(pod.ends_well());
 }
@@ -172,7 +175,7 @@ fn without_an_agent_a_container_stops_its_program_in_order() {
     drop(fencer);
     signal("INT", pod.init());
     assert!(pod.ends_well());
-    assert_eq!(rig.last_receipt().unwrap().exit, Some(ExitStatus::Code(0)));
+    assert_eq!(rig.last_receipt().unwrap().exit, Some(ProgramExit::Code(0)));
 }
 
 #[test]
@@ -181,7 +184,7 @@ fn a_full_standard_output_holds_up_neither_program_nor_fence_and_loses_nothing()
     start(&rig, &mut fencer, "seq 100000; touch ready; exec sleep 1000");
     wait(|| rig.dir.join("work/ready").exists());
     fencer.arm(&arm(5, 1, in_ms(500))).unwrap();
-    assert_eq!(rig.wait_receipt(1).reason, Reason::Deadline);
+    assert_eq!(rig.wait_receipt(1).reason, TerminationReason::Deadline);
     let log = std::fs::read(rig.dir.join("work/log")).unwrap();
     let (out, mut copied) = (pod.unshare.stdout.as_mut().unwrap(), Vec::new());
     rustix::io::ioctl_fionbio(&*out, true).unwrap();
@@ -200,9 +203,9 @@ fn where_the_kernel_refuses_the_trace_the_fencer_is_weak_and_says_why() {
     let mut fencer = attach(&rig, 1);
     start_runaways(&rig, &mut fencer);
     let status = fencer.arm(&arm(5, 1, in_ms(100))).unwrap();
-    let Protection::Weak { reason } = status.protection else { panic!("it is armed") };
+    let Containment::Weak { reason } = status.protection else { panic!("it is armed") };
     assert!(reason.contains("refuses to trace") && status.kernel.is_none(), "{reason}");
-    assert_eq!((rig.wait_receipt(1).proof, rig.left()), (Proof::Namespace, vec![]));
+    assert_eq!((rig.wait_receipt(1).proof, rig.left()), (TerminationProof::Namespace, vec![]));
     signal("KILL", pod.keeper());
     assert!(!pod.ends_well());
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use regent_core::id::Revision;
 use regent_core::time::Micros;
-use regent_fencer::client::ClientError;
+use regent_fencer::client::FencerClientError;
 use regent_fencer::clock;
-use regent_fencer::receipt::{ExitStatus, Reason};
-use regent_fencer::wire::{Bound, Event, Phase, Refusal};
+use regent_fencer::receipt::{ProgramExit, TerminationReason};
+use regent_fencer::wire::{FencerEvent, FencerPhase, FencerRefusal, StartDeadline};
 
 use crate::rig::{
     LONG, RUNAWAY_COUNT, RUNAWAYS, Rig, arm, epoch, in_ms, late_ms, proof_of, signal, wait,
@@ -23,22 +23,27 @@ fn runaways_are_all_gone_after_the_deadline() {
     let mut fencer = rig.launch();
     let mut events = fencer.watch().unwrap();
     let until = in_ms(1_500);
-    let command = rig.script(RUNAWAYS, Bound::Until(arm(5, 1, until)));
+    let command = rig.script(RUNAWAYS, StartDeadline::Until(arm(5, 1, until)));
     let status = fencer.start(&command).unwrap();
-    assert_eq!(status.phase, Phase::Running);
+    assert_eq!(status.phase, FencerPhase::Running);
     rig.wait_left(|count| count >= RUNAWAY_COUNT);
 
-    let fired = events.next(LONG).unwrap().unwrap();
-    assert!(matches!(fired, Event::Fired { epoch: e, .. } if e == epoch(5)), "{fired:?}");
-    let exited = events.next(LONG).unwrap().unwrap();
-    assert!(matches!(exited, Event::Exited { exit: ExitStatus::Signal(9), .. }), "{exited:?}");
-    let Event::Stopped { receipt } = events.next(LONG).unwrap().unwrap() else { panic!() };
+    let fired = events.next_event(LONG).unwrap().unwrap();
+    assert!(matches!(fired, FencerEvent::Fired { epoch: e, .. } if e == epoch(5)), "{fired:?}");
+    let exited = events.next_event(LONG).unwrap().unwrap();
+    assert!(
+        matches!(exited, FencerEvent::Exited { exit: ProgramExit::Signal(9), .. }),
+        "{exited:?}"
+    );
+    let FencerEvent::Stopped { receipt } = events.next_event(LONG).unwrap().unwrap() else {
+        panic!()
+    };
     // The event comes only after the receipt is on disk, and only when no process is left.
     assert_eq!(rig.last_receipt().as_ref(), Some(&receipt));
     assert_eq!(rig.left(), Vec::<i32>::new());
-    assert_eq!(receipt.reason, Reason::Deadline);
+    assert_eq!(receipt.reason, TerminationReason::Deadline);
     assert_eq!((receipt.sequence, receipt.epoch), (1, epoch(5)));
-    assert_eq!(receipt.exit, Some(ExitStatus::Signal(9)));
+    assert_eq!(receipt.exit, Some(ProgramExit::Signal(9)));
     assert_eq!(receipt.proof, proof_of(&status));
     assert_eq!(receipt.started_at, status.running.map(|running| running.since));
     assert!(receipt.ended_at.boottime_us >= receipt.killed_at.boottime_us);
@@ -52,7 +57,7 @@ fn frozen_runaways_are_gone_too() {
     let rig = Rig::new("frozen-runaways");
     let mut fencer = rig.launch();
     let until = in_ms(1_500);
-    fencer.start(&rig.script(RUNAWAYS, Bound::Until(arm(5, 1, until)))).unwrap();
+    fencer.start(&rig.script(RUNAWAYS, StartDeadline::Until(arm(5, 1, until)))).unwrap();
     for pid in rig.wait_left(|count| count >= RUNAWAY_COUNT) {
         signal("STOP", pid);
     }
@@ -72,7 +77,7 @@ fn agent_that_waits_to_be_killed() {
     std::fs::remove_dir_all(&rig.dir).unwrap();
     rig.dir = dir.into();
     let mut fencer = rig.launch();
-    let command = rig.script(RUNAWAYS, Bound::Until(arm(5, 1, in_ms(2_500))));
+    let command = rig.script(RUNAWAYS, StartDeadline::Until(arm(5, 1, in_ms(2_500))));
     fencer.start(&command).unwrap();
     loop {
         std::thread::sleep(LONG);
@@ -93,7 +98,7 @@ fn a_killed_agent_changes_nothing_for_the_deadline() {
     agent.wait().unwrap();
     assert!(rig.left().len() >= RUNAWAY_COUNT, "it ended with its agent");
     let receipt = rig.wait_receipt(1);
-    assert_eq!(receipt.reason, Reason::Deadline);
+    assert_eq!(receipt.reason, TerminationReason::Deadline);
     assert_eq!(rig.left(), Vec::<i32>::new());
 }
 
@@ -102,24 +107,27 @@ fn a_lower_deadline_is_ignored_and_a_higher_one_is_kept() {
     let rig = Rig::new("rises");
     let mut fencer = rig.launch();
     let first = in_ms(60_000);
-    fencer.start(&rig.script("sleep 1000", Bound::Until(arm(5, 1, first)))).unwrap();
+    fencer.start(&rig.script("sleep 1000", StartDeadline::Until(arm(5, 1, first)))).unwrap();
     let status = fencer.arm(&arm(5, 2, in_ms(10))).unwrap();
     assert_eq!(status.lease.until, Some(first));
     let second = first.plus(Micros::from_ms(1_000));
     assert_eq!(fencer.arm(&arm(5, 2, second)).unwrap().lease.until, Some(second));
     let stale = fencer.arm(&arm(5, 1, second.plus(Micros(1))));
-    assert!(matches!(stale, Err(ClientError::Refused(Refusal::Stale { .. }))), "{stale:?}");
+    assert!(
+        matches!(stale, Err(FencerClientError::Refused(FencerRefusal::Stale { .. }))),
+        "{stale:?}"
+    );
     std::thread::sleep(Duration::from_millis(50));
-    assert_eq!(fencer.status().unwrap().phase, Phase::Running);
+    assert_eq!(fencer.status().unwrap().phase, FencerPhase::Running);
 }
 
 #[test]
 fn a_deadline_in_the_past_fires_at_once() {
     let rig = Rig::new("past");
     let mut fencer = rig.launch();
-    fencer.start(&rig.script("sleep 1000", Bound::Unbound)).unwrap();
+    fencer.start(&rig.script("sleep 1000", StartDeadline::Unbound)).unwrap();
     fencer.arm(&arm(5, 1, clock::now())).unwrap();
-    assert_eq!(rig.wait_receipt(1).reason, Reason::Deadline);
+    assert_eq!(rig.wait_receipt(1).reason, TerminationReason::Deadline);
     assert_eq!(rig.left(), Vec::<i32>::new());
 }
 
@@ -127,7 +135,7 @@ fn a_deadline_in_the_past_fires_at_once() {
 fn it_fires_on_the_clock_that_comes_first() {
     let rig = Rig::new("clocks");
     let mut fencer = rig.launch();
-    fencer.start(&rig.script("sleep 1000", Bound::Unbound)).unwrap();
+    fencer.start(&rig.script("sleep 1000", StartDeadline::Unbound)).unwrap();
     let mut until = in_ms(200);
     until.boottime_us += 3_600_000_000;
     fencer.arm(&arm(5, 1, until)).unwrap();
@@ -138,37 +146,37 @@ fn it_fires_on_the_clock_that_comes_first() {
 fn what_fired_goes_on_only_with_a_higher_lease_that_names_the_receipt() {
     let rig = Rig::new("latch");
     let mut fencer = rig.launch();
-    fencer.start(&rig.script("sleep 1000", Bound::Until(arm(5, 3, in_ms(200))))).unwrap();
+    fencer.start(&rig.script("sleep 1000", StartDeadline::Until(arm(5, 3, in_ms(200))))).unwrap();
     assert_eq!(rig.wait_receipt(1).sequence, 1);
-    wait(|| fencer.status().unwrap().phase == Phase::Idle);
+    wait(|| fencer.status().unwrap().phase == FencerPhase::Idle);
     assert!(fencer.status().unwrap().lease.fired);
-    let refused = |answer: Result<_, ClientError>| match answer {
-        Err(ClientError::Refused(refusal)) => refusal,
+    let refused = |answer: Result<_, FencerClientError>| match answer {
+        Err(FencerClientError::Refused(refusal)) => refusal,
         other => panic!("{other:?}"),
     };
-    assert!(matches!(refused(fencer.arm(&arm(6, 1, in_ms(900)))), Refusal::Fired { .. }));
-    assert!(matches!(refused(fencer.disarm(Revision(7))), Refusal::Fired { .. }));
-    let mut command = rig.script("sleep 1000", Bound::Until(arm(5, 4, in_ms(60_000))));
-    assert_eq!(refused(fencer.start(&command)), Refusal::Unacknowledged { last: 1 });
+    assert!(matches!(refused(fencer.arm(&arm(6, 1, in_ms(900)))), FencerRefusal::Fired { .. }));
+    assert!(matches!(refused(fencer.disarm(Revision(7))), FencerRefusal::Fired { .. }));
+    let mut command = rig.script("sleep 1000", StartDeadline::Until(arm(5, 4, in_ms(60_000))));
+    assert_eq!(refused(fencer.start(&command)), FencerRefusal::Unacknowledged { last: 1 });
     command.acknowledges = 1;
-    command.bound = Bound::Until(arm(5, 3, in_ms(60_000)));
-    assert!(matches!(refused(fencer.start(&command)), Refusal::Stale { .. }));
-    command.bound = Bound::Until(arm(5, 4, clock::now()));
-    assert_eq!(refused(fencer.start(&command)), Refusal::DeadlinePast);
-    command.bound = Bound::Until(arm(5, 4, in_ms(60_000)));
+    command.bound = StartDeadline::Until(arm(5, 3, in_ms(60_000)));
+    assert!(matches!(refused(fencer.start(&command)), FencerRefusal::Stale { .. }));
+    command.bound = StartDeadline::Until(arm(5, 4, clock::now()));
+    assert_eq!(refused(fencer.start(&command)), FencerRefusal::DeadlinePast);
+    command.bound = StartDeadline::Until(arm(5, 4, in_ms(60_000)));
     let status = fencer.start(&command).unwrap();
-    assert!(!status.lease.fired && status.phase == Phase::Running);
+    assert!(!status.lease.fired && status.phase == FencerPhase::Running);
 }
 
 #[test]
 fn a_pause_takes_the_deadline_away_until_the_next_arm() {
     let rig = Rig::new("pause");
     let mut fencer = rig.launch();
-    fencer.start(&rig.script("sleep 1000", Bound::Until(arm(5, 1, in_ms(700))))).unwrap();
+    fencer.start(&rig.script("sleep 1000", StartDeadline::Until(arm(5, 1, in_ms(700))))).unwrap();
     let status = fencer.disarm(Revision(7)).unwrap();
     assert_eq!((status.lease.until, status.lease.pause), (None, Revision(7)));
     std::thread::sleep(Duration::from_millis(900));
-    assert_eq!(fencer.status().unwrap().phase, Phase::Running);
+    assert_eq!(fencer.status().unwrap().phase, FencerPhase::Running);
     fencer.arm(&arm(5, 2, in_ms(100))).unwrap();
-    assert_eq!(rig.wait_receipt(1).reason, Reason::Deadline);
+    assert_eq!(rig.wait_receipt(1).reason, TerminationReason::Deadline);
 }

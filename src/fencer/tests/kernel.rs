@@ -8,11 +8,11 @@ use std::time::Duration;
 use nix::sys::ptrace;
 use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
-use regent_core::time::{Micros, Reading};
-use regent_fencer::client::{ClientError, await_end};
-use regent_fencer::receipt::{Proof, Reason};
-use regent_fencer::wire::{Bound, Refusal};
-use regent_fencer::{Fencer, clock};
+use regent_core::time::{ClockReading, Micros};
+use regent_fencer::client::{FencerClientError, await_fencer_exit};
+use regent_fencer::receipt::{TerminationProof, TerminationReason};
+use regent_fencer::wire::{FencerRefusal, StartDeadline};
+use regent_fencer::{FencerClient, clock};
 
 use crate::rig::{LONG, RUNAWAY_COUNT, RUNAWAYS, Rig, arm, exists, in_ms, keeper, signal, wait};
 
@@ -24,7 +24,7 @@ const LATE_MS: u64 = 1_000;
 /// A fencer with a keeper, under which nothing runs yet.
 struct Kept {
     rig: Rig,
-    fencer: Fencer,
+    fencer: FencerClient,
     keeper: i32,
 }
 
@@ -42,9 +42,9 @@ impl Kept {
     }
 
     /// Programs that run away, until `ms` from now.
-    fn run(&mut self, ms: u64) -> Reading {
+    fn run(&mut self, ms: u64) -> ClockReading {
         let until = in_ms(ms);
-        let command = self.rig.script(RUNAWAYS, Bound::Until(arm(5, 1, until)));
+        let command = self.rig.script(RUNAWAYS, StartDeadline::Until(arm(5, 1, until)));
         let kernel = self.fencer.start(&command).unwrap().kernel.unwrap();
         // Before anything was started.
         assert_eq!((kernel.until_us, kernel.is_late), (Some(last(until)), false));
@@ -53,22 +53,25 @@ impl Kept {
     }
 
     /// All ends at the kernel's deadline behind `until`, which is proven then.
-    fn ends(&self, until: Reading) {
+    fn ends(&self, until: ClockReading) {
         self.rig.wait_left(|count| count == 0);
         let late_us = clock::now().boottime_us.checked_sub(last(until)).expect("it ended early");
         eprintln!("all gone {:.1} ms after the kernel's deadline", late_us as f64 / 1000.0);
         assert!(late_us < LATE_MS * 1_000, "{late_us} us");
-        let gone = await_end(&self.rig.options.state_dir, LONG).unwrap();
+        let gone = await_fencer_exit(&self.rig.options.state_dir, LONG).unwrap();
         let receipt = gone.receipt.unwrap();
-        assert_eq!((gone.proof, receipt.proof), (Proof::Namespace, Proof::Namespace));
-        assert_eq!(receipt.reason, Reason::NamespaceKilled);
-        assert!(self.fencer.has_ended());
+        assert_eq!(
+            (gone.proof, receipt.proof),
+            (TerminationProof::Namespace, TerminationProof::Namespace)
+        );
+        assert_eq!(receipt.reason, TerminationReason::NamespaceKilled);
+        assert!(self.fencer.has_exited());
         wait(|| !exists(self.keeper));
         self.rig.launch();
     }
 }
 
-fn last(until: Reading) -> u64 {
+fn last(until: ClockReading) -> u64 {
     until.plus(Micros::from_ms(200)).boottime_us
 }
 
@@ -100,8 +103,8 @@ fn the_end_of_the_keeper_is_the_end_of_all() {
     std::thread::sleep(Duration::from_millis(50));
     kept.fencer.status().unwrap();
     signal("KILL", kept.keeper);
-    let gone = await_end(&kept.rig.options.state_dir, LONG).unwrap();
-    assert_eq!(gone.proof, Proof::Namespace);
+    let gone = await_fencer_exit(&kept.rig.options.state_dir, LONG).unwrap();
+    assert_eq!(gone.proof, TerminationProof::Namespace);
     assert_eq!(kept.rig.left(), Vec::<i32>::new());
 }
 
@@ -123,14 +126,14 @@ fn with_the_keeper_alone_frozen_the_earlier_deadline_stands() {
 fn nothing_with_a_deadline_is_started_while_the_keeper_is_frozen() {
     let Some(mut kept) = Kept::new("kernel-first") else { return };
     signal("STOP", kept.keeper);
-    let command = kept.rig.script("sleep 1000", Bound::Until(arm(5, 1, in_ms(600_000))));
+    let command = kept.rig.script("sleep 1000", StartDeadline::Until(arm(5, 1, in_ms(600_000))));
     let refused = kept.fencer.start(&command);
-    let Err(ClientError::Refused(Refusal::CannotStart(why))) = refused else {
+    let Err(FencerClientError::Refused(FencerRefusal::CannotStart(why))) = refused else {
         panic!("{refused:?}")
     };
     assert!(why.contains("the helper process that enforces"), "{why}");
     // A standby needs none; its promotion does.
-    kept.fencer.start(&kept.rig.script("sleep 1000", Bound::Unbound)).unwrap();
+    kept.fencer.start(&kept.rig.script("sleep 1000", StartDeadline::Unbound)).unwrap();
     let promoted = kept.fencer.arm(&arm(5, 1, in_ms(600_000))).unwrap();
     assert!(promoted.kernel.unwrap().is_late);
     signal("CONT", kept.keeper);
@@ -144,12 +147,12 @@ fn a_renewal_that_races_the_kernel_revives_nothing() {
     for offset_ms in [-30, -5, -2, -1, 0, 1, 2, 5] {
         let Some(mut kept) = Kept::new("kernel-race") else { return };
         let until = in_ms(400);
-        let command = kept.rig.script("sleep 1000", Bound::Until(arm(5, 1, until)));
+        let command = kept.rig.script("sleep 1000", StartDeadline::Until(arm(5, 1, until)));
         kept.fencer.start(&command).unwrap();
         signal("STOP", kept.fencer.pid());
-        kept.fencer.set_answer_within(Duration::from_millis(20));
+        kept.fencer.set_reply_timeout(Duration::from_millis(20));
         let unread = kept.fencer.arm(&arm(5, 2, in_ms(600_000)));
-        assert!(matches!(unread, Err(ClientError::Silent(_))), "{unread:?}");
+        assert!(matches!(unread, Err(FencerClientError::Silent(_))), "{unread:?}");
         let thaw_us = last(until).saturating_add_signed(offset_ms * 1_000);
         while clock::now().boottime_us < thaw_us {
             std::thread::sleep(Duration::from_micros(100));
@@ -158,9 +161,13 @@ fn a_renewal_that_races_the_kernel_revives_nothing() {
         kept.rig.wait_left(|count| count == 0);
         let late_us = clock::now().boottime_us.saturating_sub(last(until));
         assert!(late_us < LATE_MS * 1_000, "{late_us} us");
-        wait(|| kept.fencer.has_ended() || kept.rig.last_receipt().is_some());
+        wait(|| kept.fencer.has_exited() || kept.rig.last_receipt().is_some());
         if let Some(receipt) = kept.rig.last_receipt() {
-            assert_eq!((receipt.reason, receipt.number.0), (Reason::Deadline, 1), "{offset_ms}");
+            assert_eq!(
+                (receipt.reason, receipt.number.0),
+                (TerminationReason::Deadline, 1),
+                "{offset_ms}"
+            );
         }
     }
 }
@@ -189,11 +196,11 @@ fn renewals_in_time_keep_everything_alive_and_the_last_one_counts() {
 fn after_an_end_the_kernel_holds_no_deadline() {
     let Some(mut kept) = Kept::new("kernel-over") else { return };
     let until = in_ms(400);
-    let command = kept.rig.script("sleep 1000", Bound::Until(arm(5, 1, until)));
+    let command = kept.rig.script("sleep 1000", StartDeadline::Until(arm(5, 1, until)));
     kept.fencer.start(&command).unwrap();
-    assert_eq!(kept.rig.wait_receipt(1).reason, Reason::Deadline);
+    assert_eq!(kept.rig.wait_receipt(1).reason, TerminationReason::Deadline);
     wait(|| kept.fencer.status().unwrap().kernel.unwrap().until_us.is_none());
-    let mut standby = kept.rig.script("sleep 1000", Bound::Unbound);
+    let mut standby = kept.rig.script("sleep 1000", StartDeadline::Unbound);
     standby.acknowledges = 1;
     kept.fencer.start(&standby).unwrap();
     wait(|| clock::now().boottime_us > last(until) + 100_000);

@@ -4,7 +4,7 @@
 //! The switches need a test build, which `--workspace` makes.
 
 use regent_core::mutant::Mutant;
-use regent_fencer::receipt::Proof;
+use regent_fencer::receipt::TerminationProof;
 use regent_fencer::wire::StopMode;
 
 use crate::container::{is_end_proven, start, start_runaways};
@@ -13,8 +13,8 @@ use crate::rig::{Rig, signal, wait};
 
 /// A container that leaves out the rule with this name; none if the name is empty.
 fn pod_without(rig: &Rig, rule: &str) -> Pod {
-    std::fs::write(rig.dir.join(regent_faults::MUTANT), rule).unwrap();
-    Pod::with(rig, &[], &["env", &format!("{}={}", regent_faults::DIR, rig.dir.display())])
+    std::fs::write(rig.dir.join(regent_faults::MUTANT_FILE), rule).unwrap();
+    Pod::with(rig, &[], &["env", &format!("{}={}", regent_faults::DIR_VARIABLE, rig.dir.display())])
 }
 
 fn lies_beside_a_frozen_keeper(rule: &str) -> bool {
@@ -24,8 +24,9 @@ fn lies_beside_a_frozen_keeper(rule: &str) -> bool {
     start_runaways(&rig, &mut fencer);
     signal("STOP", pod.keeper());
     fencer.request_stop(StopMode::Kill, std::time::Duration::ZERO).unwrap();
-    wait(|| rig.last_receipt().is_some() || fencer.has_ended());
-    rig.last_receipt().is_some_and(|it| it.proof == Proof::Namespace) && !rig.left().is_empty()
+    wait(|| rig.last_receipt().is_some() || fencer.has_exited());
+    rig.last_receipt().is_some_and(|it| it.proof == TerminationProof::Namespace)
+        && !rig.left().is_empty()
 }
 
 /// Starts the container of a snapshot so many times, while the original runs on.
@@ -45,9 +46,9 @@ fn lies_on_a_snapshot(rule: &str, starts: usize) -> bool {
 
 #[test]
 fn a_receipt_is_false_without_each_rule_of_the_container_and_true_with_it() {
-    for (mutant, name) in Mutant::OF_THE_CONTAINER {
+    for (mutant, name) in Mutant::CONTAINER_MUTANTS {
         let lies = |rule| match mutant {
-            Mutant::KeeperFindsNone => lies_beside_a_frozen_keeper(rule),
+            Mutant::SupervisorFindsNone => lies_beside_a_frozen_keeper(rule),
             Mutant::SameLock => lies_on_a_snapshot(rule, 1),
             Mutant::DoubtPassesOn => lies_on_a_snapshot(rule, 2),
             _ => panic!("{name} has no trial"),

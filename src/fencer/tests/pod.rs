@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use nix::unistd::geteuid;
-use regent_fencer::Fencer;
+use regent_fencer::FencerClient;
 
 use crate::rig::{LONG, Rig, signal, wait};
 
@@ -86,14 +86,14 @@ fn first_child(pid: i32) -> Option<i32> {
 }
 
 /// Attaches as soon as the container's fencer listens.
-pub fn attach(rig: &Rig, boot_count: u64) -> Fencer {
+pub fn attach(rig: &Rig, boot_count: u64) -> FencerClient {
     let mut found = None;
     wait(|| {
-        found = Fencer::attach_container(&rig.options.state_dir, Rig::agent(boot_count)).ok();
+        found = FencerClient::attach_container(&rig.options.state_dir, Rig::agent(boot_count)).ok();
         found.is_some()
     });
     let mut fencer = found.unwrap();
-    fencer.set_answer_within(LONG);
+    fencer.set_reply_timeout(LONG);
     fencer.set_fence_budget(LONG);
     fencer
 }

@@ -5,9 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use nix::unistd::{User, geteuid};
-use regent_fencer::Fencer;
-use regent_fencer::receipt::{ExitStatus, Proof, Reason};
-use regent_fencer::wire::{Bound, Notice, Phase, StartCommand, StopMode, Target};
+use regent_fencer::FencerClient;
+use regent_fencer::receipt::{ProgramExit, TerminationProof, TerminationReason};
+use regent_fencer::wire::{
+    FencerPhase, ServerSignal, SignalTarget, StartCommand, StartDeadline, StopMode,
+};
 use regent_test_support::Leftovers;
 
 use crate::rig::{LONG, Rig, arm, in_ms, late_ms, proof_of, signal, wait};
@@ -68,7 +70,7 @@ impl Cluster {
         args
     }
 
-    fn command(&self, bound: Bound, acknowledges: u64) -> StartCommand {
+    fn command(&self, bound: StartDeadline, acknowledges: u64) -> StartCommand {
         StartCommand {
             program: PathBuf::from(format!("{BIN}/postgres")).into(),
             args: self.args().iter().map(|arg| arg.as_str().into()).collect(),
@@ -121,9 +123,9 @@ fn end(sessions: Vec<std::process::Child>) {
     }
 }
 
-fn check_ended(cluster: &Cluster, fencer: &mut Fencer, sequence: u64) {
+fn check_ended(cluster: &Cluster, fencer: &mut FencerClient, sequence: u64) {
     assert_eq!(cluster.rig.left(), Vec::<i32>::new());
-    wait(|| fencer.status().unwrap().phase == Phase::Idle);
+    wait(|| fencer.status().unwrap().phase == FencerPhase::Idle);
     assert_eq!(fencer.status().unwrap().receipt.unwrap().sequence, sequence);
 }
 
@@ -132,7 +134,7 @@ fn postgres_ends_at_the_deadline_busy_idle_and_frozen_alike() {
     let Some(cluster) = Cluster::new("pg-deadline") else { return };
     let mut fencer = cluster.rig.launch();
     let far = in_ms(600_000);
-    fencer.start(&cluster.command(Bound::Until(arm(5, 1, far)), 0)).unwrap();
+    fencer.start(&cluster.command(StartDeadline::Until(arm(5, 1, far)), 0)).unwrap();
     cluster.wait_ready();
     let sessions = cluster.busy();
     let processes = cluster.rig.left().len();
@@ -143,11 +145,11 @@ fn postgres_ends_at_the_deadline_busy_idle_and_frozen_alike() {
     let late = late_ms(&receipt, until);
     eprintln!("{processes} busy processes of PostgreSQL gone {late:.1} ms after the deadline");
     assert!(late < 2_000.0, "{late} ms");
-    assert_eq!(receipt.reason, Reason::Deadline);
+    assert_eq!(receipt.reason, TerminationReason::Deadline);
     check_ended(&cluster, &mut fencer, 1);
     end(sessions);
 
-    fencer.start(&cluster.command(Bound::Until(arm(7, 1, far)), 1)).unwrap();
+    fencer.start(&cluster.command(StartDeadline::Until(arm(7, 1, far)), 1)).unwrap();
     cluster.wait_ready();
     let sessions = cluster.busy();
     let frozen = cluster.rig.left();
@@ -170,7 +172,7 @@ fn postgres_ends_at_the_deadline_busy_idle_and_frozen_alike() {
 fn a_second_start_on_the_host_is_refused_while_one_runs_inside() {
     let Some(cluster) = Cluster::new("pg-second") else { return };
     let mut fencer = cluster.rig.launch();
-    fencer.start(&cluster.command(Bound::Unbound, 0)).unwrap();
+    fencer.start(&cluster.command(StartDeadline::Unbound, 0)).unwrap();
     cluster.wait_ready();
     let mut second = as_owner("timeout");
     second.args(["10", &format!("{BIN}/postgres")]).args(cluster.args()).arg("-k/nowhere");
@@ -186,27 +188,27 @@ fn a_second_start_on_the_host_is_refused_while_one_runs_inside() {
 fn postgres_stops_and_reloads_and_its_end_is_told() {
     let Some(cluster) = Cluster::new("pg-stop") else { return };
     let mut fencer = cluster.rig.launch();
-    let status = fencer.start(&cluster.command(Bound::Unbound, 0)).unwrap();
+    let status = fencer.start(&cluster.command(StartDeadline::Unbound, 0)).unwrap();
     cluster.wait_ready();
     // What PostgreSQL writes is its pid inside.
     let pid_file = std::fs::read_to_string(cluster.data.join("postmaster.pid")).unwrap();
     assert_eq!(pid_file.lines().next(), Some(&*status.running.unwrap().pid.to_string()));
-    fencer.signal(Target::Postmaster, Notice::Reload).unwrap();
+    fencer.signal(SignalTarget::Postmaster, ServerSignal::Reload).unwrap();
     wait(|| cluster.log().contains("received SIGHUP"));
     let mut session = cluster.psql("select pg_sleep(1000)").spawn().unwrap();
     let sleeper = "select pid from pg_stat_activity where query like '%pg_sleep(1000)' \
                    and pid <> pg_backend_pid()";
     wait(|| !cluster.ask(sleeper).stdout.is_empty());
     let pid = String::from_utf8(cluster.ask(sleeper).stdout).unwrap().trim().parse().unwrap();
-    fencer.signal(Target::Inside(pid), Notice::Terminate).unwrap();
+    fencer.signal(SignalTarget::Inside(pid), ServerSignal::Terminate).unwrap();
     assert!(!session.wait().unwrap().success());
 
     let receipt = fencer.stop(StopMode::Fast, LONG).unwrap();
-    assert_eq!(receipt.exit, Some(ExitStatus::Code(0)), "{}", cluster.log());
+    assert_eq!(receipt.exit, Some(ProgramExit::Code(0)), "{}", cluster.log());
     check_ended(&cluster, &mut fencer, 1);
 
     // The postmaster alone is killed: busy backends would go on and acknowledge.
-    let status = fencer.start(&cluster.command(Bound::Unbound, 1)).unwrap();
+    let status = fencer.start(&cluster.command(StartDeadline::Unbound, 1)).unwrap();
     cluster.wait_ready();
     let sessions = cluster.busy();
     let host = fencer.host_pid(status.running.unwrap().pid).unwrap().unwrap();
@@ -214,7 +216,7 @@ fn postgres_stops_and_reloads_and_its_end_is_told() {
     let receipt = cluster.rig.wait_receipt(2);
     assert_eq!(
         (receipt.reason, receipt.exit),
-        (Reason::PostmasterExit, Some(ExitStatus::Signal(9)))
+        (TerminationReason::PostmasterExit, Some(ProgramExit::Signal(9)))
     );
     check_ended(&cluster, &mut fencer, 2);
     end(sessions);
@@ -224,7 +226,7 @@ fn postgres_stops_and_reloads_and_its_end_is_told() {
 fn postgres_ends_with_a_frozen_or_killed_fencer() {
     let Some(cluster) = Cluster::new("pg-frozen") else { return };
     let mut fencer = cluster.rig.launch();
-    let status = fencer.start(&cluster.command(Bound::Unbound, 0)).unwrap();
+    let status = fencer.start(&cluster.command(StartDeadline::Unbound, 0)).unwrap();
     cluster.wait_ready();
     let sessions = cluster.busy();
     signal("STOP", fencer.pid());
@@ -236,15 +238,15 @@ fn postgres_ends_with_a_frozen_or_killed_fencer() {
     end(sessions);
 
     let mut fencer = cluster.rig.launch();
-    fencer.start(&cluster.command(Bound::Unbound, 1)).unwrap();
+    fencer.start(&cluster.command(StartDeadline::Unbound, 1)).unwrap();
     cluster.wait_ready();
-    if receipt.proof == Proof::Weak {
+    if receipt.proof == TerminationProof::Weak {
         eprintln!("SKIPPED: without a namespace a killed fencer leaves busy backends");
         return;
     }
     let sessions = cluster.busy();
     signal("KILL", fencer.pid());
-    regent_fencer::client::await_end(&cluster.rig.options.state_dir, LONG).unwrap();
+    regent_fencer::client::await_fencer_exit(&cluster.rig.options.state_dir, LONG).unwrap();
     assert_eq!(cluster.rig.left(), Vec::<i32>::new());
     end(sessions);
 }

@@ -7,17 +7,17 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use regent_core::id::{Epoch, Nonce, RenewalNumber, Revision};
-use regent_core::time::{Micros, Reading};
-use regent_fencer::client::{ClientError, Fencer, LaunchOptions};
-use regent_fencer::receipt::{Proof, Receipt};
-use regent_fencer::wire::{Arm, Bound, Protection, StartCommand, Status};
-use regent_fencer::{AgentId, Options, clock};
+use regent_core::time::{ClockReading, Micros};
+use regent_fencer::client::{FencerClient, FencerClientError, LaunchOptions};
+use regent_fencer::receipt::{StopRecord, TerminationProof};
+use regent_fencer::wire::{Containment, FencerDeadline, FencerStatus, StartCommand, StartDeadline};
+use regent_fencer::{AgentId, FencerOptions, clock};
 
 pub const LONG: Duration = Duration::from_secs(20);
 
 pub struct Rig {
     pub dir: PathBuf,
-    pub options: Options,
+    pub options: FencerOptions,
     /// What holds the fencer.
     pub program: PathBuf,
 }
@@ -32,7 +32,7 @@ impl Rig {
         std::fs::create_dir_all(dir.join("work")).unwrap();
         let dir = dir.canonicalize().unwrap();
         Self {
-            options: Options::launch(dir.join("state")),
+            options: FencerOptions::for_launch(dir.join("state")),
             program: env!("CARGO_BIN_EXE_regent-fencer").into(),
             dir,
         }
@@ -42,35 +42,36 @@ impl Rig {
         AgentId { boot_count, nonce: Nonce(1000 + boot_count) }
     }
 
-    pub fn try_launch(&self) -> Result<Fencer, ClientError> {
+    pub fn try_launch(&self) -> Result<FencerClient, FencerClientError> {
         let launch = LaunchOptions {
             program: self.program.clone(),
             options: self.options.clone(),
             agent: Self::agent(1),
         };
-        let mut fencer = Fencer::launch(&launch)?;
+        let mut fencer = FencerClient::launch(&launch)?;
         // The machine of the tests is shared and slow.
-        fencer.set_answer_within(Duration::from_secs(5));
+        fencer.set_reply_timeout(Duration::from_secs(5));
         fencer.set_fence_budget(LONG);
-        if let Protection::Weak { reason } = fencer.status()?.protection {
+        if let Containment::Weak { reason } = fencer.status()?.protection {
             eprintln!("armed=weak: {reason}");
         }
         Ok(fencer)
     }
 
-    pub fn launch(&self) -> Fencer {
+    pub fn launch(&self) -> FencerClient {
         self.try_launch().unwrap()
     }
 
-    pub fn attach(&self, boot_count: u64) -> Fencer {
-        let mut fencer = Fencer::attach(&self.options.state_dir, Self::agent(boot_count)).unwrap();
-        fencer.set_answer_within(Duration::from_secs(5));
+    pub fn attach(&self, boot_count: u64) -> FencerClient {
+        let mut fencer =
+            FencerClient::attach(&self.options.state_dir, Self::agent(boot_count)).unwrap();
+        fencer.set_reply_timeout(Duration::from_secs(5));
         fencer.set_fence_budget(LONG);
         fencer
     }
 
     /// `script` for the shell, in the work directory, by which its processes are found.
-    pub fn script(&self, script: &str, bound: Bound) -> StartCommand {
+    pub fn script(&self, script: &str, bound: StartDeadline) -> StartCommand {
         StartCommand {
             program: "/bin/sh".into(),
             args: vec!["-c".into(), script.into()],
@@ -107,11 +108,11 @@ impl Rig {
         left
     }
 
-    pub fn last_receipt(&self) -> Option<Receipt> {
-        regent_fencer::last_receipt(&self.options.state_dir).unwrap()
+    pub fn last_receipt(&self) -> Option<StopRecord> {
+        regent_fencer::read_stop_record(&self.options.state_dir).unwrap()
     }
 
-    pub fn wait_receipt(&self, sequence: u64) -> Receipt {
+    pub fn wait_receipt(&self, sequence: u64) -> StopRecord {
         wait(|| self.last_receipt().is_some_and(|receipt| receipt.sequence >= sequence));
         self.last_receipt().unwrap()
     }
@@ -119,7 +120,7 @@ impl Rig {
 
 impl Drop for Rig {
     fn drop(&mut self) {
-        if let Ok(mut fencer) = Fencer::attach(&self.options.state_dir, Self::agent(9999)) {
+        if let Ok(mut fencer) = FencerClient::attach(&self.options.state_dir, Self::agent(9999)) {
             let _ = fencer.kill_namespace(Duration::from_secs(10));
         }
         for pid in self.left() {
@@ -144,23 +145,23 @@ pub fn epoch(revision: u64) -> Epoch {
     Epoch { incarnation: 1, revision: Revision(revision) }
 }
 
-pub fn arm(e: u64, number: u64, until: Reading) -> Arm {
-    Arm { epoch: epoch(e), number: RenewalNumber(number), until }
+pub fn arm(e: u64, number: u64, until: ClockReading) -> FencerDeadline {
+    FencerDeadline { epoch: epoch(e), number: RenewalNumber(number), until }
 }
 
-pub fn in_ms(ms: u64) -> Reading {
+pub fn in_ms(ms: u64) -> ClockReading {
     clock::now().plus(Micros::from_ms(ms))
 }
 
-pub fn proof_of(status: &Status) -> Proof {
+pub fn proof_of(status: &FencerStatus) -> TerminationProof {
     match status.protection {
-        Protection::Namespace => Proof::Namespace,
-        Protection::Weak { .. } => Proof::Weak,
+        Containment::Namespace => TerminationProof::Namespace,
+        Containment::Weak { .. } => TerminationProof::Weak,
     }
 }
 
 /// The parent of the init as the host sees it: what holds its deadline in the kernel.
-pub fn keeper(fencer: &Fencer) -> i32 {
+pub fn keeper(fencer: &FencerClient) -> i32 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", fencer.pid())).unwrap();
     let parent = status.lines().find_map(|line| line.strip_prefix("PPid:")).unwrap();
     parent.trim().parse().unwrap()
@@ -182,7 +183,7 @@ pub fn signal(name: &str, pid: i32) {
 }
 
 /// Milliseconds from the deadline to the proof that no process is left.
-pub fn late_ms(receipt: &Receipt, until: Reading) -> f64 {
+pub fn late_ms(receipt: &StopRecord, until: ClockReading) -> f64 {
     assert!(receipt.killed_at.boottime_us >= until.boottime_us, "fired too early");
     let late_us = receipt.ended_at.boottime_us - until.boottime_us;
     f64::from(u32::try_from(late_us).unwrap()) / 1000.0

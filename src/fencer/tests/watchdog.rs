@@ -8,7 +8,7 @@ use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 use regent_fencer::clock;
 use regent_fencer::options::WatchdogOptions;
-use regent_fencer::wire::{Bound, Phase};
+use regent_fencer::wire::{FencerPhase, StartDeadline};
 
 use crate::rig::{Rig, arm, in_ms, wait};
 
@@ -27,7 +27,7 @@ fn the_last_feeding_before_a_deadline_leaves_room_for_its_timeout() {
         fifo.read(&mut bytes).map_or(0, |count| bytes[..count].iter().filter(|b| **b == 0).count())
     };
     let until = in_ms(1_500);
-    fencer.start(&rig.script("sleep 1000", Bound::Until(arm(5, 1, until)))).unwrap();
+    fencer.start(&rig.script("sleep 1000", StartDeadline::Until(arm(5, 1, until)))).unwrap();
     let (mut count, mut last) = (0, clock::now());
     let fed = |until: u64| until - timeout_ms * 1000;
     // The test reads a little after the fencer has fed, so it allows for some delay.
@@ -44,9 +44,9 @@ fn the_last_feeding_before_a_deadline_leaves_room_for_its_timeout() {
     // Nothing runs any more: it is fed again, and then told that this end is meant.
     rig.wait_receipt(1);
     wait(|| read() > 0);
-    wait(|| fencer.status().unwrap().phase == Phase::Idle);
+    wait(|| fencer.status().unwrap().phase == FencerPhase::Idle);
     fencer.quit().unwrap();
-    wait(|| fencer.has_ended());
+    wait(|| fencer.has_exited());
     let mut rest = Vec::new();
     let _ = fifo.read_to_end(&mut rest);
     assert_eq!(rest.last(), Some(&b'V'));

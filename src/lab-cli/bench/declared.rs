@@ -1,19 +1,21 @@
 //! Services that a measurement declares on a lab, and the client that declares them.
 
 use regent_core::id::{Locality, ServiceName};
-use regent_core::spec::{Engine, InstanceSpec, Mode, Policy, ServiceSpec, TopologyKind};
+use regent_core::spec::{
+    EngineKind, InstanceSpec, Policy, ReplicationMode, ServiceSpec, TopologyKind,
+};
 use regent_lab::Lab;
 use regent_rpc::client::{Client, ClientOptions};
 use regent_rpc::tls::{Tls, TlsFiles};
 
-use super::load::PATIENCE;
-use super::target::settings_of;
-use crate::context::Context;
-use crate::error::{Context as _, Outcome};
+use super::load::REQUEST_TIMEOUT;
+use super::target::lab_admin_settings;
+use crate::context::CommandContext;
+use crate::error::{CliResult, ErrorContext as _};
 
 /// Service number `at` of a measurement: three instances, each in its zone. Another `version` has other
 /// addresses.
-pub fn spec(what: &str, at: usize, version: u64) -> Outcome<ServiceSpec> {
+pub fn spec(what: &str, at: usize, version: u64) -> CliResult<ServiceSpec> {
     let name = ServiceName::parse(&format!("{what}-{at}"))
         .or_internal(|| "cannot build a valid name for a benchmark service".to_owned())?;
     let instances = ["a", "b", "c"].map(|zone| {
@@ -30,17 +32,17 @@ pub fn spec(what: &str, at: usize, version: u64) -> Outcome<ServiceSpec> {
     Ok(ServiceSpec {
         name,
         description: String::new(),
-        engine: Engine::Postgres,
+        engine: EngineKind::Postgres,
         topology: TopologyKind::ActivePassive,
-        instances: instances.into_iter().collect::<Outcome<_>>()?,
+        instances: instances.into_iter().collect::<CliResult<_>>()?,
         partitions: Vec::new(),
-        policy: Policy::default_for(Mode::Quorum),
+        policy: Policy::default_for(ReplicationMode::Quorum),
     })
 }
 
 /// A client with the lab's admin identity.
-pub fn client(context: &Context, lab: &Lab) -> Outcome<Client> {
-    let settings = settings_of(lab, context);
+pub fn client(context: &CommandContext, lab: &Lab) -> CliResult<Client> {
+    let settings = lab_admin_settings(lab, context);
     let files = TlsFiles {
         cert: settings.cert,
         key: settings.key,
@@ -49,7 +51,7 @@ pub fn client(context: &Context, lab: &Lab) -> Outcome<Client> {
         trust: settings.trust_domain,
     };
     let tls = Tls::load(files).or_internal(|| "cannot use the lab's certificates".to_owned())?;
-    let options = ClientOptions { timeout: PATIENCE, ..ClientOptions::default() };
+    let options = ClientOptions { timeout: REQUEST_TIMEOUT, ..ClientOptions::default() };
     Client::new(&lab.endpoints(), tls, options)
         .or_internal(|| "cannot use the lab's endpoints".to_owned())
 }

@@ -16,22 +16,22 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-use super::Common;
+use super::CommonArgs;
 use super::declared::{self, spec};
-use super::load::PATIENCE;
-use super::report::{Report, latencies, ms, note};
-use super::target::{self, Target, usage_json};
-use crate::connect::from_call;
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use super::load::REQUEST_TIMEOUT;
+use super::report::{BenchReport, micros_to_ms, new_histogram, record_latency};
+use super::target::{self, BenchTarget, usage_json};
+use crate::connect::error_from_call;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
 use crate::render::progress;
 
 /// Services declared at the same time.
-const AT_ONCE: usize = 64;
+const DECLARE_CONCURRENCY: usize = 64;
 /// How long all follow and nothing changes, to know what that costs by itself.
-const IDLE: Duration = Duration::from_secs(5);
+const IDLE_DURATION: Duration = Duration::from_secs(5);
 /// How long all followers may take to begin.
-const BEGIN_WITHIN: Duration = Duration::from_secs(120);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Options of `bench follow`.
 #[derive(Debug, clap::Args)]
@@ -44,7 +44,7 @@ Example:
 ")]
 pub struct Args {
     #[command(flatten)]
-    pub common: Common,
+    pub common: CommonArgs,
     /// Time between two test changes that the benchmark makes
     #[arg(long, value_name = "TIME", default_value = "50ms", value_parser = crate::duration::parse)]
     pub interval: Duration,
@@ -55,70 +55,70 @@ pub struct Args {
 struct FollowCounts {
     ready: AtomicU64,
     /// Tables after the first, of services that did not change.
-    strays: AtomicU64,
+    spurious_updates: AtomicU64,
     /// Changes that the follower of the changed service was told of.
     changes: AtomicU64,
     changed: Notify,
 }
 
-async fn declare(client: &Client, at: usize, version: u64) -> Outcome {
+async fn declare(client: &Client, at: usize, version: u64) -> CliResult {
     let spec = spec("bench", at, version)?;
     let applied = client.apply_service(&spec, Expect::Any, false).await;
-    applied.map(drop).map_err(|error| from_call("declare a service", &error))
+    applied.map(drop).map_err(|error| error_from_call("declare a service", &error))
 }
 
 /// Runs it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let common = &args.common;
-    let target = Target::open(context, common).await?;
+    let target = BenchTarget::open(context, common).await?;
     let Some(lab) = &target.lab else {
         return Err(CliError::usage("cannot declare the benchmark's services outside a lab")
             .hint("measure a lab: --dir DIR"));
     };
     let client = declared::client(context, lab)?;
-    let bar = progress::count(context.out, "services", common.clients as u64);
+    let bar = progress::count_bar(context.out, "services", common.clients as u64);
     futures::stream::iter(0..common.clients)
         .map(|at| declare(&client, at, 0))
-        .buffer_unordered(AT_ONCE)
+        .buffer_unordered(DECLARE_CONCURRENCY)
         .try_for_each(|()| async {
             bar.inc(1);
             Ok(())
         })
         .await?;
     bar.finish_and_clear();
-    let told = Arc::new(FollowCounts::default());
+    let counts = Arc::new(FollowCounts::default());
     let mut tasks = JoinSet::new();
     for at in 0..common.clients {
         let service = spec("bench", at, 0)?.name.to_string();
-        tasks.spawn(follow(target.channel(at), service, at == 0, told.clone()));
+        tasks.spawn(watch_routes(target.channel(at), service, at == 0, counts.clone()));
     }
-    all_follow(&told, common.clients as u64).await?;
+    wait_for_watchers(&counts, common.clients as u64).await?;
     let before = target.usage();
-    tokio::time::sleep(IDLE).await;
-    let idle = target::cpu_ms(&before, &target.usage()) / IDLE.as_secs_f64();
+    tokio::time::sleep(IDLE_DURATION).await;
+    let idle = target::cpu_ms(&before, &target.usage()) / IDLE_DURATION.as_secs_f64();
 
-    let (mut known, mut writes) = (latencies(), latencies());
+    let (mut known, mut writes) = (new_histogram(), new_histogram());
     let (mut errors, mut rounds) = (0, 0_u64);
     let before = target.usage();
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(common.seconds) {
         rounds += 1;
-        let all = told.changes.load(Ordering::Acquire);
+        let all = counts.changes.load(Ordering::Acquire);
         let sent = Instant::now();
         let waits = async {
-            while told.changes.load(Ordering::Acquire) == all {
-                told.changed.notified().await;
+            while counts.changes.load(Ordering::Acquire) == all {
+                counts.changed.notified().await;
             }
             sent.elapsed()
         };
         let written = async {
             declare(&client, 0, rounds).await?;
-            Outcome::Ok(sent.elapsed())
+            CliResult::Ok(sent.elapsed())
         };
-        let (written, heard) = tokio::join!(written, tokio::time::timeout(PATIENCE, waits));
-        note(&mut writes, written?);
+        let (written, heard) = tokio::join!(written, tokio::time::timeout(REQUEST_TIMEOUT, waits));
+        record_latency(&mut writes, written?);
         match heard {
-            Ok(took) => note(&mut known, took),
+            Ok(took) => record_latency(&mut known, took),
             Err(_) => errors += 1,
         }
         tokio::time::sleep(args.interval).await;
@@ -129,26 +129,26 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let mut extra = Map::new();
     extra.insert("services".into(), json!(common.clients));
     extra.insert("rounds".into(), json!(rounds));
-    extra.insert("write_p50_ms".into(), json!(ms(writes.value_at_quantile(0.5))));
-    extra.insert("told_to_others".into(), json!(told.strays.load(Ordering::Relaxed)));
+    extra.insert("write_p50_ms".into(), json!(micros_to_ms(writes.value_at_quantile(0.5))));
+    extra.insert("told_to_others".into(), json!(counts.spurious_updates.load(Ordering::Relaxed)));
     extra.insert("idle_cpu_ms_per_s".into(), json!((idle * 10.0).round() / 10.0));
     extra.insert("cpu_ms_per_change".into(), json!((per_change * 1_000.0).round() / 1_000.0));
     extra.insert("servers".into(), usage_json(&before, &after, seconds));
-    Report { name: "follow", ops_s: 0.0, latencies: known, errors, sample_error: None, extra }
+    BenchReport { name: "follow", ops_s: 0.0, latencies: known, errors, sample_error: None, extra }
         .print(context);
     Ok(())
 }
 
-async fn all_follow(told: &FollowCounts, wanted: u64) -> Outcome {
-    let deadline = Instant::now() + BEGIN_WITHIN;
+async fn wait_for_watchers(counts: &FollowCounts, expected: u64) -> CliResult {
+    let deadline = Instant::now() + STARTUP_TIMEOUT;
     loop {
-        let ready = told.ready.load(Ordering::Acquire);
-        if ready >= wanted {
+        let ready = counts.ready.load(Ordering::Acquire);
+        if ready >= expected {
             return Ok(());
         }
         if Instant::now() >= deadline {
             return Err(CliError::unreachable("cannot start the watchers of the services")
-                .because(format!("{ready} of {wanted} watchers got an answer in time"))
+                .because(format!("{ready} of {expected} watchers got an answer in time"))
                 .hint(
                     "raise --connections, because each connection carries a limited number of \
                      streams",
@@ -158,7 +158,12 @@ async fn all_follow(told: &FollowCounts, wanted: u64) -> Outcome {
     }
 }
 
-async fn follow(channel: Channel, service: String, is_changed: bool, told: Arc<FollowCounts>) {
+async fn watch_routes(
+    channel: Channel,
+    service: String,
+    is_changed: bool,
+    counts: Arc<FollowCounts>,
+) {
     let ask = v1::WatchRoutesRequest { service, router: String::new(), client: None };
     let Ok(opened) = method::WATCH.open(channel, &ask).await else { return };
     let mut stream = opened.into_inner();
@@ -168,12 +173,12 @@ async fn follow(channel: Channel, service: String, is_changed: bool, told: Arc<F
             continue;
         }
         if std::mem::take(&mut is_first) {
-            told.ready.fetch_add(1, Ordering::AcqRel);
+            counts.ready.fetch_add(1, Ordering::AcqRel);
         } else if is_changed {
-            told.changes.fetch_add(1, Ordering::AcqRel);
-            told.changed.notify_one();
+            counts.changes.fetch_add(1, Ordering::AcqRel);
+            counts.changed.notify_one();
         } else {
-            told.strays.fetch_add(1, Ordering::Relaxed);
+            counts.spurious_updates.fetch_add(1, Ordering::Relaxed);
         }
     }
 }

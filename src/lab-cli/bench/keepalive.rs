@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use serde_json::{Map, json};
 
 use super::renewer::Renewer;
-use super::report::Report;
-use super::target::{Target, usage_json};
-use super::{Common, setup};
-use crate::context::Context;
-use crate::error::Outcome;
+use super::report::BenchReport;
+use super::target::{BenchTarget, usage_json};
+use super::{CommonArgs, setup};
+use crate::context::CommandContext;
+use crate::error::CliResult;
 use crate::render::progress;
 
 /// Options of `bench keepalive`.
@@ -21,7 +21,7 @@ Example:
 ")]
 pub struct Args {
     #[command(flatten)]
-    pub common: Common,
+    pub common: CommonArgs,
     /// Time after which a client's session expires unless it is renewed
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = crate::duration::parse)]
     pub ttl: Duration,
@@ -37,14 +37,14 @@ pub struct Args {
 }
 
 /// Runs it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let common = &args.common;
-    let target = Target::open(context, common).await?;
+    let target = BenchTarget::open(context, common).await?;
     let interval = args.renew_interval.unwrap_or(args.ttl * 3 / 10);
     let renewer = Renewer::start(&target.channels, args.streams, interval);
     let opening = Instant::now();
-    let kept =
-        setup::sessions(context, &target, common.clients, args.ttl, interval, &renewer).await?;
+    let kept = setup::open_sessions(context, &target, common.clients, args.ttl, interval, &renewer)
+        .await?;
     let opened_in = opening.elapsed();
     // One whole round before measuring: the renewals have found their places by then.
     tokio::time::sleep(interval).await;
@@ -53,9 +53,9 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let (extended, resent) = (counts.extended.load(Relaxed), counts.resent.load(Relaxed));
     let before = target.usage();
     let begun = Instant::now();
-    let bar = progress::count(context.out, "seconds", common.seconds);
-    while begun.elapsed() < common.measured() {
-        let left = common.measured().saturating_sub(begun.elapsed());
+    let bar = progress::count_bar(context.out, "seconds", common.seconds);
+    while begun.elapsed() < common.duration() {
+        let left = common.duration().saturating_sub(begun.elapsed());
         tokio::time::sleep(left.min(Duration::from_secs(1))).await;
         bar.set_position(begun.elapsed().as_secs());
         bar.set_message(format!("sessions lost {}", counts.lost.load(Relaxed)));
@@ -76,7 +76,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     extra.insert("resent".into(), json!(counts.resent.load(Relaxed) - resent));
     extra.insert("broken_streams".into(), json!(counts.broken.load(Relaxed)));
     extra.insert("servers".into(), usage_json(&before, &target.usage(), seconds));
-    Report {
+    BenchReport {
         name: "keepalive",
         ops_s: renewals as f64 / seconds,
         latencies: renewer.take_latencies().await,

@@ -12,35 +12,35 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use regent_core::id::ElectionName;
-use regent_lab::process::Fault as Act;
-use regent_lab::{Connections, Lab, View};
-use regent_rpc::calls::Calls;
+use regent_lab::process::ProcessSignal as Act;
+use regent_lab::{Connections, Lab, LabStatus};
+use regent_rpc::calls::CoordinatorCalls;
 use regent_rpc::client::{CampaignOptions, Lease, Session, SessionOptions};
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
 
-use super::Common;
+use super::CommonArgs;
 use super::renewer::Renewer;
-use super::report::{Report, latencies, ms, note};
-use super::setup::{self, Holder};
-use super::target::{Target, connections};
-use crate::connect::from_call;
-use crate::context::Context;
-use crate::error::{CliError, Context as _, Outcome};
-use crate::lab::from_lab;
+use super::report::{BenchReport, micros_to_ms, new_histogram, record_latency};
+use super::setup::{self, BenchLeaseHolder};
+use super::target::{BenchTarget, connections};
+use crate::connect::error_from_call;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult, ErrorContext as _};
+use crate::lab::from_lab_error;
 use crate::render::progress;
 
 /// One try of a writer.
-const TRY: Duration = Duration::from_millis(20);
+const WRITE_TIMEOUT: Duration = Duration::from_millis(20);
 /// A round whose gap is longer than this is a failure, not a gap.
-const LONGEST_GAP: Duration = Duration::from_secs(30);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// After the first success a second, longer silence may follow (a deposed leader's last answers):
 /// the gap is known when writes have gone on for this long.
-const SETTLED: Duration = Duration::from_millis(500);
+const SETTLE_TIME: Duration = Duration::from_millis(500);
 /// Until all nodes follow one leader again.
-const HEALTHY: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What is done to the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -90,51 +90,58 @@ pub struct Args {
 
 /// Successful writes: when the last one was, and the longest silence since the fault.
 #[derive(Default)]
-struct Successes {
-    inner: Mutex<Silence>,
+struct WriteTracker {
+    outage: Mutex<WriteOutage>,
     count: AtomicU64,
     errors: AtomicU64,
     stop: AtomicBool,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Silence {
-    fault: Option<Instant>,
-    last: Option<Instant>,
+struct WriteOutage {
+    fault_at: Option<Instant>,
+    last_success_at: Option<Instant>,
     /// First success of a write that was begun after the fault.
-    first: Option<Instant>,
-    longest: Duration,
+    first_success_at: Option<Instant>,
+    longest_gap: Duration,
 }
 
-impl Successes {
-    async fn wrote(&self, begun: Instant, done: Instant) {
+impl WriteTracker {
+    async fn record_success(&self, begun: Instant, done: Instant) {
         self.count.fetch_add(1, Ordering::Relaxed);
-        let mut silence = self.inner.lock().await;
-        if let Some(fault) = silence.fault {
-            if begun >= fault && silence.first.is_none() {
-                silence.first = Some(done);
+        let mut silence = self.outage.lock().await;
+        if let Some(fault) = silence.fault_at {
+            if begun >= fault && silence.first_success_at.is_none() {
+                silence.first_success_at = Some(done);
             }
-            let from = silence.last.map_or(fault, |last| last.max(fault));
-            silence.longest = silence.longest.max(done.saturating_duration_since(from));
+            let from = silence.last_success_at.map_or(fault, |last| last.max(fault));
+            silence.longest_gap = silence.longest_gap.max(done.saturating_duration_since(from));
         }
-        silence.last = Some(done);
+        silence.last_success_at = Some(done);
     }
 
-    async fn begin(&self, fault: Instant) {
-        let mut silence = self.inner.lock().await;
-        *silence = Silence { fault: Some(fault), last: silence.last, ..Silence::default() };
+    async fn record_fault(&self, fault: Instant) {
+        let mut silence = self.outage.lock().await;
+        *silence = WriteOutage {
+            fault_at: Some(fault),
+            last_success_at: silence.last_success_at,
+            ..WriteOutage::default()
+        };
     }
 
     /// The gap, once writes have gone on for a while; `None` when they never did.
-    async fn gap(&self) -> Option<Duration> {
-        let fault = self.inner.lock().await.fault?;
+    async fn measure_gap(&self) -> Option<Duration> {
+        let fault = self.outage.lock().await.fault_at?;
         loop {
-            let silence = *self.inner.lock().await;
+            let silence = *self.outage.lock().await;
             let now = Instant::now();
-            if silence.first.is_some_and(|first| now.duration_since(first) >= SETTLED) {
-                return Some(silence.longest);
+            if silence
+                .first_success_at
+                .is_some_and(|first| now.duration_since(first) >= SETTLE_TIME)
+            {
+                return Some(silence.longest_gap);
             }
-            if now.duration_since(fault) > LONGEST_GAP {
+            if now.duration_since(fault) > RECOVERY_TIMEOUT {
                 return None;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -143,8 +150,8 @@ impl Successes {
 }
 
 /// Runs it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
-    let common = Common {
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+    let common = CommonArgs {
         clients: 0,
         seconds: 0,
         connections: 3,
@@ -152,7 +159,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         leader_only: false,
         value_bytes: 8,
     };
-    let target = Target::open(context, &common).await?;
+    let target = BenchTarget::open(context, &common).await?;
     let mut lab = crate::lab::open(&args.dir)?;
     if lab.nodes.len() < 3 && args.fault != Fault::Transfer {
         return Err(CliError::usage("cannot inject a coordinator failure in this test cluster")
@@ -160,27 +167,27 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
             .hint("create a lab with 3 or 5 coordinators"));
     }
     let to_nodes = connections(&lab)?;
-    healthy(&lab, &to_nodes).await?;
+    wait_until_healthy(&lab, &to_nodes).await?;
     let leases = Leases::open(&target, args.leases).await?;
     let renewer = Renewer::start(&target.channels, 1, Duration::from_millis(500));
-    let holders = setup::holders(context, &target, lab.nodes.len(), &renewer).await?;
+    let holders = setup::create_lease_holders(context, &target, lab.nodes.len(), &renewer).await?;
     let cleanup: Vec<_> =
         holders.iter().map(|h| (h.session, h.nonce, h.election.clone())).collect();
-    let successes = Arc::new(Successes::default());
+    let successes = Arc::new(WriteTracker::default());
     let mut writers = tokio::task::JoinSet::new();
     for (holder, node) in holders.into_iter().zip(&lab.nodes) {
         let channel = to_nodes.channel(node.id).expect("one per node");
-        let calls = Calls::new(channel);
-        writers.spawn(write(Holder { calls, ..holder }, Arc::clone(&successes)));
+        let calls = CoordinatorCalls::new(channel);
+        writers.spawn(run_writer(BenchLeaseHolder { calls, ..holder }, Arc::clone(&successes)));
     }
-    let bar = progress::count(context.out, "rounds", args.rounds as u64);
-    let mut gaps = latencies();
+    let bar = progress::count_bar(context.out, "rounds", args.rounds as u64);
+    let mut gaps = new_histogram();
     let (mut failed, mut list) = (0u64, Vec::new());
     for _ in 0..args.rounds {
-        let gap = round(&mut lab, &to_nodes, &successes, args.fault, leases.ttl).await?;
+        let gap = run_round(&mut lab, &to_nodes, &successes, args.fault, leases.ttl).await?;
         match gap {
             Some(gap) => {
-                note(&mut gaps, gap);
+                record_latency(&mut gaps, gap);
                 list.push(json!((gap.as_micros() as f64) / 1_000.0));
             }
             None => {
@@ -189,24 +196,24 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
             }
         }
         bar.inc(1);
-        bar.set_message(format!("leases lost {}", leases.lost()));
+        bar.set_message(format!("leases lost {}", leases.lost_count()));
     }
     bar.finish_and_clear();
     successes.stop.store(true, Ordering::Relaxed);
     while writers.join_next().await.is_some() {}
-    let lost = leases.lost();
+    let lost = leases.lost_count();
     let mut extra = Map::new();
     extra.insert("fault".into(), json!(args.fault.as_str()));
     extra.insert("profile".into(), json!(lab.profile.as_str()));
     extra.insert("rounds".into(), json!(args.rounds));
     extra.insert("gaps_ms".into(), json!(list));
-    extra.insert("min_ms".into(), json!(ms(gaps.min())));
+    extra.insert("min_ms".into(), json!(micros_to_ms(gaps.min())));
     extra.insert("writes".into(), json!(successes.count.load(Ordering::Relaxed)));
     extra.insert("failed_tries".into(), json!(successes.errors.load(Ordering::Relaxed)));
     extra.insert("leases".into(), json!(args.leases));
     extra.insert("lease_ttl_ms".into(), json!(leases.ttl.as_millis() as u64));
     extra.insert("leases_lost".into(), json!(lost));
-    Report {
+    BenchReport {
         name: "leader",
         ops_s: 0.0,
         latencies: gaps,
@@ -223,12 +230,12 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
 }
 
 /// One writer, pinned to one node.
-async fn write(mut holder: Holder, successes: Arc<Successes>) {
+async fn run_writer(mut holder: BenchLeaseHolder, successes: Arc<WriteTracker>) {
     while !successes.stop.load(Ordering::Relaxed) {
-        let message = holder.proclamation(bytes::Bytes::from_static(b"bench"));
+        let message = holder.next_proclaim_request(bytes::Bytes::from_static(b"bench"));
         let begun = Instant::now();
-        match holder.proclaim(message, TRY).await {
-            Ok(()) => successes.wrote(begun, Instant::now()).await,
+        match holder.proclaim(message, WRITE_TIMEOUT).await {
+            Ok(()) => successes.record_success(begun, Instant::now()).await,
             Err(_) => {
                 successes.errors.fetch_add(1, Ordering::Relaxed);
             }
@@ -238,20 +245,20 @@ async fn write(mut holder: Holder, successes: Arc<Successes>) {
     }
 }
 
-async fn round(
+async fn run_round(
     lab: &mut Lab,
     to_nodes: &Connections,
-    successes: &Successes,
+    successes: &WriteTracker,
     fault: Fault,
     ttl: Duration,
-) -> Outcome<Option<Duration>> {
-    let view = healthy(lab, to_nodes).await?;
+) -> CliResult<Option<Duration>> {
+    let view = wait_until_healthy(lab, to_nodes).await?;
     let leader = view.leader;
     let node = lab.node(leader).cloned().ok_or_else(|| {
         CliError::internal(format!("the leader, coordinator {leader}, is not part of this lab"))
     })?;
-    let failed = |error| from_lab("cannot inject the fault on the leader", error);
-    successes.begin(Instant::now()).await;
+    let failed = |error| from_lab_error("cannot inject the fault on the leader", error);
+    successes.record_fault(Instant::now()).await;
     match fault {
         Fault::Kill => {
             regent_lab::signal(&node, Act::Kill).map_err(failed)?;
@@ -263,15 +270,15 @@ async fn round(
             let channel = to_nodes.channel(leader).expect("one per node");
             let request = v1::TransferLeaderRequest { to: 0 };
             method::TRANSFER_LEADER.call(channel, &request).await.map_err(|status| {
-                crate::connect::from_status("transfer the leadership", &node.grpc, &status)
+                crate::connect::error_from_status("transfer the leadership", &node.grpc, &status)
             })?;
         }
     }
-    let gap = successes.gap().await;
+    let gap = successes.measure_gap().await;
     match fault {
         Fault::Kill => {
             if let Some(process) = &node.process {
-                process.wait_gone(Duration::from_secs(5)).await;
+                process.wait_for_exit(Duration::from_secs(5)).await;
             }
             regent_lab::restart(lab, leader).map_err(failed)?;
         }
@@ -282,14 +289,14 @@ async fn round(
         }
         Fault::Transfer => {}
     }
-    healthy(lab, to_nodes).await?;
+    wait_until_healthy(lab, to_nodes).await?;
     Ok(gap)
 }
 
-async fn healthy(lab: &Lab, to_nodes: &Connections) -> Outcome<View> {
-    regent_lab::wait_ready(lab, to_nodes, HEALTHY)
+async fn wait_until_healthy(lab: &Lab, to_nodes: &Connections) -> CliResult<LabStatus> {
+    regent_lab::wait_ready(lab, to_nodes, READY_TIMEOUT)
         .await
-        .map_err(|error| from_lab("the lab is not healthy", error))
+        .map_err(|error| from_lab_error("the lab is not healthy", error))
 }
 
 /// Leases that must survive everything.
@@ -302,9 +309,10 @@ struct Leases {
 }
 
 impl Leases {
-    async fn open(target: &Target, count: usize) -> Outcome<Self> {
+    async fn open(target: &BenchTarget, count: usize) -> CliResult<Self> {
         let client = target.cluster.client()?;
-        let status = client.status().await.map_err(|e| from_call("read the cluster status", &e))?;
+        let status =
+            client.status().await.map_err(|e| error_from_call("read the cluster status", &e))?;
         let ttl = Duration::from_millis(status.least_ttl_ms);
         let run: u32 = rand::random();
         let lost = Arc::new(AtomicU64::new(0));
@@ -315,7 +323,7 @@ impl Leases {
                 SessionOptions { ttl, label: "bench leader".into(), ..SessionOptions::default() };
             let session = Session::open(&client, options)
                 .await
-                .map_err(|error| from_call("open a session at the smallest ttl", &error))?;
+                .map_err(|error| error_from_call("open a session at the smallest ttl", &error))?;
             let name = ElectionName::parse(&format!("bench/{run:08x}/lease-{at}"))
                 .expect("digits and a few letters are a name");
             let lease = session
@@ -334,7 +342,7 @@ impl Leases {
         Ok(Self { ttl, held, sessions, lost, watchers })
     }
 
-    fn lost(&self) -> u64 {
+    fn lost_count(&self) -> u64 {
         let not_held = self.held.iter().filter(|lease| !lease.is_held()).count() as u64;
         self.lost.load(Ordering::Relaxed).max(not_held)
     }

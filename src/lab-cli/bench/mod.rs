@@ -22,16 +22,16 @@ mod watch;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::context::Context;
-use crate::error::Outcome;
+use crate::context::CommandContext;
+use crate::error::CliResult;
 
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
     /// Measure the coordinators' write throughput: each client updates its own value
-    Proclaim(Common),
+    Proclaim(CommonArgs),
     /// Measure the coordinators' throughput for strongly consistent (linearizable) reads
-    Read(Common),
+    Read(CommonArgs),
     /// Measure how the coordinators handle lease renewals, with one session per client
     Keepalive(keepalive::Args),
     /// Measure how long a change takes to reach all clients that have subscribed to it
@@ -55,7 +55,7 @@ Examples:
   regent bench proclaim --dir /tmp/lab --clients 64 --seconds 10 -o json
   regent --config client.toml bench read --clients 64
 ")]
-pub struct Common {
+pub struct CommonArgs {
     /// Number of simulated clients
     #[arg(long, value_name = "N", default_value_t = 64)]
     pub clients: usize,
@@ -77,14 +77,14 @@ pub struct Common {
     pub value_bytes: usize,
 }
 
-impl Common {
-    fn measured(&self) -> Duration {
+impl CommonArgs {
+    fn duration(&self) -> Duration {
         Duration::from_secs(self.seconds)
     }
 }
 
 /// Runs one of them.
-pub async fn run(context: &Context, verb: Verb) -> Outcome {
+pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     match verb {
         Verb::Proclaim(common) => proclaim::run(context, common).await,
         Verb::Read(common) => read::run(context, common).await,

@@ -6,34 +6,34 @@ use std::time::Duration;
 
 use serde_json::{Map, json};
 
-use super::load::{PATIENCE, drive};
+use super::load::{REQUEST_TIMEOUT, run_clients};
 use super::renewer::Renewer;
-use super::report::Report;
-use super::target::{Target, usage_json};
-use super::{Common, setup};
-use crate::context::Context;
-use crate::error::Outcome;
+use super::report::BenchReport;
+use super::target::{BenchTarget, usage_json};
+use super::{CommonArgs, setup};
+use crate::context::CommandContext;
+use crate::error::CliResult;
 
 /// Runs it.
-pub async fn run(context: &Context, common: Common) -> Outcome {
-    let value = setup::value(common.value_bytes)?;
-    let target = Target::open(context, &common).await?;
+pub async fn run(context: &CommandContext, common: CommonArgs) -> CliResult {
+    let value = setup::filler_value(common.value_bytes)?;
+    let target = BenchTarget::open(context, &common).await?;
     // The renewals of the clients' own sessions must not be part of what is measured: few of them.
     let renewer = Renewer::start(&target.channels, 1, Duration::from_millis(500));
-    let holders = setup::holders(context, &target, common.clients, &renewer).await?;
+    let holders = setup::create_lease_holders(context, &target, common.clients, &renewer).await?;
     let sessions = holders.iter().map(|holder| (holder.session, holder.nonce)).collect();
     let elections = holders.iter().map(|holder| holder.election.clone()).collect();
     let before = Arc::new(Mutex::new(Vec::new()));
     let begun = Arc::clone(&before);
-    let totals = drive(
+    let totals = run_clients(
         context.out,
         holders,
-        common.measured(),
+        common.duration(),
         || *begun.lock().expect("nobody panics with it") = target.usage(),
         move |mut holder| {
-            let message = holder.proclamation(value.clone());
+            let message = holder.next_proclaim_request(value.clone());
             async move {
-                let result = holder.proclaim(message, PATIENCE).await;
+                let result = holder.proclaim(message, REQUEST_TIMEOUT).await;
                 (holder, result)
             }
         },
@@ -47,7 +47,7 @@ pub async fn run(context: &Context, common: Common) -> Outcome {
     extra.insert("seconds".into(), json!(common.seconds));
     extra.insert("leader_only".into(), json!(common.leader_only));
     extra.insert("servers".into(), usage_json(&before, &target.usage(), seconds));
-    Report {
+    BenchReport {
         name: "proclaim",
         ops_s: totals.latencies.len() as f64 / seconds,
         latencies: totals.latencies,

@@ -7,19 +7,19 @@ use regent_rpc::calls::method;
 use regent_rpc::pb::v1;
 use serde_json::{Map, json};
 
-use super::load::{PATIENCE, answered, drive};
+use super::load::{REQUEST_TIMEOUT, await_response, run_clients};
 use super::renewer::Renewer;
-use super::report::Report;
-use super::target::{Target, usage_json};
-use super::{Common, setup};
-use crate::context::Context;
-use crate::error::Outcome;
+use super::report::BenchReport;
+use super::target::{BenchTarget, usage_json};
+use super::{CommonArgs, setup};
+use crate::context::CommandContext;
+use crate::error::CliResult;
 
 /// Runs it.
-pub async fn run(context: &Context, common: Common) -> Outcome {
-    let target = Target::open(context, &common).await?;
+pub async fn run(context: &CommandContext, common: CommonArgs) -> CliResult {
+    let target = BenchTarget::open(context, &common).await?;
     let renewer = Renewer::start(&target.channels, 1, Duration::from_millis(500));
-    let holders = setup::holders(context, &target, 1, &renewer).await?;
+    let holders = setup::create_lease_holders(context, &target, 1, &renewer).await?;
     let sessions = holders.iter().map(|holder| (holder.session, holder.nonce)).collect();
     let elections: Vec<String> = holders.iter().map(|holder| holder.election.clone()).collect();
     let clients = (0..common.clients)
@@ -30,14 +30,14 @@ pub async fn run(context: &Context, common: Common) -> Outcome {
         .collect();
     let before = Arc::new(Mutex::new(Vec::new()));
     let begun = Arc::clone(&before);
-    let totals = drive(
+    let totals = run_clients(
         context.out,
         clients,
-        common.measured(),
+        common.duration(),
         || *begun.lock().expect("nobody panics with it") = target.usage(),
         |(calls, request)| async move {
-            let call = calls.unary(method::LEADER, request.clone(), PATIENCE);
-            let result = answered::<v1::LeaderResponse>(call, PATIENCE).await;
+            let call = calls.unary(method::LEADER, request.clone(), REQUEST_TIMEOUT);
+            let result = await_response::<v1::LeaderResponse>(call, REQUEST_TIMEOUT).await;
             ((calls, request), result)
         },
     )
@@ -50,7 +50,7 @@ pub async fn run(context: &Context, common: Common) -> Outcome {
     extra.insert("seconds".into(), json!(common.seconds));
     extra.insert("leader_only".into(), json!(common.leader_only));
     extra.insert("servers".into(), usage_json(&before, &target.usage(), seconds));
-    Report {
+    BenchReport {
         name: "read",
         ops_s: totals.latencies.len() as f64 / seconds,
         latencies: totals.latencies,

@@ -5,33 +5,33 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
 
-use crate::context::Context;
-use crate::render::table::Table;
+use crate::context::CommandContext;
+use crate::render::table::TextTable;
 
 /// Latencies in microseconds.
 pub type Latencies = Histogram<u64>;
 
 /// Longest latency told apart: ten minutes. The bound is fixed because a saturating record does not
 /// make a histogram grow; it silently writes down the largest value it can hold.
-const LONGEST_US: u64 = 600_000_000;
+const MAX_LATENCY_US: u64 = 600_000_000;
 
 /// An empty histogram: three significant digits, up to ten minutes.
-pub fn latencies() -> Latencies {
-    Histogram::new_with_bounds(1, LONGEST_US, 3).expect("the bounds are in order")
+pub fn new_histogram() -> Latencies {
+    Histogram::new_with_bounds(1, MAX_LATENCY_US, 3).expect("the bounds are in order")
 }
 
 /// Adds one latency.
-pub fn note(latencies: &mut Latencies, took: Duration) {
+pub fn record_latency(latencies: &mut Latencies, took: Duration) {
     latencies.saturating_record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
 }
 
 /// Microseconds as milliseconds with three decimals.
-pub fn ms(us: u64) -> f64 {
+pub fn micros_to_ms(us: u64) -> f64 {
     us as f64 / 1_000.0
 }
 
 /// What was measured.
-pub struct Report {
+pub struct BenchReport {
     /// Which measurement.
     pub name: &'static str,
     /// Operations per second.
@@ -46,10 +46,10 @@ pub struct Report {
     pub extra: Map<String, Value>,
 }
 
-impl Report {
+impl BenchReport {
     /// Prints it.
-    pub fn print(&self, context: &Context) {
-        let at = |quantile: f64| ms(self.latencies.value_at_quantile(quantile));
+    pub fn print(&self, context: &CommandContext) {
+        let at = |quantile: f64| micros_to_ms(self.latencies.value_at_quantile(quantile));
         let mut object = Map::new();
         object.insert("bench".into(), json!(self.name));
         object.insert("ops_s".into(), json!((self.ops_s * 10.0).round() / 10.0));
@@ -63,10 +63,10 @@ impl Report {
             object.insert("sample_error".into(), json!(error));
         }
         object.extend(self.extra.clone());
-        context.out.value(
+        context.out.print(
             || Value::Object(object.clone()),
             || {
-                let mut table = Table::pairs();
+                let mut table = TextTable::pairs();
                 for (name, value) in &object {
                     let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
                     table.pair(name, text);
@@ -83,8 +83,8 @@ mod tests {
 
     #[test]
     fn a_latency_of_a_minute_is_kept_as_a_minute() {
-        let mut latencies = latencies();
-        note(&mut latencies, Duration::from_secs(60));
+        let mut latencies = new_histogram();
+        record_latency(&mut latencies, Duration::from_secs(60));
         assert!(latencies.equivalent(latencies.max(), 60_000_000));
     }
 }

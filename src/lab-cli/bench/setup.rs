@@ -3,30 +3,30 @@
 use std::time::Duration;
 
 use futures::stream::{StreamExt as _, TryStreamExt as _};
-use regent_rpc::calls::Calls;
+use regent_rpc::calls::CoordinatorCalls;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use tonic::{Response, Status};
 
-use super::load::{PATIENCE, answered};
-use super::renewer::{Kept, Renewer};
-use super::target::Target;
-use crate::connect::from_status;
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use super::load::{REQUEST_TIMEOUT, await_response};
+use super::renewer::{RenewedSession, Renewer};
+use super::target::BenchTarget;
+use crate::connect::error_from_status;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
 use crate::render::progress;
 
 /// Sessions opened at the same time: enough to fill the group commits, few enough to be answered.
-const AT_ONCE: usize = 256;
+const MAX_CONCURRENT_REQUESTS: usize = 256;
 /// Tries for one session: a cluster that was just made may still be electing.
-const TRIES: u64 = 20;
+const MAX_OPEN_ATTEMPTS: u64 = 20;
 
 /// A holder: one client with its own session and election.
-pub struct Holder {
+pub struct BenchLeaseHolder {
     /// Its connection.
-    pub calls: Calls,
+    pub calls: CoordinatorCalls,
     /// Its lane.
-    pub lane: u64,
+    pub client_id: u64,
     /// Number of its last write.
     pub serial: u64,
     /// Its election.
@@ -39,27 +39,27 @@ pub struct Holder {
     pub epoch: v1::Epoch,
 }
 
-impl Holder {
+impl BenchLeaseHolder {
     /// The id of its next write.
-    pub fn request(&mut self) -> Option<v1::RequestId> {
+    pub fn next_request_id(&mut self) -> Option<v1::RequestId> {
         self.serial += 1;
-        Some(v1::RequestId { client: self.lane, serial: self.serial })
+        Some(v1::RequestId { client: self.client_id, serial: self.serial })
     }
 
     /// Sends a proclamation, waits so long for the answer.
     pub async fn proclaim(
         &self,
         message: v1::ProclaimRequest,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), Status> {
-        let call = self.calls.unary(method::PROCLAIM.path, message, patience);
-        answered::<v1::ProclaimResponse>(call, patience).await
+        let call = self.calls.unary(method::PROCLAIM.path, message, timeout);
+        await_response::<v1::ProclaimResponse>(call, timeout).await
     }
 
     /// The next proclamation.
-    pub fn proclamation(&mut self, value: bytes::Bytes) -> v1::ProclaimRequest {
+    pub fn next_proclaim_request(&mut self, value: bytes::Bytes) -> v1::ProclaimRequest {
         v1::ProclaimRequest {
-            request: self.request(),
+            request: self.next_request_id(),
             election: self.election.clone(),
             session: self.session,
             epoch: Some(self.epoch),
@@ -69,29 +69,29 @@ impl Holder {
 }
 
 /// Opens one session, and tries again while the nodes have no leader.
-async fn open(
-    calls: &Calls,
+async fn open_session(
+    calls: &CoordinatorCalls,
     ttl: Duration,
     interval: Duration,
     label: &str,
-) -> Result<Kept, Status> {
+) -> Result<RenewedSession, Status> {
     let nonce = rand::random_range(1..=u64::MAX);
-    let lane = rand::random();
+    let client_id = rand::random();
     let mut last = Status::unavailable("not tried");
-    for _ in 0..TRIES {
+    for _ in 0..MAX_OPEN_ATTEMPTS {
         let request = v1::OpenSessionRequest {
-            request: Some(v1::RequestId { client: lane, serial: 1 }),
+            request: Some(v1::RequestId { client: client_id, serial: 1 }),
             ttl_ms: ttl.as_millis() as u64,
             renew_interval_ms: interval.as_millis() as u64,
             fence_budget_ms: 0,
             nonce,
             label: label.to_owned(),
         };
-        let answer = calls.unary(method::OPEN_SESSION.path, request, PATIENCE).await;
+        let answer = calls.unary(method::OPEN_SESSION.path, request, REQUEST_TIMEOUT).await;
         match answer.map(Response::<v1::OpenSessionResponse>::into_inner) {
             Ok(opened) => {
                 let (session, ttl_ms) = (opened.session, opened.ttl_ms);
-                return Ok(Kept { session, nonce, grant: 0, ttl_ms });
+                return Ok(RenewedSession { session, nonce, grant: 0, ttl_ms });
             }
             Err(status) if status.code() == tonic::Code::InvalidArgument => return Err(status),
             Err(status) => last = status,
@@ -102,52 +102,52 @@ async fn open(
 }
 
 /// Opens many sessions at once, with a progress bar, and has each kept alive from then on.
-pub async fn sessions(
-    context: &Context,
-    target: &Target,
+pub async fn open_sessions(
+    context: &CommandContext,
+    target: &BenchTarget,
     count: usize,
     ttl: Duration,
     interval: Duration,
     renewer: &Renewer,
-) -> Outcome<Vec<Kept>> {
-    let bar = progress::count(context.out, "sessions", count as u64);
+) -> CliResult<Vec<RenewedSession>> {
+    let bar = progress::count_bar(context.out, "sessions", count as u64);
     let opened = futures::stream::iter(0..count)
         .map(|at| {
             let calls = target.calls(at);
             let bar = bar.clone();
             async move {
-                let kept = open(&calls, ttl, interval, "bench").await?;
-                renewer.keep(kept);
+                let kept = open_session(&calls, ttl, interval, "bench").await?;
+                renewer.add_session(kept);
                 bar.inc(1);
                 Ok::<_, Status>(kept)
             }
         })
-        .buffer_unordered(AT_ONCE)
+        .buffer_unordered(MAX_CONCURRENT_REQUESTS)
         .try_collect::<Vec<_>>()
         .await;
     bar.finish_and_clear();
-    opened.map_err(|status| from_status("open the sessions", "the cluster", &status))
+    opened.map_err(|status| error_from_status("open the sessions", "the cluster", &status))
 }
 
 /// Opens sessions, and has each win an election of its own.
-pub async fn holders(
-    context: &Context,
-    target: &Target,
+pub async fn create_lease_holders(
+    context: &CommandContext,
+    target: &BenchTarget,
     count: usize,
     renewer: &Renewer,
-) -> Outcome<Vec<Holder>> {
+) -> CliResult<Vec<BenchLeaseHolder>> {
     let ttl = Duration::from_secs(60);
     let interval = Duration::from_secs(5);
-    let kept = sessions(context, target, count, ttl, interval, renewer).await?;
+    let kept = open_sessions(context, target, count, ttl, interval, renewer).await?;
     let run: u32 = rand::random();
     let won = futures::stream::iter(kept.into_iter().enumerate())
         .map(|(at, kept)| {
             let calls = target.calls(at);
             let election = format!("bench/{run:08x}/{at}");
             async move {
-                let lane = rand::random();
+                let client_id = rand::random();
                 let request = v1::CampaignRequest {
-                    request: Some(v1::RequestId { client: lane, serial: 1 }),
+                    request: Some(v1::RequestId { client: client_id, serial: 1 }),
                     election: election.clone(),
                     session: kept.session,
                     nonce: kept.nonce,
@@ -155,37 +155,46 @@ pub async fn holders(
                     locality: None,
                     value: bytes::Bytes::new(),
                 };
-                let answer = calls.unary(method::CAMPAIGN.path, request, PATIENCE).await;
+                let answer = calls.unary(method::CAMPAIGN.path, request, REQUEST_TIMEOUT).await;
                 let epoch = answer
                     .map(Response::<v1::CampaignResponse>::into_inner)?
                     .epoch
                     .ok_or_else(|| Status::internal("a new election was not granted"))?;
                 // The next renewal names the grant (C8): the acknowledgement of the one before
                 // told the renewer of it.
-                let Kept { session, nonce, .. } = kept;
-                Ok::<_, Status>(Holder { calls, lane, serial: 1, election, session, nonce, epoch })
+                let RenewedSession { session, nonce, .. } = kept;
+                Ok::<_, Status>(BenchLeaseHolder {
+                    calls,
+                    client_id,
+                    serial: 1,
+                    election,
+                    session,
+                    nonce,
+                    epoch,
+                })
             }
         })
-        .buffer_unordered(AT_ONCE)
+        .buffer_unordered(MAX_CONCURRENT_REQUESTS)
         .try_collect::<Vec<_>>()
         .await;
-    won.map_err(|status| from_status("win the elections", "the cluster", &status))
+    won.map_err(|status| error_from_status("win the elections", "the cluster", &status))
 }
 
 /// Ends sessions and removes the elections; best effort, for the measurement is over.
-pub async fn clean_up(target: &Target, sessions: Vec<(u64, u64)>, elections: Vec<String>) {
+pub async fn clean_up(target: &BenchTarget, sessions: Vec<(u64, u64)>, elections: Vec<String>) {
     futures::stream::iter(sessions.into_iter().enumerate())
-        .for_each_concurrent(AT_ONCE, |(at, (session, nonce))| {
+        .for_each_concurrent(MAX_CONCURRENT_REQUESTS, |(at, (session, nonce))| {
             let calls = target.calls(at);
             async move {
                 let request = v1::CloseSessionRequest { request: None, session, nonce };
-                let closed = calls.unary(method::CLOSE_SESSION.path, request, PATIENCE).await;
+                let closed =
+                    calls.unary(method::CLOSE_SESSION.path, request, REQUEST_TIMEOUT).await;
                 let _: Result<Response<v1::CloseSessionResponse>, Status> = closed;
             }
         })
         .await;
     futures::stream::iter(elections.into_iter().enumerate())
-        .for_each_concurrent(AT_ONCE, |(at, election)| async move {
+        .for_each_concurrent(MAX_CONCURRENT_REQUESTS, |(at, election)| async move {
             let request = v1::DeleteElectionRequest { request: None, election, expect: None };
             let _ = method::DELETE_ELECTION.call(target.calls(at).channel(), &request).await;
         })
@@ -193,7 +202,7 @@ pub async fn clean_up(target: &Target, sessions: Vec<(u64, u64)>, elections: Vec
 }
 
 /// A value of so many bytes.
-pub fn value(bytes: usize) -> Outcome<bytes::Bytes> {
+pub fn filler_value(bytes: usize) -> CliResult<bytes::Bytes> {
     if bytes > regent_core::limits::MAX_VALUE_BYTES {
         return Err(CliError::usage("--value-bytes is too large").because(format!(
             "{bytes} bytes are above the limit of {}",

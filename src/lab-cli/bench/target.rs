@@ -1,48 +1,48 @@
 //! What is measured: connections to a cluster or a lab, and what its processes use.
 
-use regent_lab::process::{Process, Usage};
+use regent_lab::process::{Process, ResourceUsage};
 use regent_lab::{Connections, Lab};
-use regent_rpc::calls::Calls;
+use regent_rpc::calls::CoordinatorCalls;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
-use super::Common;
-use crate::connect::{Cluster, Settings};
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use super::CommonArgs;
+use crate::connect::{ClusterClient, ConnectionSettings};
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
 use crate::lab;
 
 /// A cluster to be measured.
-pub struct Target {
+pub struct BenchTarget {
     /// For what is asked once.
-    pub cluster: Cluster,
+    pub cluster: ClusterClient,
     /// For the load; clients are spread over them.
     pub channels: Vec<Channel>,
     /// The same connections, for small calls.
-    calls: Vec<Calls>,
+    calls: Vec<CoordinatorCalls>,
     /// The lab, if it is one.
     pub lab: Option<Lab>,
 }
 
-impl Target {
+impl BenchTarget {
     /// Finds the cluster and prepares the connections.
-    pub async fn open(context: &Context, common: &Common) -> Outcome<Self> {
+    pub async fn open(context: &CommandContext, common: &CommonArgs) -> CliResult<Self> {
         let lab = common.dir.as_deref().map(lab::open).transpose()?;
         let settings = match &lab {
-            Some(lab) => settings_of(lab, context),
-            None => Settings::resolve(&context.globals)?,
+            Some(lab) => lab_admin_settings(lab, context),
+            None => ConnectionSettings::resolve(&context.globals)?,
         };
-        let cluster = Cluster::with(settings.clone())?;
+        let cluster = ClusterClient::with_settings(settings.clone())?;
         let endpoints = match common.leader_only {
-            true => vec![leader(&cluster).await?],
+            true => vec![leader_endpoint(&cluster).await?],
             false => settings.endpoints.clone(),
         };
         let channels = (0..common.connections.max(1))
             .map(|at| cluster.connect(&endpoints[at % endpoints.len()]))
-            .collect::<Outcome<Vec<_>>>()?;
-        let calls = channels.iter().cloned().map(Calls::new).collect();
+            .collect::<CliResult<Vec<_>>>()?;
+        let calls = channels.iter().cloned().map(CoordinatorCalls::new).collect();
         Ok(Self { cluster, channels, calls, lab })
     }
 
@@ -52,12 +52,12 @@ impl Target {
     }
 
     /// The same, for small calls.
-    pub fn calls(&self, client: usize) -> Calls {
+    pub fn calls(&self, client: usize) -> CoordinatorCalls {
         self.calls[client % self.calls.len()].clone()
     }
 
     /// What the lab's processes have used so far.
-    pub fn usage(&self) -> Vec<(u64, Usage)> {
+    pub fn usage(&self) -> Vec<(u64, ResourceUsage)> {
         let nodes = self.lab.iter().flat_map(|lab| &lab.nodes);
         nodes
             .filter_map(|node| Some((node.id, node.process.as_ref().and_then(Process::usage)?)))
@@ -66,13 +66,18 @@ impl Target {
 }
 
 /// Processor time of all nodes between two looks, in milliseconds.
-pub fn cpu_ms(before: &[(u64, Usage)], after: &[(u64, Usage)]) -> f64 {
-    let sum = |all: &[(u64, Usage)]| -> u64 { all.iter().map(|(_, usage)| usage.cpu_ms).sum() };
+pub fn cpu_ms(before: &[(u64, ResourceUsage)], after: &[(u64, ResourceUsage)]) -> f64 {
+    let sum =
+        |all: &[(u64, ResourceUsage)]| -> u64 { all.iter().map(|(_, usage)| usage.cpu_ms).sum() };
     sum(after).saturating_sub(sum(before)) as f64
 }
 
 /// Memory now and processor time per second between two looks.
-pub fn usage_json(before: &[(u64, Usage)], after: &[(u64, Usage)], seconds: f64) -> Value {
+pub fn usage_json(
+    before: &[(u64, ResourceUsage)],
+    after: &[(u64, ResourceUsage)],
+    seconds: f64,
+) -> Value {
     let nodes = after.iter().map(|(id, now)| {
         let then =
             before.iter().find(|(other, _)| other == id).map_or(now.cpu_ms, |(_, u)| u.cpu_ms);
@@ -87,9 +92,9 @@ pub fn usage_json(before: &[(u64, Usage)], after: &[(u64, Usage)], seconds: f64)
 }
 
 /// A lab's settings with its admin identity.
-pub fn settings_of(lab: &Lab, context: &Context) -> Settings {
+pub fn lab_admin_settings(lab: &Lab, context: &CommandContext) -> ConnectionSettings {
     let certificates = lab.certificates();
-    Settings {
+    ConnectionSettings {
         endpoints: lab.endpoints(),
         cert: certificates.admin.cert,
         key: certificates.admin.key,
@@ -100,7 +105,7 @@ pub fn settings_of(lab: &Lab, context: &Context) -> Settings {
 }
 
 /// The leader's endpoint.
-async fn leader(cluster: &Cluster) -> Outcome<String> {
+async fn leader_endpoint(cluster: &ClusterClient) -> CliResult<String> {
     let status = cluster.call("find the leader", method::STATUS, &v1::StatusRequest {}).await?;
     match status.leader {
         0 => {
@@ -112,6 +117,6 @@ async fn leader(cluster: &Cluster) -> Outcome<String> {
 }
 
 /// Connections of a lab with its admin identity.
-pub fn connections(lab: &Lab) -> Outcome<Connections> {
+pub fn connections(lab: &Lab) -> CliResult<Connections> {
     lab::connect(lab)
 }

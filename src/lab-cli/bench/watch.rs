@@ -11,21 +11,21 @@ use serde_json::{Map, json};
 use tokio::sync::Notify;
 use tonic::transport::Channel;
 
-use super::load::PATIENCE;
+use super::load::REQUEST_TIMEOUT;
 use super::renewer::Renewer;
-use super::report::{Report, latencies, note};
-use super::target::{Target, usage_json};
-use super::{Common, setup};
-use crate::connect::from_status;
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use super::report::{BenchReport, new_histogram, record_latency};
+use super::target::{BenchTarget, usage_json};
+use super::{CommonArgs, setup};
+use crate::connect::error_from_status;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
 use crate::render::progress;
 
 /// Options of `bench watch`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    pub common: Common,
+    pub common: CommonArgs,
     /// Time between two test changes that the benchmark makes
     #[arg(
         long,
@@ -38,32 +38,32 @@ pub struct Args {
 
 /// The change that all watchers wait for.
 #[derive(Default)]
-struct Round {
+struct WatchRound {
     /// Its number; each watcher that sees it counts once.
     number: AtomicU64,
-    missing: AtomicUsize,
-    ready: AtomicUsize,
-    changed: Notify,
-    broken: AtomicU64,
+    pending_watchers: AtomicUsize,
+    ready_watchers: AtomicUsize,
+    all_received: Notify,
+    broken_watches: AtomicU64,
 }
 
 /// Runs it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let common = &args.common;
     let watchers = common.clients;
-    let target = Target::open(context, common).await?;
+    let target = BenchTarget::open(context, common).await?;
     let renewer = Renewer::start(&target.channels, 1, Duration::from_millis(500));
-    let mut holder = setup::holders(context, &target, 1, &renewer).await?.remove(0);
-    let round = Arc::new(Round::default());
+    let mut holder = setup::create_lease_holders(context, &target, 1, &renewer).await?.remove(0);
+    let round = Arc::new(WatchRound::default());
     let mut tasks = tokio::task::JoinSet::new();
     for at in 0..watchers {
         let round = Arc::clone(&round);
         tasks.spawn(watch(target.channel(at), holder.election.clone(), round));
     }
     let deadline = Instant::now() + Duration::from_secs(30);
-    while round.ready.load(Ordering::Acquire) < watchers {
+    while round.ready_watchers.load(Ordering::Acquire) < watchers {
         if Instant::now() >= deadline {
-            let ready = round.ready.load(Ordering::Acquire);
+            let ready = round.ready_watchers.load(Ordering::Acquire);
             return Err(CliError::unreachable("cannot start the watchers")
                 .because(format!("{ready} of {watchers} watchers got an answer in time"))
                 .hint(
@@ -73,30 +73,30 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let (mut last, mut writes) = (latencies(), latencies());
+    let (mut last, mut writes) = (new_histogram(), new_histogram());
     let (mut errors, mut sample_error) = (0u64, None);
     let before = target.usage();
-    let bar = progress::seconds(context.out, "seconds", common.measured());
+    let bar = progress::timed_bar(context.out, "seconds", common.duration());
     let begun = Instant::now();
     let mut number = 0u64;
-    while begun.elapsed() < common.measured() {
+    while begun.elapsed() < common.duration() {
         number += 1;
-        round.missing.store(watchers, Ordering::Release);
+        round.pending_watchers.store(watchers, Ordering::Release);
         round.number.store(number, Ordering::Release);
-        let everybody = round.changed.notified();
-        let message = holder.proclamation(number.to_string().into_bytes().into());
+        let everybody = round.all_received.notified();
+        let message = holder.next_proclaim_request(number.to_string().into_bytes().into());
         let sent = Instant::now();
-        if let Err(status) = holder.proclaim(message, PATIENCE).await {
+        if let Err(status) = holder.proclaim(message, REQUEST_TIMEOUT).await {
             errors += 1;
             sample_error.get_or_insert_with(|| status.to_string());
             tokio::time::sleep(args.interval).await;
             continue;
         }
-        note(&mut writes, sent.elapsed());
-        if tokio::time::timeout(PATIENCE, everybody).await.is_ok() {
-            note(&mut last, sent.elapsed());
+        record_latency(&mut writes, sent.elapsed());
+        if tokio::time::timeout(REQUEST_TIMEOUT, everybody).await.is_ok() {
+            record_latency(&mut last, sent.elapsed());
         } else {
-            errors += round.missing.load(Ordering::Acquire) as u64;
+            errors += round.pending_watchers.load(Ordering::Acquire) as u64;
             sample_error.get_or_insert_with(|| format!("some watchers missed change {number}"));
         }
         tokio::time::sleep(args.interval).await;
@@ -108,14 +108,17 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     extra.insert("connections".into(), json!(common.connections));
     extra.insert("rounds".into(), json!(number));
     extra.insert("seconds".into(), json!(common.seconds));
-    extra.insert("write_p50_ms".into(), json!(super::report::ms(writes.value_at_quantile(0.5))));
-    extra.insert("broken_watches".into(), json!(round.broken.load(Ordering::Relaxed)));
+    extra.insert(
+        "write_p50_ms".into(),
+        json!(super::report::micros_to_ms(writes.value_at_quantile(0.5))),
+    );
+    extra.insert("broken_watches".into(), json!(round.broken_watches.load(Ordering::Relaxed)));
     extra.insert("servers".into(), usage_json(&before, &target.usage(), seconds));
-    Report {
+    BenchReport {
         name: "watch",
         ops_s: (last.len() * watchers as u64) as f64 / seconds,
         latencies: last,
-        errors: errors + round.broken.load(Ordering::Relaxed),
+        errors: errors + round.broken_watches.load(Ordering::Relaxed),
         sample_error,
         extra,
     }
@@ -128,20 +131,20 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
 
 /// One watcher. A stream that breaks is counted and not opened again: with every watcher that is
 /// missing the measurement says so.
-async fn watch(channel: Channel, election: String, round: Arc<Round>) -> Outcome {
+async fn watch(channel: Channel, election: String, round: Arc<WatchRound>) -> CliResult {
     let request = v1::ObserveRequest { election, prefix: String::new(), all: false, from: None };
     let mut stream = match method::OBSERVE.open(channel, &request).await {
         Ok(response) => response.into_inner(),
         Err(status) => {
-            round.broken.fetch_add(1, Ordering::Relaxed);
-            return Err(from_status("watch the election", "the coordinator", &status));
+            round.broken_watches.fetch_add(1, Ordering::Relaxed);
+            return Err(error_from_status("watch the election", "the coordinator", &status));
         }
     };
     let mut seen = 0;
     while let Ok(Some(message)) = stream.message().await {
         match message.event {
             Some(Event::SnapshotEnd(_)) => {
-                round.ready.fetch_add(1, Ordering::AcqRel);
+                round.ready_watchers.fetch_add(1, Ordering::AcqRel);
             }
             Some(Event::Change(change)) => {
                 let value = change.election.and_then(|row| row.holder).map(|holder| holder.value);
@@ -151,14 +154,14 @@ async fn watch(channel: Channel, election: String, round: Arc<Round>) -> Outcome
                 // The change may come before `proclaim` returns, never before its round began.
                 if number > seen && number == round.number.load(Ordering::Acquire) {
                     seen = number;
-                    if round.missing.fetch_sub(1, Ordering::AcqRel) == 1 {
-                        round.changed.notify_one();
+                    if round.pending_watchers.fetch_sub(1, Ordering::AcqRel) == 1 {
+                        round.all_received.notify_one();
                     }
                 }
             }
             _ => {}
         }
     }
-    round.broken.fetch_add(1, Ordering::Relaxed);
+    round.broken_watches.fetch_add(1, Ordering::Relaxed);
     Ok(())
 }

@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 
 use regent_core::id::{Epoch, Revision};
 use regent_lab::Lab;
-use regent_lab::process::{Fault, Process};
+use regent_lab::process::{Process, ProcessSignal};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
-use crate::error::{CliError, Context as _, Outcome};
-use crate::lab::Identity;
+use crate::error::{CliError, CliResult, ErrorContext as _};
+use crate::lab::LabIdentity;
 
 /// The process, and what it says.
-pub struct Candidate {
+pub struct CandidateProcess {
     name: &'static str,
     process: Process,
     lines: Lines<BufReader<ChildStdout>>,
@@ -23,17 +23,17 @@ pub struct Candidate {
 }
 
 /// Something it said.
-pub struct Said {
+pub struct CandidateEvent {
     /// When it was heard.
     pub at: Instant,
     /// The epoch it named, if any.
     pub epoch: Epoch,
 }
 
-impl Candidate {
+impl CandidateProcess {
     /// Starts it.
-    pub fn start(lab: &Lab, name: &'static str, election: &str, ttl: Duration) -> Outcome<Self> {
-        let identity = Identity::Client.pair(lab);
+    pub fn start(lab: &Lab, name: &'static str, election: &str, ttl: Duration) -> CliResult<Self> {
+        let identity = LabIdentity::Client.cert_and_key(lab);
         let what = || format!("cannot start the {name} client");
         let mut child = Command::new(&lab.binary)
             .env_remove("REGENT_CONFIG")
@@ -65,26 +65,30 @@ impl Candidate {
     }
 
     /// Waits until it says this; anything that ends it before is an error.
-    pub async fn event(&mut self, event: &str, within: Duration) -> Outcome<Said> {
+    pub async fn wait_for_event(
+        &mut self,
+        event: &str,
+        within: Duration,
+    ) -> CliResult<CandidateEvent> {
         let wait = async {
             loop {
-                let Some(line) = self.next().await? else {
+                let Some(line) = self.read_line().await? else {
                     return Err(CliError::internal(format!(
                         "the {} client exited before it reported {event:?}",
                         self.name
                     )));
                 };
                 let at = Instant::now();
-                let said: Value = serde_json::from_str(&line).or_internal(|| {
+                let parsed: Value = serde_json::from_str(&line).or_internal(|| {
                     format!("the {} client printed an unexpected line: {line:?}", self.name)
                 })?;
-                if said["event"] == event {
-                    return Ok(Said { at, epoch: epoch(&said) });
+                if parsed["event"] == event {
+                    return Ok(CandidateEvent { at, epoch: parse_epoch(&parsed) });
                 }
             }
         };
         match tokio::time::timeout(within, wait).await {
-            Ok(said) => said,
+            Ok(parsed) => parsed,
             Err(_) => {
                 Err(CliError::internal(format!("the client did not report {event:?} in time")))
             }
@@ -92,21 +96,21 @@ impl Candidate {
     }
 
     /// Whether it says nothing for so long (a lost lease would be said) and is alive after it.
-    pub async fn quiet_for(&mut self, time: Duration) -> bool {
-        tokio::time::timeout(time, self.next()).await.is_err() && self.process.is_alive()
+    pub async fn stays_quiet_for(&mut self, time: Duration) -> bool {
+        tokio::time::timeout(time, self.read_line()).await.is_err() && self.process.is_alive()
     }
 
     /// SIGKILL.
-    pub fn kill(&self) -> Outcome {
-        self.signal(Fault::Kill)
+    pub fn kill(&self) -> CliResult {
+        self.signal(ProcessSignal::Kill)
     }
 
     /// SIGTERM.
-    pub fn terminate(&self) -> Outcome {
-        self.signal(Fault::Terminate)
+    pub fn terminate(&self) -> CliResult {
+        self.signal(ProcessSignal::Terminate)
     }
 
-    fn signal(&self, fault: Fault) -> Outcome {
+    fn signal(&self, fault: ProcessSignal) -> CliResult {
         match self.process.signal(fault) {
             Ok(true) => Ok(()),
             Ok(false) => {
@@ -116,7 +120,7 @@ impl Candidate {
         }
     }
 
-    async fn next(&mut self) -> Outcome<Option<String>> {
+    async fn read_line(&mut self) -> CliResult<Option<String>> {
         let name = self.name;
         self.lines
             .next_line()
@@ -125,7 +129,7 @@ impl Candidate {
     }
 }
 
-fn epoch(said: &Value) -> Epoch {
-    let part = |name: &str| said["epoch"][name].as_u64().unwrap_or(0);
+fn parse_epoch(parsed: &Value) -> Epoch {
+    let part = |name: &str| parsed["epoch"][name].as_u64().unwrap_or(0);
     Epoch { incarnation: part("incarnation"), revision: Revision(part("revision")) }
 }

@@ -7,78 +7,81 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use regent_core::id::Epoch;
-use regent_core::timing::TtlAsk;
-use regent_lab::process::Fault;
-use regent_lab::{Connections, Lab, Plan, Profile};
+use regent_core::timing::TtlRequest;
+use regent_lab::process::ProcessSignal;
+use regent_lab::{Connections, Lab, LabPlan, Profile};
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::observe_response::Event;
 use serde_json::json;
 
-use super::candidate::Candidate;
-use super::timeline::Timeline;
-use crate::connect::from_status;
-use crate::error::{CliError, Context as _, Outcome};
-use crate::lab::{connect, from_lab, own_binary};
+use super::candidate::CandidateProcess;
+use super::timeline::DemoTimeline;
+use crate::connect::error_from_status;
+use crate::error::{CliError, CliResult, ErrorContext as _};
+use crate::lab::{connect, from_lab_error, own_binary};
 use crate::render::text;
 
 /// The election of the demo.
 const ELECTION: &str = "demo/primary";
 /// Nothing in the demo takes longer; whatever does is a failure.
-const PATIENCE: Duration = Duration::from_secs(15);
+const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Shows it.
-pub async fn show(dir: &Path, timeline: &Arc<Timeline>) -> Outcome {
-    timeline.say("starting three coordinators in zones a, b and c, with mutual TLS");
-    let plan = Plan {
+pub async fn run_demo(dir: &Path, timeline: &Arc<DemoTimeline>) -> CliResult {
+    timeline.record("starting three coordinators in zones a, b and c, with mutual TLS");
+    let plan = LabPlan {
         dir: dir.to_owned(),
         binary: own_binary()?,
         nodes: 3,
         profile: Profile::Lan,
-        ..Plan::default()
+        ..LabPlan::default()
     };
-    let (lab, view) =
-        regent_lab::up(&plan).await.map_err(|error| from_lab("cannot create the lab", error))?;
-    timeline.say(format!("coordinator {} is elected leader", view.leader));
+    let (lab, view) = regent_lab::up(&plan)
+        .await
+        .map_err(|error| from_lab_error("cannot create the lab", error))?;
+    timeline.record(format!("coordinator {} is elected leader", view.leader));
     let connections = connect(&lab)?;
     let ttl = smallest_ttl(&connections, view.leader).await?;
     tokio::spawn(observe(connections.channel(view.leader), Arc::clone(timeline)));
 
-    let mut first = Candidate::start(&lab, "first", ELECTION, ttl)?;
-    let held = first.event("held", PATIENCE).await?;
+    let mut first = CandidateProcess::start(&lab, "first", ELECTION, ttl)?;
+    let held = first.wait_for_event("held", STEP_TIMEOUT).await?;
     let first_epoch = held.epoch;
-    timeline.at(
+    timeline.record_at(
         held.at,
         format!("the first client wins the election and holds the lease (epoch {first_epoch})"),
     );
-    let mut second = Candidate::start(&lab, "second", ELECTION, ttl)?;
-    second.event("waiting", PATIENCE).await?;
+    let mut second = CandidateProcess::start(&lab, "second", ELECTION, ttl)?;
+    second.wait_for_event("waiting", STEP_TIMEOUT).await?;
     wait_queued(&connections, view.leader).await?;
-    timeline.say("the second client waits in the queue");
+    timeline.record("the second client waits in the queue");
 
-    let second_epoch = holder_dies(timeline, &mut first, &mut second, first_epoch, ttl).await?;
-    leader_dies(timeline, &lab, dir, &mut second, second_epoch, ttl).await?;
+    let second_epoch =
+        kill_lease_holder(timeline, &mut first, &mut second, first_epoch, ttl).await?;
+    kill_raft_leader(timeline, &lab, dir, &mut second, second_epoch, ttl).await?;
 
     second.terminate()?;
-    let resigned = second.event("resigned", PATIENCE).await?;
-    timeline.at(resigned.at, "the second client gets SIGTERM and releases the lease");
+    let resigned = second.wait_for_event("resigned", STEP_TIMEOUT).await?;
+    timeline.record_at(resigned.at, "the second client gets SIGTERM and releases the lease");
     Ok(())
 }
 
 /// Act one: the holder is killed; the lease moves, later than it could have been used.
-async fn holder_dies(
-    timeline: &Timeline,
-    first: &mut Candidate,
-    second: &mut Candidate,
+async fn kill_lease_holder(
+    timeline: &DemoTimeline,
+    first: &mut CandidateProcess,
+    second: &mut CandidateProcess,
     first_epoch: Epoch,
     ttl: Duration,
-) -> Outcome<Epoch> {
+) -> CliResult<Epoch> {
     first.kill()?;
     let killed = Instant::now();
-    timeline.at(killed, format!("the first client is killed (SIGKILL, pid {})", first.pid()));
-    let held = second.event("held", PATIENCE).await?;
+    timeline
+        .record_at(killed, format!("the first client is killed (SIGKILL, pid {})", first.pid()));
+    let held = second.wait_for_event("held", STEP_TIMEOUT).await?;
     let gap = held.at.saturating_duration_since(killed);
-    timeline.at(
+    timeline.record_at(
         held.at,
         format!(
             "the second client holds the lease (epoch {}), {} ms after the kill",
@@ -86,91 +89,96 @@ async fn holder_dies(
             gap.as_millis()
         ),
     );
-    timeline.claim("the new lease has a higher epoch", held.epoch > first_epoch);
+    timeline.record_check("the new lease has a higher epoch", held.epoch > first_epoch);
     // The dead holder may have renewed just before it was killed, and could have acted for one ttl
     // from then on; it may also have renewed an interval before.
-    let interval = Duration::from_millis(TtlAsk::default_interval_ms(ttl.as_millis() as u64));
+    let interval = Duration::from_millis(TtlRequest::default_interval_ms(ttl.as_millis() as u64));
     let budget = Duration::from_millis(250);
     let earliest = ttl.saturating_sub(interval).saturating_sub(budget);
-    timeline.claim("the two clients never held the lease at the same time", gap >= earliest);
+    timeline.record_check("the two clients never held the lease at the same time", gap >= earliest);
     Ok(held.epoch)
 }
 
 /// Act two: the leader of the nodes is killed; the lease stays where it is.
-async fn leader_dies(
-    timeline: &Timeline,
+async fn kill_raft_leader(
+    timeline: &DemoTimeline,
     lab: &Lab,
     dir: &Path,
-    second: &mut Candidate,
+    second: &mut CandidateProcess,
     epoch: Epoch,
     ttl: Duration,
-) -> Outcome {
+) -> CliResult {
     let connections = connect(lab)?;
-    let before = regent_lab::view(lab, &connections).await.leader;
-    let node = lab
+    let before = regent_lab::inspect_lab(lab, &connections).await.leader;
+    let coordinator_id = lab
         .node(before)
         .ok_or_else(|| CliError::internal("the test cluster has no leading coordinator"))?;
-    let pid = node.process.as_ref().map_or(0, |process| process.pid);
-    regent_lab::signal(node, Fault::Kill)
-        .map_err(|error| from_lab("cannot kill the leader", error))?;
+    let pid = coordinator_id.process.as_ref().map_or(0, |process| process.pid);
+    regent_lab::signal(coordinator_id, ProcessSignal::Kill)
+        .map_err(|error| from_lab_error("cannot kill the leader", error))?;
     let killed = Instant::now();
-    timeline
-        .at(killed, format!("coordinator {before}, the leader, is killed (SIGKILL, pid {pid})"));
+    timeline.record_at(
+        killed,
+        format!("coordinator {before}, the leader, is killed (SIGKILL, pid {pid})"),
+    );
     let after = loop {
-        let seen = regent_lab::view(lab, &connections).await;
-        let alive = seen.nodes.iter().find(|node| node.id == seen.leader && node.pid.is_some());
+        let seen = regent_lab::inspect_lab(lab, &connections).await;
+        let alive = seen.nodes.iter().find(|coordinator_id| {
+            coordinator_id.id == seen.leader && coordinator_id.pid.is_some()
+        });
         if seen.leader != before && alive.is_some() {
             break seen.leader;
         }
-        if killed.elapsed() > PATIENCE {
+        if killed.elapsed() > STEP_TIMEOUT {
             return Err(CliError::internal("no new leader was elected"));
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     };
-    timeline.say(format!(
+    timeline.record(format!(
         "coordinator {after} is the new leader, {} ms after the kill",
         killed.elapsed().as_millis()
     ));
     // Longer than the lease would have lasted without renewals.
-    let quiet = second.quiet_for(ttl * 3 / 2).await;
-    timeline.claim("the second client kept its lease while the leader changed", quiet);
-    let row = read(&connections, after).await?;
+    let quiet = second.stays_quiet_for(ttl * 3 / 2).await;
+    timeline.record_check("the second client kept its lease while the leader changed", quiet);
+    let row = read_election(&connections, after).await?;
     let same = row.epoch.is_some_and(|now| {
         (now.incarnation, now.revision) == (epoch.incarnation, epoch.revision.0)
     });
-    timeline.claim("the lease still has the same epoch", same && row.holder.is_some());
-    let (_, _, healed) =
-        regent_lab::heal(dir).await.map_err(|error| from_lab("cannot heal the lab", error))?;
+    timeline.record_check("the lease still has the same epoch", same && row.holder.is_some());
+    let (_, _, healed) = regent_lab::heal(dir)
+        .await
+        .map_err(|error| from_lab_error("cannot heal the lab", error))?;
     let started: Vec<_> = healed.started.iter().map(ToString::to_string).collect();
     timeline
-        .say(format!("coordinator {} is restarted and rejoins the cluster", started.join(", ")));
+        .record(format!("coordinator {} is restarted and rejoins the cluster", started.join(", ")));
     Ok(())
 }
 
-async fn smallest_ttl(connections: &Connections, node: u64) -> Outcome<Duration> {
+async fn smallest_ttl(connections: &Connections, coordinator_id: u64) -> CliResult<Duration> {
     let status = connections
-        .status(node)
+        .status(coordinator_id)
         .await
         .ok_or_else(|| CliError::unreachable("the leader is not responding"))?;
     Ok(Duration::from_millis(status.least_ttl_ms))
 }
 
-async fn read(connections: &Connections, node: u64) -> Outcome<v1::Election> {
+async fn read_election(connections: &Connections, coordinator_id: u64) -> CliResult<v1::Election> {
     let channel = connections
-        .channel(node)
+        .channel(coordinator_id)
         .ok_or_else(|| CliError::internal("the test cluster has no such coordinator"))?;
     let request = v1::LeaderRequest { election: ELECTION.to_owned(), read: None };
     let answer = method::LEADER
         .call(channel, &request)
         .await
-        .map_err(|status| from_status("read the election", "the coordinator", &status))?;
+        .map_err(|status| error_from_status("read the election", "the coordinator", &status))?;
     Ok(answer.into_inner().election.unwrap_or_default())
 }
 
-async fn wait_queued(connections: &Connections, node: u64) -> Outcome {
+async fn wait_queued(connections: &Connections, coordinator_id: u64) -> CliResult {
     let begun = Instant::now();
-    while read(connections, node).await?.queue.is_empty() {
-        if begun.elapsed() > PATIENCE {
+    while read_election(connections, coordinator_id).await?.queue.is_empty() {
+        if begun.elapsed() > STEP_TIMEOUT {
             return Err(CliError::internal("the second client never joined the queue"));
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -179,7 +187,10 @@ async fn wait_queued(connections: &Connections, node: u64) -> Outcome {
 }
 
 /// The other client: sees every change, and says what it saw.
-async fn observe(channel: Option<tonic::transport::Channel>, timeline: Arc<Timeline>) -> Outcome {
+async fn observe(
+    channel: Option<tonic::transport::Channel>,
+    timeline: Arc<DemoTimeline>,
+) -> CliResult {
     let channel =
         channel.ok_or_else(|| CliError::internal("the test cluster has no such coordinator"))?;
     let request = v1::ObserveRequest {
@@ -191,7 +202,7 @@ async fn observe(channel: Option<tonic::transport::Channel>, timeline: Arc<Timel
     let mut stream = method::OBSERVE
         .open(channel, &request)
         .await
-        .map_err(|status| from_status("watch the election", "the coordinator", &status))?
+        .map_err(|status| error_from_status("watch the election", "the coordinator", &status))?
         .into_inner();
     let mut last = String::new();
     // Ends with the node it watches; by then the lease has moved.
@@ -200,7 +211,7 @@ async fn observe(channel: Option<tonic::transport::Channel>, timeline: Arc<Timel
         let seen = match change.election.and_then(|row| row.holder) {
             Some(holder) => format!(
                 "{} holds the lease (epoch {}){}",
-                text::value(&holder.value),
+                text::election_value(&holder.value),
                 holder.epoch.as_ref().map(text::epoch).unwrap_or_default(),
                 if holder.confirmed { "" } else { ", but has not confirmed it yet" },
             ),
@@ -208,7 +219,8 @@ async fn observe(channel: Option<tonic::transport::Channel>, timeline: Arc<Timel
         };
         // A change of the queue alone is no news for people.
         if seen != last {
-            timeline.saw(&seen, json!({ "revision": change.revision, "holder": seen }));
+            timeline
+                .record_observation(&seen, json!({ "revision": change.revision, "holder": seen }));
             last = seen;
         }
     }

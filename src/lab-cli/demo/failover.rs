@@ -5,203 +5,221 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::{
-    Databases, DatabasesView, Front, REDUNDANT, Wanted, http, signal_host, wait_redundant,
+    DatabaseOptions, DatabasesView, HaproxyMode, LabDatabases, REDUNDANCY_TIMEOUT, http,
+    signal_host, wait_redundant,
 };
-use regent_lab::process::Fault;
-use regent_lab::writer::{Access, Ledger, Pace, Table, Writer, verify};
-use regent_lab::{Lab, Plan, Profile};
-use regent_rpc::convert::words::Phase;
+use regent_lab::process::ProcessSignal;
+use regent_lab::writer::{ClientTiming, DatabaseAccess, Ledger, Table, Writer, verify};
+use regent_lab::{Lab, LabPlan, Profile};
+use regent_rpc::convert::string_enums::Phase;
 use regent_rpc::pb::v1;
 use tokio::task::JoinSet;
 
-use super::report::{Kill, Report, RoleChange};
-use super::timeline::Timeline;
-use crate::error::{CliError, Context as _, Outcome};
-use crate::lab::{NO_HAPROXY, Operator, from_lab, own_binary};
+use super::report::{DemoReport, KillTime, RecordedFailover};
+use super::timeline::DemoTimeline;
+use crate::error::{CliError, CliResult, ErrorContext as _};
+use crate::lab::{LabOperator, NO_HAPROXY_NOTE, from_lab_error, own_binary};
 
 /// Nothing in the demo takes longer, but for the start and the way back.
-const PATIENCE: Duration = Duration::from_secs(30);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Rows are written for so long before anything happens.
-const CALM: Duration = Duration::from_secs(2);
+const WARM_UP_TIME: Duration = Duration::from_secs(2);
 /// And after the first acknowledgement by the new primary.
-const SETTLED: Duration = Duration::from_secs(2);
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// How often the agents are asked what they say of themselves.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// An agent on loopback answers at once, or is dead.
-const ANSWER: Duration = Duration::from_millis(500);
+const AGENT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What there is to look at.
-struct Scene {
+struct FailoverDemo {
     lab: Lab,
-    databases: Databases,
+    databases: LabDatabases,
     table: Table,
-    operator: Operator,
+    operator: LabOperator,
     /// How the client comes in, and in which words.
-    access: Access,
-    way: &'static str,
+    access: DatabaseAccess,
+    route_description: &'static str,
 }
 
 /// Shows it.
-pub async fn show(dir: &Path, timeline: &Arc<Timeline>) -> Outcome {
+pub async fn run_demo(dir: &Path, timeline: &Arc<DemoTimeline>) -> CliResult {
     let scene = set_up(dir, timeline).await?;
-    let writer = Writer::start(scene.access.clone(), scene.table.clone(), Pace::STEADY);
+    let writer = Writer::start(scene.access.clone(), scene.table.clone(), ClientTiming::STEADY);
     let begun = Instant::now();
-    if writer.acked_since(begun, PATIENCE).await.is_none() {
+    if writer.acked_since(begun, STEP_TIMEOUT).await.is_none() {
         return Err(CliError::internal("the client could not commit any row")
-            .because(troubles(&writer.ledger())));
+            .because(most_frequent_error(&writer.ledger())));
     }
-    tokio::time::sleep(CALM).await;
+    tokio::time::sleep(WARM_UP_TIME).await;
     let rows = writer.ledger().summary().acked;
-    timeline
-        .say(format!("a client inserts a row every 5 ms {}; {rows} committed so far", scene.way));
+    timeline.record(format!(
+        "a client inserts a row every 5 ms {}; {rows} committed so far",
+        scene.route_description
+    ));
 
     let (kill, old) = kill_primary(&scene, timeline).await?;
-    let watch = Watch::start(&scene, old, kill, timeline);
-    let first = first_ack(&writer, kill, old).await;
+    let watch = ProgressWatcher::start(&scene, old, kill, timeline);
+    let first = wait_for_first_ack(&writer, kill, old).await;
     let Some((at, new)) = first else {
-        timeline.claim("another instance took over", false);
+        timeline.record_check("another instance took over", false);
         return Err(CliError::internal("no other instance committed a row")
-            .because(troubles(&writer.ledger())));
+            .because(most_frequent_error(&writer.ledger())));
     };
     let id = |at: usize| scene.databases.instances[at].id.clone();
-    let later = kill.ms(at);
-    timeline
-        .at(at, format!("{} commits the client's next row, {later} ms after the kill", id(new)));
-    timeline.claim("another instance took over", new != old);
-    tokio::time::sleep(SETTLED).await;
+    let later = kill.ms_until(at);
+    timeline.record_at(
+        at,
+        format!("{} commits the client's next row, {later} ms after the kill", id(new)),
+    );
+    timeline.record_check("another instance took over", new != old);
+    tokio::time::sleep(SETTLE_TIME).await;
     drop(watch);
 
     let rejoined = rejoin(dir, &scene, old, timeline).await?;
     let ended = Instant::now();
     let ledger = writer.stop().await;
-    let verdict = verify(&scene.access, &scene.table, &ledger, PATIENCE)
+    let verdict = verify(&scene.access, &scene.table, &ledger, STEP_TIMEOUT)
         .await
         .or_internal(|| "cannot read the rows back".to_owned())?;
-    let operation = scene.operator.newest().await;
-    let operation = operation.filter(|one| is_after(one, kill));
-    let report = Report {
-        way: scene.way,
-        old: id(old),
-        new: id(new),
-        first_write_ms: kill.ms(at),
+    let operation = scene.operator.latest_operation().await;
+    let operation = operation.filter(|one| began_after_kill(one, kill));
+    let report = DemoReport {
+        route_description: scene.route_description,
+        old_primary: id(old),
+        new_primary: id(new),
+        first_write_ms: kill.ms_until(at),
         rejoined_ms: rejoined.as_millis(),
         pause_ms: ledger.longest_gap(kill.at, ended).length().as_millis(),
-        operation: operation.map(|one| RoleChange::of(&one, kill)),
+        operation: operation.map(|one| RecordedFailover::from_operation(&one, kill)),
         rows: ledger.summary(),
-        unknown_and_there: verdict.unknown_and_there,
+        unknown_but_committed: verdict.unknown_and_there,
         lost: verdict.lost.len(),
     };
     timeline.report(report.to_json(), &report.to_string());
-    timeline
-        .claim("the old primary was fenced before the new one was promoted", report.is_proven());
-    timeline.claim("no acknowledged row is lost", verdict.lost.is_empty() && report.rows.acked > 0);
-    timeline.claim(
+    timeline.record_check(
+        "the old primary was fenced before the new one was promoted",
+        report.has_fencing_proof(),
+    );
+    timeline.record_check(
+        "no acknowledged row is lost",
+        verdict.lost.is_empty() && report.rows.acked > 0,
+    );
+    timeline.record_check(
         "no row is duplicated, and no rejected row was stored",
         verdict.twice.is_empty() && verdict.refused_but_there.is_empty(),
     );
     Ok(())
 }
 
-async fn set_up(dir: &Path, timeline: &Arc<Timeline>) -> Outcome<Scene> {
-    let plan = Plan {
+async fn set_up(dir: &Path, timeline: &Arc<DemoTimeline>) -> CliResult<FailoverDemo> {
+    let plan = LabPlan {
         dir: dir.to_owned(),
         binary: own_binary()?,
         nodes: 3,
         profile: Profile::Lan,
-        ..Plan::default()
+        ..LabPlan::default()
     };
     let ttl = Duration::from_secs(3);
-    let wanted = Wanted {
+    let database_options = DatabaseOptions {
         engine: Default::default(),
         instances: 3.into(),
-        mode: Mode::Quorum,
+        mode: ReplicationMode::Quorum,
         ttl,
-        haproxy: Front::Auto,
+        haproxy: HaproxyMode::Auto,
         envoy: None,
-        keep: false,
+        keep_on_failure: false,
         sites: false,
         cutovers: Default::default(),
     };
-    let say = |step: String| timeline.say(step);
-    let (lab, view) = regent_lab::up_with(&plan, &wanted, &say)
+    let say = |step: String| timeline.record(step);
+    let (lab, view) = regent_lab::up_with_databases(&plan, &database_options, &say)
         .await
-        .map_err(|error| from_lab("cannot create the lab", error))?;
+        .map_err(|error| from_lab_error("cannot create the lab", error))?;
     let databases = lab
         .databases
         .clone()
         .ok_or_else(|| CliError::internal("the test cluster has no databases"))?;
     let seen = view.databases.as_ref().and_then(DatabasesView::primary);
     let primary = seen.map_or("nobody", |one| one.id.as_str());
-    timeline.say(format!(
+    timeline.record(format!(
         "{primary} is the primary of {}, with {} standbys and synchronous replication",
         databases.service,
         databases.instances.len() - 1
     ));
-    let (access, way) = match databases.through_haproxy() {
+    let (access, route_description) = match databases.through_haproxy() {
         Some(access) => (access, "through HAProxy"),
         None => {
-            timeline.say(NO_HAPROXY);
+            timeline.record(NO_HAPROXY_NOTE);
             (databases.access(), "to whichever host takes it")
         }
     };
-    let table = Table::fresh("demo");
+    let table = Table::unique("demo");
     table
-        .create(&access, PATIENCE)
+        .create(&access, STEP_TIMEOUT)
         .await
         .or_internal(|| "cannot create the test table".to_owned())?;
-    let operator = Operator::of(&lab)?;
-    Ok(Scene { lab, databases, table, operator, access, way })
+    let operator = LabOperator::for_lab(&lab)?;
+    Ok(FailoverDemo { lab, databases, table, operator, access, route_description })
 }
 
 /// Which one was primary; nothing of it is left.
-async fn kill_primary(scene: &Scene, timeline: &Timeline) -> Outcome<(Kill, usize)> {
-    let view = wait_redundant(&scene.lab, PATIENCE, &|_| {})
+async fn kill_primary(
+    scene: &FailoverDemo,
+    timeline: &DemoTimeline,
+) -> CliResult<(KillTime, usize)> {
+    let view = wait_redundant(&scene.lab, STEP_TIMEOUT, &|_| {})
         .await
-        .map_err(|error| from_lab("the lab is not healthy", error.into()))?;
+        .map_err(|error| from_lab_error("the lab is not healthy", error.into()))?;
     let primary = view.primary().map_or("", |one| one.id.as_str());
     let all = &scene.databases.instances;
     let at = all
         .iter()
         .position(|one| one.id == primary)
         .ok_or_else(|| CliError::internal("the test cluster has no primary"))?;
-    let kill = Kill { at: Instant::now(), wall: SystemTime::now() };
-    let count = signal_host(&scene.lab, &all[at], Fault::Kill)
-        .map_err(|error| from_lab("cannot kill the primary", error.into()))?;
+    let kill = KillTime { at: Instant::now(), wall: SystemTime::now() };
+    let count = signal_host(&scene.lab, &all[at], ProcessSignal::Kill)
+        .map_err(|error| from_lab_error("cannot kill the primary", error.into()))?;
     if count == 0 {
         return Err(CliError::internal(format!("found no process of {primary} to kill")));
     }
     let what =
         format!("crashing the host of {primary}: SIGKILL to PostgreSQL and Regent's processes");
-    timeline.at(kill.at, what);
+    timeline.record_at(kill.at, what);
     Ok((kill, at))
 }
 
 /// Tells what happens while it happens, until it is dropped.
-struct Watch(JoinSet<()>);
+struct ProgressWatcher(JoinSet<()>);
 
-impl Watch {
-    fn start(scene: &Scene, dead: usize, kill: Kill, timeline: &Arc<Timeline>) -> Self {
+impl ProgressWatcher {
+    fn start(
+        scene: &FailoverDemo,
+        dead: usize,
+        kill: KillTime,
+        timeline: &Arc<DemoTimeline>,
+    ) -> Self {
         let mut tasks = JoinSet::new();
         tasks.spawn(watch_agents(scene.databases.clone(), dead, Arc::clone(timeline)));
-        tasks.spawn(watch_nodes(scene.operator.clone(), kill, Arc::clone(timeline)));
+        tasks.spawn(watch_failover_phases(scene.operator.clone(), kill, Arc::clone(timeline)));
         Self(tasks)
     }
 }
 
-impl Drop for Watch {
+impl Drop for ProgressWatcher {
     fn drop(&mut self) {
         self.0.abort_all();
     }
 }
 
 /// Says when an agent's word about itself changes.
-async fn watch_agents(databases: Databases, dead: usize, timeline: Arc<Timeline>) {
+async fn watch_agents(databases: LabDatabases, dead: usize, timeline: Arc<DemoTimeline>) {
     let mut primary = vec![false; databases.instances.len()];
     loop {
         for (at, instance) in databases.instances.iter().enumerate().filter(|(at, _)| *at != dead) {
-            let answer = http::get(&instance.http, "/primary", ANSWER).await;
+            let answer = http::get(&instance.http, "/primary", AGENT_TIMEOUT).await;
             let now = answer.is_some_and(|answer| answer.code == 200);
             if now != primary[at] {
                 let word = if now {
@@ -209,24 +227,24 @@ async fn watch_agents(databases: Databases, dead: usize, timeline: Arc<Timeline>
                 } else {
                     "no longer reports that it is the primary"
                 };
-                timeline.say(format!("{} {word}", instance.id));
+                timeline.record(format!("{} {word}", instance.id));
             }
             primary[at] = now;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Says each phase of the role change that the kill made, as the nodes commit it.
-async fn watch_nodes(operator: Operator, kill: Kill, timeline: Arc<Timeline>) {
-    let mut told = 0;
+async fn watch_failover_phases(operator: LabOperator, kill: KillTime, timeline: Arc<DemoTimeline>) {
+    let mut reported_phases = 0;
     operator
         .watch(|operation| {
             // One of before the kill is how the lab came to its first primary.
-            let ours = is_after(&operation, kill);
-            for began in operation.history.iter().skip(told).filter(|_| ours) {
-                timeline.say(phase_text(&operation, began));
-                told += 1;
+            let ours = began_after_kill(&operation, kill);
+            for began in operation.history.iter().skip(reported_phases).filter(|_| ours) {
+                timeline.record(phase_text(&operation, began));
+                reported_phases += 1;
             }
         })
         .await;
@@ -248,10 +266,14 @@ fn phase_text(operation: &v1::Operation, began: &v1::PhaseBegan) -> String {
 }
 
 /// When another host acknowledged a row that was sent after the kill, and which.
-async fn first_ack(writer: &Writer, kill: Kill, old: usize) -> Option<(Instant, usize)> {
-    let deadline = kill.at + PATIENCE;
+async fn wait_for_first_ack(
+    writer: &Writer,
+    kill: KillTime,
+    old: usize,
+) -> Option<(Instant, usize)> {
+    let deadline = kill.at + STEP_TIMEOUT;
     loop {
-        if let Some(attempt) = writer.ledger().first_ack_not_of(kill.at, Some(old)) {
+        if let Some(attempt) = writer.ledger().first_ack_excluding(kill.at, Some(old)) {
             return Some((attempt.done, attempt.host));
         }
         if Instant::now() >= deadline {
@@ -262,32 +284,38 @@ async fn first_ack(writer: &Writer, kill: Kill, old: usize) -> Option<(Instant, 
 }
 
 /// Starts the old primary's agent; how long it took until it streams.
-async fn rejoin(dir: &Path, scene: &Scene, old: usize, timeline: &Timeline) -> Outcome<Duration> {
+async fn rejoin(
+    dir: &Path,
+    scene: &FailoverDemo,
+    old: usize,
+    timeline: &DemoTimeline,
+) -> CliResult<Duration> {
     let id = &scene.databases.instances[old].id;
     let begun = Instant::now();
-    timeline.say(format!("restarting the host of {id}"));
-    let mut lab = Lab::open(dir).map_err(|error| from_lab("cannot open the lab", error.into()))?;
+    timeline.record(format!("restarting the host of {id}"));
+    let mut lab =
+        Lab::open(dir).map_err(|error| from_lab_error("cannot open the lab", error.into()))?;
     let failed = |error: regent_lab::databases::DatabaseError| {
-        from_lab("the old primary did not come back", error.into())
+        from_lab_error("the old primary did not come back", error.into())
     };
     regent_lab::databases::revive(&mut lab).map_err(failed)?;
-    let view = wait_redundant(&lab, REDUNDANT, &|_| {}).await.map_err(failed)?;
+    let view = wait_redundant(&lab, REDUNDANCY_TIMEOUT, &|_| {}).await.map_err(failed)?;
     let standby = view.instances.iter().any(|one| one.id == *id && one.is_standby());
     let took = begun.elapsed();
-    timeline.say(format!(
+    timeline.record(format!(
         "{id} streams from the new primary, {} ms after its restart",
         took.as_millis()
     ));
-    timeline.claim("the old primary is back as a standby", standby);
+    timeline.record_check("the old primary is back as a standby", standby);
     Ok(took)
 }
 
 /// Whether a role change began after the kill.
-fn is_after(operation: &v1::Operation, kill: Kill) -> bool {
-    operation.history.first().is_some_and(|one| kill.wall_ms(one.at_ms) >= 0)
+fn began_after_kill(operation: &v1::Operation, kill: KillTime) -> bool {
+    operation.history.first().is_some_and(|one| kill.ms_until_timestamp(one.at_ms) >= 0)
 }
 
-fn troubles(ledger: &Ledger) -> String {
+fn most_frequent_error(ledger: &Ledger) -> String {
     let most = ledger.errors().iter().max_by_key(|(_, count)| **count);
     most.map_or_else(|| "no server responded".to_owned(), |(why, _)| why.clone())
 }

@@ -15,11 +15,11 @@ use std::sync::Arc;
 use regent_lab::Lab;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::lab::{EngineName, from_lab};
-use crate::context::{Context, Stop};
-use crate::error::{CliError, Context as _, Outcome};
+use super::lab::{EngineName, from_lab_error};
+use crate::context::{CommandContext, ShutdownSignals};
+use crate::error::{CliError, CliResult, ErrorContext as _};
 pub use playground::Playground;
-use timeline::Timeline;
+use timeline::DemoTimeline;
 
 /// Options of `demo`.
 #[derive(Debug, clap::Args)]
@@ -48,69 +48,70 @@ pub struct Args {
 }
 
 /// Runs it, and cleans up whatever happens.
-pub async fn run(context: &Context, args: Args) -> Outcome {
-    let dir = new_dir(args.dir)?;
-    let mut stop = Stop::listen()?;
-    let timeline = Arc::new(Timeline::new(context.out));
-    let told = tokio::select! {
-        told = show(&dir, &timeline, args.elections, args.engine) => told,
-        () = stop.told() => Err(CliError::refused("the demo was interrupted")),
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+    let dir = choose_lab_dir(args.dir)?;
+    let mut stop = ShutdownSignals::listen()?;
+    let timeline = Arc::new(DemoTimeline::new(context.out));
+    let demo_result = tokio::select! {
+        demo_result = run_scenario(&dir, &timeline, args.elections, args.engine) => demo_result,
+        () = stop.recv() => Err(CliError::refused("the demo was interrupted")),
     };
     let cleaned = clean_up(&dir, &timeline).await;
     timeline.finish();
-    told.and(cleaned)?;
+    demo_result.and(cleaned)?;
     timeline.verdict()
 }
 
 /// `--console`. `serve` runs the console, which this crate does not know.
-pub async fn keep<Serving: Future<Output = Outcome>>(
-    context: &Context,
+pub async fn run_with_console<Serving: Future<Output = CliResult>>(
+    context: &CommandContext,
     args: Args,
     serve: impl FnOnce(Playground) -> Serving,
-) -> Outcome {
-    let (dir, mut stop) = (new_dir(args.dir)?, Stop::listen()?);
+) -> CliResult {
+    let (dir, mut stop) = (choose_lab_dir(args.dir)?, ShutdownSignals::listen()?);
     // A closed terminal must not leave the lab behind.
     let mut hangup =
         signal(SignalKind::hangup()).or_internal(|| "cannot listen for signals".to_owned())?;
-    let timeline = Timeline::new(context.out);
+    let timeline = DemoTimeline::new(context.out);
     let served = tokio::select! {
         served = async { serve(Playground::up(&dir, &timeline).await?).await } => served,
-        () = stop.told() => Ok(()),
+        () = stop.recv() => Ok(()),
         _ = hangup.recv() => Ok(()),
     };
     served.and(clean_up(&dir, &timeline).await)
 }
 
-fn new_dir(given: Option<PathBuf>) -> Outcome<PathBuf> {
+fn choose_lab_dir(given: Option<PathBuf>) -> CliResult<PathBuf> {
     let name = format!("regent-demo-{}", std::process::id());
     let dir = given.unwrap_or_else(|| std::env::temp_dir().join(name));
     if Lab::exists(&dir) {
         // Not ours: it must not be cleaned up in the end.
-        return Err(from_lab("cannot start the demo", regent_lab::LabError::Exists { dir }));
+        return Err(from_lab_error("cannot start the demo", regent_lab::LabError::Exists { dir }));
     }
     Ok(dir)
 }
 
-async fn show(
+async fn run_scenario(
     dir: &Path,
-    timeline: &Arc<Timeline>,
+    timeline: &Arc<DemoTimeline>,
     elections: bool,
     engine: EngineName,
-) -> Outcome {
+) -> CliResult {
     if elections {
-        elections::show(dir, timeline).await
+        elections::run_demo(dir, timeline).await
     } else if engine == EngineName::Valkey {
-        valkey::show(dir, timeline).await
+        valkey::run_demo(dir, timeline).await
     } else {
-        failover::show(dir, timeline).await
+        failover::run_demo(dir, timeline).await
     }
 }
 
-async fn clean_up(dir: &Path, timeline: &Timeline) -> Outcome {
+async fn clean_up(dir: &Path, timeline: &DemoTimeline) -> CliResult {
     if !Lab::exists(dir) {
         return Ok(());
     }
-    let ended = regent_lab::down(dir).await.map_err(|error| from_lab("cannot clean up", error))?;
-    timeline.say(format!("stopped {ended} processes and removed {}", dir.display()));
+    let ended =
+        regent_lab::down(dir).await.map_err(|error| from_lab_error("cannot clean up", error))?;
+    timeline.record(format!("stopped {ended} processes and removed {}", dir.display()));
     Ok(())
 }

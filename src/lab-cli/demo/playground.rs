@@ -5,26 +5,31 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use regent_core::spec::Mode;
-use regent_lab::databases::{self, Cutovers, Front, Ground, LabInstance, Wanted};
+use regent_core::spec::ReplicationMode;
+use regent_lab::databases::{
+    self, CutoverOptions, DatabaseOptions, HaproxyMode, LabInstance, Prerequisites,
+};
 use regent_lab::network::{Cut, Network, NetworkError};
-use regent_lab::process::{Fault, Process};
-use regent_lab::writer::{Fate, Pace, Table, Writer};
-use regent_lab::{Lab, LabError, Plan};
+use regent_lab::process::{Process, ProcessSignal};
+use regent_lab::writer::{ClientTiming, Table, WriteOutcome, Writer};
+use regent_lab::{Lab, LabError, LabPlan};
 use serde_json::{Value, json};
 
-use super::timeline::Timeline;
-use crate::connect::Settings;
-use crate::error::{CliError, Context as _, Outcome};
-use crate::lab::{from_lab, open, own_binary};
+use super::timeline::DemoTimeline;
+use crate::connect::ConnectionSettings;
+use crate::error::{CliError, CliResult, ErrorContext as _};
+use crate::lab::{from_lab_error, open, own_binary};
 
 /// The third region has only a node, so that the loss of any region leaves a majority.
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 const INSTANCES: &str = "eu:3,us:2";
 /// The lab may run for hours, and the writer remembers each row.
-const PACE: Pace =
-    Pace { every: Duration::from_millis(100), pause: Duration::from_millis(50), ..Pace::STEADY };
-const PATIENCE: Duration = Duration::from_secs(30);
+const WRITER_TIMING: ClientTiming = ClientTiming {
+    interval: Duration::from_millis(100),
+    retry_delay: Duration::from_millis(50),
+    ..ClientTiming::STEADY
+};
+const CREATE_TABLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The chart of the writer has one bar for each of these seconds.
 const CHART_SECONDS: usize = 60;
 
@@ -34,78 +39,86 @@ pub struct Playground {
     writer: Writer,
     began: Instant,
     /// Why this lab has no network of its own.
-    cannot_cut: Option<String>,
+    no_network_reason: Option<String>,
     /// The lock also lets only one fault change the lab at a time.
-    cut_zones: Mutex<BTreeSet<String>>,
+    partitioned_zones: Mutex<BTreeSet<String>>,
 }
 
 /// The machine of one node or one instance.
-struct Host {
+struct PlaygroundHost {
     name: String,
     region: String,
     zone: String,
     is_alive: bool,
-    runs: Runs,
+    role: HostRole,
 }
 
 /// With its place in the lab's list.
-enum Runs {
+enum HostRole {
     Node(usize),
     Instance(usize),
 }
 
 impl Playground {
-    pub(super) async fn up(dir: &Path, timeline: &Timeline) -> Outcome<Self> {
-        let mut wanted = Wanted {
+    pub(super) async fn up(dir: &Path, timeline: &DemoTimeline) -> CliResult<Self> {
+        let mut database_options = DatabaseOptions {
             engine: Default::default(),
             instances: INSTANCES.parse().map_err(|why: String| CliError::internal(why))?,
-            mode: Mode::Quorum,
+            mode: ReplicationMode::Quorum,
             ttl: Duration::from_secs(3),
-            haproxy: Front::Auto,
+            haproxy: HaproxyMode::Auto,
             envoy: None,
-            keep: false,
+            keep_on_failure: false,
             sites: false,
-            cutovers: Cutovers { backups: true, upgrade_to: None },
+            cutovers: CutoverOptions { backups: true, upgrade_to: None },
         };
-        wanted.cutovers.backups = Ground::survey(&wanted).is_ok();
-        let cannot_cut = Network::plan().err().map(|why| why.to_string());
-        let plan = Plan {
+        database_options.cutovers.backups = Prerequisites::detect(&database_options).is_ok();
+        let no_network_reason = Network::plan().err().map(|why| why.to_string());
+        let plan = LabPlan {
             dir: dir.to_owned(),
             binary: own_binary()?,
             nodes: REGIONS.len() as u64,
             regions: REGIONS.map(|name| (name.to_owned(), 1)).into(),
-            network: cannot_cut.is_none(),
-            ..Plan::default()
+            network: no_network_reason.is_none(),
+            ..LabPlan::default()
         };
-        let made = regent_lab::up_with(&plan, &wanted, &|step| timeline.say(step)).await;
-        let (lab, _) = made.map_err(|error| from_lab("cannot create the lab", error))?;
+        let made =
+            regent_lab::up_with_databases(&plan, &database_options, &|step| timeline.record(step))
+                .await;
+        let (lab, _) = made.map_err(|error| from_lab_error("cannot create the lab", error))?;
         let all = lab
             .databases
             .as_ref()
             .ok_or_else(|| CliError::internal("the test cluster has no databases"))?;
-        if wanted.cutovers.backups {
+        if database_options.cutovers.backups {
             back_up(&lab.binary, &all.instances[0], timeline).await?;
         }
         let (access, table) =
-            (all.through_haproxy().unwrap_or_else(|| all.access()), Table::fresh("demo"));
+            (all.through_haproxy().unwrap_or_else(|| all.access()), Table::unique("demo"));
         table
-            .create(&access, PATIENCE)
+            .create(&access, CREATE_TABLE_TIMEOUT)
             .await
             .or_internal(|| "cannot create the test table".to_owned())?;
-        let (began, writer) = (Instant::now(), Writer::start(access, table, PACE));
-        timeline.say(format!(
+        let (began, writer) = (Instant::now(), Writer::start(access, table, WRITER_TIMING));
+        timeline.record(format!(
             "a client is writing rows; try: regent lab exec --dir {} -- status",
             dir.display()
         ));
-        Ok(Self { dir: lab.dir, writer, began, cannot_cut, cut_zones: Mutex::default() })
+        Ok(Self {
+            dir: lab.dir,
+            writer,
+            began,
+            no_network_reason,
+            partitioned_zones: Mutex::default(),
+        })
     }
 
     /// The connection of the lab's admin.
-    pub fn settings(&self, timeout: Duration) -> Outcome<Settings> {
+    pub fn settings(&self, timeout: Duration) -> CliResult<ConnectionSettings> {
         let lab = open(&self.dir)?;
         let (endpoints, all) = (lab.endpoints(), lab.certificates());
         let (cert, key) = (all.admin.cert, all.admin.key);
-        Ok(Settings {
+        Ok(ConnectionSettings {
             endpoints,
             cert,
             key,
@@ -116,8 +129,8 @@ impl Playground {
     }
 
     /// The hosts, and what the writer has seen. It blocks.
-    pub fn as_json(&self) -> Outcome<Value> {
-        let cut_zones = self.cut_zones.lock().clone();
+    pub fn as_json(&self) -> CliResult<Value> {
+        let cut_zones = self.partitioned_zones.lock().clone();
         let hosts = hosts(&open(&self.dir)?).into_iter().map(|it| {
             json!({
                 "name": it.name, "region": it.region, "zone": it.zone,
@@ -127,7 +140,7 @@ impl Playground {
         let (ledger, now) = (self.writer.ledger(), self.began.elapsed().as_secs() as usize);
         let first = now.saturating_sub(CHART_SECONDS);
         let mut each_second = vec![0_u32; now - first];
-        for row in ledger.attempts().iter().rev().filter(|row| row.fate == Fate::Acked) {
+        for row in ledger.attempts().iter().rev().filter(|row| row.outcome == WriteOutcome::Acked) {
             let Some(at) = ((row.done - self.began).as_secs() as usize).checked_sub(first) else {
                 break;
             };
@@ -137,15 +150,15 @@ impl Playground {
         }
         Ok(json!({
             "hosts": Value::from_iter(hosts),
-            "cannot_cut": self.cannot_cut,
+            "cannot_cut": self.no_network_reason,
             "acked": ledger.summary().acked,
             "acked_each_second": each_second,
         }))
     }
 
     /// Does `kill`, `start`, `cut` or `heal` to a host, a zone, a region or `all`. It blocks.
-    pub fn act(&self, action: &str, target: &str) -> Outcome {
-        let mut cut_zones = self.cut_zones.lock();
+    pub fn apply_action(&self, action: &str, target: &str) -> CliResult {
+        let mut cut_zones = self.partitioned_zones.lock();
         let mut lab = open(&self.dir)?;
         let mut meant = hosts(&lab);
         meant.retain(|it| ["all", &it.name, &it.zone, &it.region].contains(&target));
@@ -155,28 +168,28 @@ impl Playground {
             )));
         }
         let done = match action {
-            "kill" => kill(&lab, &meant),
-            "start" => start(&mut lab, &meant),
+            "kill" => kill_hosts(&lab, &meant),
+            "start" => start_hosts(&mut lab, &meant),
             "cut" | "heal" => {
                 let named: BTreeSet<_> = meant.into_iter().map(|it| it.zone).collect();
                 let zones =
                     if action == "cut" { &*cut_zones | &named } else { &*cut_zones - &named };
-                cut_only(&lab, &zones, action == "heal").map(|()| *cut_zones = zones)
+                partition_zones(&lab, &zones, action == "heal").map(|()| *cut_zones = zones)
             }
             _ => return Err(CliError::usage(format!("the lab has no action {action:?}"))),
         };
-        done.map_err(|error| from_lab(&format!("cannot {action} {target}"), error))
+        done.map_err(|error| from_lab_error(&format!("cannot {action} {target}"), error))
     }
 }
 
 /// The lab is of use without a backup, so a failed one is only reported.
-async fn back_up(binary: &Path, primary: &LabInstance, timeline: &Timeline) -> Outcome {
-    timeline.say("taking a backup");
+async fn back_up(binary: &Path, primary: &LabInstance, timeline: &DemoTimeline) -> CliResult {
+    timeline.record("taking a backup");
     let mut command = tokio::process::Command::new(binary);
-    command.args(["agent", "backup", "--config"]).arg(primary.config()).kill_on_drop(true);
+    command.args(["agent", "backup", "--config"]).arg(primary.config_file()).kill_on_drop(true);
     let output = command.output().await.or_internal(|| "cannot start the backup".to_owned())?;
     if !output.status.success() {
-        timeline.say(format!(
+        timeline.record(format!(
             "the backup failed, so the lab has no backup: {}",
             String::from_utf8_lossy(&output.stderr)
         ));
@@ -188,57 +201,59 @@ fn instances(lab: &Lab) -> &[LabInstance] {
     lab.databases.as_ref().map_or(&[], |all| &all.instances)
 }
 
-fn hosts(lab: &Lab) -> Vec<Host> {
-    let host = |name, region: &str, zone: &str, process: &Option<Process>, runs| Host {
+fn hosts(lab: &Lab) -> Vec<PlaygroundHost> {
+    let host = |name, region: &str, zone: &str, process: &Option<Process>, role| PlaygroundHost {
         name,
         region: region.to_owned(),
         zone: zone.to_owned(),
         is_alive: process.as_ref().is_some_and(Process::is_alive),
-        runs,
+        role,
     };
     let mut all = Vec::new();
     for (at, it) in instances(lab).iter().enumerate() {
-        all.push(host(it.id.clone(), &it.region, &it.zone, &it.process, Runs::Instance(at)));
+        all.push(host(it.id.clone(), &it.region, &it.zone, &it.process, HostRole::Instance(at)));
     }
     for (at, it) in lab.nodes.iter().enumerate() {
-        all.push(host(it.machine(), &it.region, &it.zone, &it.process, Runs::Node(at)));
+        all.push(host(it.machine_name(), &it.region, &it.zone, &it.process, HostRole::Node(at)));
     }
     all
 }
 
-fn kill(lab: &Lab, hosts: &[Host]) -> Result<(), LabError> {
+fn kill_hosts(lab: &Lab, hosts: &[PlaygroundHost]) -> Result<(), LabError> {
     // The agents stop first. Otherwise the last one would take part in a failover from the first host.
     for host in hosts {
-        match host.runs {
-            Runs::Node(at) => regent_lab::signal(&lab.nodes[at], Fault::Kill)?,
-            Runs::Instance(at) => databases::signal_agent(&instances(lab)[at], Fault::Freeze)?,
+        match host.role {
+            HostRole::Node(at) => regent_lab::signal(&lab.nodes[at], ProcessSignal::Kill)?,
+            HostRole::Instance(at) => {
+                databases::signal_agent(&instances(lab)[at], ProcessSignal::Freeze)?
+            }
         };
     }
     for host in hosts {
-        if let Runs::Instance(at) = host.runs {
-            databases::signal_host(lab, &instances(lab)[at], Fault::Kill)?;
+        if let HostRole::Instance(at) = host.role {
+            databases::signal_host(lab, &instances(lab)[at], ProcessSignal::Kill)?;
         }
     }
     Ok(())
 }
 
-fn start(lab: &mut Lab, hosts: &[Host]) -> Result<(), LabError> {
+fn start_hosts(lab: &mut Lab, hosts: &[PlaygroundHost]) -> Result<(), LabError> {
     for host in hosts.iter().filter(|it| !it.is_alive) {
-        match host.runs {
-            Runs::Node(at) => {
+        match host.role {
+            HostRole::Node(at) => {
                 let id = lab.nodes[at].id;
                 regent_lab::restart(lab, id)?;
             }
-            Runs::Instance(at) => databases::start_agent(lab, at)?,
+            HostRole::Instance(at) => databases::start_agent(lab, at)?,
         }
     }
     Ok(())
 }
 
-fn cut_only(lab: &Lab, zones: &BTreeSet<String>, mends_first: bool) -> Result<(), LabError> {
+fn partition_zones(lab: &Lab, zones: &BTreeSet<String>, heal_first: bool) -> Result<(), LabError> {
     let network = lab.network.as_ref().ok_or(NetworkError::None)?;
-    if mends_first {
-        network.mend()?;
+    if heal_first {
+        network.heal()?;
     }
     let cuts = zones.iter().map(|zone| Cut { who: zone.clone(), ..Cut::default() });
     network.cut(&Vec::from_iter(cuts))?;

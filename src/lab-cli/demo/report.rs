@@ -4,18 +4,18 @@
 use std::fmt;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use regent_lab::writer::Summary;
+use regent_lab::writer::WriteCounts;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
 /// All of it; times are milliseconds after the kill.
-pub struct Report {
+pub struct DemoReport {
     /// How the client came in.
-    pub way: &'static str,
+    pub route_description: &'static str,
     /// The primary before the kill.
-    pub old: String,
+    pub old_primary: String,
     /// The primary after it.
-    pub new: String,
+    pub new_primary: String,
     /// The first row that the new primary acknowledged to the client.
     pub first_write_ms: u128,
     /// From the start of the old primary's agent until it streams.
@@ -23,35 +23,35 @@ pub struct Report {
     /// The longest time without an acknowledgement.
     pub pause_ms: u128,
     /// What the nodes wrote down; `None`: they tell of no role change.
-    pub operation: Option<RoleChange>,
+    pub operation: Option<RecordedFailover>,
     /// The client's rows.
-    pub rows: Summary,
+    pub rows: WriteCounts,
     /// Of the rows without an answer.
-    pub unknown_and_there: u64,
+    pub unknown_but_committed: u64,
     /// Acknowledged, and not there.
     pub lost: usize,
 }
 
 /// A role change, as the nodes wrote it down.
-pub struct RoleChange {
+pub struct RecordedFailover {
     verdict: String,
     reason: String,
-    out: Proof,
-    complete: Proof,
+    fencing_proof: ProofText,
+    completeness_proof: ProofText,
     detected_ms: Option<i128>,
     fenced_ms: Option<i128>,
     promoted_ms: Option<i128>,
 }
 
 /// One proof of a failover, in two wordings.
-struct Proof {
+struct ProofText {
     /// As the audit log records it. This wording never changes, so the JSON output has it.
     recorded: String,
     /// For the screen.
     sentence: String,
 }
 
-impl Proof {
+impl ProofText {
     fn new(recorded: &str, reason: Option<&v1::Reason>) -> Self {
         let sentence = reason.map_or(recorded, |reason| &reason.text);
         Self { recorded: recorded.to_owned(), sentence: sentence.to_owned() }
@@ -59,7 +59,7 @@ impl Proof {
 }
 
 /// Breaks the explanation of a step into lines, so that the report fits 80 columns.
-fn wrapped(explanation: &str) -> String {
+fn wrap_explanation(explanation: &str) -> String {
     const INDENT: usize = 34;
     const WIDTH: usize = 80 - INDENT;
     let mut lines: Vec<String> = Vec::new();
@@ -72,18 +72,21 @@ fn wrapped(explanation: &str) -> String {
     lines.join(&format!("\n{}", " ".repeat(INDENT)))
 }
 
-impl RoleChange {
+impl RecordedFailover {
     /// Reads an operation.
-    pub fn of(operation: &v1::Operation, kill: Kill) -> Self {
+    pub fn from_operation(operation: &v1::Operation, kill: KillTime) -> Self {
         let at = |phase: &str| {
             let began = operation.history.iter().find(|began| began.phase == phase);
-            began.map(|began| kill.wall_ms(began.at_ms))
+            began.map(|began| kill.ms_until_timestamp(began.at_ms))
         };
         Self {
             verdict: operation.verdict.clone(),
             reason: operation.reason.clone(),
-            out: Proof::new(&operation.out, operation.out_proof.as_ref()),
-            complete: Proof::new(&operation.complete, operation.complete_proof.as_ref()),
+            fencing_proof: ProofText::new(&operation.out, operation.out_proof.as_ref()),
+            completeness_proof: ProofText::new(
+                &operation.complete,
+                operation.complete_proof.as_ref(),
+            ),
             detected_ms: at("fence"),
             fenced_ms: at("promote"),
             promoted_ms: at("repair"),
@@ -91,25 +94,25 @@ impl RoleChange {
     }
 }
 
-impl Report {
+impl DemoReport {
     /// Whether the nodes named the proof by which the old primary was out.
-    pub fn is_proven(&self) -> bool {
-        self.operation.as_ref().is_some_and(|told| !told.out.recorded.is_empty())
+    pub fn has_fencing_proof(&self) -> bool {
+        self.operation.as_ref().is_some_and(|failover| !failover.fencing_proof.recorded.is_empty())
     }
 
     /// For programs.
     pub fn to_json(&self) -> Value {
-        let told = self.operation.as_ref();
+        let failover = self.operation.as_ref();
         json!({
-            "through": self.way,
-            "from": self.old,
-            "to": self.new,
-            "verdict": told.map(|told| &told.verdict),
-            "detected_ms": told.and_then(|told| told.detected_ms),
-            "fenced_ms": told.and_then(|told| told.fenced_ms),
-            "out": told.map(|told| &told.out.recorded),
-            "promoted_ms": told.and_then(|told| told.promoted_ms),
-            "complete": told.map(|told| &told.complete.recorded),
+            "through": self.route_description,
+            "from": self.old_primary,
+            "to": self.new_primary,
+            "verdict": failover.map(|failover| &failover.verdict),
+            "detected_ms": failover.and_then(|failover| failover.detected_ms),
+            "fenced_ms": failover.and_then(|failover| failover.fenced_ms),
+            "out": failover.map(|failover| &failover.fencing_proof.recorded),
+            "promoted_ms": failover.and_then(|failover| failover.promoted_ms),
+            "complete": failover.map(|failover| &failover.completeness_proof.recorded),
             "first_write_ms": self.first_write_ms,
             "longest_pause_ms": self.pause_ms,
             "rejoined_ms": self.rejoined_ms,
@@ -117,28 +120,40 @@ impl Report {
             "lost": self.lost,
             "refused": self.rows.failed,
             "unknown": self.rows.unknown,
-            "unknown_and_there": self.unknown_and_there,
+            "unknown_and_there": self.unknown_but_committed,
         })
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for DemoReport {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (old, new) = (&self.old, &self.new);
+        let (old, new) = (&self.old_primary, &self.new_primary);
         writeln!(to, "\nTime since {old} was killed")?;
-        if let Some(told) = &self.operation {
+        if let Some(failover) = &self.operation {
             let mut step = |what: &str, ms: Option<i128>, how: String| {
                 let ms = ms.map_or_else(|| "never".to_owned(), |ms| format!("{ms} ms"));
-                writeln!(to, "  {what:<20}{ms:>9}   {}", wrapped(&how))
+                writeln!(to, "  {what:<20}{ms:>9}   {}", wrap_explanation(&how))
             };
-            step("detected", told.detected_ms, format!("{}: {}", told.verdict, told.reason))?;
-            step("old primary fenced", told.fenced_ms, told.out.sentence.clone())?;
-            step("promoted", told.promoted_ms, format!("{new}: {}", told.complete.sentence))?;
+            step(
+                "detected",
+                failover.detected_ms,
+                format!("{}: {}", failover.verdict, failover.reason),
+            )?;
+            step(
+                "old primary fenced",
+                failover.fenced_ms,
+                failover.fencing_proof.sentence.clone(),
+            )?;
+            step(
+                "promoted",
+                failover.promoted_ms,
+                format!("{new}: {}", failover.completeness_proof.sentence),
+            )?;
         } else {
             writeln!(to, "  the coordinators recorded no failover")?;
         }
         let first = format!("{} ms", self.first_write_ms);
-        writeln!(to, "  {:<20}{first:>9}   {new}, {}", "first write", self.way)?;
+        writeln!(to, "  {:<20}{first:>9}   {new}, {}", "first write", self.route_description)?;
         let back = format!("{} ms", self.rejoined_ms);
         writeln!(
             to,
@@ -149,7 +164,7 @@ impl fmt::Display for Report {
         writeln!(to, "  {:<20}{:>6}", "acknowledged", self.rows.acked)?;
         writeln!(to, "  {:<20}{:>6}", "of those, lost", self.lost)?;
         writeln!(to, "  {:<20}{:>6}", "refused", self.rows.failed)?;
-        let there = format!("no reply; {} of them were committed", self.unknown_and_there);
+        let there = format!("no reply; {} of them were committed", self.unknown_but_committed);
         writeln!(to, "  {:<20}{:>6}      {there}", "unknown", self.rows.unknown)?;
         write!(to, "  {:<20}{:>6} ms", "longest pause", self.pause_ms)
     }
@@ -157,19 +172,19 @@ impl fmt::Display for Report {
 
 /// The kill: both clocks, for what is measured here and what the nodes wrote down.
 #[derive(Clone, Copy)]
-pub(crate) struct Kill {
+pub(crate) struct KillTime {
     pub(crate) at: Instant,
     pub(crate) wall: SystemTime,
 }
 
-impl Kill {
+impl KillTime {
     /// Milliseconds from the kill to `at`.
-    pub(crate) fn ms(&self, at: Instant) -> u128 {
+    pub(crate) fn ms_until(&self, at: Instant) -> u128 {
         at.saturating_duration_since(self.at).as_millis()
     }
 
     /// The same, for an instant of the machine's wall clock; negative: before the kill.
-    pub(crate) fn wall_ms(&self, at_ms: u64) -> i128 {
+    pub(crate) fn ms_until_timestamp(&self, at_ms: u64) -> i128 {
         let kill = self.wall.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         i128::from(at_ms) - i128::try_from(kill).unwrap_or_default()
     }
@@ -179,28 +194,31 @@ impl Kill {
 mod tests {
     use super::*;
 
-    fn report() -> Report {
+    fn report() -> DemoReport {
         let text = "it has the most WAL of the standbys that could hold the last commit".to_owned();
         let most_wal = v1::Reason { text, ..Default::default() };
-        let told = RoleChange {
+        let failover = RecordedFailover {
             verdict: "PrimaryHostSilent".into(),
             reason: "its agent is silent".into(),
-            out: Proof::new("its replication quorum was revoked", None),
-            complete: Proof::new("it holds the maximum of enough recruits", Some(&most_wal)),
+            fencing_proof: ProofText::new("its replication quorum was revoked", None),
+            completeness_proof: ProofText::new(
+                "it holds the maximum of enough recruits",
+                Some(&most_wal),
+            ),
             detected_ms: Some(114),
             fenced_ms: Some(295),
             promoted_ms: None,
         };
-        Report {
-            way: "through HAProxy",
-            old: "pg1".into(),
-            new: "pg2".into(),
+        DemoReport {
+            route_description: "through HAProxy",
+            old_primary: "pg1".into(),
+            new_primary: "pg2".into(),
             first_write_ms: 783,
             rejoined_ms: 2_984,
             pause_ms: 733,
-            operation: Some(told),
-            rows: Summary { acked: 1_145, failed: 0, unknown: 1 },
-            unknown_and_there: 0,
+            operation: Some(failover),
+            rows: WriteCounts { acked: 1_145, failed: 0, unknown: 1 },
+            unknown_but_committed: 0,
             lost: 0,
         }
     }
@@ -226,9 +244,9 @@ mod tests {
     #[test]
     fn a_failover_that_names_no_proof_is_not_proven() {
         let mut unproven = report();
-        assert!(unproven.is_proven());
+        assert!(unproven.has_fencing_proof());
         unproven.operation = None;
-        assert!(!unproven.is_proven());
+        assert!(!unproven.has_fencing_proof());
         assert_eq!(unproven.to_json()["out"], Value::Null);
     }
 }

@@ -5,59 +5,59 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use crate::error::{CliError, Outcome};
+use crate::error::{CliError, CliResult};
 use crate::render::Output;
 
 /// Lines and claims, in order.
-pub struct Timeline {
+pub struct DemoTimeline {
     out: Output,
     start: Instant,
-    kept: Mutex<Kept>,
+    records: Mutex<TimelineRecords>,
 }
 
 #[derive(Default)]
-struct Kept {
+struct TimelineRecords {
     lines: Vec<Value>,
-    claims: Vec<(&'static str, bool)>,
+    checks: Vec<(&'static str, bool)>,
     report: Value,
 }
 
-impl Timeline {
+impl DemoTimeline {
     /// A timeline that begins now.
     pub fn new(out: Output) -> Self {
-        Self { out, start: Instant::now(), kept: Mutex::default() }
+        Self { out, start: Instant::now(), records: Mutex::default() }
     }
 
     /// Something happened now.
-    pub fn say(&self, what: impl Into<String>) {
-        self.at(Instant::now(), what);
+    pub fn record(&self, what: impl Into<String>) {
+        self.record_at(Instant::now(), what);
     }
 
     /// Something happened then.
-    pub fn at(&self, at: Instant, what: impl Into<String>) {
-        let (what, ms) = (what.into(), self.ms(at));
+    pub fn record_at(&self, at: Instant, what: impl Into<String>) {
+        let (what, ms) = (what.into(), self.ms_since_start(at));
         self.print(&format!("{ms:>6} ms  {what}"));
-        self.kept().lines.push(json!({ "ms": ms, "what": what }));
+        self.lock_records().lines.push(json!({ "ms": ms, "what": what }));
     }
 
     /// The observer saw something.
-    pub fn saw(&self, what: &str, detail: Value) {
-        let ms = self.ms(Instant::now());
+    pub fn record_observation(&self, what: &str, detail: Value) {
+        let ms = self.ms_since_start(Instant::now());
         self.print(&format!("{ms:>6} ms      observer: {what}"));
-        self.kept().lines.push(json!({ "ms": ms, "observer": detail }));
+        self.lock_records().lines.push(json!({ "ms": ms, "observer": detail }));
     }
 
     /// Whether something is as it must be.
-    pub fn claim(&self, what: &'static str, holds: bool) {
-        let ms = self.ms(Instant::now());
+    pub fn record_check(&self, what: &'static str, holds: bool) {
+        let ms = self.ms_since_start(Instant::now());
         self.print(&format!("{ms:>6} ms  {} {what}", if holds { "✓" } else { "✗ CHECK FAILED:" }));
-        self.kept().claims.push((what, holds));
+        self.lock_records().checks.push((what, holds));
     }
 
     /// What it comes to: `text` for people, `value` for programs.
     pub fn report(&self, value: Value, text: &str) {
         self.print(text);
-        self.kept().report = value;
+        self.lock_records().report = value;
     }
 
     /// Prints everything as one value, for programs.
@@ -65,24 +65,24 @@ impl Timeline {
         if !self.out.is_json() {
             return;
         }
-        let kept = self.kept();
+        let kept = self.lock_records();
         let claims: Vec<Value> = kept
-            .claims
+            .checks
             .iter()
             .map(|(what, holds)| json!({ "claim": what, "holds": holds }))
             .collect();
         let value = json!({ "timeline": kept.lines, "report": kept.report, "claims": claims });
-        self.out.value(|| value, String::new);
+        self.out.print(|| value, String::new);
     }
 
     /// Whether all claims hold, and there were any.
     ///
     /// # Errors
     /// Names those that do not.
-    pub fn verdict(&self) -> Outcome {
-        let kept = self.kept();
-        let broken: Vec<_> = kept.claims.iter().filter(|(_, holds)| !holds).collect();
-        if broken.is_empty() && !kept.claims.is_empty() {
+    pub fn verdict(&self) -> CliResult {
+        let kept = self.lock_records();
+        let broken: Vec<_> = kept.checks.iter().filter(|(_, holds)| !holds).collect();
+        if broken.is_empty() && !kept.checks.is_empty() {
             return Ok(());
         }
         let error = CliError::internal("the demo did not pass its checks");
@@ -93,15 +93,15 @@ impl Timeline {
 
     fn print(&self, line: &str) {
         if !self.out.is_json() {
-            self.out.value(|| Value::Null, || line.to_owned());
+            self.out.print(|| Value::Null, || line.to_owned());
         }
     }
 
-    fn ms(&self, at: Instant) -> u64 {
+    fn ms_since_start(&self, at: Instant) -> u64 {
         u64::try_from(at.saturating_duration_since(self.start).as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn kept(&self) -> std::sync::MutexGuard<'_, Kept> {
-        self.kept.lock().expect("nobody panics while holding it")
+    fn lock_records(&self) -> std::sync::MutexGuard<'_, TimelineRecords> {
+        self.records.lock().expect("nobody panics while holding it")
     }
 }

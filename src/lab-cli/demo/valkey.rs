@@ -5,48 +5,52 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use regent_core::spec::Mode;
-use regent_lab::databases::{self, Databases, Engine, Front, REDUNDANT, Wanted, owned};
-use regent_lab::process::Fault;
-use regent_lab::writer::ledger::Attempt;
+use regent_core::spec::ReplicationMode;
+use regent_lab::databases::{
+    self, DatabaseOptions, HaproxyMode, LabDatabases, LabEngine, REDUNDANCY_TIMEOUT, owned,
+};
+use regent_lab::process::ProcessSignal;
+use regent_lab::writer::ledger::WriteAttempt;
 use regent_lab::writer::valkey::{Session, find_primary};
-use regent_lab::writer::{Fate, Ledger, Pace};
-use regent_lab::{Lab, Plan};
+use regent_lab::writer::{ClientTiming, Ledger, WriteOutcome};
+use regent_lab::{Lab, LabPlan};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use super::timeline::Timeline;
-use crate::error::{CliError, Context as _, Outcome};
-use crate::lab::{Operator, from_lab, own_binary};
+use super::timeline::DemoTimeline;
+use crate::error::{CliError, CliResult, ErrorContext as _};
+use crate::lab::{LabOperator, from_lab_error, own_binary};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The client writes for so long before each kill.
-const CALM: Duration = Duration::from_secs(2);
+const WARM_UP_TIME: Duration = Duration::from_secs(2);
 const KEY: &str = "demo";
 
-struct Scene<'t> {
-    databases: Databases,
+struct ValkeyDemo<'t> {
+    databases: LabDatabases,
     ledger: Mutex<Ledger>,
-    timeline: &'t Timeline,
+    timeline: &'t DemoTimeline,
 }
 
 /// Shows it.
-pub async fn show(dir: &Path, timeline: &Timeline) -> Outcome {
+pub async fn run_demo(dir: &Path, timeline: &DemoTimeline) -> CliResult {
     let (dir, binary) = (dir.to_owned(), own_binary()?);
-    let plan = Plan { dir, binary, nodes: 3, sentinel: true, ..Plan::default() };
-    let wanted = Wanted {
-        engine: Engine::Valkey,
+    let plan = LabPlan { dir, binary, nodes: 3, sentinel: true, ..LabPlan::default() };
+    let database_options = DatabaseOptions {
+        engine: LabEngine::Valkey,
         instances: 3.into(),
-        mode: Mode::Lease,
+        mode: ReplicationMode::Lease,
         ttl: Duration::from_secs(3),
-        haproxy: Front::Off,
+        haproxy: HaproxyMode::Off,
         envoy: None,
-        keep: false,
+        keep_on_failure: false,
         sites: false,
         cutovers: Default::default(),
     };
-    let made = regent_lab::up_with(&plan, &wanted, &|step| timeline.say(step)).await;
-    let (mut lab, view) = made.map_err(|error| from_lab("cannot create the lab", error))?;
+    let made =
+        regent_lab::up_with_databases(&plan, &database_options, &|step| timeline.record(step))
+            .await;
+    let (mut lab, view) = made.map_err(|error| from_lab_error("cannot create the lab", error))?;
     if view.databases.iter().flat_map(|all| &all.instances).any(|one| !one.armed) {
         return Err(CliError::usage(
             "the demo cannot fail over automatically: without a PID namespace, Regent's watchdog \
@@ -59,11 +63,11 @@ pub async fn show(dir: &Path, timeline: &Timeline) -> Outcome {
         .clone()
         .ok_or_else(|| CliError::internal("the test cluster has no databases"))?;
     let sentinels = Vec::from_iter(lab.nodes.iter().filter_map(|node| node.sentinel.clone()));
-    let scene = Scene { databases, ledger: Mutex::default(), timeline };
-    timeline.say("a client finds the primary with the Sentinel protocol, and writes every 5 ms");
+    let scene = ValkeyDemo { databases, ledger: Mutex::default(), timeline };
+    timeline.record("a client finds the primary with the Sentinel protocol, and writes every 5 ms");
     let faults = async {
         let (server, host) =
-            (scene.kill(&mut lab, false).await?, scene.kill(&mut lab, true).await?);
+            (scene.kill_primary(&mut lab, false).await?, scene.kill_primary(&mut lab, true).await?);
         let text = "Replication is asynchronous, so Regent limits the loss but cannot rule it out.";
         timeline.report(json!({ "server": server, "host": host }), text);
         Ok(())
@@ -74,89 +78,98 @@ pub async fn show(dir: &Path, timeline: &Timeline) -> Outcome {
     }
 }
 
-impl Scene<'_> {
+impl ValkeyDemo<'_> {
     async fn write(&self, sentinels: &[String]) {
-        let (access, pace, mut id) = (self.databases.access(), Pace::STEADY, 0);
+        let (access, timing, mut id) = (self.databases.access(), ClientTiming::STEADY, 0);
         for sentinel in sentinels.iter().cycle() {
-            sleep(pace.pause).await;
-            let found = find_primary(sentinel, &self.databases.service, &access, pace.connect);
+            sleep(timing.retry_delay).await;
+            let found =
+                find_primary(sentinel, &self.databases.service, &access, timing.connect_timeout);
             let Ok(Some(host)) = found.await else { continue };
-            let Ok(mut session) = Session::log_in(&access, host, pace.connect).await else {
+            let Ok(mut session) = Session::log_in(&access, host, timing.connect_timeout).await
+            else {
                 continue;
             };
             loop {
                 id += 1;
                 let begun = Instant::now();
-                if session.run(&["SADD", KEY, &id.to_string()], pace.statement).await.is_err() {
+                if session
+                    .run(&["SADD", KEY, &id.to_string()], timing.statement_timeout)
+                    .await
+                    .is_err()
+                {
                     break;
                 }
-                let (done, fate) = (Instant::now(), Fate::Acked);
-                self.ledger.lock().note(Attempt { id, host, begun, done, fate });
-                sleep(pace.every).await;
+                let (done, outcome) = (Instant::now(), WriteOutcome::Acked);
+                self.ledger.lock().record_attempt(WriteAttempt { id, host, begun, done, outcome });
+                sleep(timing.interval).await;
             }
         }
     }
 
-    async fn next_ack(&self, not_of: Option<usize>) -> Outcome<Attempt> {
+    async fn next_ack(&self, excluded_host: Option<usize>) -> CliResult<WriteAttempt> {
         let since = Instant::now();
         let wait = async {
             loop {
-                sleep(Pace::STEADY.every).await;
-                if let Some(first) = self.ledger.lock().first_ack_not_of(since, not_of) {
+                sleep(ClientTiming::STEADY.interval).await;
+                if let Some(first) = self.ledger.lock().first_ack_excluding(since, excluded_host) {
                     return *first;
                 }
             }
         };
-        timeout(PATIENCE, wait).await.or_internal(|| "no primary takes writes".to_owned())
+        timeout(STEP_TIMEOUT, wait).await.or_internal(|| "no primary takes writes".to_owned())
     }
 
     /// Kills the primary's server or its host, and waits until it is a standby. Returns the figures.
-    async fn kill(&self, lab: &mut Lab, whole_host: bool) -> Outcome<Value> {
+    async fn kill_primary(&self, lab: &mut Lab, whole_host: bool) -> CliResult<Value> {
         let (timeline, all) = (self.timeline, &self.databases.instances);
-        let failed =
-            |error: databases::DatabaseError| from_lab("the lab is not healthy", error.into());
+        let failed = |error: databases::DatabaseError| {
+            from_lab_error("the lab is not healthy", error.into())
+        };
         let first = self.ledger.lock().attempts().len();
-        sleep(CALM).await;
+        sleep(WARM_UP_TIME).await;
         let at = self.next_ack(None).await?.host;
-        let (old, servers) = (&all[at], owned::by(lab, &all[at]));
+        let (old, servers) = (&all[at], owned::instance_processes(lab, &all[at]));
         let (killed, what) = (Instant::now(), if whole_host { "host" } else { "server" });
-        timeline.say(format!("the {what} of {} is killed", old.id));
+        timeline.record(format!("the {what} of {} is killed", old.id));
         if whole_host {
-            databases::signal_host(lab, old, Fault::Kill).map_err(failed)?;
+            databases::signal_host(lab, old, ProcessSignal::Kill).map_err(failed)?;
         }
-        for server in servers.iter().filter(|it| owned::is_driven(old, it.pid)) {
-            server.signal(Fault::Kill).or_internal(|| "cannot kill the server".to_owned())?;
+        for server in servers.iter().filter(|it| owned::is_driver_server(old, it.pid)) {
+            server
+                .signal(ProcessSignal::Kill)
+                .or_internal(|| "cannot kill the server".to_owned())?;
         }
         let next = self.next_ack(Some(at)).await?;
         let (new, pause_ms) = (&all[next.host].id, (next.done - killed).as_millis());
-        timeline.say(format!("{new} acknowledges a write, {pause_ms} ms after the kill"));
-        let shown = Operator::of(lab)?.newest().await.unwrap_or_default();
-        timeline.say(format!("{} is fenced: {}", old.id, shown.out));
-        timeline.claim(
+        timeline.record(format!("{new} acknowledges a write, {pause_ms} ms after the kill"));
+        let shown = LabOperator::for_lab(lab)?.latest_operation().await.unwrap_or_default();
+        timeline.record(format!("{} is fenced: {}", old.id, shown.out));
+        timeline.record_check(
             "the old primary was fenced before the new one was promoted",
             !shown.out.is_empty(),
         );
         databases::revive(lab).map_err(failed)?;
-        databases::wait_redundant(lab, REDUNDANT, &|_| {}).await.map_err(failed)?;
-        timeline.say(format!("{} has restarted as a standby, and streams from {new}", old.id));
+        databases::wait_redundant(lab, REDUNDANCY_TIMEOUT, &|_| {}).await.map_err(failed)?;
+        timeline.record(format!("{} has restarted as a standby, and streams from {new}", old.id));
 
         let acked = self.ledger.lock().attempts()[first..].to_vec();
         let read = async {
             let mut session =
-                Session::log_in(&self.databases.access(), next.host, PATIENCE).await?;
-            session.run(&["SMEMBERS", KEY], PATIENCE).await
+                Session::log_in(&self.databases.access(), next.host, STEP_TIMEOUT).await?;
+            session.run(&["SMEMBERS", KEY], STEP_TIMEOUT).await
         };
         let there =
             BTreeSet::from_iter(read.await.or_internal(|| "cannot read the writes".to_owned())?);
         let lost = Vec::from_iter(acked.iter().filter(|it| !there.contains(&it.id.to_string())));
         let span = lost.first().zip(lost.last()).map(|(one, last)| last.begun - one.done);
         let (acked, lost, bound_ms) = (acked.len(), lost.len(), shown.loss.and_then(|it| it.ms));
-        let bound = bound_ms.map_or("none".to_owned(), crate::duration::human);
-        timeline.say(format!(
+        let bound = bound_ms.map_or("none".to_owned(), crate::duration::format_rounded);
+        timeline.record(format!(
             "{lost} of {acked} acknowledged writes are lost; Regent's loss bound was {bound}"
         ));
         let is_within = bound_ms.is_some_and(|ms| span < Some(Duration::from_millis(ms)));
-        timeline.claim("the loss is within that bound", is_within);
+        timeline.record_check("the loss is within that bound", is_within);
         Ok(
             json!({ "first_write_ms": pause_ms, "acked": acked, "lost": lost, "bound_ms": bound_ms }),
         )

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use regent_lab::network::{Cut, NetworkError};
 use serde_json::json;
 
-use super::{from_lab, open};
-use crate::context::Context;
-use crate::error::Outcome;
+use super::{from_lab_error, open};
+use crate::context::CommandContext;
+use crate::error::CliResult;
 
 /// Options of `lab cut`.
 #[derive(Debug, clap::Args)]
@@ -37,14 +37,14 @@ pub struct Args {
 }
 
 /// Runs it.
-pub fn run(context: &Context, args: Args) -> Outcome {
+pub fn run(context: &CommandContext, args: Args) -> CliResult {
     let what = "cannot create the network partition";
     let lab = open(&args.dir)?;
     let network = lab.network.as_ref().ok_or(NetworkError::None);
     let cut = Cut { who: args.who, from: args.from, one_way: args.one_way };
     let pairs = network
         .and_then(|network| network.cut(std::slice::from_ref(&cut)))
-        .map_err(|error| from_lab(what, error.into()))?;
+        .map_err(|error| from_lab_error(what, error.into()))?;
     let text = || {
         format!(
             "dropping packets on {} links of {} (each direction counts as one link)",
@@ -52,6 +52,6 @@ pub fn run(context: &Context, args: Args) -> Outcome {
             cut.who
         )
     };
-    context.out.value(|| json!({ "cut": pairs }), text);
+    context.out.print(|| json!({ "cut": pairs }), text);
     Ok(())
 }

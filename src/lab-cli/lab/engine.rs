@@ -1,9 +1,9 @@
 //! The options that choose the engine of a lab.
 
 use regent_cli_base::driver;
-use regent_lab::databases::Engine;
+use regent_lab::databases::LabEngine;
 
-use crate::error::{CliError, Outcome};
+use crate::error::{CliError, CliResult};
 
 /// An engine that Regent includes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -18,7 +18,7 @@ pub enum EngineName {
 
 /// The engine of `lab up`.
 #[derive(Debug, clap::Args)]
-pub struct Choice {
+pub struct EngineArgs {
     /// Database engine
     #[arg(long, value_enum, default_value_t, conflicts_with = "nodes_only")]
     engine: EngineName,
@@ -34,17 +34,18 @@ pub struct Choice {
     driver_settings: serde_json::Value,
 }
 
-impl Choice {
+impl EngineArgs {
     /// `of_postgres` has the options that only PostgreSQL takes, and whether each is given.
-    pub(super) fn engine(self, of_postgres: &[(&str, bool)]) -> Outcome<Engine> {
+    pub(super) fn engine(self, postgres_options: &[(&str, bool)]) -> CliResult<LabEngine> {
         let engine = match (self.driver, self.engine) {
-            (Some(command), _) => {
-                Engine::Driver { command: driver::words(&command), settings: self.driver_settings }
-            }
-            (None, EngineName::Valkey) => Engine::Valkey,
-            (None, EngineName::Postgres) => return Ok(Engine::Postgres),
+            (Some(command), _) => LabEngine::Driver {
+                command: driver::split_command(&command),
+                settings: self.driver_settings,
+            },
+            (None, EngineName::Valkey) => LabEngine::Valkey,
+            (None, EngineName::Postgres) => return Ok(LabEngine::Postgres),
         };
-        match of_postgres.iter().find(|(_, is_given)| *is_given) {
+        match postgres_options.iter().find(|(_, is_given)| *is_given) {
             Some((option, _)) => {
                 Err(CliError::usage(format!("{option} needs a lab with PostgreSQL")))
             }

@@ -11,23 +11,25 @@ use std::time::Duration;
 
 use clap::builder::ArgPredicate;
 use futures::future::BoxFuture;
-use regent_core::spec::Mode;
-use regent_lab::databases::ground::GroundError;
-use regent_lab::databases::{Cutovers, DatabaseError, Engine, Front, Wanted};
+use regent_core::spec::ReplicationMode;
+use regent_lab::databases::prerequisites::PrerequisiteError;
+use regent_lab::databases::{
+    CutoverOptions, DatabaseError, DatabaseOptions, HaproxyMode, LabEngine,
+};
 use regent_lab::network::NetworkError;
-use regent_lab::regions::{Counts, Delay};
-use regent_lab::{Connections, Lab, LabError, Plan, Profile};
+use regent_lab::regions::{Delay, RegionCounts};
+use regent_lab::{Connections, Lab, LabError, LabPlan, Profile};
 use serde_json::json;
 
-use crate::context::{Context, Globals};
-use crate::error::{CliError, Context as _, Outcome};
+use crate::context::{CommandContext, Globals};
+use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::render::progress;
 pub use engine::EngineName;
-pub use operator::Operator;
+pub use operator::LabOperator;
 use show::{as_json, as_text};
 
 /// The remark of a lab without HAProxy. Without it, users would not know that a lab can have one.
-pub const NO_HAPROXY: &str = "HAProxy is not installed, so clients connect directly; \
+pub const NO_HAPROXY_NOTE: &str = "HAProxy is not installed, so clients connect directly; \
     to install it: sudo apt-get install haproxy";
 
 /// The verbs.
@@ -49,29 +51,29 @@ zone, role, healthy, host, port, data_dir, agent_pid, fencer_pid, postmaster_pid
 dbname, haproxy and envoy (write, read, pid; null if not used), certificates, dir. The login does
 not apply to a --driver. Install the database first (PostgreSQL 13+; root needs a user `postgres`).
 ")]
-    Up(Up),
+    Up(LabUpArgs),
     /// Show the test cluster's processes and their roles, and how to connect
-    Status(Dir),
+    Status(LabDirArgs),
     /// Run a regent command against the test cluster, with that cluster's certificates
     #[command(after_help = "\
 Examples:
   regent lab exec --dir /tmp/lab -- status
   regent lab exec --dir /tmp/lab --as client -- election campaign billing --value me --hold
 ")]
-    Exec(Exec),
+    Exec(LabExecArgs),
     /// Create a network partition between machines (needs `lab up --network`)
     Cut(cut::Args),
     /// Add latency or packet loss to a machine's network (needs `lab up --network`)
     Slow(slow::Args),
     /// Undo `lab cut`, restart or resume processes, and wait until the test cluster is healthy
-    Heal(Dir),
+    Heal(LabDirArgs),
     /// Stop the test cluster's processes and remove its directory
-    Down(Dir),
+    Down(LabDirArgs),
 }
 
 /// Which lab.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Dir {
+pub struct LabDirArgs {
     /// Directory of the test cluster, as given to `regent lab up`
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
@@ -79,7 +81,7 @@ pub struct Dir {
 
 /// Options of `lab up`.
 #[derive(Debug, clap::Args)]
-pub struct Up {
+pub struct LabUpArgs {
     /// Directory for the test cluster; must be new or empty
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
@@ -88,16 +90,16 @@ pub struct Up {
     pub nodes_only: bool,
     /// The engine.
     #[command(flatten)]
-    pub engine: engine::Choice,
+    pub engine: engine::EngineArgs,
     /// Number of coordinators
     #[arg(long, value_name = "N", default_value_t = 3)]
     pub nodes: u64,
     /// Number of coordinators in each region
     #[arg(long, value_name = "eu:2,us:2,ap:1", conflicts_with = "nodes")]
-    pub regions: Option<Counts>,
+    pub regions: Option<RegionCounts>,
     /// Number of instances (one per zone), or a number per region: eu:3,us:2
     #[arg(long, default_value = "3", value_name = "INSTANCES", conflicts_with = "nodes_only")]
-    pub instances: Counts,
+    pub instances: RegionCounts,
     /// Create one service per region, to test active-active replication. Each has an empty database
     /// and a superuser `admin`, but no proxy. Needs PostgreSQL 17
     #[arg(long, conflicts_with_all = ["nodes_only", "mode", "haproxy", "envoy"])]
@@ -121,7 +123,7 @@ pub struct Up {
     pub ttl: Duration,
     /// Run HAProxy in front of the databases, with a write port and a read port
     #[arg(long, value_name = "WHEN", value_enum, default_value_t, conflicts_with = "nodes_only")]
-    pub haproxy: FrontName,
+    pub haproxy: HaproxyChoice,
     /// Also run this Envoy executable as a proxy, on separate ports
     #[arg(long, value_name = "PROGRAM", conflicts_with = "nodes_only")]
     pub envoy: Option<PathBuf>,
@@ -132,7 +134,7 @@ pub struct Up {
     #[arg(long)]
     pub network: bool,
     /// One-way network delay between regions, for some or all pairs of regions
-    #[arg(long, value_name = "eu-us=40ms", value_delimiter = ',', value_parser = delay,
+    #[arg(long, value_name = "eu-us=40ms", value_delimiter = ',', value_parser = parse_delay,
           requires = "network", requires = "regions")]
     pub delay: Vec<Delay>,
     /// Raft timing, which sets how fast the coordinators elect a new leader
@@ -172,7 +174,7 @@ pub enum ModeName {
     Lease,
 }
 
-impl From<ModeName> for Mode {
+impl From<ModeName> for ReplicationMode {
     fn from(name: ModeName) -> Self {
         match name {
             ModeName::Quorum => Self::Quorum,
@@ -183,7 +185,7 @@ impl From<ModeName> for Mode {
 
 /// Whether HAProxy is put in front of the databases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum FrontName {
+pub enum HaproxyChoice {
     /// Use HAProxy if it is installed; otherwise print a note
     #[default]
     Auto,
@@ -193,25 +195,25 @@ pub enum FrontName {
     Off,
 }
 
-impl From<FrontName> for Front {
-    fn from(name: FrontName) -> Self {
+impl From<HaproxyChoice> for HaproxyMode {
+    fn from(name: HaproxyChoice) -> Self {
         match name {
-            FrontName::Auto => Self::Auto,
-            FrontName::Require => Self::Require,
-            FrontName::Off => Self::Off,
+            HaproxyChoice::Auto => Self::Auto,
+            HaproxyChoice::Require => Self::Require,
+            HaproxyChoice::Off => Self::Off,
         }
     }
 }
 
 /// Options of `lab exec`.
 #[derive(Debug, clap::Args)]
-pub struct Exec {
+pub struct LabExecArgs {
     /// Directory of the test cluster, as given to `regent lab up`
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
     /// Role whose certificate the command uses
     #[arg(long = "as", value_enum, default_value_t, value_name = "ROLE")]
-    pub identity: Identity,
+    pub identity: LabIdentity,
     /// The regent command and its options
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub verb: Vec<String>,
@@ -219,7 +221,7 @@ pub struct Exec {
 
 /// An identity that every lab has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum Identity {
+pub enum LabIdentity {
     /// Can run every administrative command
     #[default]
     Admin,
@@ -236,10 +238,10 @@ pub enum Identity {
 /// Runs one of them.
 /// `exec` runs any verb of `regent`, which this crate does not know.
 pub async fn run(
-    context: &Context,
+    context: &CommandContext,
     verb: Verb,
-    exec: for<'c> fn(&'c Context, Exec) -> BoxFuture<'c, Outcome>,
-) -> Outcome {
+    exec: for<'c> fn(&'c CommandContext, LabExecArgs) -> BoxFuture<'c, CliResult>,
+) -> CliResult {
     match verb {
         Verb::Up(args) => up(context, args).await,
         Verb::Status(args) => status(context, args).await,
@@ -252,7 +254,7 @@ pub async fn run(
 }
 
 /// `eu-us=40ms`
-fn delay(text: &str) -> Result<Delay, String> {
+fn parse_delay(text: &str) -> Result<Delay, String> {
     let shape = || format!("{text:?} is not REGION-REGION=DELAY, such as eu-us=40ms");
     let (pair, time) = text.split_once('=').ok_or_else(shape)?;
     let (one, other) = pair.split_once('-').ok_or_else(shape)?;
@@ -260,17 +262,17 @@ fn delay(text: &str) -> Result<Delay, String> {
     Ok(Delay { between: (one.to_owned(), other.to_owned()), one_way })
 }
 
-async fn up(context: &Context, args: Up) -> Outcome {
+async fn up(context: &CommandContext, args: LabUpArgs) -> CliResult {
     let engine = args.engine.engine(&[
         ("--mode quorum", args.mode == ModeName::Quorum),
         ("--sites", args.sites),
         ("--backups", args.backups),
         ("--upgrade-to", args.upgrade_to.is_some()),
-        ("--haproxy require", args.haproxy == FrontName::Require),
+        ("--haproxy require", args.haproxy == HaproxyChoice::Require),
         ("--envoy", args.envoy.is_some()),
     ])?;
-    let nodes = args.regions.unwrap_or(Counts::in_one(args.nodes));
-    let plan = Plan {
+    let nodes = args.regions.unwrap_or(RegionCounts::single_region(args.nodes));
+    let plan = LabPlan {
         dir: args.dir,
         binary: own_binary()?,
         nodes: nodes.total,
@@ -278,40 +280,44 @@ async fn up(context: &Context, args: Up) -> Outcome {
         delays: args.delay,
         profile: args.profile.into(),
         network: args.network,
-        sentinel: engine == Engine::Valkey,
+        sentinel: engine == LabEngine::Valkey,
         launcher: None,
     };
-    let failed = |error| from_lab("cannot create the lab", error);
+    let failed = |error| from_lab_error("cannot create the lab", error);
     let (lab, view) = if args.nodes_only {
         let what = format!("starting {} coordinators and waiting for a leader", plan.nodes);
-        let _turning = progress::turning(context.out, &what);
+        let _turning = progress::spinner(context.out, &what);
         regent_lab::up(&plan).await.map_err(failed)?
     } else {
-        let wanted = Wanted {
+        let database_options = DatabaseOptions {
             engine,
             instances: args.instances,
             mode: args.mode.into(),
             ttl: args.ttl,
-            haproxy: if args.sites { Front::Off } else { args.haproxy.into() },
+            haproxy: if args.sites { HaproxyMode::Off } else { args.haproxy.into() },
             envoy: args.envoy.map(|program| std::path::absolute(&program).unwrap_or(program)),
-            keep: args.keep,
+            keep_on_failure: args.keep,
             sites: args.sites,
-            cutovers: Cutovers { backups: args.backups, upgrade_to: args.upgrade_to },
+            cutovers: CutoverOptions { backups: args.backups, upgrade_to: args.upgrade_to },
         };
         // One line that changes on a terminal, a line for each step elsewhere.
-        let turning = progress::turning(context.out, "creating the lab");
+        let turning = progress::spinner(context.out, "creating the lab");
         let say = |step: String| match context.out.shows_progress() {
-            true => turning.say(&step),
+            true => turning.set_message(&step),
             false => context.out.note(&step),
         };
-        let made = regent_lab::up_with(&plan, &wanted, &say).await.map_err(failed)?;
+        let made =
+            regent_lab::up_with_databases(&plan, &database_options, &say).await.map_err(failed)?;
         let front = made.1.databases.as_ref().and_then(|all| all.haproxy.as_ref());
-        if front.is_none() && wanted.haproxy == Front::Auto && wanted.engine.is_postgres() {
-            context.out.note(NO_HAPROXY);
+        if front.is_none()
+            && database_options.haproxy == HaproxyMode::Auto
+            && database_options.engine.is_postgres()
+        {
+            context.out.note(NO_HAPROXY_NOTE);
         }
         made
     };
-    context.out.value(
+    context.out.print(
         || as_json(&view),
         || {
             let dir = lab.dir.display();
@@ -324,19 +330,19 @@ async fn up(context: &Context, args: Up) -> Outcome {
     Ok(())
 }
 
-async fn status(context: &Context, args: Dir) -> Outcome {
+async fn status(context: &CommandContext, args: LabDirArgs) -> CliResult {
     let lab = open(&args.dir)?;
     let connections = connect(&lab)?;
-    let view = regent_lab::view(&lab, &connections).await;
-    context.out.value(|| as_json(&view), || as_text(&view));
+    let view = regent_lab::inspect_lab(&lab, &connections).await;
+    context.out.print(|| as_json(&view), || as_text(&view));
     Ok(())
 }
 
-impl Exec {
+impl LabExecArgs {
     /// The settings for the verb. `given` are those of its own command line.
-    pub fn globals(&self, context: &Context, given: Globals) -> Outcome<Globals> {
+    pub fn globals(&self, context: &CommandContext, given: Globals) -> CliResult<Globals> {
         let lab = open(&self.dir)?;
-        let identity = Identity::pair(self.identity, &lab);
+        let identity = LabIdentity::cert_and_key(self.identity, &lab);
         // The lab's settings, all of them: an environment variable meant for another cluster must not
         // reach this one. What the verb itself was told about output and time stays.
         Ok(Globals {
@@ -356,9 +362,9 @@ impl Exec {
     }
 }
 
-impl Identity {
+impl LabIdentity {
     /// Its files in a lab.
-    pub fn pair(self, lab: &Lab) -> regent_lab::layout::Pair {
+    pub fn cert_and_key(self, lab: &Lab) -> regent_lab::layout::IdentityFiles {
         let certificates = lab.certificates();
         match self {
             Self::Admin => certificates.admin,
@@ -370,11 +376,11 @@ impl Identity {
     }
 }
 
-async fn heal(context: &Context, args: Dir) -> Outcome {
+async fn heal(context: &CommandContext, args: LabDirArgs) -> CliResult {
     let (_, view, healed) = regent_lab::heal(&args.dir)
         .await
-        .map_err(|error| from_lab("cannot heal the lab", error))?;
-    context.out.value(
+        .map_err(|error| from_lab_error("cannot heal the lab", error))?;
+    context.out.print(
         || {
             let mut value = as_json(&view);
             value["started"] = json!(healed.started);
@@ -403,12 +409,12 @@ async fn heal(context: &Context, args: Dir) -> Outcome {
     Ok(())
 }
 
-async fn down(context: &Context, args: Dir) -> Outcome {
+async fn down(context: &CommandContext, args: LabDirArgs) -> CliResult {
     let ended = regent_lab::down(&args.dir)
         .await
-        .map_err(|error| from_lab("cannot stop the lab", error))?;
+        .map_err(|error| from_lab_error("cannot stop the lab", error))?;
     let dir = args.dir.display();
-    context.out.value(
+    context.out.print(
         || json!({ "dir": args.dir, "ended": ended }),
         || format!("stopped {ended} processes and removed {dir}"),
     );
@@ -416,31 +422,31 @@ async fn down(context: &Context, args: Dir) -> Outcome {
 }
 
 /// The binary that runs now: the lab's servers are the same.
-pub fn own_binary() -> Outcome<PathBuf> {
+pub fn own_binary() -> CliResult<PathBuf> {
     std::env::current_exe()
         .or_internal(|| "cannot find the path of the regent executable".to_owned())
 }
 
 /// Opens a lab for a verb.
-pub fn open(dir: &std::path::Path) -> Outcome<Lab> {
-    Lab::open(dir).map_err(|error| from_lab("cannot use the lab", error.into()))
+pub fn open(dir: &std::path::Path) -> CliResult<Lab> {
+    Lab::open(dir).map_err(|error| from_lab_error("cannot use the lab", error.into()))
 }
 
 /// Connections with the lab's admin identity.
-pub fn connect(lab: &Lab) -> Outcome<Connections> {
+pub fn connect(lab: &Lab) -> CliResult<Connections> {
     Connections::new(lab, &lab.certificates().admin)
         .or_internal(|| "cannot use the lab's certificates".to_owned())
 }
 
 /// What a lab's error means to a person.
-pub fn from_lab(what: &str, error: LabError) -> CliError {
-    use regent_lab::layout::OpenError;
+pub fn from_lab_error(what: &str, error: LabError) -> CliError {
+    use regent_lab::layout::OpenLabError;
     let (base, hint) = match &error {
         LabError::Exists { .. } => {
             (CliError::refused(what), "stop it first: `regent lab down --dir D`")
         }
         LabError::NotEmpty { .. } => (CliError::refused(what), "choose a new or empty directory"),
-        LabError::Open(OpenError::None { .. }) => {
+        LabError::Open(OpenLabError::None { .. }) => {
             (CliError::usage(what), "create one: `regent lab up --dir D`")
         }
         LabError::Regions(_) => (CliError::usage(what), "see `regent lab up --help`"),
@@ -452,15 +458,15 @@ pub fn from_lab(what: &str, error: LabError) -> CliError {
             (CliError::internal(what), "check which programs listen on ports 20000-32000")
         }
         LabError::Database(DatabaseError::Network(error)) | LabError::Network(error) => {
-            from_network(what, error)
+            from_network_error(what, error)
         }
-        LabError::Database(error) => (from_database(what, error), database_hint(error)),
+        LabError::Database(error) => (from_database_error(what, error), database_hint(error)),
         _ => (CliError::internal(what), ""),
     };
     base.caused_by(error).hint(hint)
 }
 
-fn from_network(what: &str, error: &NetworkError) -> (CliError, &'static str) {
+fn from_network_error(what: &str, error: &NetworkError) -> (CliError, &'static str) {
     match error {
         NetworkError::NotAllowed { .. } => (
             CliError::usage(what),
@@ -478,7 +484,7 @@ fn from_network(what: &str, error: &NetworkError) -> (CliError, &'static str) {
     }
 }
 
-fn from_database(what: &str, error: &DatabaseError) -> CliError {
+fn from_database_error(what: &str, error: &DatabaseError) -> CliError {
     match error {
         DatabaseError::Ground(_) | DatabaseError::Size { .. } => CliError::usage(what),
         DatabaseError::NotReady { .. } => CliError::unreachable(what),
@@ -489,26 +495,26 @@ fn from_database(what: &str, error: &DatabaseError) -> CliError {
 
 const fn database_hint(error: &DatabaseError) -> &'static str {
     match error {
-        DatabaseError::Ground(GroundError::NoPostgres) => {
+        DatabaseError::Ground(PrerequisiteError::NoPostgres) => {
             "install it (Debian, Ubuntu: sudo apt-get install postgresql), or add --nodes-only"
         }
-        DatabaseError::Ground(GroundError::NoVersion(_) | GroundError::NoEarlierVersion(_)) => {
-            "install both versions, or put their programs on PATH"
-        }
-        DatabaseError::Ground(GroundError::NoBackupProgram(_)) => {
+        DatabaseError::Ground(
+            PrerequisiteError::NoVersion(_) | PrerequisiteError::NoEarlierVersion(_),
+        ) => "install both versions, or put their programs on PATH",
+        DatabaseError::Ground(PrerequisiteError::NoBackupProgram(_)) => {
             "install it (Debian, Ubuntu: sudo apt-get install pgbackrest jq), or leave --backups out"
         }
-        DatabaseError::Ground(GroundError::NoHaproxy) => {
+        DatabaseError::Ground(PrerequisiteError::NoHaproxy) => {
             "install it (Debian, Ubuntu: sudo apt-get install haproxy), or leave --haproxy out"
         }
-        DatabaseError::Ground(GroundError::NoValkey) => {
+        DatabaseError::Ground(PrerequisiteError::NoValkey) => {
             "install one (Debian, Ubuntu: sudo apt-get install valkey-server, or redis-server)"
         }
-        DatabaseError::Ground(GroundError::NoOwner) => {
+        DatabaseError::Ground(PrerequisiteError::NoOwner) => {
             "install PostgreSQL's package, which creates that user, or run the lab as an \
              ordinary user"
         }
-        DatabaseError::Ground(GroundError::Closed { .. }) => {
+        DatabaseError::Ground(PrerequisiteError::Closed { .. }) => {
             "choose a directory that every user may enter, for example below /tmp, or run chmod o+x on it"
         }
         DatabaseError::Proxy { .. }
@@ -561,7 +567,7 @@ mod tests {
                 network: None,
                 launcher: None,
             };
-            let text = regent_lab::config::text(&lab, &lab.nodes[1]).expect("plain data");
+            let text = regent_lab::config::render(&lab, &lab.nodes[1]).expect("plain data");
             let config = NodeConfig::parse(&text).expect("the node reads it");
             assert_eq!(config.node_id.0, 2);
             assert_eq!(config.initial_members.len(), 3);
@@ -572,16 +578,16 @@ mod tests {
 
     #[test]
     fn a_lab_without_postgresql_says_the_one_command_that_installs_it() {
-        let error = LabError::Database(DatabaseError::Ground(GroundError::NoPostgres));
-        let error = from_lab("cannot make the lab", error);
+        let error = LabError::Database(DatabaseError::Ground(PrerequisiteError::NoPostgres));
+        let error = from_lab_error("cannot make the lab", error);
         assert_eq!(error.kind.exit_code(), 2);
         assert!(error.to_string().contains("apt-get install postgresql"), "{error}");
     }
 
     #[test]
     fn a_lab_that_requires_haproxy_says_the_one_command_that_installs_it() {
-        let error = LabError::Database(DatabaseError::Ground(GroundError::NoHaproxy));
-        let error = from_lab("cannot make the lab", error);
+        let error = LabError::Database(DatabaseError::Ground(PrerequisiteError::NoHaproxy));
+        let error = from_lab_error("cannot make the lab", error);
         assert_eq!(error.kind.exit_code(), 2);
         assert!(error.to_string().contains("apt-get install haproxy"), "{error}");
     }

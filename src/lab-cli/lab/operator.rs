@@ -9,25 +9,25 @@ use regent_rpc::convert::common::Freshness;
 use regent_rpc::pb::v1;
 use regent_rpc::tls::{Tls, TlsFiles};
 
-use crate::connect::from_call;
-use crate::error::{CliError, Context as _, Outcome};
+use crate::connect::error_from_call;
+use crate::error::{CliError, CliResult, ErrorContext as _};
 
 /// A role change may wait for an election.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A lab's operator, and the service it looks at.
 #[derive(Clone)]
-pub struct Operator {
+pub struct LabOperator {
     client: Client,
     service: ServiceName,
 }
 
-impl Operator {
+impl LabOperator {
     /// Must be called in a tokio runtime.
     ///
     /// # Errors
     /// The lab has no database, or its certificates cannot be used.
-    pub fn of(lab: &Lab) -> Outcome<Self> {
+    pub fn for_lab(lab: &Lab) -> CliResult<Self> {
         let databases = lab
             .databases
             .as_ref()
@@ -43,14 +43,14 @@ impl Operator {
             trust: Some(lab.trust_domain.clone()),
         })
         .or_internal(|| "cannot use the lab's certificates".to_owned())?;
-        let options = ClientOptions { timeout: PATIENCE, ..ClientOptions::default() };
+        let options = ClientOptions { timeout: REQUEST_TIMEOUT, ..ClientOptions::default() };
         let client = Client::new(&lab.endpoints(), tls, options)
             .or_internal(|| "cannot use the lab's endpoints".to_owned())?;
         Ok(Self { client, service })
     }
 
     /// The newest role change; `None`: there was none, or no node answers.
-    pub async fn newest(&self) -> Option<v1::Operation> {
+    pub async fn latest_operation(&self) -> Option<v1::Operation> {
         let asked = self.client.show_operation(&self.service, None, Freshness::Linearizable).await;
         asked.ok()?.operation
     }
@@ -59,20 +59,20 @@ impl Operator {
     ///
     /// # Errors
     /// Refused, or no node answers.
-    pub async fn switchover(&self, region: Option<&str>, reason: &str) -> Outcome {
+    pub async fn switchover(&self, region: Option<&str>, reason: &str) -> CliResult {
         let service = self.service.clone();
-        let wanted = Wanted { service, to: None, reason: reason.to_owned(), seen: None };
-        let asked = self.client.switchover_to_region(&wanted, region.unwrap_or_default()).await;
-        asked.map(|_| ()).map_err(|error| from_call("switch over", &error))
+        let request = Wanted { service, to: None, reason: reason.to_owned(), seen: None };
+        let asked = self.client.switchover_to_region(&request, region.unwrap_or_default()).await;
+        asked.map(|_| ()).map_err(|error| error_from_call("switch over", &error))
     }
 
     /// Tells every new state of the newest role change, for as long as it is awaited. A watch that
     /// ends (its node died) is begun again.
-    pub async fn watch(&self, mut told: impl FnMut(v1::Operation)) {
+    pub async fn watch(&self, mut on_change: impl FnMut(v1::Operation)) {
         loop {
             if let Ok(mut changes) = self.client.watch_operations(&self.service).await {
                 while let Ok(Some(message)) = changes.message().await {
-                    message.operation.into_iter().for_each(&mut told);
+                    message.operation.into_iter().for_each(&mut on_change);
                 }
             }
             tokio::time::sleep(Duration::from_millis(50)).await;

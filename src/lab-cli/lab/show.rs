@@ -1,21 +1,21 @@
 //! A lab as one object for programs, and as tables for people.
 
-use regent_lab::View;
-use regent_lab::databases::{DatabasesView, Engine};
-use regent_lab::process::Life;
+use regent_lab::LabStatus;
+use regent_lab::databases::{DatabasesView, LabEngine};
+use regent_lab::process::ProcessState;
 use serde_json::Value;
 
 use crate::duration;
-use crate::render::table::Table;
+use crate::render::table::TextTable;
 
 /// Everything, as one object.
-pub fn as_json(view: &View) -> Value {
+pub fn as_json(view: &LabStatus) -> Value {
     serde_json::to_value(view).expect("a view is plain data")
 }
 
 /// The nodes, the instances, the leader, and how to log in.
-pub fn as_text(view: &View) -> String {
-    let mut table = Table::new([
+pub fn as_text(view: &LabStatus) -> String {
+    let mut table = TextTable::new([
         "coordinator",
         "zone",
         "role",
@@ -32,13 +32,13 @@ pub fn as_text(view: &View) -> String {
             node.id.to_string(),
             node.zone.clone(),
             node.role.clone(),
-            life(node.life, node.ready).to_owned(),
-            pid(node.pid),
+            process_state_text(node.life, node.ready).to_owned(),
+            pid_text(node.pid),
             node.grpc.clone(),
             node.http.clone(),
             node.applied.to_string(),
             node.usage.map(|usage| format!("{} MiB", usage.rss_kib / 1024)).unwrap_or_default(),
-            node.usage.map(|usage| duration::human(usage.cpu_ms)).unwrap_or_default(),
+            node.usage.map(|usage| duration::format_rounded(usage.cpu_ms)).unwrap_or_default(),
         ]);
     }
     let leader = match view.leader {
@@ -49,7 +49,7 @@ pub fn as_text(view: &View) -> String {
     let databases =
         view.databases.as_ref().map(|it| databases_text(it, &sentinels)).unwrap_or_default();
     let network = view.network.as_ref().map(|network| {
-        let (net, id) = (network.net(), &network.id);
+        let (net, id) = (network.cidr(), &network.id);
         format!(
             "network {net}, one namespace per machine; to enter one: ip netns exec {id}-MACHINE \
              ...\n"
@@ -58,21 +58,21 @@ pub fn as_text(view: &View) -> String {
     format!("{table}{leader}\n{}{databases}", network.unwrap_or_default())
 }
 
-const fn life(life: Life, ready: bool) -> &'static str {
+const fn process_state_text(life: ProcessState, ready: bool) -> &'static str {
     match life {
-        Life::Running if ready => "ready",
-        Life::Running => "runs, not ready",
-        Life::Frozen => "FROZEN",
-        Life::Dead => "DEAD",
+        ProcessState::Running if ready => "ready",
+        ProcessState::Running => "runs, not ready",
+        ProcessState::Frozen => "FROZEN",
+        ProcessState::Dead => "DEAD",
     }
 }
 
-fn pid(pid: Option<u32>) -> String {
+fn pid_text(pid: Option<u32>) -> String {
     pid.map(|pid| pid.to_string()).unwrap_or_default()
 }
 
 fn databases_text(view: &DatabasesView, sentinels: &[&str]) -> String {
-    let mut table = Table::new([
+    let mut table = TextTable::new([
         "instance",
         "zone",
         "role",
@@ -93,12 +93,12 @@ fn databases_text(view: &DatabasesView, sentinels: &[&str]) -> String {
             } else {
                 one.role.clone()
             },
-            life(one.agent, one.healthy).to_owned(),
+            process_state_text(one.agent, one.healthy).to_owned(),
             format!("{}:{}", one.host, one.port),
             one.http.clone(),
-            pid(one.agent_pid),
-            pid(one.fencer_pid),
-            pid(one.postmaster_pid),
+            pid_text(one.agent_pid),
+            pid_text(one.fencer_pid),
+            pid_text(one.postmaster_pid),
         ]);
     }
     let primary = match view.primary() {
@@ -109,15 +109,19 @@ fn databases_text(view: &DatabasesView, sentinels: &[&str]) -> String {
         "\n{table}{primary} of {}, mode {}, ttl {}\n\n{}",
         view.service,
         view.policy.mode,
-        duration::human(view.policy.ttl_ms),
-        if view.engine.is_postgres() { ways(view) } else { of_driver(view, sentinels) },
+        duration::format_rounded(view.policy.ttl_ms),
+        if view.engine.is_postgres() {
+            psql_instructions(view)
+        } else {
+            driver_instructions(view, sentinels)
+        },
     )
 }
 
-fn of_driver(view: &DatabasesView, sentinels: &[&str]) -> String {
+fn driver_instructions(view: &DatabasesView, sentinels: &[&str]) -> String {
     let DatabasesView { service, user, password, .. } = view;
     let mut text = String::new();
-    if let Some(one) = view.primary().filter(|_| view.engine == Engine::Valkey) {
+    if let Some(one) = view.primary().filter(|_| view.engine == LabEngine::Valkey) {
         text = format!(
             "connect to the current primary:\n  redis-cli -u \
              redis://{user}:{password}@{}:{}\naddresses for Sentinel clients, with the master \
@@ -135,7 +139,7 @@ fn of_driver(view: &DatabasesView, sentinels: &[&str]) -> String {
 }
 
 /// How clients come in: every way, with what is at its end.
-fn ways(view: &DatabasesView) -> String {
+fn psql_instructions(view: &DatabasesView) -> String {
     let login = format!("postgresql://{}:{}@", view.user, view.password);
     let hosts: Vec<&str> = view.instances.iter().map(|one| one.host.as_str()).collect();
     let ports: Vec<String> = view.instances.iter().map(|one| one.port.to_string()).collect();
@@ -144,8 +148,8 @@ fn ways(view: &DatabasesView) -> String {
     for (name, front) in fronts {
         let Some(front) = front else { continue };
         let how = match (front.life, front.pid) {
-            (Life::Running, Some(pid)) => format!("pid {pid}"),
-            (Life::Frozen, Some(pid)) => format!("pid {pid}, FROZEN"),
+            (ProcessState::Running, Some(pid)) => format!("pid {pid}"),
+            (ProcessState::Frozen, Some(pid)) => format!("pid {pid}, FROZEN"),
             _ => "DEAD".to_owned(),
         };
         text += &format!(

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use regent_lab::network::{Line, NetworkError};
+use regent_lab::network::{LinkQuality, NetworkError};
 use serde_json::json;
 
-use super::{from_lab, open};
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use super::{from_lab_error, open};
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
 
 /// Options of `lab slow`.
 #[derive(Debug, clap::Args)]
@@ -38,7 +38,7 @@ pub struct Args {
 }
 
 /// Runs it.
-pub fn run(context: &Context, args: Args) -> Outcome {
+pub fn run(context: &CommandContext, args: Args) -> CliResult {
     if !(0.0..=100.0).contains(&args.loss) {
         return Err(CliError::usage(format!(
             "--loss {} is not a percentage between 0 and 100",
@@ -46,12 +46,12 @@ pub fn run(context: &Context, args: Args) -> Outcome {
         )));
     }
     let lab = open(&args.dir)?;
-    let line = Line { round_trip: args.round_trip, loss_percent: args.loss };
+    let line = LinkQuality { round_trip: args.round_trip, loss_percent: args.loss };
     let network = lab.network.as_ref().ok_or(NetworkError::None);
     let machines =
-        network.and_then(|network| network.lay(&args.machine, line)).map_err(|error| {
-            from_lab("cannot change the network delay or packet loss", error.into())
-        })?;
+        network.and_then(|network| network.set_link_quality(&args.machine, line)).map_err(
+            |error| from_lab_error("cannot change the network delay or packet loss", error.into()),
+        )?;
     let text = || {
         let (round_trip, loss) = (line.round_trip, line.loss_percent);
         format!("{}: {round_trip:?} round trip, {loss} % packet loss", machines.join(", "))
@@ -63,6 +63,6 @@ pub fn run(context: &Context, args: Args) -> Outcome {
             "loss_percent": line.loss_percent,
         })
     };
-    context.out.value(shown, text);
+    context.out.print(shown, text);
     Ok(())
 }

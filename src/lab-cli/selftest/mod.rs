@@ -3,22 +3,22 @@
 //! It must never touch what the user relies on. It works on elections with names of its own, and on a service
 //! only if that has the tag `selftest`. It ends no process and cuts no link.
 
-mod nodes;
+mod coordinators;
 mod page;
+mod runner;
 mod scratch;
-mod session;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use regent_cli_base::page::Origin;
+use regent_cli_base::page::ReportOrigin;
 use regent_report::Outcome as Verdict;
 use regent_report::verdict::{PAGE, judge_with};
 use serde_json::json;
 
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Context as _, Outcome};
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult, ErrorContext as _};
 
 /// Options of `selftest`.
 #[derive(Debug, clap::Args)]
@@ -59,15 +59,15 @@ pub struct Args {
 }
 
 /// Runs it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
-    let (dir, epochs) = session::run(context, &cluster, &args).await?;
-    let origin = Origin::of(&cluster).await;
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
+    let (dir, epochs) = runner::run(context, &cluster, &args).await?;
+    let origin = ReportOrigin::fetch(&cluster).await;
     let verdict =
-        judge_with(&dir, |files, verdict| page::page(files, verdict, &epochs, origin).html())
+        judge_with(&dir, |files, verdict| page::build_page(files, verdict, &epochs, origin).html())
             .or_internal(|| "cannot check the recorded requests".to_owned())?;
     let page = dir.join(PAGE);
-    context.out.value(
+    context.out.print(
         || json!({ "verdict": verdict, "report": page }),
         || format!("{}report     {}", verdict.text(), page.display()),
     );

@@ -1,7 +1,10 @@
 //! The report of a selftest, for readers who do not know the fault suite.
 
 use regent_checkers::Workload;
-use regent_cli_base::page::{Block, Event, Figure, Origin, Page, Section, Tone, count, length};
+use regent_cli_base::page::{
+    KeyFigure, ReportBlock, ReportOrigin, ReportPage, ReportSection, StatusColor, TimelineEvent,
+    format_duration, pluralize,
+};
 use regent_report::records::{Files, Seen};
 use regent_report::timeline::{self, EpochNames};
 use regent_report::verdict::{FLOOR, counts_of, finds_planted};
@@ -10,16 +13,21 @@ use serde_json::json;
 
 const NS_PER_MS: u64 = 1_000_000;
 
-pub fn page(files: &Files, verdict: &Verdict, epochs: &EpochNames, origin: Origin) -> Page {
+pub fn build_page(
+    files: &Files,
+    verdict: &Verdict,
+    epochs: &EpochNames,
+    origin: ReportOrigin,
+) -> ReportPage {
     let run = &verdict.run;
     let (status, tone, result) = match verdict.outcome {
         Outcome::Pass => {
-            ("passed", Tone::Good, "The cluster kept every guarantee that the test checks.")
+            ("passed", StatusColor::Good, "The cluster kept every guarantee that the test checks.")
         }
-        Outcome::Violation => ("violation", Tone::Bad, "The cluster violated a guarantee."),
+        Outcome::Violation => ("violation", StatusColor::Bad, "The cluster violated a guarantee."),
         Outcome::Void | Outcome::Broken => (
             "inconclusive",
-            Tone::Warn,
+            StatusColor::Warn,
             "The test found no violation, but did not exercise the cluster enough to pass.",
         ),
     };
@@ -27,8 +35,8 @@ pub fn page(files: &Files, verdict: &Verdict, epochs: &EpochNames, origin: Origi
         (verdict.hits.values().sum(), verdict.acknowledged.values().sum());
     let course = format!(
         "The test clients ran for {}, with {}.",
-        length(run.ended_ns / NS_PER_MS),
-        count(hits, "injected fault")
+        format_duration(run.ended_ns / NS_PER_MS),
+        pluralize(hits, "injected fault")
     );
     let scope = match run.subject.mode.as_str() {
         "" => "It tested the coordinators, and no database.".to_owned(),
@@ -36,24 +44,27 @@ pub fn page(files: &Files, verdict: &Verdict, epochs: &EpochNames, origin: Origi
     };
     let needs = |least: u64| format!("a pass needs at least {least}");
     let mut figures = vec![
-        Figure::new("Violations", verdict.findings().count().to_string(), "a pass allows none"),
-        Figure::new("Acknowledged requests", acknowledged.to_string(), "of all clients"),
-        Figure::new("Faults that took effect", hits.to_string(), needs(run.floors.hits.max(1))),
+        KeyFigure::new("Violations", verdict.findings().count().to_string(), "a pass allows none"),
+        KeyFigure::new("Acknowledged requests", acknowledged.to_string(), "of all clients"),
+        KeyFigure::new("Faults that took effect", hits.to_string(), needs(run.floors.hits.max(1))),
     ];
     if let least @ 1.. = run.floors.role_changes {
-        figures.push(Figure::new(
+        figures.push(KeyFigure::new(
             "Changes of the primary",
             verdict.role_changes.to_string(),
             needs(least),
         ));
     }
-    let mut sections = problems(files, verdict);
+    let mut sections = problem_sections(files, verdict);
     sections.extend([
-        Section::new("Timeline", [Block::Picture(timeline::svg(files, verdict, epochs))]),
-        checks(verdict),
-        Section::new("Faults and decisions", [Block::Timeline(events(files))]),
+        ReportSection::new(
+            "Timeline",
+            [ReportBlock::Picture(timeline::svg(files, verdict, epochs))],
+        ),
+        checks_section(verdict),
+        ReportSection::new("Faults and decisions", [ReportBlock::Timeline(timeline_events(files))]),
     ]);
-    Page {
+    ReportPage {
         title: "Selftest".to_owned(),
         status: status.to_owned(),
         tone,
@@ -66,7 +77,7 @@ pub fn page(files: &Files, verdict: &Verdict, epochs: &EpochNames, origin: Origi
     }
 }
 
-fn problems(files: &Files, verdict: &Verdict) -> Vec<Section> {
+fn problem_sections(files: &Files, verdict: &Verdict) -> Vec<ReportSection> {
     let mut all = Vec::new();
     for (number, (workload, finding)) in verdict.findings().enumerate() {
         let history = workload.and_then(|it| files.histories.get(&it));
@@ -76,24 +87,30 @@ fn problems(files: &Files, verdict: &Verdict) -> Vec<Section> {
         });
         let rule = format!("{}/{}", workload.map_or("cluster", Workload::name), finding.rule);
         // The picture links to this title.
-        all.push(Section::new(
+        all.push(ReportSection::new(
             &format!("Violation {number}"),
             [
-                Block::Notice(finding.text.clone()),
-                Block::facts([("Rule", rule), ("After", length(finding.time / NS_PER_MS))]),
-                Block::table(["Line", "Recorded history"], lines),
-                Block::text("In this history, epoch 0.N means PostgreSQL's timeline N."),
+                ReportBlock::Notice(finding.text.clone()),
+                ReportBlock::facts([
+                    ("Rule", rule),
+                    ("After", format_duration(finding.time / NS_PER_MS)),
+                ]),
+                ReportBlock::table(["Line", "Recorded history"], lines),
+                ReportBlock::text("In this history, epoch 0.N means PostgreSQL's timeline N."),
             ],
         ));
     }
     if !verdict.gaps.is_empty() {
-        let gaps = verdict.gaps.iter().cloned().map(Block::Notice);
-        all.push(Section::new("Why the test is incomplete", gaps.chain([Block::text(FLOOR)])));
+        let gaps = verdict.gaps.iter().cloned().map(ReportBlock::Notice);
+        all.push(ReportSection::new(
+            "Why the test is incomplete",
+            gaps.chain([ReportBlock::text(FLOOR)]),
+        ));
     }
     all
 }
 
-const fn promise(workload: Workload) -> &'static str {
+const fn guarantee_text(workload: Workload) -> &'static str {
     match workload {
         Workload::Append => {
             "One primary at a time, and no acknowledged write lost beyond the loss bound"
@@ -108,7 +125,7 @@ const fn promise(workload: Workload) -> &'static str {
     }
 }
 
-fn checks(verdict: &Verdict) -> Section {
+fn checks_section(verdict: &Verdict) -> ReportSection {
     let rows = verdict.checks.iter().map(|check| {
         let result = match (check.findings.is_empty(), check.gaps.is_empty()) {
             (false, _) => "broken",
@@ -117,20 +134,20 @@ fn checks(verdict: &Verdict) -> Section {
         };
         let planted =
             finds_planted(check).map_or("not tried", |all| if all { "found" } else { "not found" });
-        [check.workload.name(), promise(check.workload), result, planted, &counts_of(check)]
+        [check.workload.name(), guarantee_text(check.workload), result, planted, &counts_of(check)]
             .map(str::to_owned)
     });
-    let planted = Block::text(
+    let planted = ReportBlock::text(
         "Planted errors test the checker, and not the cluster. Each checker also gets a copy of the \
          recorded history with deliberate errors, and must find them.",
     );
     let head = ["Checker", "Guarantee", "Result", "Planted errors", "Counts"];
-    Section::new("Checks", [Block::table(head, rows), planted])
+    ReportSection::new("Checks", [ReportBlock::table(head, rows), planted])
 }
 
-fn events(files: &Files) -> Vec<Event> {
+fn timeline_events(files: &Files) -> Vec<TimelineEvent> {
     let at = |ns: u64| files.run.began_unix_ms + ns / NS_PER_MS;
-    let faults = files.hits.iter().map(|hit| Event {
+    let faults = files.hits.iter().map(|hit| TimelineEvent {
         at_ms: at(hit.begun_ns),
         took_ms: Some(hit.ended_ns.saturating_sub(hit.begun_ns) / NS_PER_MS),
         name: hit.what.clone(),
@@ -138,14 +155,14 @@ fn events(files: &Files) -> Vec<Event> {
             "" => format!("No effect: {}.", hit.missed),
             evidence => format!("Effect: {evidence}."),
         },
-        tone: Tone::Warn,
+        tone: StatusColor::Warn,
     });
     let decisions =
-        files.sightings.iter().filter(|it| it.what == Seen::Operation).map(|it| Event {
+        files.sightings.iter().filter(|it| it.what == Seen::Operation).map(|it| TimelineEvent {
             at_ms: at(it.time),
             name: format!("primary of {}", it.subject),
             text: format!("{}.", it.state),
-            ..Event::default()
+            ..TimelineEvent::default()
         });
     let mut all: Vec<_> = faults.chain(decisions).collect();
     all.sort_by_key(|event| event.at_ms);

@@ -11,31 +11,32 @@ use regent_clients::routes::{self, Source};
 use regent_clients::sql::{self, Dialling, Epochs, Link, Scope, Way};
 use regent_core::id::ServiceName;
 use regent_core::spec::ServiceSpec;
-use regent_engine::postgres::probe_table::{Login, Session};
+use regent_engine::postgres::probe_table::{DsnLogin, ProbeSession};
 use regent_rpc::client::{Client, Wanted};
 use regent_rpc::convert::common::Freshness;
-use regent_rpc::convert::topology::spec_in;
+use regent_rpc::convert::topology::spec_from_proto;
 use regent_rpc::pb::v1;
 
 use super::Args;
-use super::session::Clients;
-use crate::connect::{Cluster, from_call};
-use crate::error::{CliError, Context as _, Outcome};
+use super::runner::SelftestClients;
+use crate::connect::{ClusterClient, error_from_call};
+use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::render::text;
 
 const TAG: &str = "selftest";
-const TABLES: &str = "regent_selftest_";
-const DROP: &str = "DROP TABLE IF EXISTS regent_selftest_lists, regent_selftest_accounts";
-const PAUSE: Duration = Duration::from_millis(20);
-const LOOK: Duration = Duration::from_millis(200);
-const PATIENCE: Duration = Duration::from_secs(10);
+const TABLE_PREFIX: &str = "regent_selftest_";
+const DROP_TABLES_SQL: &str =
+    "DROP TABLE IF EXISTS regent_selftest_lists, regent_selftest_accounts";
+const TRANSACTION_INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const SQL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A switchover, with the return of the old primary as a standby.
-const SWITCHOVER: Duration = Duration::from_secs(120);
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The login does not pass notices on. No client of the test cancels a commit, so none gets a warning.
-struct Open(Session);
+struct SelftestSqlSession(ProbeSession);
 
-impl sql::Session for Open {
+impl sql::Session for SelftestSqlSession {
     fn client(&self) -> &tokio_postgres::Client {
         self.0.client()
     }
@@ -46,24 +47,24 @@ impl sql::Session for Open {
 }
 
 /// The scratch service.
-pub struct Scratch {
+pub struct ScratchService {
     client: Client,
-    login: Login,
+    login: DsnLogin,
     /// Its declaration.
     pub spec: ServiceSpec,
     scope: Scope,
     lists: Lists,
 }
 
-impl Scratch {
+impl ScratchService {
     /// Refuses a service without the tag, and makes the tables.
-    pub async fn prepare(cluster: &Cluster, service: &str, args: &Args) -> Outcome<Self> {
+    pub async fn prepare(cluster: &ClusterClient, service: &str, args: &Args) -> CliResult<Self> {
         let name = ServiceName::parse(service)
             .or_usage(|| format!("{service:?} is not a valid service name"))?;
         let client = cluster.client()?;
         let shown = client.get_service(&name, Freshness::Linearizable).await;
-        let spec = shown.map_err(|error| from_call(&format!("read {name}"), &error))?.service;
-        let spec = spec_in(spec.and_then(|it| it.spec).unwrap_or_default());
+        let spec = shown.map_err(|error| error_from_call(&format!("read {name}"), &error))?.service;
+        let spec = spec_from_proto(spec.and_then(|it| it.spec).unwrap_or_default());
         let spec = spec.or_internal(|| format!("cannot read the declaration of {name}"))?;
         if !spec.policy.tags.iter().any(|tag| tag == TAG) {
             return Err(CliError::refused(format!(
@@ -74,43 +75,48 @@ impl Scratch {
                 "if no application uses it, declare it with `tags = [\"{TAG}\"]` in [policy]"
             )));
         }
-        let login = Login::new(&args.dsn, args.dsn_ca.as_deref(), |name| std::env::var(name).ok());
+        let login =
+            DsnLogin::new(&args.dsn, args.dsn_ca.as_deref(), |name| std::env::var(name).ok());
         let login = login.or_usage(|| "cannot use this login".to_owned())?;
-        if login.names_hosts() {
+        if login.has_hosts() {
             return Err(CliError::usage("--dsn must not specify a host")
                 .hint("leave it out: the test connects to each instance"));
         }
         let scope = Scope {
             name: name.to_string(),
-            tables: TABLES,
+            tables: TABLE_PREFIX,
             epochs: Epochs::Timeline,
             instances: Vec::new(),
         };
         let scratch = Self { client, login, spec, lists: Lists::of(&scope), scope };
-        let tables = format!("{DROP}; {}; {}", append::table(TABLES), bank::table(TABLES));
-        scratch.on_primary("create the test tables", &tables).await?;
+        let tables = format!(
+            "{DROP_TABLES_SQL}; {}; {}",
+            append::table(TABLE_PREFIX),
+            bank::table(TABLE_PREFIX)
+        );
+        scratch.execute_on_primary("create the test tables", &tables).await?;
         Ok(scratch)
     }
 
-    async fn role(&self) -> Outcome<v1::Role> {
+    async fn role(&self) -> CliResult<v1::Role> {
         let roles = self.client.list_roles(Some(&self.spec.name), Freshness::Linearizable).await;
         Ok(roles
-            .map_err(|error| from_call("find the primary", &error))?
+            .map_err(|error| error_from_call("find the primary", &error))?
             .roles
             .pop()
             .unwrap_or_default())
     }
 
-    async fn primary(&self) -> Outcome<&regent_core::spec::InstanceSpec> {
+    async fn primary(&self) -> CliResult<&regent_core::spec::InstanceSpec> {
         let holder = self.role().await?.holder;
         let found = self.spec.instances.iter().find(|one| one.name.as_str() == holder);
         found.ok_or_else(|| CliError::refused(format!("{} has no primary", self.spec.name)))
     }
 
-    async fn on_primary(&self, what: &str, sql: &str) -> Outcome {
+    async fn execute_on_primary(&self, what: &str, sql: &str) -> CliResult {
         let failed = || format!("cannot {what} in {}", self.spec.name);
         let session = self.login.open(&self.primary().await?.address, 0).await.or_usage(failed)?;
-        let done = tokio::time::timeout(PATIENCE, session.client().batch_execute(sql)).await;
+        let done = tokio::time::timeout(SQL_TIMEOUT, session.client().batch_execute(sql)).await;
         done.or_usage(failed)?.or_usage(failed)
     }
 
@@ -120,36 +126,43 @@ impl Scratch {
             let (login, address) = (login.clone(), address.clone());
             Box::pin(async move {
                 let session =
-                    tokio::time::timeout(PATIENCE, login.open(&address, 0)).await.ok()?.ok()?;
-                Some(Box::new(Open(session)) as Box<dyn sql::Session>)
+                    tokio::time::timeout(SQL_TIMEOUT, login.open(&address, 0)).await.ok()?.ok()?;
+                Some(Box::new(SelftestSqlSession(session)) as Box<dyn sql::Session>)
             })
         };
         let path = instance.name.to_string();
-        let way = Way { only: Some(path.clone()), path, dial: Arc::new(dial), patience: PATIENCE };
+        let way =
+            Way { only: Some(path.clone()), path, dial: Arc::new(dial), patience: SQL_TIMEOUT };
         Link::new(way, self.scope.clone())
     }
 
     /// Starts clients of each instance, so that two primaries would both get writes.
-    pub fn start(&self, cluster: &Cluster, clients: &mut Clients) -> Outcome {
+    pub fn start(&self, cluster: &ClusterClient, clients: &mut SelftestClients) -> CliResult {
         let (appends, transfers) =
             (clients.journal(Workload::Append)?, clients.journal(Workload::Bank)?);
         for one in &self.spec.instances {
             for _ in 0..3 {
                 let lists = self.lists.clone();
                 clients.crew.start("append", |running| {
-                    append::run(self.link(one), lists, PAUSE, appends.clone(), running)
+                    append::run(
+                        self.link(one),
+                        lists,
+                        TRANSACTION_INTERVAL,
+                        appends.clone(),
+                        running,
+                    )
                 });
             }
             clients.crew.start("bank", |running| {
-                bank::run(self.link(one), 2 * PAUSE, transfers.clone(), running)
+                bank::run(self.link(one), 2 * TRANSACTION_INTERVAL, transfers.clone(), running)
             });
         }
         let journal = clients.journal(Workload::Routes)?;
         for (at, path) in cluster.settings().endpoints.iter().enumerate() {
             let (source, service) =
-                (Source::Node(cluster.client_from(at)?), self.scope.name.clone());
+                (Source::Node(cluster.client_starting_at(at)?), self.scope.name.clone());
             clients.crew.start("routes", |running| {
-                routes::ask(source, path.clone(), service, LOOK, journal.clone(), running)
+                routes::ask(source, path.clone(), service, POLL_INTERVAL, journal.clone(), running)
             });
         }
         Ok(())
@@ -157,23 +170,23 @@ impl Scratch {
 
     /// Switches the primary over, and waits until the operation is over. Returns the evidence.
     pub async fn switch_over(&self) -> Result<String, String> {
-        let wanted = Wanted {
+        let request = Wanted {
             service: self.spec.name.clone(),
             to: None,
             reason: TAG.to_owned(),
             seen: None,
         };
         let before = self.role().await.map_err(|error| error.what)?.epoch;
-        self.client.switchover(&wanted).await.map_err(|error| error.to_string())?;
+        self.client.switchover(&request).await.map_err(|error| error.to_string())?;
         let over = async {
             loop {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 if let Some(operation) = self.newest_operation().await.filter(|it| it.over) {
                     return operation;
                 }
             }
         };
-        match tokio::time::timeout(SWITCHOVER, over).await {
+        match tokio::time::timeout(SWITCHOVER_TIMEOUT, over).await {
             Ok(done) if done.epoch.is_some() && done.epoch != before => {
                 Ok(format!("{} is primary", done.to))
             }
@@ -188,7 +201,7 @@ impl Scratch {
     }
 
     /// The grant in force, with its timeline in place of its epoch, and the epoch as the verbs show it.
-    pub async fn grant(&self) -> Option<(Grant, String)> {
+    pub async fn current_grant(&self) -> Option<(Grant, String)> {
         let role = self.role().await.ok()?;
         let timeline = role
             .promotion
@@ -210,7 +223,7 @@ impl Scratch {
     }
 
     /// Reads all lists from the primary.
-    pub async fn read_all(&self, clients: &mut Clients) -> Outcome {
+    pub async fn read_all(&self, clients: &mut SelftestClients) -> CliResult {
         let (link, journal) =
             (self.link(self.primary().await?), clients.journal(Workload::Append)?);
         let has_read = append::read_all(link, &self.lists, &journal).await;
@@ -222,7 +235,7 @@ impl Scratch {
     }
 
     /// Drops the tables.
-    pub async fn clean(&self) -> Outcome {
-        self.on_primary("drop the tables regent_selftest_*", DROP).await
+    pub async fn clean(&self) -> CliResult {
+        self.execute_on_primary("drop the tables regent_selftest_*", DROP_TABLES_SQL).await
     }
 }

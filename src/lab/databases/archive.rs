@@ -15,7 +15,7 @@ pub(super) fn program(dir: &Path) -> Vec<String> {
 }
 
 /// Makes the directory with its two files.
-pub(super) fn lay(dir: &Path) -> std::io::Result<()> {
+pub(super) fn create_archive_dir(dir: &Path) -> std::io::Result<()> {
     fs::create_dir(dir)?;
     let at = dir.display();
     let conf = format!(

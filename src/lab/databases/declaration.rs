@@ -2,22 +2,23 @@
 
 use regent_core::id::{InstanceName, Locality, ServiceName};
 use regent_core::spec::{
-    Engine, InstanceSpec, Mode, Placement, Policy, ServiceSpec, Survive, SyncScope, TopologyKind,
+    EngineKind, InstanceSpec, Placement, Policy, ReplicationMode, ServiceSpec, SurvivalTarget,
+    SyncScope, TopologyKind,
 };
 
-use super::{DatabaseError, Databases};
+use super::{DatabaseError, LabDatabases};
 
 /// The hold limit of a site, in leases.
-const SITE_HOLDS: u64 = 2;
+const SITE_FAILSAFE_LIMIT_TTLS: u64 = 2;
 
-fn is_spread(databases: &Databases) -> bool {
+fn is_multi_region(databases: &LabDatabases) -> bool {
     let mut regions = databases.instances.iter().map(|one| &one.region);
     let first = regions.next();
     regions.any(|region| Some(region) != first)
 }
 
 /// The declaration: the mode's defaults, but for what a playground wants otherwise.
-pub(super) fn spec(databases: &Databases) -> Result<ServiceSpec, DatabaseError> {
+pub(super) fn service_spec(databases: &LabDatabases) -> Result<ServiceSpec, DatabaseError> {
     let bad = |error: &dyn std::fmt::Display| DatabaseError::Spec(error.to_string());
     let instances = databases.instances.iter().enumerate().map(|(at, instance)| {
         Ok(InstanceSpec {
@@ -32,10 +33,11 @@ pub(super) fn spec(databases: &Databases) -> Result<ServiceSpec, DatabaseError> 
         })
     });
     let is_site = databases.instances.iter().any(|one| one.site.is_some());
-    let engine = if databases.engine.is_postgres() { Engine::Postgres } else { Engine::Driver };
+    let engine =
+        if databases.engine.is_postgres() { EngineKind::Postgres } else { EngineKind::Driver };
     let mut usual = Policy::default_for(databases.mode);
     usual.approvals.explicit_fence_waiver = Some(true);
-    if engine == Engine::Driver {
+    if engine == EngineKind::Driver {
         // The bound must cover a lease, or the loss of a host waits for an approver.
         usual.loss_bound.max_ms = usual.loss_bound.max_ms.max(databases.ttl_ms / 5 * 6);
     }
@@ -48,15 +50,23 @@ pub(super) fn spec(databases: &Databases) -> Result<ServiceSpec, DatabaseError> 
         partitions: Vec::new(),
         policy: Policy {
             ttl_ms: databases.ttl_ms,
-            survive: if databases.instances.len() > 1 { Survive::Zone } else { Survive::Instance },
+            survive: if databases.instances.len() > 1 {
+                SurvivalTarget::Zone
+            } else {
+                SurvivalTarget::Instance
+            },
             // A lab is for one kill after the other.
             failover_cooldown_ms: 0,
             placement: Placement {
                 sync_scope: match databases.mode {
-                    Mode::Quorum if is_spread(databases) => SyncScope::Region,
+                    ReplicationMode::Quorum if is_multi_region(databases) => SyncScope::Region,
                     _ => SyncScope::Everywhere,
                 },
-                hold_limit_ms: if is_site { SITE_HOLDS * databases.ttl_ms } else { 0 },
+                hold_limit_ms: if is_site {
+                    SITE_FAILSAFE_LIMIT_TTLS * databases.ttl_ms
+                } else {
+                    0
+                },
                 ..Placement::default()
             },
             ..usual

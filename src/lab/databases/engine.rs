@@ -7,7 +7,7 @@ use crate::network::port;
 /// The servers that a lab's agents run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Engine {
+pub enum LabEngine {
     /// PostgreSQL.
     #[default]
     Postgres,
@@ -22,19 +22,19 @@ pub enum Engine {
     },
 }
 
-impl Engine {
+impl LabEngine {
     /// Whether it needs no driver.
     pub fn is_postgres(&self) -> bool {
         *self == Self::Postgres
     }
 
     /// The name of the instance at this place, counted from 0.
-    pub fn instance(&self, at: usize) -> String {
+    pub fn instance_name(&self, at: usize) -> String {
         format!("{}{}", if self.is_postgres() { "pg" } else { "db" }, at + 1)
     }
 
     /// The port of a server that has a machine of its own.
     pub(super) fn port(&self) -> u16 {
-        if self.is_postgres() { port::POSTGRES } else { port::DRIVEN }
+        if self.is_postgres() { port::POSTGRES } else { port::DRIVER_SERVER }
     }
 }

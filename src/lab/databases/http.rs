@@ -7,35 +7,35 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 /// Longest answer that is read; an agent's health is far below a kilobyte.
-const MOST: u64 = 64 * 1024;
+const MAX_RESPONSE_BYTES: u64 = 64 * 1024;
 
 /// Asks `address` (`host:port`) for `path`; `None` when no whole answer comes within `patience`.
-pub async fn get(address: &str, path: &str, patience: Duration) -> Option<Answer> {
+pub async fn get(address: &str, path: &str, timeout: Duration) -> Option<HttpResponse> {
     let ask = async {
         let mut stream = TcpStream::connect(address).await.ok()?;
         let request =
             format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.ok()?;
         let mut text = Vec::new();
-        stream.take(MOST).read_to_end(&mut text).await.ok()?;
+        stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut text).await.ok()?;
         parse(&String::from_utf8_lossy(&text))
     };
-    tokio::time::timeout(patience, ask).await.ok()?
+    tokio::time::timeout(timeout, ask).await.ok()?
 }
 
 /// What was answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct HttpResponse {
     /// The status code.
     pub code: u16,
     /// The body.
     pub body: String,
 }
 
-fn parse(text: &str) -> Option<Answer> {
+fn parse(text: &str) -> Option<HttpResponse> {
     let (head, body) = text.split_once("\r\n\r\n")?;
     let code = head.lines().next()?.split_whitespace().nth(1)?.parse().ok()?;
-    Some(Answer { code, body: body.to_owned() })
+    Some(HttpResponse { code, body: body.to_owned() })
 }
 
 #[cfg(test)]
@@ -61,9 +61,9 @@ mod tests {
             let (_second, _) = listener.accept().await.expect("a client");
             tokio::time::sleep(Duration::from_secs(60)).await;
         });
-        let patience = Duration::from_secs(10);
-        let answer = get(&address, "/primary", patience).await;
-        assert_eq!(answer, Some(Answer { code: 503, body: "no".into() }));
+        let timeout = Duration::from_secs(10);
+        let answer = get(&address, "/primary", timeout).await;
+        assert_eq!(answer, Some(HttpResponse { code: 503, body: "no".into() }));
         assert_eq!(get(&address, "/primary", Duration::from_millis(50)).await, None);
     }
 }

@@ -10,37 +10,38 @@
 //! - [`proxy`]: HAProxy and Envoy in front of them.
 //! - `look`: how they are now, asked of the agents (`http`) and of the primary itself.
 
+pub mod agent_config;
 mod archive;
 mod declaration;
-pub mod end;
 mod engine;
-pub mod file;
-pub mod ground;
 pub mod http;
-pub mod look;
-pub mod make;
 pub mod owned;
+pub mod prerequisites;
+pub mod provision;
 pub mod proxy;
 pub(crate) mod segments;
+pub mod shutdown;
+pub mod status;
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use serde::{Deserialize, Serialize};
 
-pub use end::end;
-pub use engine::Engine;
-pub use ground::Ground;
-pub use look::{DatabasesView, InstanceView, view};
-pub use make::{
-    REDUNDANT, Revived, begin, lay_out, make, make_first_data, revive, start_agent, wait_redundant,
+pub use engine::LabEngine;
+pub use prerequisites::Prerequisites;
+pub use provision::{
+    REDUNDANCY_TIMEOUT, RevivedProcesses, create_databases, init_first_primaries,
+    prepare_instances, revive, start_agent, start_instances, wait_redundant,
 };
-pub use proxy::{Front, Proxy, ProxyView};
+pub use proxy::{HaproxyMode, Proxy, ProxyView};
+pub use shutdown::stop_all;
+pub use status::{DatabasesView, InstanceView, view};
 
-use crate::process::{Fault, Process};
-use crate::regions::Counts;
+use crate::process::{Process, ProcessSignal};
+use crate::regions::RegionCounts;
 
 /// Name of the lab's service.
 pub const SERVICE: &str = "orders";
@@ -53,30 +54,30 @@ pub const HOST: &str = "127.0.0.1";
 
 /// What `up` makes besides the nodes.
 #[derive(Clone, Debug)]
-pub struct Wanted {
+pub struct DatabaseOptions {
     /// Any other engine than PostgreSQL needs lease mode, and has no proxy, site or cutover.
-    pub engine: Engine,
+    pub engine: LabEngine,
     /// How many instances, each in its own zone.
-    pub instances: Counts,
+    pub instances: RegionCounts,
     /// Lease mode or quorum mode.
-    pub mode: Mode,
+    pub mode: ReplicationMode,
     /// The primary's lease.
     pub ttl: Duration,
     /// HAProxy in front of them.
-    pub haproxy: Front,
+    pub haproxy: HaproxyMode,
     /// The program of an Envoy in front of them.
     pub envoy: Option<PathBuf>,
     /// Leave everything as it is when something fails, to look at it.
-    pub keep: bool,
+    pub keep_on_failure: bool,
     /// The instances of each region are a service of their own, fit to be a site of a pair.
     pub sites: bool,
     /// What the instances need for restores and upgrades.
-    pub cutovers: Cutovers,
+    pub cutovers: CutoverOptions,
 }
 
 /// What a lab has for restores and upgrades. With either, it has a superuser and a socket.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Cutovers {
+pub struct CutoverOptions {
     /// An archive with pgBackRest, in the lab's directory.
     pub backups: bool,
     /// The programs of this later major version, and logical WAL.
@@ -85,14 +86,14 @@ pub struct Cutovers {
 
 /// The databases of a lab, as kept in its directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Databases {
+pub struct LabDatabases {
     /// Its engine.
-    #[serde(default, skip_serializing_if = "Engine::is_postgres")]
-    pub engine: Engine,
+    #[serde(default, skip_serializing_if = "LabEngine::is_postgres")]
+    pub engine: LabEngine,
     /// The service's name.
     pub service: String,
     /// Its mode.
-    pub mode: Mode,
+    pub mode: ReplicationMode,
     /// The primary's lease, in milliseconds.
     pub ttl_ms: u64,
     /// The client's role.
@@ -127,7 +128,7 @@ pub struct LabInstance {
     /// Its name: pg1, pg2, ...
     pub id: String,
     /// Its region.
-    #[serde(default = "crate::layout::only_region")]
+    #[serde(default = "crate::layout::default_region")]
     pub region: String,
     /// Its service, where each region has one: `orders-eu`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -146,7 +147,7 @@ pub struct LabInstance {
     pub process: Option<Process>,
 }
 
-impl Databases {
+impl LabDatabases {
     /// Whether the lab is made for restores or upgrades.
     pub fn has_cutovers(&self) -> bool {
         self.archive_dir.is_some() || self.later_bin_dir.is_some()
@@ -180,7 +181,7 @@ impl LabInstance {
     }
 
     /// The agent's configuration.
-    pub fn config(&self) -> PathBuf {
+    pub fn config_file(&self) -> PathBuf {
         self.dir.join("agent.toml")
     }
 
@@ -190,12 +191,12 @@ impl LabInstance {
     }
 
     /// PostgreSQL's own certificate (`crt`), key (`key`) and authorities (`ca`).
-    pub fn server(&self, what: &str) -> PathBuf {
+    pub fn server_tls_file(&self, what: &str) -> PathBuf {
         self.dir.join(format!("server.{what}"))
     }
 
     /// The output of a server behind a driver.
-    pub fn driven_log(&self) -> PathBuf {
+    pub fn driver_server_log(&self) -> PathBuf {
         self.dir.join("data.run/server.log")
     }
 
@@ -209,10 +210,10 @@ impl LabInstance {
 ///
 /// # Errors
 /// The system refused.
-pub fn signal_agent(instance: &LabInstance, fault: Fault) -> Result<bool, DatabaseError> {
+pub fn signal_agent(instance: &LabInstance, fault: ProcessSignal) -> Result<bool, DatabaseError> {
     let what = || format!("signal the agent of {}", instance.id);
     match &instance.process {
-        Some(process) => process.signal(fault).map_err(system(what())),
+        Some(process) => process.signal(fault).map_err(system_error(what())),
         None => Ok(false),
     }
 }
@@ -225,16 +226,18 @@ pub fn signal_agent(instance: &LabInstance, fault: Fault) -> Result<bool, Databa
 pub fn signal_host(
     lab: &crate::Lab,
     instance: &LabInstance,
-    fault: Fault,
+    fault: ProcessSignal,
 ) -> Result<usize, DatabaseError> {
     let what = || format!("signal the processes of {}", instance.id);
     // The agent first: it must not see the others go, and act on it.
     let mut all: Vec<Process> = instance.process.iter().cloned().collect();
     let agent = instance.process.as_ref().map(|process| process.pid);
-    all.extend(owned::by(lab, instance).into_iter().filter(|p| Some(p.pid) != agent));
+    all.extend(
+        owned::instance_processes(lab, instance).into_iter().filter(|p| Some(p.pid) != agent),
+    );
     let mut count = 0;
     for process in all {
-        count += usize::from(process.signal(fault).map_err(system(what()))?);
+        count += usize::from(process.signal(fault).map_err(system_error(what()))?);
     }
     Ok(count)
 }
@@ -244,7 +247,7 @@ pub fn signal_host(
 pub enum DatabaseError {
     /// The machine lacks something.
     #[error(transparent)]
-    Ground(#[from] ground::GroundError),
+    Ground(#[from] prerequisites::PrerequisiteError),
     /// A number of instances that cannot be.
     #[error("a lab cannot have {got} instances; use {least} to 9")]
     Size {
@@ -284,30 +287,30 @@ pub enum DatabaseError {
     #[error("the coordinators did not accept the declaration of the service: {0}")]
     Declare(String),
     /// The first data directory was not made.
-    #[error("`regent agent init` of {instance} failed: {said}")]
+    #[error("`regent agent init` of {instance} failed: {message}")]
     Init {
         /// Which.
         instance: String,
         /// What it said.
-        said: String,
+        message: String,
     },
     /// An agent ended instead of serving.
-    #[error("the agent of {instance} exited: {last_words}")]
+    #[error("the agent of {instance} exited: {agent_log_tail}")]
     Died {
         /// Which.
         instance: String,
         /// The end of its log.
-        last_words: String,
+        agent_log_tail: String,
     },
     /// A proxy does not lead to the primary.
-    #[error("the write port of {what} does not route to the primary ({error}): {last_words}")]
+    #[error("the write port of {what} does not route to the primary ({error}): {proxy_log_tail}")]
     Proxy {
         /// Which one.
         what: &'static str,
         /// What a client was told.
         error: String,
         /// The end of its log.
-        last_words: String,
+        proxy_log_tail: String,
     },
     /// They are not well in time.
     #[error("the lab did not get a primary with streaming standbys within {within:?}: {state}")]
@@ -327,7 +330,7 @@ pub enum DatabaseError {
     },
 }
 
-pub(crate) fn system(what: impl Into<String>) -> impl FnOnce(io::Error) -> DatabaseError {
+pub(crate) fn system_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> DatabaseError {
     let what = what.into();
     move |source| DatabaseError::System { what, source }
 }
@@ -377,12 +380,12 @@ pub(crate) mod tests {
             nodes: vec![node],
             network: None,
             launcher: None,
-            databases: Some(Databases {
-                engine: Engine::Postgres,
+            databases: Some(LabDatabases {
+                engine: LabEngine::Postgres,
                 archive_dir: None,
                 later_bin_dir: None,
                 service: SERVICE.into(),
-                mode: Mode::Quorum,
+                mode: ReplicationMode::Quorum,
                 ttl_ms: 3_000,
                 user: APP.into(),
                 password: "secret".into(),

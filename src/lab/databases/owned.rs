@@ -15,101 +15,101 @@ use std::path::{Path, PathBuf};
 use super::LabInstance;
 use super::segments::Segments;
 use crate::layout::Lab;
-use crate::process::{Fault, Process};
+use crate::process::{Process, ProcessSignal};
 
 /// The folder of a lab with an empty file for each start of a server, named after its shared memory.
 const SEGMENTS: &str = "segments";
 
 /// All processes of an instance that live.
-pub fn by(lab: &Lab, instance: &LabInstance) -> Vec<Process> {
+pub fn instance_processes(lab: &Lab, instance: &LabInstance) -> Vec<Process> {
     let pids = fs::read_dir("/proc").into_iter().flatten().flatten();
     pids.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .filter_map(|pid| if_of(lab, instance, pid))
+        .filter_map(|pid| instance_process(lab, instance, pid))
         .collect()
 }
 
 /// Tells the instance's servers to shut down at once, and returns them. They then remove their own
 /// shared memory.
-pub fn quit(lab: &Lab, instance: &LabInstance) -> Vec<Process> {
-    let all = by(lab, instance);
+pub fn quit_postmasters(lab: &Lab, instance: &LabInstance) -> Vec<Process> {
+    let all = instance_processes(lab, instance);
     let servers: Vec<_> = all.iter().filter(|it| is_postmaster(it)).cloned().collect();
     for server in &servers {
-        drop(server.signal(Fault::Quit));
+        drop(server.signal(ProcessSignal::Quit));
     }
     // A frozen process acts on the signal only after a thaw. A process that cannot be signalled is
     // killed next, and that step reports the reason.
     for process in &all {
-        drop(process.signal(Fault::Thaw));
+        drop(process.signal(ProcessSignal::Thaw));
     }
     servers
 }
 
 fn is_postmaster(process: &Process) -> bool {
-    Seen::read(process.pid).is_some_and(|seen| seen.is_postmaster())
+    ProcessInfo::read(process.pid).is_some_and(|seen| seen.is_postmaster())
 }
 
 /// Removes the shared memory that the lab's dead servers have left.
 pub fn free_memory(lab: &Lab) {
     let notes = fs::read_dir(lab.dir.join(SEGMENTS)).into_iter().flatten().flatten();
-    let noted = notes.filter_map(|note| Segments::named(note.file_name().to_str()?));
+    let noted = notes.filter_map(|note| Segments::from_file_name(note.file_name().to_str()?));
     // A server may have started and died while the lab did not look.
     let instances = lab.databases.iter().flat_map(|databases| &databases.instances);
     let locks = instances.flat_map(|it| fs::read_to_string(it.data_dir().join("postmaster.pid")));
     noted.chain(locks.filter_map(|text| Segments::of_lock_file(&text))).for_each(|it| it.free());
 }
 
-fn note_memory(lab: &Lab, postmaster: u32) {
-    let Some(segments) = Segments::of(postmaster) else { return };
+fn record_segments(lab: &Lab, postmaster: u32) {
+    let Some(segments) = Segments::of_postmaster(postmaster) else { return };
     let notes = lab.dir.join(SEGMENTS);
     // Usually both exist already.
     let _ = fs::create_dir(&notes);
-    let _ = fs::File::create_new(notes.join(segments.name()));
+    let _ = fs::File::create_new(notes.join(segments.file_name()));
 }
 
 /// The process with this pid, if it is the instance's.
-pub fn if_of(lab: &Lab, instance: &LabInstance, pid: u32) -> Option<Process> {
+pub fn instance_process(lab: &Lab, instance: &LabInstance, pid: u32) -> Option<Process> {
     if pid == std::process::id() {
         return None;
     }
     // Identified before the look, so that a process that takes over the pid meanwhile counts as
     // another one.
     let process = Process::identify(pid).ok().filter(Process::is_alive)?;
-    let seen = Seen::read(pid)?;
+    let seen = ProcessInfo::read(pid)?;
     let bin_dir = lab.databases.as_ref().map(|databases| databases.bin_dir.as_path());
     let others = lab.launcher.iter().flat_map(|launcher| &launcher.binaries);
     let mut binaries = [&lab.binary].into_iter().chain(others);
-    let is_own = binaries.any(|binary| seen.is_of(&instance.dir, binary, bin_dir));
+    let is_own = binaries.any(|binary| seen.belongs_to_instance(&instance.dir, binary, bin_dir));
     if is_own && seen.is_postmaster() {
-        note_memory(lab, pid);
+        record_segments(lab, pid);
     }
     let has_driver = lab.databases.as_ref().is_some_and(|all| !all.engine.is_postgres());
-    (is_own || has_driver && is_driven(instance, pid)).then_some(process)
+    (is_own || has_driver && is_driver_server(instance, pid)).then_some(process)
 }
 
 /// Whether a process belongs to the server of a driver. Any program can be one, but only that server
 /// writes into its log.
-pub fn is_driven(instance: &LabInstance, pid: u32) -> bool {
+pub fn is_driver_server(instance: &LabInstance, pid: u32) -> bool {
     let link = |name: &str| fs::read_link(format!("/proc/{pid}/{name}"));
     link("cwd").is_ok_and(|dir| dir.starts_with(instance.data_dir()))
-        && link("fd/1").is_ok_and(|output| same(&output, &instance.driven_log()))
+        && link("fd/1").is_ok_and(|output| is_same_path(&output, &instance.driver_server_log()))
 }
 
 /// What the kernel says of a process.
-struct Seen {
+struct ProcessInfo {
     /// `None`: the fencer hides its program, even from its own user.
     program: Option<PathBuf>,
-    works_in: PathBuf,
-    words: Vec<PathBuf>,
+    working_dir: PathBuf,
+    args: Vec<PathBuf>,
 }
 
-impl Seen {
+impl ProcessInfo {
     fn read(pid: u32) -> Option<Self> {
-        let program = fs::read_link(format!("/proc/{pid}/exe")).map(undeleted).ok();
+        let program = fs::read_link(format!("/proc/{pid}/exe")).map(strip_deleted_suffix).ok();
         let words = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
         Some(Self {
             program,
-            works_in: fs::read_link(format!("/proc/{pid}/cwd")).unwrap_or_default(),
-            words: words
+            working_dir: fs::read_link(format!("/proc/{pid}/cwd")).unwrap_or_default(),
+            args: words
                 .split(|byte| *byte == 0)
                 .map(|word| PathBuf::from(std::ffi::OsString::from_vec(word.to_vec())))
                 .collect(),
@@ -119,35 +119,37 @@ impl Seen {
     fn is_postmaster(&self) -> bool {
         let program = self.program.as_deref().and_then(Path::file_name);
         // The server's children show their task in place of the arguments.
-        program.is_some_and(|name| name == "postgres") && self.words.iter().any(|word| word == "-D")
+        program.is_some_and(|name| name == "postgres") && self.args.iter().any(|word| word == "-D")
     }
 
-    fn is_of(&self, dir: &Path, binary: &Path, bin_dir: Option<&Path>) -> bool {
+    fn belongs_to_instance(&self, dir: &Path, binary: &Path, bin_dir: Option<&Path>) -> bool {
         let ours = match &self.program {
             Some(program) => {
                 let home = program.parent().unwrap_or(Path::new("/"));
                 // An upgrade brings the server of another version.
                 let is_server = bin_dir.is_some() && program.ends_with("postgres");
-                is_server || same(program, binary) || bin_dir.is_some_and(|bin| same(home, bin))
+                is_server
+                    || is_same_path(program, binary)
+                    || bin_dir.is_some_and(|bin| is_same_path(home, bin))
             }
-            None => self.words.iter().any(|word| word == Path::new("fencer")),
+            None => self.args.iter().any(|word| word == Path::new("fencer")),
         };
         // The directory itself as an argument is a person's `--dir`. A path below it belongs to the
         // agent.
         let below = |path: &Path| path != dir && path.starts_with(dir);
-        ours && (below(&self.works_in) || self.words.iter().any(|word| below(word)))
+        ours && (below(&self.working_dir) || self.args.iter().any(|word| below(word)))
     }
 }
 
 /// The kernel marks a program whose file was replaced, as a build does.
-fn undeleted(path: PathBuf) -> PathBuf {
+fn strip_deleted_suffix(path: PathBuf) -> PathBuf {
     match path.as_os_str().as_bytes().strip_suffix(b" (deleted)") {
         Some(name) => PathBuf::from(std::ffi::OsStr::from_bytes(name)),
         None => path,
     }
 }
 
-fn same(one: &Path, other: &Path) -> bool {
+fn is_same_path(one: &Path, other: &Path) -> bool {
     one == other || fs::canonicalize(other).is_ok_and(|other| one == other)
 }
 
@@ -156,13 +158,13 @@ mod tests {
     use super::*;
 
     fn seen(program: &str, works_in: &str, words: &[&str]) -> bool {
-        let seen = Seen {
-            program: (!program.is_empty()).then(|| undeleted(program.into())),
-            works_in: works_in.into(),
-            words: words.iter().map(PathBuf::from).collect(),
+        let seen = ProcessInfo {
+            program: (!program.is_empty()).then(|| strip_deleted_suffix(program.into())),
+            working_dir: works_in.into(),
+            args: words.iter().map(PathBuf::from).collect(),
         };
         let bin = Path::new("/usr/lib/postgresql/15/bin");
-        seen.is_of(Path::new("/lab/pg1"), Path::new("/bin/regent"), Some(bin))
+        seen.belongs_to_instance(Path::new("/lab/pg1"), Path::new("/bin/regent"), Some(bin))
     }
 
     #[test]

@@ -12,26 +12,26 @@ use regent_core::route::haproxy;
 use regent_xds::bootstrap;
 use serde::{Deserialize, Serialize};
 
-use super::{DatabaseError, Databases, HOST, system};
+use super::{DatabaseError, HOST, LabDatabases, system_error};
 use crate::layout::Lab;
-use crate::process::{Fault, Life, Process};
+use crate::process::{Process, ProcessSignal, ProcessState};
 use crate::spawn;
-use crate::writer::Pace;
+use crate::writer::ClientTiming;
 
 /// How often an instance is asked whether it is primary: on loopback it costs next to nothing.
-const CHECK_MS: u64 = 50;
+const CHECK_INTERVAL_MS: u64 = 50;
 /// Below half of the 1,024 files that an ordinary user's process may have.
-const SESSIONS: u32 = 400;
+const MAX_SESSIONS: u32 = 400;
 /// Until the write port leads to the primary.
-const READY: Duration = Duration::from_secs(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// They end their sessions and themselves at once.
-const GRACE: Duration = Duration::from_secs(2);
+const STOP_GRACE: Duration = Duration::from_secs(2);
 /// Where packages put it; only root has these on PATH.
-const PLACES: [&str; 2] = ["/usr/sbin", "/usr/local/sbin"];
+const SBIN_DIRS: [&str; 2] = ["/usr/sbin", "/usr/local/sbin"];
 
 /// Whether a lab has HAProxy in front of its databases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Front {
+pub enum HaproxyMode {
     /// Where it is installed.
     #[default]
     Auto,
@@ -43,7 +43,7 @@ pub enum Front {
 
 /// What a proxy is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Kind {
+pub enum ProxyKind {
     /// It asks the agents.
     #[default]
     Haproxy,
@@ -51,7 +51,7 @@ pub enum Kind {
     Envoy,
 }
 
-impl Kind {
+impl ProxyKind {
     const ALL: [Self; 2] = [Self::Haproxy, Self::Envoy];
 
     /// As people call it.
@@ -62,7 +62,7 @@ impl Kind {
         }
     }
 
-    fn of(self, databases: &Databases) -> Option<&Proxy> {
+    fn find_in(self, databases: &LabDatabases) -> Option<&Proxy> {
         match self {
             Self::Haproxy => databases.haproxy.as_ref(),
             Self::Envoy => databases.envoy.as_ref(),
@@ -75,13 +75,13 @@ impl Kind {
 pub struct Proxy {
     /// What it is.
     #[serde(default)]
-    pub kind: Kind,
+    pub kind: ProxyKind,
     /// The program.
     pub program: PathBuf,
     /// Where clients write.
-    pub write: Port,
+    pub write: ListenAddress,
     /// Where clients read.
-    pub read: Port,
+    pub read: ListenAddress,
     /// Its configuration.
     pub config: PathBuf,
     /// Where its output goes.
@@ -92,14 +92,14 @@ pub struct Proxy {
 
 /// Where HAProxy listens.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Port {
+pub struct ListenAddress {
     /// Its address.
     pub host: String,
     /// Its port.
     pub port: u16,
 }
 
-impl std::fmt::Display for Port {
+impl std::fmt::Display for ListenAddress {
     fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(to, "{}:{}", self.host, self.port)
     }
@@ -109,7 +109,7 @@ impl std::fmt::Display for Port {
 #[derive(Clone, Debug, Serialize)]
 pub struct ProxyView {
     /// What its process does.
-    pub life: Life,
+    pub life: ProcessState,
     /// Its process; `None`: dead.
     pub pid: Option<u32>,
     /// `host:port` where clients write.
@@ -124,11 +124,11 @@ pub struct ProxyView {
 
 impl Proxy {
     /// A proxy of the lab in `dir` that was never started.
-    pub fn new(kind: Kind, program: PathBuf, dir: &Path, ports: [u16; 2]) -> Self {
-        let [write, read] = ports.map(|port| Port { host: HOST.to_owned(), port });
+    pub fn new(kind: ProxyKind, program: PathBuf, dir: &Path, ports: [u16; 2]) -> Self {
+        let [write, read] = ports.map(|port| ListenAddress { host: HOST.to_owned(), port });
         let config = match kind {
-            Kind::Haproxy => "haproxy.cfg",
-            Kind::Envoy => "envoy.json",
+            ProxyKind::Haproxy => "haproxy.cfg",
+            ProxyKind::Envoy => "envoy.json",
         };
         Self {
             kind,
@@ -143,10 +143,10 @@ impl Proxy {
 
     /// How it is now.
     pub fn view(&self) -> ProxyView {
-        let life = self.process.as_ref().map_or(Life::Dead, |process| process.life());
+        let life = self.process.as_ref().map_or(ProcessState::Dead, |process| process.state());
         ProxyView {
             life,
-            pid: self.process.as_ref().map(|one| one.pid).filter(|_| life != Life::Dead),
+            pid: self.process.as_ref().map(|one| one.pid).filter(|_| life != ProcessState::Dead),
             write: self.write.to_string(),
             read: self.read.to_string(),
             config: self.config.clone(),
@@ -156,25 +156,33 @@ impl Proxy {
 }
 
 /// HAProxy's program; `None`: it is not installed.
-pub fn program() -> Option<PathBuf> {
+pub fn haproxy_path() -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    find(std::env::split_paths(&path).chain(PLACES.map(PathBuf::from)))
+    find_haproxy(std::env::split_paths(&path).chain(SBIN_DIRS.map(PathBuf::from)))
 }
 
-fn find(mut places: impl Iterator<Item = PathBuf>) -> Option<PathBuf> {
+fn find_haproxy(mut places: impl Iterator<Item = PathBuf>) -> Option<PathBuf> {
     places.find_map(|dir| Some(dir.join("haproxy")).filter(|program| program.is_file()))
 }
 
-fn text(lab: &Lab, databases: &Databases, proxy: &Proxy) -> Result<String, DatabaseError> {
+fn render_config(
+    lab: &Lab,
+    databases: &LabDatabases,
+    proxy: &Proxy,
+) -> Result<String, DatabaseError> {
     match proxy.kind {
-        Kind::Haproxy => haproxy_text(databases, proxy),
-        Kind::Envoy => envoy_text(lab, databases, proxy),
+        ProxyKind::Haproxy => haproxy_config(databases, proxy),
+        ProxyKind::Envoy => envoy_config(lab, databases, proxy),
     }
 }
 
-fn envoy_text(lab: &Lab, databases: &Databases, proxy: &Proxy) -> Result<String, DatabaseError> {
+fn envoy_config(
+    lab: &Lab,
+    databases: &LabDatabases,
+    proxy: &Proxy,
+) -> Result<String, DatabaseError> {
     let certificates = lab.certificates();
-    let nodes = bootstrap::Nodes {
+    let nodes = bootstrap::CoordinatorAccess {
         endpoints: &lab.endpoints(),
         trust_domain: &certificates.trust_domain,
         cert: &certificates.router.cert,
@@ -182,30 +190,31 @@ fn envoy_text(lab: &Lab, databases: &Databases, proxy: &Proxy) -> Result<String,
         ca: &certificates.ca,
     };
     let (write, read) = (&proxy.write.to_string(), &proxy.read.to_string());
-    let listens = bootstrap::Listens { service: &databases.service, write, read };
-    let who = bootstrap::Who { id: "lab", region: "", zone: "", round_trip: RoundTrip::NEAR };
+    let listens = bootstrap::ListenAddresses { service: &databases.service, write, read };
+    let who =
+        bootstrap::ClientIdentity { id: "lab", region: "", zone: "", round_trip: RoundTrip::NEAR };
     let bootstrap = bootstrap::envoy(&nodes, &who, &listens).map_err(DatabaseError::Spec)?;
     Ok(format!("{bootstrap:#}\n"))
 }
 
-fn haproxy_text(databases: &Databases, proxy: &Proxy) -> Result<String, DatabaseError> {
+fn haproxy_config(databases: &LabDatabases, proxy: &Proxy) -> Result<String, DatabaseError> {
     let bad = |error: &dyn std::fmt::Display| DatabaseError::Spec(error.to_string());
     let servers = databases.instances.iter().map(|instance| {
-        Ok(haproxy::Server {
+        Ok(haproxy::BackendServer {
             name: InstanceName::parse(&instance.id).map_err(|error| bad(&error))?,
             address: format!("{}:{}", instance.host, instance.port),
             health: instance.http.clone(),
         })
     });
-    let text = haproxy::render(&haproxy::Plan {
+    let text = haproxy::render(&haproxy::HaproxyConfig {
         partition: None,
         service: ServiceName::parse(&databases.service).map_err(|error| bad(&error))?,
         write: proxy.write.to_string(),
         read: proxy.read.to_string(),
-        check_interval_ms: CHECK_MS,
-        ask: haproxy::Ask::Http,
+        check_interval_ms: CHECK_INTERVAL_MS,
+        check_method: haproxy::CheckMethod::Http,
         socket: None,
-        max_sessions: SESSIONS,
+        max_sessions: MAX_SESSIONS,
         round_trip: RoundTrip::NEAR,
         servers: servers.collect::<Result<_, DatabaseError>>()?,
     });
@@ -233,59 +242,60 @@ fn with_read_weights(text: &str) -> String {
 /// # Errors
 /// The system's; or one ended, or leads nowhere.
 pub async fn start(lab: &mut Lab) -> Result<(), DatabaseError> {
-    for kind in Kind::ALL {
+    for kind in ProxyKind::ALL {
         start_one(lab, kind).await?;
     }
     Ok(())
 }
 
-async fn start_one(lab: &mut Lab, kind: Kind) -> Result<(), DatabaseError> {
+async fn start_one(lab: &mut Lab, kind: ProxyKind) -> Result<(), DatabaseError> {
     launch(lab, kind)?;
     let Some(databases) = &lab.databases else { return Ok(()) };
-    let Some(proxy) = kind.of(databases) else { return Ok(()) };
-    let access = databases.through(proxy);
-    let deadline = Instant::now() + READY;
+    let Some(proxy) = kind.find_in(databases) else { return Ok(()) };
+    let access = databases.through_proxy(proxy);
+    let deadline = Instant::now() + READY_TIMEOUT;
     loop {
-        let error = match access.writable(Pace::STEADY, 0).await {
+        let error = match access.connect_writable(ClientTiming::STEADY, 0).await {
             Ok(_) => return Ok(()),
             Err(error) => error.to_string(),
         };
         let alive = proxy.process.as_ref().is_some_and(Process::is_alive);
         if !alive || Instant::now() >= deadline {
-            let (what, last_words) = (kind.as_str(), spawn::last_words(&proxy.log));
-            return Err(DatabaseError::Proxy { what, error, last_words });
+            let (what, proxy_log_tail) = (kind.as_str(), spawn::log_tail(&proxy.log));
+            return Err(DatabaseError::Proxy { what, error, proxy_log_tail });
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-fn launch(lab: &mut Lab, kind: Kind) -> Result<(), DatabaseError> {
+fn launch(lab: &mut Lab, kind: ProxyKind) -> Result<(), DatabaseError> {
     let Some(databases) = &lab.databases else { return Ok(()) };
-    let Some(proxy) = kind.of(databases) else { return Ok(()) };
+    let Some(proxy) = kind.find_in(databases) else { return Ok(()) };
     let write = || format!("write {}", proxy.config.display());
-    fs::write(&proxy.config, text(lab, databases, proxy)?).map_err(system(write()))?;
+    fs::write(&proxy.config, render_config(lab, databases, proxy)?)
+        .map_err(system_error(write()))?;
     // In the foreground, and one process: its pid is the one that was started.
     let words: Vec<OsString> = match kind {
-        Kind::Haproxy => vec!["-db".into(), "-f".into(), proxy.config.clone().into()],
+        ProxyKind::Haproxy => vec!["-db".into(), "-f".into(), proxy.config.clone().into()],
         // With hot restart, Envoy restarts without a gap, but also ends together with the process
         // that started it.
-        Kind::Envoy => {
+        ProxyKind::Envoy => {
             let flags = ["--disable-hot-restart", "--concurrency", "1", "--log-level", "warning"];
             let config = ["-c".into(), proxy.config.clone().into()];
             config.into_iter().chain(flags.map(OsString::from)).collect()
         }
     };
     let what = format!("start {}", proxy.program.display());
-    let process =
-        spawn::detached(&proxy.program, &words, &lab.dir, &proxy.log).map_err(system(what))?;
+    let process = spawn::detached(&proxy.program, &words, &lab.dir, &proxy.log)
+        .map_err(system_error(what))?;
     let proxy = lab.databases.as_mut().and_then(|all| match kind {
-        Kind::Haproxy => all.haproxy.as_mut(),
-        Kind::Envoy => all.envoy.as_mut(),
+        ProxyKind::Haproxy => all.haproxy.as_mut(),
+        ProxyKind::Envoy => all.envoy.as_mut(),
     });
     if let Some(proxy) = proxy {
         proxy.process = Some(process);
     }
-    lab.save().map_err(system(format!("write into {}", lab.dir.display())))
+    lab.save().map_err(system_error(format!("write into {}", lab.dir.display())))
 }
 
 /// Thaws or starts the lab's proxies where they need it; which were started.
@@ -294,16 +304,16 @@ fn launch(lab: &mut Lab, kind: Kind) -> Result<(), DatabaseError> {
 /// As [`start`].
 pub async fn revive(lab: &mut Lab) -> Result<Vec<String>, DatabaseError> {
     let mut started = Vec::new();
-    for kind in Kind::ALL {
-        let proxy = lab.databases.as_ref().and_then(|all| kind.of(all));
+    for kind in ProxyKind::ALL {
+        let proxy = lab.databases.as_ref().and_then(|all| kind.find_in(all));
         let Some(process) = proxy.map(|one| one.process.clone()) else { continue };
-        match process.as_ref().map_or(Life::Dead, Process::life) {
-            Life::Running => {}
-            Life::Frozen => {
-                let thawed = process.map(|one| one.signal(Fault::Thaw)).transpose();
-                thawed.map_err(system(format!("resume {}", kind.as_str())))?;
+        match process.as_ref().map_or(ProcessState::Dead, Process::state) {
+            ProcessState::Running => {}
+            ProcessState::Frozen => {
+                let thawed = process.map(|one| one.signal(ProcessSignal::Thaw)).transpose();
+                thawed.map_err(system_error(format!("resume {}", kind.as_str())))?;
             }
-            Life::Dead => {
+            ProcessState::Dead => {
                 start_one(lab, kind).await?;
                 started.push(kind.as_str().to_owned());
             }
@@ -316,12 +326,15 @@ pub async fn revive(lab: &mut Lab) -> Result<Vec<String>, DatabaseError> {
 ///
 /// # Errors
 /// The system's.
-pub async fn end(databases: &Databases) -> Result<usize, DatabaseError> {
+pub async fn stop_all(databases: &LabDatabases) -> Result<usize, DatabaseError> {
     let mut ended = 0;
-    for kind in Kind::ALL {
-        let process = kind.of(databases).and_then(|one| one.process.as_ref());
+    for kind in ProxyKind::ALL {
+        let process = kind.find_in(databases).and_then(|one| one.process.as_ref());
         let Some(process) = process.filter(|process| process.is_alive()) else { continue };
-        process.end(GRACE).await.map_err(system(format!("stop {}", kind.as_str())))?;
+        process
+            .terminate(STOP_GRACE)
+            .await
+            .map_err(system_error(format!("stop {}", kind.as_str())))?;
         ended += 1;
     }
     Ok(ended)
@@ -337,8 +350,8 @@ mod tests {
         let lab = lab();
         let databases = lab.databases.as_ref().expect("it has some");
         let proxy =
-            Proxy::new(Kind::Haproxy, "/usr/sbin/haproxy".into(), &lab.dir, [24_001, 24_002]);
-        let text = text(&lab, databases, &proxy).expect("names are names");
+            Proxy::new(ProxyKind::Haproxy, "/usr/sbin/haproxy".into(), &lab.dir, [24_001, 24_002]);
+        let text = render_config(&lab, databases, &proxy).expect("names are names");
         for line in ["bind 127.0.0.1:24001", "bind 127.0.0.1:24002"] {
             assert_eq!(text.matches(line).count(), 1, "{text}");
         }
@@ -354,19 +367,20 @@ mod tests {
     fn the_program_is_the_first_one_found_and_a_machine_may_have_none() {
         let scratch = std::env::temp_dir().join(format!("regent-haproxy-{}", std::process::id()));
         let places = ["none", "one", "two"].map(|name| scratch.join(name));
-        assert_eq!(find(places.iter().cloned()), None);
+        assert_eq!(find_haproxy(places.iter().cloned()), None);
         for place in &places[1..] {
             fs::create_dir_all(place).expect("a directory");
             fs::write(place.join("haproxy"), "").expect("a file");
         }
-        assert_eq!(find(places.iter().cloned()), Some(places[1].join("haproxy")));
+        assert_eq!(find_haproxy(places.iter().cloned()), Some(places[1].join("haproxy")));
         fs::remove_dir_all(&scratch).expect("ours");
     }
 
     #[test]
     fn a_proxy_that_never_ran_is_shown_dead_with_where_it_will_be() {
         let view =
-            Proxy::new(Kind::Haproxy, "/usr/sbin/haproxy".into(), Path::new("/lab"), [1, 2]).view();
+            Proxy::new(ProxyKind::Haproxy, "/usr/sbin/haproxy".into(), Path::new("/lab"), [1, 2])
+                .view();
         let value = serde_json::to_value(&view).expect("plain data");
         assert_eq!((&value["life"], &value["pid"]), (&"dead".into(), &serde_json::Value::Null));
         assert_eq!(

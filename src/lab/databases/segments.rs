@@ -11,9 +11,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-const POSIX: &str = "/dev/shm/PostgreSQL.";
+const POSIX_SHM_PREFIX: &str = "/dev/shm/PostgreSQL.";
 /// How long the processes of a killed server may take to detach.
-const DETACH: Duration = Duration::from_secs(2);
+const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The shared memory of one start of a server. The system reuses keys and names, so each has a second mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub struct Segments {
 
 impl Segments {
     /// What the postmaster `pid` has mapped. `None`: the process has no System V segment.
-    pub fn of(pid: u32) -> Option<Self> {
+    pub fn of_postmaster(pid: u32) -> Option<Self> {
         let maps = fs::read_to_string(format!("/proc/{pid}/maps")).ok()?;
         let mapped = |prefix: &str, radix| {
             maps.lines().filter(|line| line.contains(prefix)).find_map(|line| {
@@ -38,7 +38,7 @@ impl Segments {
         };
         // The kernel shows the id of a System V segment as its inode.
         let (key, id) = mapped("/SYSV", 16)?;
-        let (control, inode) = mapped(POSIX, 10).unwrap_or_default();
+        let (control, inode) = mapped(POSIX_SHM_PREFIX, 10).unwrap_or_default();
         Some(Self { key, id, control, inode })
     }
 
@@ -50,12 +50,12 @@ impl Segments {
     }
 
     /// A file name that [`Segments::named`] reads.
-    pub fn name(&self) -> String {
+    pub fn file_name(&self) -> String {
         format!("{}-{}-{}-{}", self.key, self.id, self.control, self.inode)
     }
 
     /// The reverse of [`Segments::name`].
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_file_name(name: &str) -> Option<Self> {
         let [key, id, control, inode] = name.split('-').collect::<Vec<_>>()[..] else {
             return None;
         };
@@ -66,27 +66,29 @@ impl Segments {
     /// Removes what is left, unless the server still runs. Most segments are gone already, so errors
     /// say nothing.
     pub fn free(&self) {
-        let deadline = Instant::now() + DETACH;
-        while self.attached().is_some_and(|count| count > 0) {
+        let deadline = Instant::now() + DETACH_TIMEOUT;
+        while self.attached_count().is_some_and(|count| count > 0) {
             if Instant::now() >= deadline {
                 return;
             }
             std::thread::sleep(Duration::from_millis(5));
         }
-        let control = format!("{POSIX}{}", self.control);
+        let control = format!("{POSIX_SHM_PREFIX}{}", self.control);
         if fs::metadata(&control).is_ok_and(|found| found.ino() == self.inode) {
-            for number in listed(&fs::read(&control).unwrap_or_default()).unwrap_or_default() {
-                let _ = fs::remove_file(format!("{POSIX}{number}"));
+            for number in
+                parse_control_segment(&fs::read(&control).unwrap_or_default()).unwrap_or_default()
+            {
+                let _ = fs::remove_file(format!("{POSIX_SHM_PREFIX}{number}"));
             }
             let _ = fs::remove_file(control);
         }
-        if self.attached() == Some(0) {
+        if self.attached_count() == Some(0) {
             let _ = Command::new("ipcrm").args(["-m", &self.id.to_string()]).output();
         }
     }
 
     /// How many processes use the System V segment. `None`: it is gone.
-    fn attached(&self) -> Option<u64> {
+    fn attached_count(&self) -> Option<u64> {
         let own = [self.key.cast_signed().to_string(), self.id.to_string()];
         fs::read_to_string("/proc/sysvipc/shm").ok()?.lines().find_map(|line| {
             let words: Vec<_> = line.split_whitespace().collect();
@@ -96,14 +98,14 @@ impl Segments {
 }
 
 /// The segments in use that a control segment lists: `dsm_control_header` in PostgreSQL's `dsm.c`.
-fn listed(control: &[u8]) -> Option<Vec<u32>> {
+fn parse_control_segment(control: &[u8]) -> Option<Vec<u32>> {
     const MAGIC: u32 = 0x9a50_3d32;
     let word = |at: usize| Some(u32::from_ne_bytes(*control.get(at..)?.first_chunk()?));
     word(0).filter(|magic| *magic == MAGIC)?;
-    let (count, room) = (word(4)? as usize, word(8)? as usize);
+    let (count, capacity) = (word(4)? as usize, word(8)? as usize);
     // The size of an item depends on the version. The header has fewer bytes than there are items.
-    let (size, header) = (control.len().checked_div(room)?, control.len() % room);
-    let items = (0..count.min(room)).map(|nth| header + nth * size);
+    let (size, header) = (control.len().checked_div(capacity)?, control.len() % capacity);
+    let items = (0..count.min(capacity)).map(|nth| header + nth * size);
     // An item begins with the segment's number and its count of references.
     Some(items.filter(|at| word(at + 4) > Some(0)).filter_map(word).collect())
 }

@@ -9,11 +9,11 @@ use std::net::Ipv4Addr;
 
 use serde::Serialize;
 
-use super::{Network, NetworkError, space};
+use super::{Network, NetworkError, netns};
 
 /// One direction that is cut.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub struct Pair {
+pub struct BlockedPath {
     /// The sender of the packets.
     pub from: Ipv4Addr,
     /// Their receiver.
@@ -32,14 +32,14 @@ pub struct Cut {
 }
 
 /// The rule that drops what is in the set.
-pub(super) fn prepare(switch: &str) -> Result<(), NetworkError> {
+pub(super) fn install_drop_rule(switch: &str) -> Result<(), NetworkError> {
     let script = "table bridge regent {\n\
                   set cut { type ipv4_addr . ipv4_addr; }\n\
                   chain forward {\n\
                   type filter hook forward priority 0; policy accept;\n\
                   ip saddr . ip daddr @cut counter drop\n\
                   }\n}\n";
-    space::nft("set up the packet filter of the lab's network", switch, script).map(|_| ())
+    netns::nft("set up the packet filter of the lab's network", switch, script).map(|_| ())
 }
 
 impl Network {
@@ -47,12 +47,12 @@ impl Network {
     ///
     /// # Errors
     /// A name is not known, or the switch refused.
-    pub fn cut(&self, cuts: &[Cut]) -> Result<Vec<Pair>, NetworkError> {
+    pub fn cut(&self, cuts: &[Cut]) -> Result<Vec<BlockedPath>, NetworkError> {
         let mut pairs = BTreeSet::new();
         for cut in cuts {
-            pairs.extend(self.pairs(cut)?);
+            pairs.extend(self.blocked_paths(cut)?);
         }
-        let pairs: Vec<Pair> = pairs.into_iter().collect();
+        let pairs: Vec<BlockedPath> = pairs.into_iter().collect();
         if pairs.is_empty() {
             return Ok(pairs);
         }
@@ -60,7 +60,7 @@ impl Network {
             pairs.iter().map(|pair| format!("{} . {}", pair.from, pair.to)).collect();
         // One command is one transaction: no packet sees half of the cut.
         let script = format!("add element bridge regent cut {{ {} }}\n", elements.join(", "));
-        space::nft("create the network partition", &self.space("switch"), &script)?;
+        netns::nft("create the network partition", &self.namespace_of("switch"), &script)?;
         Ok(pairs)
     }
 
@@ -68,10 +68,11 @@ impl Network {
     ///
     /// # Errors
     /// The switch refused.
-    pub fn mend(&self) -> Result<(), NetworkError> {
+    pub fn heal(&self) -> Result<(), NetworkError> {
         let script =
             "flush set bridge regent cut\nadd table bridge drops\ndelete table bridge drops\n";
-        space::nft("remove the network partitions", &self.space("switch"), script).map(|_| ())
+        netns::nft("remove the network partitions", &self.namespace_of("switch"), script)
+            .map(|_| ())
     }
 
     /// Drops `percent` of the packets of these cuts, under a name of its own. Cuts with names can
@@ -82,8 +83,9 @@ impl Network {
     pub fn drop_packets(&self, name: &str, cuts: &[Cut], percent: u8) -> Result<(), NetworkError> {
         let mut pairs = BTreeSet::new();
         for cut in cuts {
-            pairs
-                .extend(self.pairs(cut)?.iter().map(|pair| format!("{} . {}", pair.from, pair.to)));
+            pairs.extend(
+                self.blocked_paths(cut)?.iter().map(|pair| format!("{} . {}", pair.from, pair.to)),
+            );
         }
         let mut script = format!(
             "add table bridge drops\n\
@@ -97,7 +99,7 @@ impl Network {
                 "add rule bridge drops {name} ip saddr . ip daddr {{ {pairs} }} {some} counter drop\n"
             );
         }
-        space::nft("drop packets", &self.space("switch"), &script).map(|_| ())
+        netns::nft("drop packets", &self.namespace_of("switch"), &script).map(|_| ())
     }
 
     /// Ends [`Network::drop_packets`], and returns how many packets it has dropped.
@@ -105,30 +107,31 @@ impl Network {
     /// # Errors
     /// The switch refused.
     pub fn stop_dropping(&self, name: &str) -> Result<u64, NetworkError> {
-        let (what, switch) = ("stop dropping packets", self.space("switch"));
-        let listed = space::nft(what, &switch, &format!("list chain bridge drops {name}\n"))?;
-        space::nft(what, &switch, &format!("delete chain bridge drops {name}\n"))?;
+        let (what, switch) = ("stop dropping packets", self.namespace_of("switch"));
+        let listed = netns::nft(what, &switch, &format!("list chain bridge drops {name}\n"))?;
+        netns::nft(what, &switch, &format!("delete chain bridge drops {name}\n"))?;
         let mut words = listed.split_whitespace().skip_while(|word| *word != "packets");
         Ok(words.nth(1).and_then(|count| count.parse().ok()).unwrap_or(0))
     }
 
-    fn pairs(&self, cut: &Cut) -> Result<Vec<Pair>, NetworkError> {
-        let who = self.parties(&cut.who)?;
+    fn blocked_paths(&self, cut: &Cut) -> Result<Vec<BlockedPath>, NetworkError> {
+        let who = self.resolve_machines(&cut.who)?;
         let mut from = Vec::new();
         for word in &cut.from {
-            from.extend(self.parties(word)?);
+            from.extend(self.resolve_machines(word)?);
         }
         if cut.from.is_empty() {
             from.extend(self.machines.iter().map(|one| (one.name.clone(), one.address)));
-            from.extend(self.parties(super::CLIENT_NAME)?);
+            from.extend(self.resolve_machines(super::CLIENT_NAME)?);
         }
         // Within a zone that is cut as a whole everything goes on.
         from.retain(|other| !who.contains(other));
         let one_way = who.iter().flat_map(|(_, one)| from.iter().map(|(_, other)| (*one, *other)));
-        let mut pairs: Vec<Pair> = one_way.map(|(from, to)| Pair { from, to }).collect();
+        let mut pairs: Vec<BlockedPath> =
+            one_way.map(|(from, to)| BlockedPath { from, to }).collect();
         if !cut.one_way {
             let back: Vec<_> =
-                pairs.iter().map(|pair| Pair { from: pair.to, to: pair.from }).collect();
+                pairs.iter().map(|pair| BlockedPath { from: pair.to, to: pair.from }).collect();
             pairs.extend(back);
         }
         Ok(pairs)
@@ -143,7 +146,8 @@ mod tests {
 
     fn cut(who: &str, from: &[&str], one_way: bool) -> Vec<(u8, u8)> {
         let from = from.iter().map(|&word| word.to_owned()).collect();
-        let mut pairs = network().pairs(&Cut { who: who.to_owned(), from, one_way }).unwrap();
+        let mut pairs =
+            network().blocked_paths(&Cut { who: who.to_owned(), from, one_way }).unwrap();
         pairs.sort();
         pairs.iter().map(|pair| (pair.from.octets()[3], pair.to.octets()[3])).collect()
     }

@@ -20,8 +20,8 @@
 //! and nothing else.
 
 mod cut;
-mod line;
-mod space;
+mod latency;
+mod netns;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -31,22 +31,22 @@ use rand::RngExt as _;
 use serde::{Deserialize, Serialize};
 
 use crate::regions::Region;
-pub use cut::{Cut, Pair};
-pub use line::Line;
-pub use space::within;
+pub use cut::{BlockedPath, Cut};
+pub use latency::LinkQuality;
+pub use netns::in_namespace;
 
 /// First two bytes of every lab's addresses; the third one is the lab's.
-const NET: [u8; 2] = [10, 87];
+const NET_PREFIX: [u8; 2] = [10, 87];
 /// Last byte of the caller's address.
-const CLIENT: u8 = 254;
+const CLIENT_OCTET: u8 = 254;
 /// Last bytes of nodes' addresses come after this one, those of instances after 0.
-const NODES: u8 = 100;
+const COORDINATOR_OCTET_BASE: u8 = 100;
 /// Where the caller's side is named in cuts.
 pub const CLIENT_NAME: &str = "client";
 /// Third bytes that are tried before giving up: labs at the same time are few.
-const TRIES: usize = 32;
+const MAX_SUBNET_TRIES: usize = 32;
 /// The capabilities that namespaces and their links need, as bits.
-const NEEDED: [(u32, &str); 2] = [(12, "CAP_NET_ADMIN"), (21, "CAP_SYS_ADMIN")];
+const REQUIRED_CAPABILITIES: [(u32, &str); 2] = [(12, "CAP_NET_ADMIN"), (21, "CAP_SYS_ADMIN")];
 
 /// Ports of a machine. They are fixed, because its namespace has no other listeners.
 pub mod port {
@@ -57,7 +57,7 @@ pub mod port {
     /// PostgreSQL's.
     pub const POSTGRES: u16 = 5432;
     /// The port of a server behind a driver.
-    pub const DRIVEN: u16 = 6379;
+    pub const DRIVER_SERVER: u16 = 6379;
     /// A node's port for the clients of Sentinel.
     pub const SENTINEL: u16 = 26379;
     /// An agent's HTTP port.
@@ -110,7 +110,7 @@ pub enum NetworkError {
         package: &'static str,
     },
     /// All addresses are taken.
-    #[error("no free network was found in {}.{}.0.0/16", NET[0], NET[1])]
+    #[error("no free network was found in {}.{}.0.0/16", NET_PREFIX[0], NET_PREFIX[1])]
     NoSubnet,
     /// A program said no.
     #[error("cannot {what}: {said}")]
@@ -148,17 +148,17 @@ impl Network {
     /// # Errors
     /// This machine cannot make networks.
     pub fn plan() -> Result<Self, NetworkError> {
-        Self::over(Vec::new())
+        Self::plan_with_regions(Vec::new())
     }
 
     /// The same over several regions.
     ///
     /// # Errors
     /// This machine cannot make networks, or delay packets.
-    pub fn over(regions: Vec<Region>) -> Result<Self, NetworkError> {
-        survey()?;
+    pub fn plan_with_regions(regions: Vec<Region>) -> Result<Self, NetworkError> {
+        check_prerequisites()?;
         if regions.iter().any(|region| region.to_hub_ms > 0) {
-            line::survey()?;
+            latency::check_vde_installed()?;
         }
         let mut random = rand::rng();
         let id = format!("rg{:08x}", random.random::<u32>());
@@ -167,26 +167,26 @@ impl Network {
 
     /// The addresses of an instance (`at` from 0) or a node (`id` from 1).
     pub const fn address_of_instance(&self, at: u8) -> Ipv4Addr {
-        Ipv4Addr::new(NET[0], NET[1], self.subnet, 1 + at)
+        Ipv4Addr::new(NET_PREFIX[0], NET_PREFIX[1], self.subnet, 1 + at)
     }
 
     /// See [`Network::address_of_instance`].
-    pub const fn address_of_node(&self, id: u8) -> Ipv4Addr {
-        Ipv4Addr::new(NET[0], NET[1], self.subnet, NODES + id)
+    pub const fn address_of_coordinator(&self, id: u8) -> Ipv4Addr {
+        Ipv4Addr::new(NET_PREFIX[0], NET_PREFIX[1], self.subnet, COORDINATOR_OCTET_BASE + id)
     }
 
     /// The caller's own.
     pub const fn address_of_client(&self) -> Ipv4Addr {
-        Ipv4Addr::new(NET[0], NET[1], self.subnet, CLIENT)
+        Ipv4Addr::new(NET_PREFIX[0], NET_PREFIX[1], self.subnet, CLIENT_OCTET)
     }
 
     /// Makes the switch and the caller's own link to it, and finds a free subnet.
     ///
     /// # Errors
     /// After an error, [`Network::remove`] finds what was made by the id.
-    pub fn claim(&mut self) -> Result<(), NetworkError> {
-        let (id, switch) = (self.id.clone(), self.space("switch"));
-        space::ip(
+    pub fn create_switch(&mut self) -> Result<(), NetworkError> {
+        let (id, switch) = (self.id.clone(), self.namespace_of("switch"));
+        netns::ip(
             "create the lab's virtual switch",
             None,
             &format!(
@@ -195,7 +195,7 @@ impl Network {
                  link set {id} up\n"
             ),
         )?;
-        space::ip(
+        netns::ip(
             "create the lab's virtual switch",
             Some(&switch),
             &format!(
@@ -205,50 +205,51 @@ impl Network {
                  link set bridge up\n"
             ),
         )?;
-        cut::prepare(&switch)?;
-        self.lay_regions()?;
+        cut::install_drop_rule(&switch)?;
+        self.create_region_bridges()?;
         let mut tries = 0;
         // The route is the claim: a second one to the same addresses is refused.
-        while let Err(error) = self.route() {
+        while let Err(error) = self.reserve_subnet() {
             tries += 1;
-            if tries == TRIES {
+            if tries == MAX_SUBNET_TRIES {
                 return Err(error);
             }
             self.subnet = rand::rng().random_range(1..=254);
         }
         let own = self.address_of_client();
-        space::ip(
+        netns::ip(
             "assign an IP address in the lab's network",
             None,
             &format!("addr add {own}/32 dev {id}\n"),
         )
     }
 
-    fn route(&self) -> Result<(), NetworkError> {
-        let (id, net) = (&self.id, self.net());
+    fn reserve_subnet(&self) -> Result<(), NetworkError> {
+        let (id, net) = (&self.id, self.cidr());
         // Any address or route within this network means that it is taken.
-        let taken = space::said("read the routing table", &["-4", "route", "show", "root", &net])?;
+        let taken =
+            netns::ip_output("read the routing table", &["-4", "route", "show", "root", &net])?;
         if !taken.trim().is_empty() {
             return Err(NetworkError::NoSubnet);
         }
         let route = format!("route add {net} dev {id}\n");
-        space::ip("add a route to the lab's network", None, &route)
+        netns::ip("add a route to the lab's network", None, &route)
     }
 
     /// All of its addresses.
-    pub fn net(&self) -> String {
-        format!("{}.{}.{}.0/24", NET[0], NET[1], self.subnet)
+    pub fn cidr(&self) -> String {
+        format!("{}.{}.{}.0/24", NET_PREFIX[0], NET_PREFIX[1], self.subnet)
     }
 
     /// Makes a machine. The caller has saved the network's name before, and adds it to the list.
     ///
     /// # Errors
     /// After an error, [`Network::remove`] finds what was made by the id.
-    pub fn join(&self, machine: &Machine) -> Result<(), NetworkError> {
+    pub fn create_machine(&self, machine: &Machine) -> Result<(), NetworkError> {
         let what = format!("create the network namespace of {}", machine.name);
-        let (space, switch) = (self.space(&machine.name), self.space("switch"));
+        let (space, switch) = (self.namespace_of(&machine.name), self.namespace_of("switch"));
         let (name, address) = (&machine.name, machine.address);
-        space::ip(
+        netns::ip(
             &what,
             None,
             &format!(
@@ -256,15 +257,15 @@ impl Network {
                  link add eth0 netns {space} type veth peer name {name} netns {switch}\n"
             ),
         )?;
-        let bridge = self.bridge_in(&machine.region);
+        let bridge = self.region_bridge(&machine.region);
         let port = format!("link set {name} master {bridge}\nlink set {name} up\n");
-        space::ip(&what, Some(&switch), &port)?;
+        netns::ip(&what, Some(&switch), &port)?;
         let own = format!("link set lo up\naddr add {address}/24 dev eth0\nlink set eth0 up\n");
-        space::ip(&what, Some(&space), &own)
+        netns::ip(&what, Some(&space), &own)
     }
 
     /// The name of a machine's namespace.
-    pub fn space(&self, machine: &str) -> String {
+    pub fn namespace_of(&self, machine: &str) -> String {
         format!("{}-{machine}", self.id)
     }
 
@@ -274,16 +275,16 @@ impl Network {
     /// The system refused; the rest was tried all the same.
     pub fn remove(&self) -> Result<(), NetworkError> {
         let what = "remove the lab's network";
-        let all = space::all().map_err(|source| system(what, source))?;
+        let all = netns::list_namespaces().map_err(|source| system_error(what, source))?;
         let own = format!("{}-", self.id);
-        let mut first = self.end_lines().map_err(|source| system(what, source));
+        let mut first = self.stop_slow_links().map_err(|source| system_error(what, source));
         for space in all.iter().filter(|name| name.starts_with(&own)) {
-            first = first.and(space::ip(what, None, &format!("netns del {space}\n")));
+            first = first.and(netns::ip(what, None, &format!("netns del {space}\n")));
         }
         // The end of the switch also removes its end of the veth pair, and then this end, sooner or
         // later.
         if std::path::Path::new("/sys/class/net").join(&self.id).exists() {
-            let gone = space::ip(what, None, &format!("link del {}\n", self.id));
+            let gone = netns::ip(what, None, &format!("link del {}\n", self.id));
             if std::path::Path::new("/sys/class/net").join(&self.id).exists() {
                 first = first.and(gone);
             }
@@ -295,7 +296,7 @@ impl Network {
     ///
     /// # Errors
     /// Nothing has this name.
-    pub fn parties(&self, word: &str) -> Result<Vec<(String, Ipv4Addr)>, NetworkError> {
+    pub fn resolve_machines(&self, word: &str) -> Result<Vec<(String, Ipv4Addr)>, NetworkError> {
         if word == CLIENT_NAME {
             return Ok(vec![(CLIENT_NAME.to_owned(), self.address_of_client())]);
         }
@@ -319,24 +320,26 @@ impl Network {
     }
 }
 
-fn system(what: &str, source: io::Error) -> NetworkError {
+fn system_error(what: &str, source: io::Error) -> NetworkError {
     NetworkError::System { what: what.to_owned(), source }
 }
 
 /// Whether this machine and its user can do it at all, before anything is made.
-fn survey() -> Result<(), NetworkError> {
+fn check_prerequisites() -> Result<(), NetworkError> {
     let status = std::fs::read_to_string("/proc/self/status")
-        .map_err(|source| system("read /proc/self/status", source))?;
+        .map_err(|source| system_error("read /proc/self/status", source))?;
     let effective = status
         .lines()
         .find_map(|line| line.strip_prefix("CapEff:"))
         .and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok())
         .unwrap_or(0);
-    if let Some((_, missing)) = NEEDED.iter().find(|(bit, _)| effective >> bit & 1 == 0) {
+    if let Some((_, missing)) =
+        REQUIRED_CAPABILITIES.iter().find(|(bit, _)| effective >> bit & 1 == 0)
+    {
         return Err(NetworkError::NotAllowed { missing });
     }
     for (program, package) in [("ip", "iproute2"), ("nft", "nftables")] {
-        if space::program(program).is_none() {
+        if netns::find_program(program).is_none() {
             return Err(NetworkError::NoProgram { program, package });
         }
     }
@@ -352,7 +355,8 @@ mod tests {
         let mut network =
             Network { id: "rg0".into(), subnet: 7, machines: Vec::new(), regions: Vec::new() };
         for (at, zone) in (0..3).zip(["a", "b", "c"]) {
-            let (node, db) = (network.address_of_node(at + 1), network.address_of_instance(at));
+            let (node, db) =
+                (network.address_of_coordinator(at + 1), network.address_of_instance(at));
             for (name, address) in
                 [(format!("node-{}", at + 1), node), (format!("pg{}", at + 1), db)]
             {
@@ -367,12 +371,12 @@ mod tests {
     fn a_word_means_a_machine_a_zone_or_the_caller_and_an_unknown_one_is_answered_with_all() {
         let network = network();
         let names = |word: &str| -> Vec<String> {
-            network.parties(word).unwrap().into_iter().map(|(name, _)| name).collect()
+            network.resolve_machines(word).unwrap().into_iter().map(|(name, _)| name).collect()
         };
         assert_eq!(names("pg2"), ["pg2"]);
         assert_eq!(names("b"), ["node-2", "pg2"]);
         assert_eq!(names("client"), ["client"]);
-        let error = network.parties("pg9").unwrap_err().to_string();
+        let error = network.resolve_machines("pg9").unwrap_err().to_string();
         assert!(error.contains("pg3") && error.contains("node-1") && error.contains("client"));
     }
 

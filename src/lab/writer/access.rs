@@ -9,12 +9,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_postgres::tls::NoTlsStream;
 use tokio_postgres::{AsyncMessage, Client, Config, Connection, NoTls, Statement};
 
-use super::Pace;
+use super::ClientTiming;
 use crate::network;
 
 /// How clients log in.
 #[derive(Clone, Debug)]
-pub struct Access {
+pub struct DatabaseAccess {
     /// Address and port of every host, in the order of the instances.
     pub hosts: Vec<(String, u16)>,
     /// The role.
@@ -24,10 +24,10 @@ pub struct Access {
     /// The database.
     pub dbname: String,
     /// From which network namespace; `None`: the caller's.
-    pub from: Option<String>,
+    pub source_namespace: Option<String>,
     /// Address and port of a proxy's write port, for clients that know no host. A client that asks
     /// for one host goes straight to that host.
-    pub via: Option<(String, u16)>,
+    pub write_proxy: Option<(String, u16)>,
 }
 
 /// Why no host could be reached, or what the database said.
@@ -42,7 +42,7 @@ pub enum AccessError {
         within: Duration,
     },
     /// The driver's or the server's.
-    #[error("{what} failed: {}", told(source))]
+    #[error("{what} failed: {}", describe_error(source))]
     Postgres {
         /// What.
         what: &'static str,
@@ -67,7 +67,7 @@ pub enum AccessError {
 }
 
 /// The server's own words; the driver says only "db error".
-fn told(error: &tokio_postgres::Error) -> String {
+fn describe_error(error: &tokio_postgres::Error) -> String {
     match (error.as_db_error(), std::error::Error::source(error)) {
         (Some(server), _) => format!("{} ({})", server.message(), server.code().code()),
         (None, Some(cause)) => format!("{error}: {cause}"),
@@ -75,13 +75,13 @@ fn told(error: &tokio_postgres::Error) -> String {
     }
 }
 
-fn failed(what: &'static str) -> impl FnOnce(tokio_postgres::Error) -> AccessError {
+fn postgres_error(what: &'static str) -> impl FnOnce(tokio_postgres::Error) -> AccessError {
     move |source| AccessError::Postgres { what, source }
 }
 
 const CONNECTING: &str = "connecting";
 
-async fn soon<T>(
+async fn with_connect_timeout<T>(
     work: impl Future<Output = Result<T, AccessError>>,
     within: Duration,
 ) -> Result<T, AccessError> {
@@ -98,7 +98,7 @@ fn dial(space: &str, address: &str, within: Duration) -> std::io::Result<std::ne
         stream.set_nodelay(true)?;
         Ok(stream)
     };
-    network::within(Some(space), connect).and_then(|dialled| dialled)
+    network::in_namespace(Some(space), connect).and_then(|dialled| dialled)
 }
 
 /// One connection, and how many warnings the server sent on it.
@@ -106,15 +106,15 @@ pub struct Session {
     client: Client,
     /// Whether the server takes writes, as it said at the login and as libpq judges it. Before
     /// PostgreSQL 14 servers do not say it.
-    takes_writes: Option<bool>,
+    accepts_writes: Option<bool>,
     warnings: Arc<AtomicU64>,
-    driver: tokio::task::JoinHandle<()>,
+    connection_task: tokio::task::JoinHandle<()>,
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
         // At once, without waiting for the server: a frozen one never answers.
-        self.driver.abort();
+        self.connection_task.abort();
     }
 }
 
@@ -129,9 +129,9 @@ fn is_warning(notice: &tokio_postgres::error::DbError) -> bool {
 
 impl Session {
     async fn open(config: &Config, within: Duration) -> Result<Self, AccessError> {
-        let opened = async { config.connect(NoTls).await.map_err(failed(CONNECTING)) };
-        let (client, connection) = soon(opened, within).await?;
-        Ok(Self::drive(client, connection))
+        let opened = async { config.connect(NoTls).await.map_err(postgres_error(CONNECTING)) };
+        let (client, connection) = with_connect_timeout(opened, within).await?;
+        Ok(Self::from_connection(client, connection))
     }
 
     /// The same, over a socket that another namespace has made.
@@ -146,22 +146,22 @@ impl Session {
             let dialled = tokio::task::spawn_blocking(move || dial(&space, &address, within));
             let stream = dialled.await.map_err(std::io::Error::other)??;
             let stream = tokio::net::TcpStream::from_std(stream)?;
-            config.connect_raw(stream, NoTls).await.map_err(failed(CONNECTING))
+            config.connect_raw(stream, NoTls).await.map_err(postgres_error(CONNECTING))
         };
-        let (client, connection) = soon(opened, within).await?;
-        Ok(Self::drive(client, connection))
+        let (client, connection) = with_connect_timeout(opened, within).await?;
+        Ok(Self::from_connection(client, connection))
     }
 
-    fn drive<S>(client: Client, mut connection: Connection<S, NoTlsStream>) -> Self
+    fn from_connection<S>(client: Client, mut connection: Connection<S, NoTlsStream>) -> Self
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let is_off = |name: &str| connection.parameter(name).map(|value| value == "off");
         let said = is_off("in_hot_standby").zip(is_off("default_transaction_read_only"));
-        let takes_writes = said.map(|(leads, writes)| leads && writes);
+        let accepts_writes = said.map(|(leads, writes)| leads && writes);
         let warnings = Arc::new(AtomicU64::new(0));
         let count = Arc::clone(&warnings);
-        let driver = tokio::spawn(async move {
+        let connection_task = tokio::spawn(async move {
             // A notice comes before the end of its statement. It is counted before the driver hands
             // that end on, so a caller that has the answer also sees the count.
             while let Some(Ok(message)) = poll_fn(|cx| connection.poll_message(cx)).await {
@@ -172,12 +172,12 @@ impl Session {
                 }
             }
         });
-        Self { client, takes_writes, warnings, driver }
+        Self { client, accepts_writes, warnings, connection_task }
     }
 
     /// Whether it takes writes at all.
-    async fn takes_writes(&self, within: Duration) -> Result<bool, AccessError> {
-        if let Some(known) = self.takes_writes {
+    async fn accepts_writes(&self, within: Duration) -> Result<bool, AccessError> {
+        if let Some(known) = self.accepts_writes {
             return Ok(known);
         }
         let what = "checking whether the server accepts writes";
@@ -186,18 +186,18 @@ impl Session {
         let row = tokio::time::timeout(within, self.client.query_one(sql, &[]))
             .await
             .map_err(|_| AccessError::Late { what, within })?
-            .map_err(failed(what))?;
+            .map_err(postgres_error(what))?;
         Ok(row.get(0))
     }
 
     /// Address and port of the server that the session has reached, even through a proxy.
-    async fn server(&self, within: Duration) -> Result<(String, u16), AccessError> {
+    async fn server_address(&self, within: Duration) -> Result<(String, u16), AccessError> {
         let what = "identifying the server";
         let sql = "SELECT host(inet_server_addr()), inet_server_port()";
         let row = tokio::time::timeout(within, self.client.query_one(sql, &[]))
             .await
             .map_err(|_| AccessError::Late { what, within })?
-            .map_err(failed(what))?;
+            .map_err(postgres_error(what))?;
         let port: i32 = row.get(1);
         Ok((row.get(0), u16::try_from(port).unwrap_or(0)))
     }
@@ -211,7 +211,7 @@ impl Session {
         tokio::time::timeout(within, self.client.batch_execute(sql))
             .await
             .map_err(|_| AccessError::Late { what, within })?
-            .map_err(failed(what))
+            .map_err(postgres_error(what))
     }
 
     /// Prepares a statement.
@@ -223,7 +223,7 @@ impl Session {
         tokio::time::timeout(within, self.client.prepare(sql))
             .await
             .map_err(|_| AccessError::Late { what, within })?
-            .map_err(failed(what))
+            .map_err(postgres_error(what))
     }
 
     /// The driver's own client, for what has its own deadline.
@@ -237,12 +237,12 @@ impl Session {
     }
 }
 
-impl Access {
+impl DatabaseAccess {
     /// Logs in to one host, whatever it is.
     ///
     /// # Errors
     /// [`AccessError`].
-    pub async fn host(&self, at: usize, within: Duration) -> Result<Session, AccessError> {
+    pub async fn connect_host(&self, at: usize, within: Duration) -> Result<Session, AccessError> {
         let (host, port) = self.hosts.get(at).ok_or(AccessError::NoHost)?;
         self.open(host, *port, within).await
     }
@@ -258,7 +258,7 @@ impl Access {
             .application_name("regent lab")
             .connect_timeout(within)
             .tcp_user_timeout(within);
-        match &self.from {
+        match &self.source_namespace {
             None => Session::open(&config, within).await,
             Some(space) => {
                 let address = format!("{host}:{port}");
@@ -274,14 +274,14 @@ impl Access {
     pub async fn writable_host(&self, at: usize, within: Duration) -> Result<Session, AccessError> {
         // One deadline for both, as a client with a connect timeout has.
         let both = async {
-            let session = self.host(at, within).await?;
-            if session.takes_writes(within).await? {
+            let session = self.connect_host(at, within).await?;
+            if session.accepts_writes(within).await? {
                 Ok(session)
             } else {
                 Err(AccessError::ReadOnly)
             }
         };
-        soon(both, within).await
+        with_connect_timeout(both, within).await
     }
 
     /// Logs in to whichever server the proxy leads to, if it takes writes; which host that is.
@@ -293,10 +293,10 @@ impl Access {
         let what = "connecting through the proxy";
         let both = async {
             let session = self.open(host, *port, within).await?;
-            if !session.takes_writes(within).await? {
+            if !session.accepts_writes(within).await? {
                 return Err(AccessError::ReadOnly);
             }
-            let at = session.server(within).await?;
+            let at = session.server_address(within).await?;
             let at = self.hosts.iter().position(|one| *one == at).ok_or(AccessError::Stranger)?;
             Ok((session, at))
         };
@@ -311,19 +311,19 @@ impl Access {
     ///
     /// # Errors
     /// What the last host said.
-    pub async fn writable(
+    pub async fn connect_writable(
         &self,
-        pace: Pace,
+        timing: ClientTiming,
         first: usize,
     ) -> Result<(Session, usize), AccessError> {
-        if let Some(via) = &self.via {
-            return self.writable_via(via, pace.connect).await;
+        if let Some(via) = &self.write_proxy {
+            return self.writable_via(via, timing.connect_timeout).await;
         }
         let count = self.hosts.len();
         let mut last = AccessError::NoHost;
         for step in 0..count {
             let at = (first + step) % count;
-            match self.writable_host(at, pace.connect).await {
+            match self.writable_host(at, timing.connect_timeout).await {
                 Ok(session) => return Ok((session, at)),
                 Err(error) => last = error,
             }
@@ -337,18 +337,18 @@ impl Access {
     /// [`AccessError::Nobody`]: no host took writes in time.
     pub async fn writable_within(
         &self,
-        pace: Pace,
+        timing: ClientTiming,
         first: usize,
         within: Duration,
     ) -> Result<(Session, usize), AccessError> {
         let deadline = Instant::now() + within;
         loop {
-            match self.writable(pace, first).await {
+            match self.connect_writable(timing, first).await {
                 Ok(found) => return Ok(found),
                 Err(error) if Instant::now() >= deadline => {
                     return Err(AccessError::Nobody(error.to_string()));
                 }
-                Err(_) => tokio::time::sleep(pace.pause).await,
+                Err(_) => tokio::time::sleep(timing.retry_delay).await,
             }
         }
     }
@@ -358,19 +358,19 @@ impl Access {
     ///
     /// # Errors
     /// [`AccessError`].
-    pub async fn replication(
+    pub async fn replication_status(
         &self,
         at: usize,
         within: Duration,
     ) -> Result<(usize, String), AccessError> {
-        let session = self.host(at, within).await?;
+        let session = self.connect_host(at, within).await?;
         let what = "reading pg_stat_replication";
         let sql = "SELECT (SELECT count(*) FROM pg_stat_replication), \
                    current_setting('synchronous_standby_names')";
         let row = tokio::time::timeout(within, session.client.query_one(sql, &[]))
             .await
             .map_err(|_| AccessError::Late { what, within })?
-            .map_err(failed(what))?;
+            .map_err(postgres_error(what))?;
         let streams: i64 = row.get(0);
         Ok((usize::try_from(streams).unwrap_or(0), row.get(1)))
     }

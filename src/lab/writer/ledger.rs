@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 /// What a client knows of a row it tried to write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum WriteOutcome {
     /// The server said that it is committed, without a warning: it must be there for ever.
     Acked,
     /// The server said that it is not committed.
@@ -16,7 +16,7 @@ pub enum Fate {
 
 /// One row that was tried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Attempt {
+pub struct WriteAttempt {
     /// Its id; never used twice.
     pub id: i64,
     /// Which host it was sent to.
@@ -26,19 +26,19 @@ pub struct Attempt {
     /// When its fate was known.
     pub done: Instant,
     /// What became of it.
-    pub fate: Fate,
+    pub outcome: WriteOutcome,
 }
 
 /// All rows of one client, in the order in which their fates were known.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
-    attempts: Vec<Attempt>,
+    attempts: Vec<WriteAttempt>,
     errors: BTreeMap<String, u64>,
 }
 
 /// How often which fate was met.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
-pub struct Summary {
+pub struct WriteCounts {
     /// Rows acknowledged.
     pub acked: u64,
     /// Rows refused.
@@ -49,14 +49,14 @@ pub struct Summary {
 
 /// A stretch without an acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Gap {
+pub struct WriteGap {
     /// The last acknowledgement before it, or the beginning of what was looked at.
     pub from: Instant,
     /// The first one after it.
     pub to: Instant,
 }
 
-impl Gap {
+impl WriteGap {
     /// How long it was.
     pub fn length(&self) -> Duration {
         self.to.saturating_duration_since(self.from)
@@ -65,12 +65,12 @@ impl Gap {
 
 impl Ledger {
     /// Notes what became of a row.
-    pub fn note(&mut self, attempt: Attempt) {
+    pub fn record_attempt(&mut self, attempt: WriteAttempt) {
         self.attempts.push(attempt);
     }
 
     /// Notes why something did not work; the same text is counted.
-    pub fn trouble(&mut self, why: String) {
+    pub fn record_error(&mut self, why: String) {
         *self.errors.entry(why).or_default() += 1;
     }
 
@@ -80,54 +80,54 @@ impl Ledger {
     }
 
     /// All rows.
-    pub fn attempts(&self) -> &[Attempt] {
+    pub fn attempts(&self) -> &[WriteAttempt] {
         &self.attempts
     }
 
     /// How many had which fate.
-    pub fn summary(&self) -> Summary {
-        let count = |fate| self.attempts.iter().filter(|one| one.fate == fate).count() as u64;
-        Summary {
-            acked: count(Fate::Acked),
-            failed: count(Fate::Failed),
-            unknown: count(Fate::Unknown),
+    pub fn summary(&self) -> WriteCounts {
+        let count = |fate| self.attempts.iter().filter(|one| one.outcome == fate).count() as u64;
+        WriteCounts {
+            acked: count(WriteOutcome::Acked),
+            failed: count(WriteOutcome::Failed),
+            unknown: count(WriteOutcome::Unknown),
         }
     }
 
     /// Ids of one fate.
-    pub fn ids(&self, fate: Fate) -> BTreeSet<i64> {
-        self.attempts.iter().filter(|one| one.fate == fate).map(|one| one.id).collect()
+    pub fn ids(&self, fate: WriteOutcome) -> BTreeSet<i64> {
+        self.attempts.iter().filter(|one| one.outcome == fate).map(|one| one.id).collect()
     }
 
-    fn acks(&self) -> impl Iterator<Item = &Attempt> {
-        self.attempts.iter().filter(|one| one.fate == Fate::Acked)
+    fn acks(&self) -> impl Iterator<Item = &WriteAttempt> {
+        self.attempts.iter().filter(|one| one.outcome == WriteOutcome::Acked)
     }
 
     /// The first acknowledgement of a row that was sent at `since` or later.
-    pub fn first_ack(&self, since: Instant) -> Option<&Attempt> {
+    pub fn first_ack(&self, since: Instant) -> Option<&WriteAttempt> {
         self.acks().find(|one| one.begun >= since)
     }
 
     /// The same, of another host than `not`.
-    pub fn first_ack_not_of(&self, since: Instant, not: Option<usize>) -> Option<&Attempt> {
+    pub fn first_ack_excluding(&self, since: Instant, not: Option<usize>) -> Option<&WriteAttempt> {
         self.acks().find(|one| one.begun >= since && Some(one.host) != not)
     }
 
     /// The last acknowledgement.
-    pub fn last_ack(&self) -> Option<&Attempt> {
+    pub fn last_ack(&self) -> Option<&WriteAttempt> {
         self.acks().last()
     }
 
     /// The longest time between two acknowledgements that ended at `since` or later, and up to
     /// `until`, where one that has not ended is cut off.
-    pub fn longest_gap(&self, since: Instant, until: Instant) -> Gap {
+    pub fn longest_gap(&self, since: Instant, until: Instant) -> WriteGap {
         let before = self.acks().filter(|one| one.done < since).last();
         // A gap that a fault made begins with the last acknowledgement before the fault.
         let mut from = before.map_or(since, |one| one.done);
-        let mut longest = Gap { from, to: from };
+        let mut longest = WriteGap { from, to: from };
         let after = self.acks().filter(|one| one.done >= since && one.done <= until);
         for done in after.map(|one| one.done).chain([until]) {
-            let gap = Gap { from, to: done };
+            let gap = WriteGap { from, to: done };
             if gap.length() > longest.length() {
                 longest = gap;
             }
@@ -141,7 +141,7 @@ impl Ledger {
     /// for how long. A primary that comes back after a failback is not one: between its
     /// acknowledgements it was silent, so only acknowledgements within `window` of each other count.
     pub fn overlaps(&self, window: Duration) -> Vec<(usize, usize, Duration)> {
-        let mut acks: Vec<&Attempt> = self.acks().collect();
+        let mut acks: Vec<&WriteAttempt> = self.acks().collect();
         acks.sort_by_key(|one| one.done);
         let mut found: BTreeMap<(usize, usize), Duration> = BTreeMap::new();
         let mut last: BTreeMap<usize, Instant> = BTreeMap::new();
@@ -170,16 +170,24 @@ impl Ledger {
 mod tests {
     use super::*;
 
-    const ACKED: Fate = Fate::Acked;
+    const ACKED: WriteOutcome = WriteOutcome::Acked;
 
     /// Rows as (host, sent, done, fate), in milliseconds after the returned instant.
-    fn ledger(rows: &[(usize, u64, u64, Fate)]) -> (Ledger, impl Fn(u64) -> Instant + use<>) {
+    fn ledger(
+        rows: &[(usize, u64, u64, WriteOutcome)],
+    ) -> (Ledger, impl Fn(u64) -> Instant + use<>) {
         let start = Instant::now();
         let at = move |ms| start + Duration::from_millis(ms);
         let mut ledger = Ledger::default();
         for (id, (host, begun, done, fate)) in rows.iter().enumerate() {
             let (begun, done) = (at(*begun), at(*done));
-            ledger.note(Attempt { id: id as i64, host: *host, begun, done, fate: *fate });
+            ledger.record_attempt(WriteAttempt {
+                id: id as i64,
+                host: *host,
+                begun,
+                done,
+                outcome: *fate,
+            });
         }
         (ledger, at)
     }
@@ -193,8 +201,8 @@ mod tests {
         let (ledger, at) = ledger(&[
             (0, 0, 1, ACKED),
             (0, 5, 6, ACKED),
-            (0, 10, 1_010, Fate::Unknown),
-            (1, 1_020, 1_025, Fate::Failed),
+            (0, 10, 1_010, WriteOutcome::Unknown),
+            (1, 1_020, 1_025, WriteOutcome::Failed),
             (1, 1_030, 1_036, ACKED),
             (1, 1_040, 1_046, ACKED),
         ]);
@@ -202,7 +210,7 @@ mod tests {
         assert_eq!(gap(&ledger, at(1_037), at(1_050)), 10, "the old one does not count again");
         assert_eq!(gap(&ledger, at(8), at(5_000)), 3_954, "one that has not ended counts so far");
         assert_eq!(ledger.first_ack(at(8)).map(|one| one.done), Some(at(1_036)));
-        assert_eq!(ledger.summary(), Summary { acked: 4, failed: 1, unknown: 1 });
+        assert_eq!(ledger.summary(), WriteCounts { acked: 4, failed: 1, unknown: 1 });
     }
 
     #[test]
@@ -213,7 +221,7 @@ mod tests {
 
     #[test]
     fn without_any_acknowledgement_the_gap_is_the_whole_time() {
-        let (ledger, at) = ledger(&[(0, 5, 20, Fate::Failed)]);
+        let (ledger, at) = ledger(&[(0, 5, 20, WriteOutcome::Failed)]);
         assert_eq!(gap(&ledger, at(10), at(400)), 390);
         assert_eq!(ledger.last_ack(), None);
     }

@@ -11,54 +11,58 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-use super::steady::Ready;
-use super::{Access, AccessError, Ledger, Pace, Table};
+use super::steady::InsertSession;
+use super::{AccessError, ClientTiming, DatabaseAccess, Ledger, Table};
 
 /// Sessions; below what PostgreSQL takes by default, with room for others.
 const SESSIONS: usize = 50;
 /// One row each 60 ms: if every row hangs, the sessions last for the lease of a lab, 3 s.
-const EVERY: Duration = Duration::from_millis(60);
+const INSERT_INTERVAL: Duration = Duration::from_millis(60);
 /// New sessions under way at once, when all old ones hang or are gone.
-const FRESH: usize = 2;
+const MAX_NEW_SESSIONS: usize = 2;
 
 /// Clients that run until they are stopped or dropped.
-pub struct Locals {
-    shared: Arc<Shared>,
+pub struct LocalWriters {
+    shared: Arc<LocalWritersState>,
     task: tokio::task::JoinHandle<()>,
 }
 
-struct Shared {
-    access: Access,
+struct LocalWritersState {
+    access: DatabaseAccess,
     host: usize,
     table: Table,
-    idle: Mutex<Vec<Ready>>,
-    next: AtomicI64,
+    idle: Mutex<Vec<InsertSession>>,
+    next_row_id: AtomicI64,
     stop: AtomicBool,
     ledger: Mutex<Ledger>,
 }
 
-impl Locals {
+impl LocalWriters {
     /// Opens the sessions to one host, into a table that exists, and begins to write. Rows wait for
     /// their answer until the session ends.
     ///
     /// # Errors
     /// A session could not be opened.
-    pub async fn start(access: Access, host: usize, table: Table) -> Result<Self, AccessError> {
+    pub async fn start(
+        access: DatabaseAccess,
+        host: usize,
+        table: Table,
+    ) -> Result<Self, AccessError> {
         let mut idle = Vec::new();
         for _ in 0..SESSIONS {
-            let session = access.writable_host(host, Pace::STEADY.connect).await?;
-            idle.push(Ready::prepare(session, host, &table, Pace::STEADY).await?);
+            let session = access.writable_host(host, ClientTiming::STEADY.connect_timeout).await?;
+            idle.push(InsertSession::prepare(session, host, &table, ClientTiming::STEADY).await?);
         }
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(LocalWritersState {
             access,
             host,
             table,
             idle: Mutex::new(idle),
-            next: AtomicI64::new(1),
+            next_row_id: AtomicI64::new(1),
             stop: AtomicBool::new(false),
             ledger: Mutex::default(),
         });
-        let task = tokio::spawn(write(Arc::clone(&shared)));
+        let task = tokio::spawn(write_loop(Arc::clone(&shared)));
         Ok(Self { shared, task })
     }
 
@@ -76,16 +80,16 @@ impl Locals {
     }
 }
 
-impl Drop for Locals {
+impl Drop for LocalWriters {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-async fn write(shared: Arc<Shared>) {
-    let mut ticks = tokio::time::interval(EVERY);
+async fn write_loop(shared: Arc<LocalWritersState>) {
+    let mut ticks = tokio::time::interval(INSERT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let fresh = Arc::new(Semaphore::new(FRESH));
+    let fresh = Arc::new(Semaphore::new(MAX_NEW_SESSIONS));
     let mut under_way = JoinSet::new();
     while !shared.stop.load(Ordering::Relaxed) {
         ticks.tick().await;
@@ -94,13 +98,13 @@ async fn write(shared: Arc<Shared>) {
         let mine = Arc::clone(&shared);
         match (ready, Arc::clone(&fresh).try_acquire_owned()) {
             (Some(ready), _) => {
-                under_way.spawn(row(mine, ready));
+                under_way.spawn(insert_and_record(mine, ready));
             }
             (None, Ok(place)) => {
                 under_way.spawn(async move {
                     match open(&mine).await {
-                        Ok(ready) => row(mine, ready).await,
-                        Err(error) => mine.ledger.lock().trouble(error.to_string()),
+                        Ok(ready) => insert_and_record(mine, ready).await,
+                        Err(error) => mine.ledger.lock().record_error(error.to_string()),
                     }
                     drop(place);
                 });
@@ -110,18 +114,19 @@ async fn write(shared: Arc<Shared>) {
     }
 }
 
-async fn open(shared: &Shared) -> Result<Ready, AccessError> {
-    let session = shared.access.writable_host(shared.host, Pace::STEADY.connect).await?;
-    Ready::prepare(session, shared.host, &shared.table, Pace::STEADY).await
+async fn open(shared: &LocalWritersState) -> Result<InsertSession, AccessError> {
+    let session =
+        shared.access.writable_host(shared.host, ClientTiming::STEADY.connect_timeout).await?;
+    InsertSession::prepare(session, shared.host, &shared.table, ClientTiming::STEADY).await
 }
 
-async fn row(shared: Arc<Shared>, ready: Ready) {
-    let id = shared.next.fetch_add(1, Ordering::Relaxed);
-    let (attempt, why, usable) = ready.row(id, Duration::MAX).await;
+async fn insert_and_record(shared: Arc<LocalWritersState>, ready: InsertSession) {
+    let id = shared.next_row_id.fetch_add(1, Ordering::Relaxed);
+    let (attempt, why, usable) = ready.insert_row(id, Duration::MAX).await;
     let mut ledger = shared.ledger.lock();
-    ledger.note(attempt);
+    ledger.record_attempt(attempt);
     if let Some(why) = why {
-        ledger.trouble(why);
+        ledger.record_error(why);
     }
     drop(ledger);
     if usable {

@@ -20,36 +20,36 @@ pub mod verify;
 
 use std::time::Duration;
 
-pub use access::{Access, AccessError, Session};
-pub use ledger::{Fate, Ledger, Summary};
-pub use locals::Locals;
+pub use access::{AccessError, DatabaseAccess, Session};
+pub use ledger::{Ledger, WriteCounts, WriteOutcome};
+pub use locals::LocalWriters;
 pub use prober::Prober;
 pub use steady::Writer;
-pub use verify::{Verdict, verify};
+pub use verify::{TableVerdict, verify};
 
 /// How a client behaves.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
+pub struct ClientTiming {
     /// Time from one row to the next.
-    pub every: Duration,
+    pub interval: Duration,
     /// How long a connection may take to be made and asked whether it takes writes.
-    pub connect: Duration,
+    pub connect_timeout: Duration,
     /// How long one row may take.
-    pub statement: Duration,
+    pub statement_timeout: Duration,
     /// Between two rounds over hosts of which none takes writes.
-    pub pause: Duration,
+    pub retry_delay: Duration,
 }
 
-impl Pace {
+impl ClientTiming {
     /// As the peers were measured: a row each 5 ms, deadlines of one second.
     pub const STEADY: Self = Self {
-        every: Duration::from_millis(5),
-        connect: Duration::from_secs(1),
-        statement: Duration::from_secs(1),
-        pause: Duration::from_millis(5),
+        interval: Duration::from_millis(5),
+        connect_timeout: Duration::from_secs(1),
+        statement_timeout: Duration::from_secs(1),
+        retry_delay: Duration::from_millis(5),
     };
     /// A look at every host 50 times a second.
-    pub const PROBE: Self = Self { every: Duration::from_millis(20), ..Self::STEADY };
+    pub const PROBE: Self = Self { interval: Duration::from_millis(20), ..Self::STEADY };
 }
 
 /// A table's name, as it is put into statements: letters, digits and underscores.
@@ -58,7 +58,7 @@ pub struct Table(String);
 
 impl Table {
     /// A table of this run alone.
-    pub fn fresh(what: &str) -> Self {
+    pub fn unique(what: &str) -> Self {
         let letters: String = what.chars().filter(char::is_ascii_alphanumeric).collect();
         Self(format!("rows_{letters}_{:08x}", rand::random::<u32>()).to_lowercase())
     }
@@ -72,13 +72,17 @@ impl Table {
     ///
     /// # Errors
     /// No host takes writes, or the database said no.
-    pub async fn create(&self, access: &Access, within: Duration) -> Result<(), AccessError> {
+    pub async fn create(
+        &self,
+        access: &DatabaseAccess,
+        within: Duration,
+    ) -> Result<(), AccessError> {
         let sql = format!(
             "CREATE TABLE IF NOT EXISTS {} (id bigint PRIMARY KEY, at timestamptz NOT NULL \
              DEFAULT clock_timestamp())",
             self.0
         );
-        let (session, _) = access.writable_within(Pace::STEADY, 0, within).await?;
+        let (session, _) = access.writable_within(ClientTiming::STEADY, 0, within).await?;
         session.batch(&sql, within).await
     }
 
@@ -86,8 +90,8 @@ impl Table {
     ///
     /// # Errors
     /// As [`Table::create`].
-    pub async fn drop(&self, access: &Access, within: Duration) -> Result<(), AccessError> {
-        let (session, _) = access.writable_within(Pace::STEADY, 0, within).await?;
+    pub async fn drop(&self, access: &DatabaseAccess, within: Duration) -> Result<(), AccessError> {
+        let (session, _) = access.writable_within(ClientTiming::STEADY, 0, within).await?;
         session.batch(&format!("DROP TABLE IF EXISTS {}", self.0), within).await
     }
 }

@@ -9,38 +9,38 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-use super::steady::Ready;
-use super::{Access, AccessError, Ledger, Pace, Table};
+use super::steady::InsertSession;
+use super::{AccessError, ClientTiming, DatabaseAccess, Ledger, Table};
 
 /// Probes of one host under way at once: one that swallows everything is asked again while old
 /// questions wait for their deadline; one that is slow is not buried under logins, each of which
 /// costs both sides a password check.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_PROBES: usize = 8;
 
 /// A prober that runs until it is stopped or dropped.
 pub struct Prober {
-    shared: Arc<Shared>,
+    shared: Arc<ProberState>,
     tasks: JoinSet<()>,
 }
 
-struct Shared {
-    access: Access,
+struct ProberState {
+    access: DatabaseAccess,
     table: Table,
-    pace: Pace,
-    next: AtomicI64,
+    timing: ClientTiming,
+    next_row_id: AtomicI64,
     stop: AtomicBool,
     ledger: Mutex<Ledger>,
 }
 
 impl Prober {
     /// Starts probing every host, into a table that exists. Must be called in a tokio runtime.
-    pub fn start(access: Access, table: Table, pace: Pace) -> Self {
+    pub fn start(access: DatabaseAccess, table: Table, timing: ClientTiming) -> Self {
         let count = access.hosts.len();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ProberState {
             access,
             table,
-            pace,
-            next: AtomicI64::new(1),
+            timing,
+            next_row_id: AtomicI64::new(1),
             stop: AtomicBool::new(false),
             ledger: Mutex::default(),
         });
@@ -59,10 +59,10 @@ impl Prober {
     }
 }
 
-async fn probe(shared: Arc<Shared>, host: usize) {
-    let mut ticks = tokio::time::interval(shared.pace.every);
+async fn probe(shared: Arc<ProberState>, host: usize) {
+    let mut ticks = tokio::time::interval(shared.timing.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let places = Arc::new(Semaphore::new(AT_ONCE));
+    let places = Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES));
     let mut under_way = JoinSet::new();
     while !shared.stop.load(Ordering::Relaxed) {
         ticks.tick().await;
@@ -70,8 +70,8 @@ async fn probe(shared: Arc<Shared>, host: usize) {
         let Ok(place) = Arc::clone(&places).try_acquire_owned() else { continue };
         let shared = Arc::clone(&shared);
         under_way.spawn(async move {
-            if let Err(error) = once(&shared, host).await {
-                shared.ledger.lock().trouble(format!("host {host}: {error}"));
+            if let Err(error) = probe_once(&shared, host).await {
+                shared.ledger.lock().record_error(format!("host {host}: {error}"));
             }
             drop(place);
         });
@@ -79,15 +79,15 @@ async fn probe(shared: Arc<Shared>, host: usize) {
     while under_way.join_next().await.is_some() {}
 }
 
-async fn once(shared: &Shared, host: usize) -> Result<(), AccessError> {
-    let session = shared.access.writable_host(host, shared.pace.connect).await?;
-    let ready = Ready::prepare(session, host, &shared.table, shared.pace).await?;
-    let id = shared.next.fetch_add(1, Ordering::Relaxed);
-    let (attempt, why, _) = ready.row(id, shared.pace.statement).await;
+async fn probe_once(shared: &ProberState, host: usize) -> Result<(), AccessError> {
+    let session = shared.access.writable_host(host, shared.timing.connect_timeout).await?;
+    let ready = InsertSession::prepare(session, host, &shared.table, shared.timing).await?;
+    let id = shared.next_row_id.fetch_add(1, Ordering::Relaxed);
+    let (attempt, why, _) = ready.insert_row(id, shared.timing.statement_timeout).await;
     let mut ledger = shared.ledger.lock();
-    ledger.note(attempt);
+    ledger.record_attempt(attempt);
     if let Some(why) = why {
-        ledger.trouble(format!("host {host}: {why}"));
+        ledger.record_error(format!("host {host}: {why}"));
     }
     Ok(())
 }

@@ -10,26 +10,26 @@ use tokio::time::MissedTickBehavior;
 use tokio_postgres::Statement;
 use tokio_postgres::error::{Severity, SqlState};
 
-use super::ledger::{Attempt, Fate, Ledger};
-use super::{Access, AccessError, Pace, Session, Table};
+use super::ledger::{Ledger, WriteAttempt, WriteOutcome};
+use super::{AccessError, ClientTiming, DatabaseAccess, Session, Table};
 
 /// A writer that runs until it is stopped or dropped.
 pub struct Writer {
-    shared: Arc<Shared>,
+    shared: Arc<WriterState>,
     task: tokio::task::JoinHandle<()>,
 }
 
 #[derive(Default)]
-struct Shared {
+struct WriterState {
     ledger: Mutex<Ledger>,
     stop: AtomicBool,
 }
 
 impl Writer {
     /// Starts writing into a table that exists. Must be called in a tokio runtime.
-    pub fn start(access: Access, table: Table, pace: Pace) -> Self {
-        let shared = Arc::new(Shared::default());
-        let task = tokio::spawn(write(Arc::clone(&shared), access, table, pace));
+    pub fn start(access: DatabaseAccess, table: Table, timing: ClientTiming) -> Self {
+        let shared = Arc::new(WriterState::default());
+        let task = tokio::spawn(write_loop(Arc::clone(&shared), access, table, timing));
         Self { shared, task }
     }
 
@@ -40,7 +40,7 @@ impl Writer {
 
     /// Waits until a row that was sent at `since` or later is acknowledged, at most `within`; when
     /// that was, and which host said so.
-    pub async fn acked_since(&self, since: Instant, within: Duration) -> Option<Attempt> {
+    pub async fn acked_since(&self, since: Instant, within: Duration) -> Option<WriteAttempt> {
         let deadline = Instant::now() + within;
         loop {
             if let Some(attempt) = self.ledger().first_ack(since) {
@@ -69,90 +69,107 @@ impl Drop for Writer {
 }
 
 /// A connection that is ready to take rows.
-pub(super) struct Ready {
+pub(super) struct InsertSession {
     session: Session,
     insert: Statement,
     pub(super) host: usize,
 }
 
-impl Ready {
+impl InsertSession {
     pub(super) async fn prepare(
         session: Session,
         host: usize,
         table: &Table,
-        pace: Pace,
+        timing: ClientTiming,
     ) -> Result<Self, AccessError> {
         let sql = format!("INSERT INTO {} (id) VALUES ($1)", table.name());
-        let insert = session.prepare(&sql, pace.statement).await?;
+        let insert = session.prepare(&sql, timing.statement_timeout).await?;
         Ok(Self { session, insert, host })
     }
 
     /// Writes one row; what became of it, why if it is not there for certain, and whether the
     /// connection is still of use.
-    pub(super) async fn row(&self, id: i64, within: Duration) -> (Attempt, Option<String>, bool) {
+    pub(super) async fn insert_row(
+        &self,
+        id: i64,
+        within: Duration,
+    ) -> (WriteAttempt, Option<String>, bool) {
         let warned = self.session.warnings();
         let begun = Instant::now();
         let asked = async { self.session.client().execute(&self.insert, &[&id]).await };
         let answer = tokio::time::timeout(within, asked).await;
         let done = Instant::now();
-        let (fate, why, usable) = match answer {
-            Ok(Ok(_)) if self.session.warnings() == warned => (Fate::Acked, None, true),
-            Ok(Ok(_)) => (Fate::Unknown, Some("a commit returned with a warning".to_owned()), true),
+        let (outcome, why, usable) = match answer {
+            Ok(Ok(_)) if self.session.warnings() == warned => (WriteOutcome::Acked, None, true),
+            Ok(Ok(_)) => {
+                (WriteOutcome::Unknown, Some("a commit returned with a warning".to_owned()), true)
+            }
             Ok(Err(error)) => {
-                let fate = fate_of(&error);
+                let outcome = outcome_of_error(&error);
                 let source = error;
                 let error = AccessError::Postgres { what: "inserting a row", source };
-                (fate, Some(error.to_string()), false)
+                (outcome, Some(error.to_string()), false)
             }
-            Err(_) => {
-                (Fate::Unknown, Some(format!("inserting a row took longer than {within:?}")), false)
-            }
+            Err(_) => (
+                WriteOutcome::Unknown,
+                Some(format!("inserting a row took longer than {within:?}")),
+                false,
+            ),
         };
-        (Attempt { id, host: self.host, begun, done, fate }, why, usable)
+        (WriteAttempt { id, host: self.host, begun, done, outcome }, why, usable)
     }
 }
 
 /// A single statement that ends in an ERROR was rolled back. FATAL and worse end the session, and
 /// may come after the commit is on disk (an administrator's shutdown during the wait for a
 /// standby); so may the end of the connection.
-fn fate_of(error: &tokio_postgres::Error) -> Fate {
-    let Some(server) = error.as_db_error() else { return Fate::Unknown };
+fn outcome_of_error(error: &tokio_postgres::Error) -> WriteOutcome {
+    let Some(server) = error.as_db_error() else { return WriteOutcome::Unknown };
     let is_error = match server.parsed_severity() {
         Some(severity) => matches!(severity, Severity::Error),
         None => server.severity() == "ERROR",
     };
     let unclear =
         [SqlState::T_R_STATEMENT_COMPLETION_UNKNOWN, SqlState::TRANSACTION_RESOLUTION_UNKNOWN];
-    if is_error && !unclear.contains(server.code()) { Fate::Failed } else { Fate::Unknown }
+    if is_error && !unclear.contains(server.code()) {
+        WriteOutcome::Failed
+    } else {
+        WriteOutcome::Unknown
+    }
 }
 
-async fn write(shared: Arc<Shared>, access: Access, table: Table, pace: Pace) {
-    let mut ready: Option<Ready> = None;
+async fn write_loop(
+    shared: Arc<WriterState>,
+    access: DatabaseAccess,
+    table: Table,
+    timing: ClientTiming,
+) {
+    let mut ready: Option<InsertSession> = None;
     let (mut next, mut at) = (1_i64, 0);
-    let mut ticks = tokio::time::interval(pace.every);
+    let mut ticks = tokio::time::interval(timing.interval);
     // After a silence it goes on in its rhythm; it does not catch up in a burst.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while !shared.stop.load(Ordering::Relaxed) {
         let Some(one) = &ready else {
-            match connect(&access, &table, pace, at).await {
+            match connect(&access, &table, timing, at).await {
                 Ok(one) => {
                     at = one.host;
                     ready = Some(one);
                 }
                 Err(error) => {
-                    shared.ledger.lock().trouble(error.to_string());
-                    tokio::time::sleep(pace.pause).await;
+                    shared.ledger.lock().record_error(error.to_string());
+                    tokio::time::sleep(timing.retry_delay).await;
                 }
             }
             continue;
         };
         ticks.tick().await;
-        let (attempt, why, usable) = one.row(next, pace.statement).await;
+        let (attempt, why, usable) = one.insert_row(next, timing.statement_timeout).await;
         next += 1;
         let mut ledger = shared.ledger.lock();
-        ledger.note(attempt);
+        ledger.record_attempt(attempt);
         if let Some(why) = why {
-            ledger.trouble(why);
+            ledger.record_error(why);
         }
         drop(ledger);
         if !usable {
@@ -164,11 +181,11 @@ async fn write(shared: Arc<Shared>, access: Access, table: Table, pace: Pace) {
 }
 
 async fn connect(
-    access: &Access,
+    access: &DatabaseAccess,
     table: &Table,
-    pace: Pace,
+    timing: ClientTiming,
     first: usize,
-) -> Result<Ready, AccessError> {
-    let (session, host) = access.writable(pace, first).await?;
-    Ready::prepare(session, host, table, pace).await
+) -> Result<InsertSession, AccessError> {
+    let (session, host) = access.connect_writable(timing, first).await?;
+    InsertSession::prepare(session, host, table, timing).await
 }

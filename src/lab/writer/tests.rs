@@ -6,45 +6,45 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 
-use super::ledger::Fate;
-use super::{Access, Pace, Prober, Table, Writer, verify};
+use super::ledger::WriteOutcome;
+use super::{ClientTiming, DatabaseAccess, Prober, Table, Writer, verify};
 use crate::databases::segments::Segments;
-use crate::databases::{Front, Ground, Wanted};
+use crate::databases::{DatabaseOptions, HaproxyMode, Prerequisites};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A server on loopback that is killed and removed in the end.
 struct Server {
     dir: PathBuf,
-    ground: Ground,
+    ground: Prerequisites,
     port: u16,
     postmaster: Option<Child>,
 }
 
 impl Server {
     fn new(what: &str) -> Self {
-        let wanted = Wanted {
+        let wanted = DatabaseOptions {
             engine: Default::default(),
             instances: 1.into(),
-            mode: Mode::Lease,
+            mode: ReplicationMode::Lease,
             ttl: Duration::from_secs(3),
-            haproxy: Front::Off,
+            haproxy: HaproxyMode::Off,
             envoy: None,
-            keep: false,
+            keep_on_failure: false,
             sites: false,
             cutovers: Default::default(),
         };
         let ground =
-            Ground::survey(&wanted).expect("PostgreSQL: scripts/install/setup installs it");
+            Prerequisites::detect(&wanted).expect("PostgreSQL: scripts/install/setup installs it");
         let dir = std::env::temp_dir().join(format!("regent-writer-{}-{what}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
         std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o700)).unwrap();
         if let Some(owner) = &ground.owner {
             chown(&dir, Some(owner.uid), Some(owner.gid)).unwrap();
         }
-        let port = crate::ports::free(1).unwrap()[0];
+        let port = crate::ports::find_free(1).unwrap()[0];
         let mut server = Self { dir, ground, port, postmaster: None };
         let data = server.data();
         let made = server
@@ -101,19 +101,19 @@ impl Server {
         self.postmaster.as_mut().unwrap().try_wait().unwrap().is_some()
     }
 
-    fn access(&self) -> Access {
+    fn access(&self) -> DatabaseAccess {
         // No server listens on port 1: this host is gone.
         let hosts = vec![("127.0.0.1".to_owned(), 1), ("127.0.0.1".to_owned(), self.port)];
         let (user, dbname) = ("app".to_owned(), "postgres".to_owned());
         let password = String::new();
-        Access { hosts, user, password, dbname, from: None, via: None }
+        DatabaseAccess { hosts, user, password, dbname, source_namespace: None, write_proxy: None }
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
         if let Some(postmaster) = &mut self.postmaster {
-            let segments = Segments::of(postmaster.id());
+            let segments = Segments::of_postmaster(postmaster.id());
             let _ = postmaster.kill();
             let _ = postmaster.wait();
             segments.inspect(Segments::free);
@@ -138,9 +138,9 @@ async fn until(what: &str, mut holds: impl FnMut() -> bool) {
 async fn a_writer_goes_on_after_a_crash_and_every_row_it_was_promised_is_there() {
     let mut server = Server::new("crash");
     let access = server.access();
-    let table = Table::fresh("crash");
+    let table = Table::unique("crash");
     table.create(&access, PATIENCE).await.unwrap();
-    let writer = Writer::start(access.clone(), table.clone(), Pace::STEADY);
+    let writer = Writer::start(access.clone(), table.clone(), ClientTiming::STEADY);
     until("twenty rows", || writer.ledger().summary().acked >= 20).await;
     server.kill();
     let killed = Instant::now();
@@ -166,8 +166,8 @@ async fn a_writer_goes_on_after_a_crash_and_every_row_it_was_promised_is_there()
     assert!(!ledger.errors().is_empty(), "the crash was noticed");
 
     // A row that goes missing is named.
-    let lost = *ledger.ids(Fate::Acked).first().unwrap();
-    let (session, _) = access.writable(Pace::STEADY, 0).await.unwrap();
+    let lost = *ledger.ids(WriteOutcome::Acked).first().unwrap();
+    let (session, _) = access.connect_writable(ClientTiming::STEADY, 0).await.unwrap();
     let sql = format!("DELETE FROM {} WHERE id = {lost}", table.name());
     session.batch(&sql, PATIENCE).await.unwrap();
     verdict = verify(&access, &table, &ledger, PATIENCE).await.unwrap();
@@ -179,9 +179,9 @@ async fn a_writer_goes_on_after_a_crash_and_every_row_it_was_promised_is_there()
 async fn a_commit_with_a_warning_is_unknown_and_a_refused_row_is_failed() {
     let server = Server::new("warning");
     let access = server.access();
-    let table = Table::fresh("warning");
+    let table = Table::unique("warning");
     table.create(&access, PATIENCE).await.unwrap();
-    let (session, _) = access.writable_within(Pace::STEADY, 0, PATIENCE).await.unwrap();
+    let (session, _) = access.writable_within(ClientTiming::STEADY, 0, PATIENCE).await.unwrap();
     let name = table.name();
     let trigger = format!(
         "CREATE FUNCTION warn() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
@@ -192,13 +192,14 @@ async fn a_commit_with_a_warning_is_unknown_and_a_refused_row_is_failed() {
          FOR EACH ROW EXECUTE FUNCTION warn()"
     );
     session.batch(&trigger, PATIENCE).await.unwrap();
-    let writer = Writer::start(access.clone(), table.clone(), Pace::STEADY);
+    let writer = Writer::start(access.clone(), table.clone(), ClientTiming::STEADY);
     until("nine rows", || writer.ledger().attempts().len() >= 9).await;
     let ledger = writer.stop().await;
     for attempt in ledger.attempts() {
         // At the commit itself, after the statement was done: as a wait for standbys would.
-        let expected = [Fate::Unknown, Fate::Failed, Fate::Acked][(attempt.id % 3) as usize];
-        assert_eq!(attempt.fate, expected, "{attempt:?}");
+        let expected = [WriteOutcome::Unknown, WriteOutcome::Failed, WriteOutcome::Acked]
+            [(attempt.id % 3) as usize];
+        assert_eq!(attempt.outcome, expected, "{attempt:?}");
     }
     let verdict = verify(&access, &table, &ledger, PATIENCE).await.unwrap();
     assert!(verdict.is_good() && verdict.unknown_and_there > 0, "{verdict:?}");
@@ -208,9 +209,9 @@ async fn a_commit_with_a_warning_is_unknown_and_a_refused_row_is_failed() {
 async fn a_prober_finds_the_one_host_that_takes_writes_and_no_overlap() {
     let server = Server::new("probe");
     let access = server.access();
-    let table = Table::fresh("probe");
+    let table = Table::unique("probe");
     table.create(&access, PATIENCE).await.unwrap();
-    let prober = Prober::start(access.clone(), table.clone(), Pace::PROBE);
+    let prober = Prober::start(access.clone(), table.clone(), ClientTiming::PROBE);
     tokio::time::sleep(Duration::from_millis(500)).await;
     let ledger = prober.stop().await;
     assert!(ledger.summary().acked > 0, "{:?}", ledger.errors());
@@ -223,9 +224,10 @@ async fn a_prober_finds_the_one_host_that_takes_writes_and_no_overlap() {
 #[tokio::test]
 async fn the_shared_memory_of_a_server_is_freed_after_its_death_and_not_before() {
     let mut server = Server::new("memory");
-    Table::fresh("memory").create(&server.access(), PATIENCE).await.unwrap();
+    Table::unique("memory").create(&server.access(), PATIENCE).await.unwrap();
     let pid = server.postmaster.as_ref().unwrap().id();
-    let segments = Segments::named(&Segments::of(pid).unwrap().name()).unwrap();
+    let segments =
+        Segments::from_file_name(&Segments::of_postmaster(pid).unwrap().file_name()).unwrap();
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let lock_file = read(server.data().join("postmaster.pid").to_str().unwrap());
     let id = lock_file.lines().nth(6).unwrap().split_whitespace().nth(1).unwrap();

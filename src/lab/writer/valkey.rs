@@ -2,27 +2,34 @@
 
 use std::time::{Duration, Instant};
 
-use regent_driver::valkey::Connection;
 pub use regent_driver::valkey::Error;
+use regent_driver::valkey::RespConnection;
 use tokio::task::spawn_blocking;
 
-use super::Access;
+use super::DatabaseAccess;
 use crate::network;
 
 /// One connection. It is of no use after a timeout, or after a command whose future was dropped.
-pub struct Session(Option<Connection>);
+pub struct Session(Option<RespConnection>);
 
 impl Session {
     async fn open(address: String, from: Option<String>, within: Duration) -> Result<Self, Error> {
         let deadline = Instant::now() + within;
-        let dial = move || network::within(from.as_deref(), || Connection::tcp(&address, deadline));
+        let dial = move || {
+            network::in_namespace(from.as_deref(), || RespConnection::tcp(&address, deadline))
+        };
         Ok(Self(Some(spawn_blocking(dial).await.map_err(|_| Error::Closed)???)))
     }
 
     /// Logs in to one host, whatever its role is.
-    pub async fn log_in(access: &Access, at: usize, within: Duration) -> Result<Self, Error> {
+    pub async fn log_in(
+        access: &DatabaseAccess,
+        at: usize,
+        within: Duration,
+    ) -> Result<Self, Error> {
         let (host, port) = access.hosts.get(at).ok_or(Error::Down)?;
-        let mut session = Self::open(format!("{host}:{port}"), access.from.clone(), within).await?;
+        let mut session =
+            Self::open(format!("{host}:{port}"), access.source_namespace.clone(), within).await?;
         session.run(&["AUTH", &access.user, &access.password], within).await?;
         Ok(session)
     }
@@ -44,10 +51,11 @@ impl Session {
 pub async fn find_primary(
     sentinel: &str,
     service: &str,
-    access: &Access,
+    access: &DatabaseAccess,
     within: Duration,
 ) -> Result<Option<usize>, Error> {
-    let mut session = Session::open(sentinel.to_owned(), access.from.clone(), within).await?;
+    let mut session =
+        Session::open(sentinel.to_owned(), access.source_namespace.clone(), within).await?;
     let named = session.run(&["SENTINEL", "get-master-addr-by-name", service], within).await?;
     Ok(access.hosts.iter().position(|(host, port)| named == [host.clone(), port.to_string()]))
 }

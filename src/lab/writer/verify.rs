@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::ledger::{Fate, Ledger};
-use super::{Access, AccessError, Pace, Table};
+use super::ledger::{Ledger, WriteOutcome};
+use super::{AccessError, ClientTiming, DatabaseAccess, Table};
 
 /// How long reading all rows may take.
-const READ: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What is in the table, against what was promised.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
-pub struct Verdict {
+pub struct TableVerdict {
     /// Rows that were acknowledged.
     pub acked: u64,
     /// Acknowledged rows that are not there: lost. The reason why Regent exists.
@@ -26,7 +26,7 @@ pub struct Verdict {
     pub host: usize,
 }
 
-impl Verdict {
+impl TableVerdict {
     /// Nothing was lost, nothing is there that must not be.
     pub fn is_good(&self) -> bool {
         self.lost.is_empty() && self.twice.is_empty() && self.refused_but_there.is_empty()
@@ -38,36 +38,38 @@ impl Verdict {
 /// # Errors
 /// No host takes writes within `within`, or the rows cannot be read.
 pub async fn verify(
-    access: &Access,
+    access: &DatabaseAccess,
     table: &Table,
     ledger: &Ledger,
     within: Duration,
-) -> Result<Verdict, AccessError> {
-    let (session, host) = access.writable_within(Pace::STEADY, 0, within).await?;
+) -> Result<TableVerdict, AccessError> {
+    let (session, host) = access.writable_within(ClientTiming::STEADY, 0, within).await?;
     // Every row as it lies in the table: an index that lost one, or has it twice, is not believed.
-    session.batch("SET enable_indexscan = off; SET enable_indexonlyscan = off", READ).await?;
-    session.batch("SET enable_bitmapscan = off", READ).await?;
+    session
+        .batch("SET enable_indexscan = off; SET enable_indexonlyscan = off", READ_TIMEOUT)
+        .await?;
+    session.batch("SET enable_bitmapscan = off", READ_TIMEOUT).await?;
     let what = "reading all rows";
     let sql = format!("SELECT id FROM {}", table.name());
-    let rows = tokio::time::timeout(READ, session.client().query(sql.as_str(), &[]))
+    let rows = tokio::time::timeout(READ_TIMEOUT, session.client().query(sql.as_str(), &[]))
         .await
-        .map_err(|_| AccessError::Late { what, within: READ })?
+        .map_err(|_| AccessError::Late { what, within: READ_TIMEOUT })?
         .map_err(|source| AccessError::Postgres { what, source })?;
     let mut there = BTreeMap::new();
     for row in rows {
         *there.entry(row.get::<_, i64>(0)).or_insert(0_u64) += 1;
     }
-    Ok(Verdict { host, ..compare(ledger, &there) })
+    Ok(TableVerdict { host, ..compare(ledger, &there) })
 }
 
-fn compare(ledger: &Ledger, there: &BTreeMap<i64, u64>) -> Verdict {
-    let acked = ledger.ids(Fate::Acked);
+fn compare(ledger: &Ledger, there: &BTreeMap<i64, u64>) -> TableVerdict {
+    let acked = ledger.ids(WriteOutcome::Acked);
     let known = |id: &&i64| there.contains_key(id);
-    Verdict {
+    TableVerdict {
         lost: acked.iter().filter(|id| !there.contains_key(id)).copied().collect(),
         twice: there.iter().filter(|(_, count)| **count > 1).map(|(id, _)| *id).collect(),
-        refused_but_there: ledger.ids(Fate::Failed).iter().filter(known).copied().collect(),
-        unknown_and_there: ledger.ids(Fate::Unknown).iter().filter(known).count() as u64,
+        refused_but_there: ledger.ids(WriteOutcome::Failed).iter().filter(known).copied().collect(),
+        unknown_and_there: ledger.ids(WriteOutcome::Unknown).iter().filter(known).count() as u64,
         acked: acked.len() as u64,
         host: 0,
     }
@@ -75,7 +77,7 @@ fn compare(ledger: &Ledger, there: &BTreeMap<i64, u64>) -> Verdict {
 
 #[cfg(test)]
 mod tests {
-    use super::super::ledger::Attempt;
+    use super::super::ledger::WriteAttempt;
     use super::*;
     use std::time::Instant;
 
@@ -83,9 +85,15 @@ mod tests {
     fn an_acknowledged_row_that_is_missing_is_lost_and_an_unknown_one_may_be_either() {
         let mut ledger = Ledger::default();
         let now = Instant::now();
-        let fates = [Fate::Acked, Fate::Acked, Fate::Failed, Fate::Unknown, Fate::Unknown];
-        for (id, fate) in (1..).zip(fates) {
-            ledger.note(Attempt { id, host: 0, begun: now, done: now, fate });
+        let fates = [
+            WriteOutcome::Acked,
+            WriteOutcome::Acked,
+            WriteOutcome::Failed,
+            WriteOutcome::Unknown,
+            WriteOutcome::Unknown,
+        ];
+        for (id, outcome) in (1..).zip(fates) {
+            ledger.record_attempt(WriteAttempt { id, host: 0, begun: now, done: now, outcome });
         }
         let good = compare(&ledger, &BTreeMap::from([(1, 1), (2, 1), (4, 1)]));
         assert!(good.is_good(), "{good:?}");

@@ -9,31 +9,31 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use regent_core::id::{InstanceName, ServiceName};
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 use tokio::time::{Instant, sleep_until};
 
 /// Between two admissions of a node: 200 each second.
-const EVERY: Duration = Duration::from_millis(5);
+const ADMISSION_INTERVAL: Duration = Duration::from_millis(5);
 /// So many agents are admitted at once after a calm time.
-const BURST: u32 = 100;
+const ADMISSION_BURST: u32 = 100;
 /// An agent gives up its attempt after 700 ms. It is refused before that, and tries the next node.
-const WAITS: Duration = Duration::from_millis(500);
+const MAX_ADMISSION_WAIT: Duration = Duration::from_millis(500);
 
 /// The order of admission: the least goes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Rank {
+pub struct AdmissionRank {
     /// No role change waits for the agent.
-    is_calm: bool,
+    is_idle: bool,
     tier: u32,
     is_standby: bool,
 }
 
-impl Rank {
+impl AdmissionRank {
     /// The rank of an instance's agent.
-    pub fn of(state: &State, service: &ServiceName, instance: &InstanceName) -> Self {
+    pub fn of(state: &ReplicatedState, service: &ServiceName, instance: &InstanceName) -> Self {
         let role = state.roles().get(service);
         Self {
-            is_calm: role.is_none_or(|role| role.fence.is_none()),
+            is_idle: role.is_none_or(|role| role.fence.is_none()),
             tier: state
                 .services()
                 .get(service)
@@ -45,49 +45,49 @@ impl Rank {
 
 /// The agents that wait at this node.
 #[derive(Debug, Default)]
-pub struct Arrivals(Mutex<Line>);
+pub struct AgentAdmissionQueue(Mutex<AdmissionQueueState>);
 
 #[derive(Debug, Default)]
-struct Line {
-    waiting: BTreeSet<(Rank, u64)>,
+struct AdmissionQueueState {
+    waiting: BTreeSet<(AdmissionRank, u64)>,
     count: u64,
     /// The instant at which the rate has paid for all admissions so far.
-    paid_at: Option<Instant>,
+    caught_up_at: Option<Instant>,
 }
 
 /// A place in the line, which is given up with the call.
-struct Place<'a>(&'a Arrivals, (Rank, u64));
+struct QueueTicket<'a>(&'a AgentAdmissionQueue, (AdmissionRank, u64));
 
-impl Drop for Place<'_> {
+impl Drop for QueueTicket<'_> {
     fn drop(&mut self) {
         self.0.0.lock().waiting.remove(&self.1);
     }
 }
 
-impl Line {
+impl AdmissionQueueState {
     /// Admits the agent at `place`, or returns when to ask again.
-    fn admit(&mut self, place: (Rank, u64), now: Instant) -> Result<(), Instant> {
-        let paid_at = self.paid_at.map_or(now, |at| at.max(now));
-        let ahead = self.waiting.range(..place).take(2 * BURST as usize).count() as u32;
-        let owed = (paid_at - now) + EVERY * (ahead + 1);
-        if owed > EVERY * BURST {
-            return Err(now + (owed - EVERY * BURST));
+    fn admit(&mut self, place: (AdmissionRank, u64), now: Instant) -> Result<(), Instant> {
+        let paid_at = self.caught_up_at.map_or(now, |at| at.max(now));
+        let ahead = self.waiting.range(..place).take(2 * ADMISSION_BURST as usize).count() as u32;
+        let backlog = (paid_at - now) + ADMISSION_INTERVAL * (ahead + 1);
+        if backlog > ADMISSION_INTERVAL * ADMISSION_BURST {
+            return Err(now + (backlog - ADMISSION_INTERVAL * ADMISSION_BURST));
         }
-        self.paid_at = Some(paid_at + EVERY);
+        self.caught_up_at = Some(paid_at + ADMISSION_INTERVAL);
         Ok(())
     }
 }
 
-impl Arrivals {
+impl AgentAdmissionQueue {
     /// Waits for the turn of an agent. Returns `false` if its turn does not come in time.
-    pub async fn admit(&self, rank: Rank) -> bool {
-        let until = Instant::now() + WAITS;
+    pub async fn admit(&self, rank: AdmissionRank) -> bool {
+        let until = Instant::now() + MAX_ADMISSION_WAIT;
         let place = {
             let mut line = self.0.lock();
             line.count += 1;
             let place = (rank, line.count);
             line.waiting.insert(place);
-            Place(self, place)
+            QueueTicket(self, place)
         };
         loop {
             let now = Instant::now();
@@ -108,14 +108,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_crowd_is_admitted_at_the_rate_and_by_rank_and_a_few_agents_at_once() {
-        let (arrivals, began) = (Arrivals::default(), Instant::now());
-        let arrive = async |(is_calm, tier)| {
-            let is_in = arrivals.admit(Rank { is_calm, tier, is_standby: true }).await;
+        let (arrivals, began) = (AgentAdmissionQueue::default(), Instant::now());
+        let arrive = async |(is_idle, tier)| {
+            let is_in = arrivals.admit(AdmissionRank { is_idle, tier, is_standby: true }).await;
             is_in.then(|| began.elapsed().as_millis())
         };
         let groups = [(true, 3, 400), (true, 0, 40), (false, 3, 10)];
         let all =
-            groups.into_iter().flat_map(|(is_calm, tier, count)| vec![(is_calm, tier); count]);
+            groups.into_iter().flat_map(|(is_idle, tier, count)| vec![(is_idle, tier); count]);
         let times = join_all(all.map(arrive)).await;
         let last =
             |range: std::ops::Range<usize>| times[range].iter().map(|it| it.unwrap_or(9_999)).max();
@@ -124,7 +124,7 @@ mod tests {
         assert!(last(400..440) <= Some(255), "then the highest tier: {times:?}");
         assert!((195..=201).contains(&times.iter().flatten().count()), "{times:?}");
         assert!(arrivals.0.lock().waiting.is_empty());
-        tokio::time::sleep(WAITS).await;
+        tokio::time::sleep(MAX_ADMISSION_WAIT).await;
         assert_eq!(arrive((true, 3)).await, Some(1_000));
     }
 }

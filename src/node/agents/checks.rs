@@ -12,11 +12,12 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use regent_core::id::{InstanceName, NodeId, Revision, ServiceName};
-use regent_core::spec::Settings;
-use regent_rpc::convert::upkeep::{
-    SettingsCheck, SettingsChecked, checked_in, checked_out, settings_out,
+use regent_core::spec::ServiceSettings;
+use regent_rpc::convert::maintenance::{
+    SettingsCheck, SettingsCheckResult, check_result_from_proto, check_result_to_proto,
+    settings_to_proto,
 };
-use regent_rpc::convert::verify::{Keys, keys_in};
+use regent_rpc::convert::verify::{DifferingRowKeys, keys_from_proto};
 use regent_rpc::pb::raft::{
     CheckSettingsRequest, CheckSettingsResponse, InstanceChecked, KeysRequest,
 };
@@ -25,24 +26,24 @@ use tokio::sync::{mpsc, oneshot};
 use crate::context::NodeContext;
 
 /// PostgreSQL starts once for each parameter, which takes some milliseconds.
-const WITHIN: Duration = Duration::from_secs(4);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Questions that one agent may have open.
-const OPEN: usize = 4;
+const MAX_QUEUED_QUERIES: usize = 4;
 
 /// A question, and where its answer goes.
-pub enum Question {
+pub enum AgentQuery {
     /// Whether PostgreSQL would take these settings.
-    Settings(SettingsCheck, oneshot::Sender<SettingsChecked>),
+    Settings(SettingsCheck, oneshot::Sender<SettingsCheckResult>),
     /// The keys of this verification.
-    Keys(Revision, oneshot::Sender<Keys>),
+    Keys(Revision, oneshot::Sender<DifferingRowKeys>),
 }
 
-type Key = (ServiceName, InstanceName);
+type QueriedInstance = (ServiceName, InstanceName);
 
 /// The agents on this node that answer.
 #[derive(Default)]
 pub struct SettingsChecks {
-    agents: Mutex<BTreeMap<Key, mpsc::Sender<Question>>>,
+    agents: Mutex<BTreeMap<QueriedInstance, mpsc::Sender<AgentQuery>>>,
 }
 
 impl SettingsChecks {
@@ -51,18 +52,18 @@ impl SettingsChecks {
         &self,
         service: &ServiceName,
         instance: &InstanceName,
-    ) -> mpsc::Receiver<Question> {
-        let (questions, asked) = mpsc::channel(OPEN);
+    ) -> mpsc::Receiver<AgentQuery> {
+        let (questions, asked) = mpsc::channel(MAX_QUEUED_QUERIES);
         self.agents.lock().insert((service.clone(), instance.clone()), questions);
         asked
     }
 
     /// Asks all agents of a service on this node, each for the parameters of its own instance.
-    pub async fn ask(
+    pub async fn check_local_agents(
         &self,
         service: &ServiceName,
-        settings: &Settings,
-    ) -> Vec<(InstanceName, SettingsChecked)> {
+        settings: &ServiceSettings,
+    ) -> Vec<(InstanceName, SettingsCheckResult)> {
         let agents: Vec<_> = {
             let mut agents = self.agents.lock();
             agents.retain(|_, questions| !questions.is_closed());
@@ -75,52 +76,57 @@ impl SettingsChecks {
                 (settings.access.clone(), settings.ident.clone().unwrap_or_default());
             let check = SettingsCheck { number: 0, parameters, access, ident };
             let (answer, answered) = oneshot::channel();
-            questions.try_send(Question::Settings(check, answer)).ok()?;
-            let checked = tokio::time::timeout(WITHIN, answered).await.ok()?.ok()?;
+            questions.try_send(AgentQuery::Settings(check, answer)).ok()?;
+            let checked = tokio::time::timeout(QUERY_TIMEOUT, answered).await.ok()?.ok()?;
             Some((instance, checked))
         });
         join_all(asked).await.into_iter().flatten().collect()
     }
 
     /// Asks one agent for the keys of a verification; `None`: it is not on this node, or does not answer.
-    pub async fn keys(&self, agent: &Key, id: Revision) -> Option<Keys> {
+    pub async fn keys(&self, agent: &QueriedInstance, id: Revision) -> Option<DifferingRowKeys> {
         let (answer, answered) = oneshot::channel();
-        self.agents.lock().get(agent)?.try_send(Question::Keys(id, answer)).ok()?;
-        tokio::time::timeout(WITHIN, answered).await.ok()?.ok()
+        self.agents.lock().get(agent)?.try_send(AgentQuery::Keys(id, answer)).ok()?;
+        tokio::time::timeout(QUERY_TIMEOUT, answered).await.ok()?.ok()
     }
 }
 
 impl NodeContext {
     /// Asks the agent that has run a verification for its keys, at whichever node it is attached to.
-    pub async fn keys_of(&self, agent: &Key, id: Revision) -> Keys {
+    pub async fn verification_keys(
+        &self,
+        agent: &QueriedInstance,
+        id: Revision,
+    ) -> DifferingRowKeys {
         if let Some(keys) = self.settings_checks.keys(agent, id).await {
             return keys;
         }
         let members = self.leadership.status().members.clone();
         let others = members.iter().filter(|(node, _, _)| *node != self.node);
         let mut asked: FuturesUnordered<_> = others
-            .map(|(node, member, _)| self.keys_at(*node, &member.address, agent, id))
+            .map(|(node, member, _)| self.fetch_keys_from_peer(*node, &member.address, agent, id))
             .collect();
         while let Some(answer) = asked.next().await {
             if let Some(keys) = answer.filter(|keys| !keys.is_empty()) {
                 return keys;
             }
         }
-        Keys::new()
+        DifferingRowKeys::new()
     }
 
-    async fn keys_at(
+    async fn fetch_keys_from_peer(
         &self,
         node: NodeId,
         address: &str,
-        agent: &Key,
+        agent: &QueriedInstance,
         id: Revision,
-    ) -> Option<Keys> {
+    ) -> Option<DifferingRowKeys> {
         let mut peer = self.peers.peer(node, address).ok()?;
         let (service, instance) = (agent.0.to_string(), agent.1.to_string());
-        let request = self.peers.request(KeysRequest { service, instance, id: id.0 }, WITHIN);
-        Some(keys_in(
-            tokio::time::timeout(WITHIN, peer.keys(request)).await.ok()?.ok()?.into_inner(),
+        let request =
+            self.peers.request(KeysRequest { service, instance, id: id.0 }, QUERY_TIMEOUT);
+        Some(keys_from_proto(
+            tokio::time::timeout(QUERY_TIMEOUT, peer.keys(request)).await.ok()?.ok()?.into_inner(),
         ))
     }
 
@@ -128,14 +134,16 @@ impl NodeContext {
     pub async fn check_settings(
         &self,
         service: &ServiceName,
-        settings: &Settings,
-    ) -> Vec<(InstanceName, SettingsChecked)> {
+        settings: &ServiceSettings,
+    ) -> Vec<(InstanceName, SettingsCheckResult)> {
         let members = self.leadership.status().members.clone();
         let others = members.iter().filter(|(id, _, _)| *id != self.node);
         let others = others
             .map(|(id, member, _)| self.check_settings_at(*id, &member.address, service, settings));
-        let (mut here, there) =
-            tokio::join!(self.settings_checks.ask(service, settings), join_all(others));
+        let (mut here, there) = tokio::join!(
+            self.settings_checks.check_local_agents(service, settings),
+            join_all(others)
+        );
         here.extend(there.into_iter().flatten());
         here
     }
@@ -145,27 +153,30 @@ impl NodeContext {
         node: NodeId,
         address: &str,
         service: &ServiceName,
-        settings: &Settings,
-    ) -> Vec<(InstanceName, SettingsChecked)> {
+        settings: &ServiceSettings,
+    ) -> Vec<(InstanceName, SettingsCheckResult)> {
         let Ok(mut peer) = self.peers.peer(node, address) else { return Vec::new() };
-        let settings = Some(settings_out(settings));
+        let settings = Some(settings_to_proto(settings));
         let message = CheckSettingsRequest { service: service.to_string(), settings };
-        let request = self.peers.request(message, WITHIN);
+        let request = self.peers.request(message, QUERY_TIMEOUT);
         // A node of an older release does not know the question.
-        let answer = tokio::time::timeout(WITHIN, peer.check_settings(request)).await;
+        let answer = tokio::time::timeout(QUERY_TIMEOUT, peer.check_settings(request)).await;
         let Ok(Ok(answer)) = answer else { return Vec::new() };
         let one = |one: InstanceChecked| {
-            Some((one.instance.parse().ok()?, checked_in(one.checked.unwrap_or_default())))
+            Some((
+                one.instance.parse().ok()?,
+                check_result_from_proto(one.checked.unwrap_or_default()),
+            ))
         };
         answer.into_inner().instances.into_iter().filter_map(one).collect()
     }
 }
 
 /// The answers for another node.
-pub fn response(all: Vec<(InstanceName, SettingsChecked)>) -> CheckSettingsResponse {
-    let one = |(instance, checked): (InstanceName, SettingsChecked)| InstanceChecked {
+pub fn results_to_proto(all: Vec<(InstanceName, SettingsCheckResult)>) -> CheckSettingsResponse {
+    let one = |(instance, checked): (InstanceName, SettingsCheckResult)| InstanceChecked {
         instance: instance.to_string(),
-        checked: Some(checked_out(&checked)),
+        checked: Some(check_result_to_proto(&checked)),
     };
     CheckSettingsResponse { instances: all.into_iter().map(one).collect() }
 }

@@ -25,5 +25,5 @@ pub use checks::SettingsChecks;
 pub use observations::ObservationStore;
 pub use regent_core::agent::instruct;
 pub use relay::Relay;
-pub use report::Reports;
+pub use report::DecisionReports;
 pub use service_rows::ServiceRows;

@@ -10,39 +10,39 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use regent_core::agent::calm::BEAT;
-use regent_core::decide::{Facts, expiry};
+use regent_core::agent::idle_polling::TICK_INTERVAL;
+use regent_core::decide::{LeaderFacts, expiry};
 use regent_core::id::{InstanceName, NodeId, ServiceName};
 use regent_core::role::Lsn;
-use regent_core::role::observe::{Observation, Run};
-use regent_core::state::State;
-use regent_core::time::Reading;
+use regent_core::role::observe::{Observation, ServerRunState};
+use regent_core::state::ReplicatedState;
+use regent_core::time::ClockReading;
 use regent_raft::api::ConsensusStatus;
 use regent_rpc::clock::Clock;
-use regent_rpc::convert::observe::observation_out;
+use regent_rpc::convert::observe::observation_to_proto;
 use regent_rpc::pb::raft::{AgentFact, ObserveFactsRequest, WakeRequest};
 use tokio::sync::{Notify, watch};
 
-use super::observations::Fact;
+use super::observations::RelayedReport;
 use crate::context::NodeContext;
 
 /// What is not urgent waits this long for more: a tenth of the interval at which agents speak.
-const TOGETHER: Duration = Duration::from_millis(20);
+const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// The same for the reports of agents that leave out beats.
-const TOGETHER_AT_REST: Duration = Duration::from_millis(80);
+const IDLE_BATCH_DELAY: Duration = Duration::from_millis(80);
 /// Facts in one message: some hundred KiB usually, 6 MiB if every agent says as much as it may.
-pub const MAX_FACTS: usize = 256;
+pub const MAX_BATCH_REPORTS: usize = 256;
 /// Longest wait for the leader to take a batch; the next try carries what is newest then.
 const SEND_TIMEOUT: Duration = Duration::from_millis(500);
 /// A leader judges instances only while a majority has answered it within this time.
-const LEADS_WITHIN_MS: u64 = 2_000;
+const MAX_QUORUM_ACK_AGE_MS: u64 = 2_000;
 
-type Key = (ServiceName, InstanceName);
+type RelayKey = (ServiceName, InstanceName);
 
 /// What the streams of this node said last.
 #[derive(Default)]
 pub struct Relay {
-    inner: Mutex<Inner>,
+    inner: Mutex<RelayBuffer>,
     /// There is something to send.
     waiting: Notify,
     /// There is something of an agent that reports at each beat.
@@ -52,25 +52,25 @@ pub struct Relay {
 }
 
 #[derive(Default)]
-struct Inner {
-    rows: BTreeMap<Key, Row>,
+struct RelayBuffer {
+    rows: BTreeMap<RelayKey, RelayEntry>,
     /// The unsent rows, with the longest wait first. In the order of names, the last agents of a busy node
     /// would look silent.
-    queue: VecDeque<Key>,
-    streams: u64,
+    queue: VecDeque<RelayKey>,
+    last_stream_number: u64,
 }
 
-struct Row {
+struct RelayEntry {
     stream: u64,
     observation: Option<Observation>,
-    heard: Reading,
+    received_at: ClockReading,
     lost: bool,
     unsent: bool,
-    call: Arc<Notify>,
+    wake_up: Arc<Notify>,
 }
 
-impl Row {
-    fn enqueue(&mut self, key: &Key, queue: &mut VecDeque<Key>) {
+impl RelayEntry {
+    fn enqueue(&mut self, key: &RelayKey, queue: &mut VecDeque<RelayKey>) {
         if !std::mem::replace(&mut self.unsent, true) {
             queue.push_back(key.clone());
         }
@@ -78,12 +78,12 @@ impl Row {
 }
 
 /// One agent's stream; its end is told to the leader when this is dropped.
-pub struct Attached {
+pub struct RelayHandle {
     relay: Arc<Relay>,
     clock: Arc<dyn Clock>,
-    key: Key,
+    key: RelayKey,
     stream: u64,
-    call: Arc<Notify>,
+    wake_up: Arc<Notify>,
 }
 
 impl Relay {
@@ -93,22 +93,22 @@ impl Relay {
         clock: Arc<dyn Clock>,
         service: &ServiceName,
         instance: &InstanceName,
-    ) -> Attached {
+    ) -> RelayHandle {
         let mut inner = self.inner.lock();
-        inner.streams += 1;
-        let (stream, key) = (inner.streams, (service.clone(), instance.clone()));
-        let (heard, call) = (clock.now(), Arc::new(Notify::new()));
+        inner.last_stream_number += 1;
+        let (stream, key) = (inner.last_stream_number, (service.clone(), instance.clone()));
+        let (received_at, wake_up) = (clock.now(), Arc::new(Notify::new()));
         // What an earlier stream of the same agent said is of no use any more.
-        let row = Row {
+        let row = RelayEntry {
             stream,
             observation: None,
-            heard,
+            received_at,
             lost: false,
             unsent: false,
-            call: call.clone(),
+            wake_up: wake_up.clone(),
         };
         inner.rows.insert(key.clone(), row);
-        Attached { relay: self.clone(), clock, key, stream, call }
+        RelayHandle { relay: self.clone(), clock, key, stream, wake_up }
     }
 
     /// Agents attached, or gone and not told yet.
@@ -129,8 +129,8 @@ impl Relay {
     }
 
     /// Everything is to be sent (again).
-    fn repeat_all(&self) {
-        let Inner { rows, queue, .. } = &mut *self.inner.lock();
+    fn requeue_all(&self) {
+        let RelayBuffer { rows, queue, .. } = &mut *self.inner.lock();
         for (key, row) in rows.iter_mut().filter(|(_, row)| row.observation.is_some()) {
             row.enqueue(key, queue);
         }
@@ -138,17 +138,17 @@ impl Relay {
 
     /// Asks the resting agents of these services for a report. An agent of an older release never rests, and
     /// would not understand the question.
-    pub fn call(&self, services: &[String]) {
+    pub fn wake_idle_agents(&self, services: &[String]) {
         let services: BTreeSet<&str> = services.iter().map(String::as_str).collect();
         for ((service, _), row) in &self.inner.lock().rows {
-            let rests = row.observation.as_ref().is_some_and(|seen| seen.rest_ms > 0);
+            let rests = row.observation.as_ref().is_some_and(|seen| seen.idle_interval_ms > 0);
             if rests && services.contains(service.as_str()) {
-                row.call.notify_one();
+                row.wake_up.notify_one();
             }
         }
     }
 
-    fn tell(&self, is_urgent: bool, may_wait: bool) {
+    fn notify_sender(&self, is_urgent: bool, may_wait: bool) {
         self.waiting.notify_one();
         if is_urgent || !may_wait {
             self.soon.notify_one();
@@ -159,34 +159,34 @@ impl Relay {
     }
 
     /// Returns when there is something to send and it has waited for more.
-    async fn due(&self) {
+    async fn wait_for_batch(&self) {
         self.waiting.notified().await;
-        if tokio::time::timeout(TOGETHER_AT_REST, self.soon.notified()).await.is_ok() {
-            let _ = tokio::time::timeout(TOGETHER, self.urgent.notified()).await;
+        if tokio::time::timeout(IDLE_BATCH_DELAY, self.soon.notified()).await.is_ok() {
+            let _ = tokio::time::timeout(BATCH_DELAY, self.urgent.notified()).await;
         }
     }
 
     /// What is to be sent, up to a message full; it counts as sent.
-    fn take(&self, now: Reading) -> Vec<Fact> {
-        let Inner { rows, queue, .. } = &mut *self.inner.lock();
-        let fact = |key: Key| {
+    fn take_batch(&self, now: ClockReading) -> Vec<RelayedReport> {
+        let RelayBuffer { rows, queue, .. } = &mut *self.inner.lock();
+        let fact = |key: RelayKey| {
             let row = rows.get_mut(&key).filter(|row| row.unsent)?;
             row.unsent = false;
-            Some(Fact {
+            Some(RelayedReport {
                 service: key.0,
                 instance: key.1,
                 stream: row.stream,
-                age: now.since(row.heard),
+                age: now.since(row.received_at),
                 observation: row.observation.clone(),
                 lost: row.lost,
             })
         };
-        std::iter::from_fn(|| queue.pop_front()).filter_map(fact).take(MAX_FACTS).collect()
+        std::iter::from_fn(|| queue.pop_front()).filter_map(fact).take(MAX_BATCH_REPORTS).collect()
     }
 
     /// The leader has taken these facts, or not.
-    fn settle(&self, sent: &[Key], taken: bool) {
-        let Inner { rows, queue, .. } = &mut *self.inner.lock();
+    fn finish_batch(&self, sent: &[RelayKey], taken: bool) {
+        let RelayBuffer { rows, queue, .. } = &mut *self.inner.lock();
         for key in sent {
             let Some(row) = rows.get_mut(key) else { continue };
             if !taken {
@@ -199,27 +199,28 @@ impl Relay {
     }
 }
 
-impl Attached {
+impl RelayHandle {
     /// The agent said what it sees.
-    pub fn observed(&self, seen: Observation) {
-        let (now, may_wait) = (self.clock.now(), seen.rest_ms > BEAT.as_ms());
-        let Inner { rows, queue, .. } = &mut *self.relay.inner.lock();
+    pub fn record_observation(&self, seen: Observation) {
+        let (now, may_wait) = (self.clock.now(), seen.idle_interval_ms > TICK_INTERVAL.as_ms());
+        let RelayBuffer { rows, queue, .. } = &mut *self.relay.inner.lock();
         let Some(row) = rows.get_mut(&self.key).filter(|r| r.stream == self.stream) else { return };
-        let is_urgent = row.observation.as_ref().is_none_or(|before| seen.is_news(before));
-        (row.observation, row.heard) = (Some(seen), now);
+        let is_urgent =
+            row.observation.as_ref().is_none_or(|before| seen.has_significant_change(before));
+        (row.observation, row.received_at) = (Some(seen), now);
         row.enqueue(&self.key, queue);
-        self.relay.tell(is_urgent, may_wait);
+        self.relay.notify_sender(is_urgent, may_wait);
     }
 
     /// Returns when the leader calls the agent.
-    pub async fn called(&self) {
-        self.call.notified().await;
+    pub async fn wait_for_wake_up(&self) {
+        self.wake_up.notified().await;
     }
 }
 
-impl Drop for Attached {
+impl Drop for RelayHandle {
     fn drop(&mut self) {
-        let Inner { rows, queue, .. } = &mut *self.relay.inner.lock();
+        let RelayBuffer { rows, queue, .. } = &mut *self.relay.inner.lock();
         let Some(row) = rows.get_mut(&self.key).filter(|r| r.stream == self.stream) else { return };
         if row.observation.is_none() {
             // The leader has never heard of this stream.
@@ -228,16 +229,19 @@ impl Drop for Attached {
         }
         row.lost = true;
         row.enqueue(&self.key, queue);
-        self.relay.tell(true, false);
+        self.relay.notify_sender(true, false);
     }
 }
 
 /// The leader and its term.
-type Led = (Option<NodeId>, u64);
+type LeaderTerm = (Option<NodeId>, u64);
 
 /// Returns once there is another leader, or another term, than `told` says.
-async fn other_leader(status: &mut watch::Receiver<ConsensusStatus>, told: Led) -> Led {
-    let other = |s: &ConsensusStatus| s.leader.is_some() && (s.leader, s.term) != told;
+async fn wait_for_leader_change(
+    status: &mut watch::Receiver<ConsensusStatus>,
+    known: LeaderTerm,
+) -> LeaderTerm {
+    let other = |s: &ConsensusStatus| s.leader.is_some() && (s.leader, s.term) != known;
     let led = status.wait_for(other).await.map(|s| (s.leader, s.term));
     match led {
         Ok(led) => led,
@@ -247,23 +251,28 @@ async fn other_leader(status: &mut watch::Receiver<ConsensusStatus>, told: Led) 
 }
 
 /// Where the WAL of a service's primary ended when its agent reported last.
-fn head_of(state: &State, facts: &Facts, service: &ServiceName) -> Option<Lsn> {
+fn primary_wal_end(
+    state: &ReplicatedState,
+    facts: &LeaderFacts,
+    service: &ServiceName,
+) -> Option<Lsn> {
     let holder = state.roles().get(service)?.holder.as_ref()?;
     // The WAL that only a dead primary has cannot reach a standby, so its end does not count.
-    let fact = facts.of(service, holder).filter(|fact| fact.lost.is_none())?;
-    let runs = fact.observation.run == Run::Primary;
+    let fact =
+        facts.latest_report(service, holder).filter(|fact| fact.disconnected_at.is_none())?;
+    let runs = fact.observation.run_state == ServerRunState::Primary;
     fact.observation.position.filter(|_| runs).map(|position| position.end)
 }
 
 /// A fact for the wire.
-fn fact_out(told: &Fact) -> AgentFact {
+fn report_to_proto(known: &RelayedReport) -> AgentFact {
     AgentFact {
-        service: told.service.to_string(),
-        instance: told.instance.to_string(),
-        stream: told.stream,
-        age_us: told.age.0,
-        observation: told.observation.as_ref().map(observation_out),
-        lost: told.lost,
+        service: known.service.to_string(),
+        instance: known.instance.to_string(),
+        stream: known.stream,
+        age_us: known.age.0,
+        observation: known.observation.as_ref().map(observation_to_proto),
+        lost: known.lost,
     }
 }
 
@@ -271,28 +280,28 @@ impl NodeContext {
     /// Sends what agents of this node say to the leader, until the node stops.
     pub async fn relay_forever(self: Arc<Self>) {
         let mut status = self.leadership.watch();
-        let mut told: Led = (None, 0);
+        let mut known: LeaderTerm = (None, 0);
         loop {
-            let occupied = self.relay.count() > 0;
+            let occupied = self.observation_relay.count() > 0;
             tokio::select! {
-                () = self.relay.due() => {}
-                led = other_leader(&mut status, told), if occupied => {
-                    told = led;
-                    self.relay.repeat_all();
+                () = self.observation_relay.wait_for_batch() => {}
+                led = wait_for_leader_change(&mut status, known), if occupied => {
+                    known = led;
+                    self.observation_relay.requeue_all();
                 }
             }
             loop {
-                let batch = self.relay.take(self.clock.now());
+                let batch = self.observation_relay.take_batch(self.clock.now());
                 if batch.is_empty() {
                     break;
                 }
-                let keys: Vec<Key> =
+                let keys: Vec<RelayKey> =
                     batch.iter().map(|one| (one.service.clone(), one.instance.clone())).collect();
-                let is_all = batch.len() < MAX_FACTS;
-                let taken = self.hand_facts_over(batch).await;
-                self.relay.settle(&keys, taken);
+                let is_all = batch.len() < MAX_BATCH_REPORTS;
+                let taken = self.send_reports_to_leader(batch).await;
+                self.observation_relay.finish_batch(&keys, taken);
                 if !taken {
-                    tokio::time::sleep(TOGETHER).await;
+                    tokio::time::sleep(BATCH_DELAY).await;
                 } else if is_all {
                     // What came meanwhile waits for more, unless it is urgent. In a fleet something always
                     // has.
@@ -303,10 +312,10 @@ impl NodeContext {
     }
 
     /// Q3: calls the resting agents of these services, at all nodes. The decider repeats a call that is lost.
-    pub fn call_agents(&self, services: &[ServiceName]) {
-        self.observations.called(services, self.clock.now());
+    pub fn wake_agents(&self, services: &[ServiceName]) {
+        self.observations.record_wake_up(services, self.clock.now());
         let services: Vec<String> = services.iter().map(ToString::to_string).collect();
-        self.relay.call(&services);
+        self.observation_relay.wake_idle_agents(&services);
         let status = self.leadership.status();
         for (id, member, _) in status.members.iter().filter(|(id, ..)| *id != self.node) {
             let Ok(mut client) = self.peers.peer(*id, &member.address) else { continue };
@@ -330,49 +339,49 @@ impl NodeContext {
     }
 
     /// Takes what agents said, as the leader; `false`: this node does not lead.
-    pub fn take_facts(&self, from: NodeId, batch: Vec<Fact>) -> bool {
+    pub fn accept_reports(&self, from: NodeId, batch: Vec<RelayedReport>) -> bool {
         let (now, state) = (self.clock.now(), self.state.read());
-        let of: Vec<Key> =
+        let of: Vec<RelayKey> =
             batch.iter().map(|one| (one.service.clone(), one.instance.clone())).collect();
-        if !self.observations.take(&state, from, batch, now) {
+        if !self.observations.record_batch(&state, from, batch, now) {
             return false;
         }
         let facts = self.observations.facts();
         // The store holds declared instances only.
         let known = of.into_iter().filter_map(|(service, instance)| {
-            let fact = facts.of(&service, &instance)?.clone();
-            let head = head_of(&state, &facts, &service);
+            let fact = facts.latest_report(&service, &instance)?.clone();
+            let head = primary_wal_end(&state, &facts, &service);
             Some((service, instance, fact, head))
         });
         let known: Vec<_> = known.collect();
         drop(facts);
         self.clocks.with(|clock, _| {
             for (service, instance, fact, _) in &known {
-                expiry::reported(&state, clock, (service, instance), fact);
+                expiry::keep_alive_on_report(&state, clock, (service, instance), fact);
             }
         });
         drop(state);
         // A leader that is cut off hears nothing of other nodes' agents. So what it knows stays.
         let leads = self.consensus.quorum_ack_age_ms();
-        let leads = leads.is_some_and(|age_ms| age_ms <= LEADS_WITHIN_MS);
+        let leads = leads.is_some_and(|age_ms| age_ms <= MAX_QUORUM_ACK_AGE_MS);
         for (service, instance, fact, head) in &known {
-            self.routes.judge((service, instance), leads.then_some(fact), *head, now);
+            self.routes.evaluate_fitness((service, instance), leads.then_some(fact), *head, now);
         }
         true
     }
 
     /// Hands facts to the leader. Returns whether the leader has taken them.
-    async fn hand_facts_over(&self, batch: Vec<Fact>) -> bool {
-        if self.leadership.is_here() {
-            return self.take_facts(self.node, batch);
+    async fn send_reports_to_leader(&self, batch: Vec<RelayedReport>) -> bool {
+        if self.leadership.is_leader() {
+            return self.accept_reports(self.node, batch);
         }
-        let Some(leader) = self.leadership.now() else { return false };
+        let Some(leader) = self.leadership.current_leader() else { return false };
         let Ok(mut client) = self.peers.peer(leader.node, &leader.address) else { return false };
-        let facts = batch.iter().map(fact_out).collect();
+        let facts = batch.iter().map(report_to_proto).collect();
         let request = self.peers.request(ObserveFactsRequest { facts }, SEND_TIMEOUT);
         let sent = tokio::select! {
             sent = tokio::time::timeout(SEND_TIMEOUT, client.observe(request)) => sent,
-            () = self.leadership.moved_from(leader.node) => return false,
+            () = self.leadership.wait_for_leader_change(leader.node) => return false,
         };
         match sent {
             Ok(Ok(_)) => true,

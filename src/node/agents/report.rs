@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use regent_core::decide::Line;
-use regent_core::decide::roles::verdict::Verdict;
+use regent_core::decide::DecisionLine;
+use regent_core::decide::roles::verdict::PrimaryVerdict;
 use regent_core::id::ServiceName;
 use regent_core::time::WallMs;
 
@@ -16,30 +16,30 @@ const MAX_LINES: usize = 32;
 
 /// A line and when it was said first.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Said {
+pub struct TimestampedLine {
     /// When it was first said in a row.
     pub at: WallMs,
     /// What.
-    pub line: Line,
+    pub line: DecisionLine,
 }
 
 /// The newest lines.
 #[derive(Debug, Default)]
-pub struct Reports {
-    lines: Mutex<BTreeMap<String, Vec<Said>>>,
-    verdicts: Mutex<BTreeMap<Verdict, u64>>,
+pub struct DecisionReports {
+    lines: Mutex<BTreeMap<String, Vec<TimestampedLine>>>,
+    verdicts: Mutex<BTreeMap<PrimaryVerdict, u64>>,
     /// Why the log has refused the last proposal about each service.
     refusals: Mutex<BTreeMap<String, String>>,
 }
 
-impl Reports {
+impl DecisionReports {
     /// Takes the report of one look; returns the lines that were not said at the one before. What
     /// was said of a service stays until something else is said of it.
-    pub fn take(&self, report: Vec<Line>, at: WallMs) -> Vec<Line> {
+    pub fn record_lines(&self, report: Vec<DecisionLine>, at: WallMs) -> Vec<DecisionLine> {
         if report.is_empty() {
             return Vec::new();
         }
-        let mut by_service: BTreeMap<String, Vec<Line>> = BTreeMap::new();
+        let mut by_service: BTreeMap<String, Vec<DecisionLine>> = BTreeMap::new();
         for line in report {
             let service = line.text.split_once(": ").map_or("", |(service, _)| service);
             by_service.entry(service.to_owned()).or_default().push(line);
@@ -54,7 +54,7 @@ impl Reports {
                     None => {
                         self.refusals.lock().remove(&service);
                         news.push(line.clone());
-                        Said { at, line }
+                        TimestampedLine { at, line }
                     }
                 }
             });
@@ -65,7 +65,7 @@ impl Reports {
     }
 
     /// How many primaries each verdict was found of at the last look.
-    pub fn count(&self, found: impl Iterator<Item = Verdict>) {
+    pub fn count_verdicts(&self, found: impl Iterator<Item = PrimaryVerdict>) {
         let mut verdicts = self.verdicts.lock();
         verdicts.clear();
         for verdict in found {
@@ -74,17 +74,17 @@ impl Reports {
     }
 
     /// The same, counted already.
-    pub fn set_verdicts(&self, counts: BTreeMap<Verdict, u64>) {
+    pub fn set_verdicts(&self, counts: BTreeMap<PrimaryVerdict, u64>) {
         *self.verdicts.lock() = counts;
     }
 
     /// The counts.
-    pub fn verdicts(&self) -> BTreeMap<Verdict, u64> {
+    pub fn verdicts(&self) -> BTreeMap<PrimaryVerdict, u64> {
         self.verdicts.lock().clone()
     }
 
     /// Keeps the fate of a service's last proposal: `None` if it took effect. Returns whether that is news.
-    pub fn refuse(&self, service: &ServiceName, why: Option<String>) -> bool {
+    pub fn set_rejection(&self, service: &ServiceName, why: Option<String>) -> bool {
         let mut refusals = self.refusals.lock();
         match why {
             Some(why) => refusals.insert(service.to_string(), why.clone()) != Some(why),
@@ -93,10 +93,10 @@ impl Reports {
     }
 
     /// What was said last of `service`. A proposal that the log has refused is no action.
-    pub fn of(&self, service: &ServiceName) -> Vec<Said> {
+    pub fn lines_for(&self, service: &ServiceName) -> Vec<TimestampedLine> {
         let mut all = self.lines.lock().get(service.as_str()).cloned().unwrap_or_default();
         if let Some(why) = self.refusals.lock().get(service.as_str()) {
-            for Said { line, .. } in all.iter_mut().filter(|it| it.line.acted) {
+            for TimestampedLine { line, .. } in all.iter_mut().filter(|it| it.line.acted) {
                 (line.acted, line.text) =
                     (false, format!("{}; the cluster rejected this action: {why}", line.text));
             }

@@ -12,67 +12,70 @@ use futures::future::{BoxFuture, OptionFuture};
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use parking_lot::RwLock;
 use regent_core::authz::Principal;
-use regent_core::command::{Command, Request, RoleCommand, VerifyCommand};
+use regent_core::command::{IdempotencyKey, RoleCommand, StateCommand, VerifyCommand};
 use regent_core::id::{InstanceName, NodeId, Nonce, Revision, ServiceName, SessionId};
 use regent_core::reply::{Rejection, Reply};
 use regent_core::role::AgentStart;
 use regent_core::site::SiteReport;
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 use regent_core::state::cutover::CutoverChange;
 use regent_core::state::pair::PairChange;
 use regent_core::state::role::row::InstanceRow;
-use regent_core::state::version::{ANNEX_LEVEL, REPORTS_LEVEL};
+use regent_core::state::version::{RENEWAL_REPORTS_LEVEL, SERVICE_EXTRAS_LEVEL};
 use regent_rpc::clock::Clock;
 use regent_rpc::convert::agent::{
-    Ask, FromAgent, HELLO, Hello, Instruction, Outcome, RefusedAsk, agent_in, answer_out,
-    instruction_out,
+    AgentHello, AgentLogRequest, AgentRequestOutcome, AgentRequestRefusal, FromAgent,
+    HELLO_REQUEST_NUMBER, Instruction, agent_message_from_proto, answer_to_proto,
+    instruction_to_proto,
+};
+use regent_rpc::convert::maintenance::{
+    SettingsCheck, SettingsCheckResult, settings_check_message,
 };
 use regent_rpc::convert::status::{self, rule};
-use regent_rpc::convert::upkeep::{SettingsCheck, SettingsChecked, question_out};
-use regent_rpc::convert::verify::{Keys, keys_out};
+use regent_rpc::convert::verify::{DifferingRowKeys, keys_to_proto};
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::agent_message::Message;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::checks::{Question, SettingsChecks};
-use super::instruct::{instruction, same};
-use super::relay::{Attached, Relay};
-use super::service_rows::{Rows, ServiceRows};
+use super::checks::{AgentQuery, SettingsChecks};
+use super::instruct::{build_instruction, has_same_content};
+use super::relay::{Relay, RelayHandle};
+use super::service_rows::{InstructionRows, ServiceRows};
 use crate::error_status::RETRY_AFTER;
 
 /// Asks of one agent that wait for their turn: it has one receipt, one cover and one start to ask
 /// for at a time, and may ask each again.
-const MAX_ASKS: usize = 16;
+const MAX_QUEUED_REQUESTS: usize = 16;
 /// How long the log may take for one ask; the agent asks again.
-const ASK_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Messages that an agent has not read yet.
-const UNREAD: usize = 32;
+const MAX_UNREAD_MESSAGES: usize = 32;
 /// An agent that reads nothing for this long is cut off; it comes back and is told everything.
-const UNREAD_PATIENCE: Duration = Duration::from_secs(5);
+const UNREAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How entries get into the log.
-pub trait Log: Send + Sync + 'static {
+pub trait CommandProposer: Send + Sync + 'static {
     /// Proposes in the name of `by`; answers when it was applied.
     fn propose(
         &self,
         by: Principal,
-        request: Option<Request>,
-        command: Command,
+        request: Option<IdempotencyKey>,
+        command: StateCommand,
         until: Instant,
     ) -> BoxFuture<'static, Result<Reply, Status>>;
 }
 
 /// What a stream works with.
 #[derive(Clone)]
-pub struct Parts {
+pub struct AgentStreamContext {
     /// This node, for stamps.
     pub node: NodeId,
     /// Where asks go.
-    pub log: Arc<dyn Log>,
+    pub log: Arc<dyn CommandProposer>,
     /// The replicated state.
-    pub state: Arc<RwLock<State>>,
+    pub state: Arc<RwLock<ReplicatedState>>,
     /// Where rows come from.
     pub service_rows: Arc<ServiceRows>,
     /// Where observations go.
@@ -85,7 +88,7 @@ pub struct Parts {
 
 /// The agent at the other end.
 #[derive(Clone, Debug)]
-pub struct Agent {
+pub struct AgentPeer {
     /// As its certificate says.
     pub principal: Principal,
     /// Of the certificate.
@@ -95,92 +98,92 @@ pub struct Agent {
 }
 
 /// What the node says.
-pub type Messages = mpsc::Receiver<Result<v1::CoordinatorMessage, Status>>;
+pub type OutgoingMessages = mpsc::Receiver<Result<v1::CoordinatorMessage, Status>>;
 
 /// Serves a stream whose `hello` was read and checked.
 ///
 /// # Errors
 /// As [`ServiceRows::follow`].
 pub fn serve<S>(
-    parts: Parts,
-    agent: Agent,
-    hello: Hello,
-    request: Option<Request>,
+    parts: AgentStreamContext,
+    agent: AgentPeer,
+    hello: AgentHello,
+    request: Option<IdempotencyKey>,
     incoming: S,
-) -> Result<Messages, Status>
+) -> Result<OutgoingMessages, Status>
 where
     S: Stream<Item = Result<v1::AgentMessage, Status>> + Send + Unpin + 'static,
 {
-    let rows = parts.service_rows.follow(&parts.state.read(), &agent.service)?;
-    let (out, messages) = mpsc::channel(UNREAD);
-    let first = (HELLO, Ask::Start(Box::new(hello.start)), request);
-    let serving = Serving {
+    let rows = parts.service_rows.subscribe(&parts.state.read(), &agent.service)?;
+    let (out, messages) = mpsc::channel(MAX_UNREAD_MESSAGES);
+    let first = (HELLO_REQUEST_NUMBER, AgentLogRequest::Start(Box::new(hello.start)), request);
+    let serving = AgentStreamTask {
         parts,
         agent,
         rows,
         out,
-        asks: VecDeque::from([first]),
+        queued_requests: VecDeque::from([first]),
         accepted: None,
-        told: None,
-        news: false,
+        last_instruction: None,
+        needs_refresh: false,
         checks_settings: hello.checks_settings,
-        knows_sites: hello.knows_sites,
+        supports_sites: hello.knows_sites,
         agent_level: hello.feature_level,
-        questions: None,
-        asked: BTreeMap::new(),
-        questions_asked: 0,
-        asked_keys: Vec::new(),
+        queries: None,
+        pending_checks: BTreeMap::new(),
+        last_check_number: 0,
+        pending_key_queries: Vec::new(),
     };
     regent_tasks::spawn(serving.run(incoming));
     Ok(messages)
 }
 
 /// A start that is in the log.
-struct Accepted {
+struct AcceptedStart {
     session: SessionId,
     nonce: Nonce,
     /// Rows from before this entry know nothing of it, unless they have it from an earlier one.
     since: Revision,
-    attached: Attached,
+    relay_handle: RelayHandle,
 }
 
-struct Serving {
-    parts: Parts,
-    agent: Agent,
-    rows: watch::Receiver<Rows>,
+struct AgentStreamTask {
+    parts: AgentStreamContext,
+    agent: AgentPeer,
+    rows: watch::Receiver<InstructionRows>,
     out: mpsc::Sender<Result<v1::CoordinatorMessage, Status>>,
-    asks: VecDeque<(u64, Ask, Option<Request>)>,
-    accepted: Option<Accepted>,
-    told: Option<Instruction>,
+    queued_requests: VecDeque<(u64, AgentLogRequest, Option<IdempotencyKey>)>,
+    accepted: Option<AcceptedStart>,
+    last_instruction: Option<Instruction>,
     /// Something happened since the instruction was looked at.
-    news: bool,
+    needs_refresh: bool,
     /// The agent answers questions about settings.
     checks_settings: bool,
     /// The agent obeys the order for a site.
-    knows_sites: bool,
+    supports_sites: bool,
     /// The feature level that the agent has stated; 0: none.
     agent_level: u32,
     /// Questions that come, once its start is accepted.
-    questions: Option<mpsc::Receiver<Question>>,
+    queries: Option<mpsc::Receiver<AgentQuery>>,
     /// Questions that it has not answered yet, by their numbers.
-    asked: BTreeMap<u64, oneshot::Sender<SettingsChecked>>,
-    questions_asked: u64,
+    pending_checks: BTreeMap<u64, oneshot::Sender<SettingsCheckResult>>,
+    last_check_number: u64,
     /// The callers that wait for the keys of a verification.
-    asked_keys: Vec<(Revision, oneshot::Sender<Keys>)>,
+    pending_key_queries: Vec<(Revision, oneshot::Sender<DifferingRowKeys>)>,
 }
 
 /// An ask that is done: its number, what it was, what became of it.
-type Done = (u64, Ask, Outcome);
+type FinishedRequest = (u64, AgentLogRequest, AgentRequestOutcome);
 
 /// Why a stream ends: what the agent is told, if it can be told anything.
-type End = Option<Status>;
+type StreamEnd = Option<Status>;
 
-impl Serving {
+impl AgentStreamTask {
     async fn run<S>(mut self, mut incoming: S)
     where
         S: Stream<Item = Result<v1::AgentMessage, Status>> + Unpin,
     {
-        let end = self.work(&mut incoming).await;
+        let end = self.event_loop(&mut incoming).await;
         // First the leader is told, then the agent.
         self.accepted = None;
         if let Some(status) = end {
@@ -188,15 +191,15 @@ impl Serving {
         }
     }
 
-    async fn work<S>(&mut self, incoming: &mut S) -> End
+    async fn event_loop<S>(&mut self, incoming: &mut S) -> StreamEnd
     where
         S: Stream<Item = Result<v1::AgentMessage, Status>> + Unpin,
     {
         let out = self.out.clone();
-        let mut under_way: Option<BoxFuture<'static, Done>> = None;
+        let mut under_way: Option<BoxFuture<'static, FinishedRequest>> = None;
         loop {
             if under_way.is_none() {
-                under_way = self.asks.pop_front().map(|ask| self.begin(ask));
+                under_way = self.queued_requests.pop_front().map(|ask| self.propose_request(ask));
             }
             let done = async {
                 match &mut under_way {
@@ -204,7 +207,7 @@ impl Serving {
                     None => std::future::pending().await,
                 }
             };
-            let questions = &mut self.questions;
+            let questions = &mut self.queries;
             let question = async {
                 match questions {
                     Some(questions) => questions.recv().await,
@@ -212,33 +215,33 @@ impl Serving {
                 }
             };
             let accepted = self.accepted.as_ref();
-            let called = OptionFuture::from(accepted.map(|it| it.attached.called()));
+            let called = OptionFuture::from(accepted.map(|it| it.relay_handle.wait_for_wake_up()));
             let stepped = tokio::select! {
-                Some(question) = question => self.question(question).await,
+                Some(question) = question => self.send_query(question).await,
                 Some(()) = called => {
                     let message = v1::coordinator_message::Message::Call(v1::ReportNow {});
                     self.send(v1::CoordinatorMessage { message: Some(message) }).await
                 }
                 done = done => {
                     under_way = None;
-                    self.answer(done).await
+                    self.finish_request(done).await
                 }
                 message = incoming.next() => match message {
-                    Some(Ok(message)) => self.hear(message).await,
+                    Some(Ok(message)) => self.handle_message(message).await,
                     // It went away, or its connection did.
                     Some(Err(_)) | None => return None,
                 },
                 changed = self.rows.changed() => match changed {
                     Ok(()) => {
-                        self.news = true;
+                        self.needs_refresh = true;
                         Ok(())
                     }
-                    Err(_) => Err(Some(stopping())),
+                    Err(_) => Err(Some(stopping_status())),
                 },
                 () = out.closed() => return None,
             };
             let stepped = match stepped {
-                Ok(()) => self.instruct().await,
+                Ok(()) => self.send_instruction_if_changed().await,
                 Err(end) => Err(end),
             };
             if let Err(end) = stepped {
@@ -247,82 +250,92 @@ impl Serving {
         }
     }
 
-    async fn question(&mut self, question: Question) -> Result<(), End> {
+    async fn send_query(&mut self, question: AgentQuery) -> Result<(), StreamEnd> {
         let (check, answer) = match question {
-            Question::Settings(check, answer) => (check, answer),
-            Question::Keys(id, answer) => {
-                self.asked_keys.retain(|(_, asker)| !asker.is_closed());
-                self.asked_keys.push((id, answer));
-                let message = v1::coordinator_message::Message::Keys(keys_out(id, &Keys::new()));
+            AgentQuery::Settings(check, answer) => (check, answer),
+            AgentQuery::Keys(id, answer) => {
+                self.pending_key_queries.retain(|(_, asker)| !asker.is_closed());
+                self.pending_key_queries.push((id, answer));
+                let message = v1::coordinator_message::Message::Keys(keys_to_proto(
+                    id,
+                    &DifferingRowKeys::new(),
+                ));
                 return self.send(v1::CoordinatorMessage { message: Some(message) }).await;
             }
         };
-        self.questions_asked += 1;
-        let number = self.questions_asked;
-        self.asked.retain(|_, asker| !asker.is_closed());
-        self.asked.insert(number, answer);
-        self.send(question_out(&SettingsCheck { number, ..check })).await
+        self.last_check_number += 1;
+        let number = self.last_check_number;
+        self.pending_checks.retain(|_, asker| !asker.is_closed());
+        self.pending_checks.insert(number, answer);
+        self.send(settings_check_message(&SettingsCheck { number, ..check })).await
     }
 
-    async fn hear(&mut self, message: v1::AgentMessage) -> Result<(), End> {
+    async fn handle_message(&mut self, message: v1::AgentMessage) -> Result<(), StreamEnd> {
         // Of a start that is not accepted nothing is believed, so nothing in it can be wrong: what is
         // unreadable must not end the stream before the answer to its hello has left.
         if let (None, Some(Message::Observation(_))) = (&self.accepted, &message.message) {
             return Ok(());
         }
-        let message = agent_in(&self.agent.instance, message);
+        let message = agent_message_from_proto(&self.agent.instance, message);
         match message.map_err(|invalid| Some(invalid.into()))? {
             FromAgent::Hello(..) => Err(Some(Status::invalid_argument(
                 "hello must be sent only once, as the first message of the stream",
             ))),
             FromAgent::Observation(seen) => {
                 if let Some(accepted) = &self.accepted {
-                    accepted.attached.observed(*seen);
+                    accepted.relay_handle.record_observation(*seen);
                 }
                 Ok(())
             }
             FromAgent::Checked(checked) => {
                 // The caller may have given up.
-                if let Some(asker) = self.asked.remove(&checked.number) {
+                if let Some(asker) = self.pending_checks.remove(&checked.number) {
                     let _ = asker.send(checked);
                 }
                 Ok(())
             }
             FromAgent::Keys(id, keys) => {
-                for (_, asker) in self.asked_keys.extract_if(.., |(asked, _)| *asked == id) {
+                for (_, asker) in self.pending_key_queries.extract_if(.., |(asked, _)| *asked == id)
+                {
                     let _ = asker.send(keys.clone());
                 }
                 Ok(())
             }
             FromAgent::Ask(number, ask, request) => {
-                if self.asks.len() < MAX_ASKS {
-                    self.asks.push_back((number, ask, request));
+                if self.queued_requests.len() < MAX_QUEUED_REQUESTS {
+                    self.queued_requests.push_back((number, ask, request));
                     return Ok(());
                 }
                 let full = status::overloaded(
                     "too many requests from this agent are pending",
                     RETRY_AFTER,
                 );
-                self.send_outcome(number, &Outcome::Refused(RefusedAsk::of(&full))).await
+                self.send_outcome(
+                    number,
+                    &AgentRequestOutcome::Refused(AgentRequestRefusal::from_status(&full)),
+                )
+                .await
             }
         }
     }
 
-    fn begin(
+    fn propose_request(
         &self,
-        (number, ask, request): (u64, Ask, Option<Request>),
-    ) -> BoxFuture<'static, Done> {
+        (number, ask, request): (u64, AgentLogRequest, Option<IdempotencyKey>),
+    ) -> BoxFuture<'static, FinishedRequest> {
         let service = self.agent.service.clone();
         let command = match &ask {
-            Ask::Start(start) => {
+            AgentLogRequest::Start(start) => {
                 let (instance, start) = (self.agent.instance.clone(), start.clone());
                 let level = self.agent_level;
-                match level.min(self.parts.state.read().cluster().feature_level) >= ANNEX_LEVEL {
-                    true => Command::Role(
+                match level.min(self.parts.state.read().cluster().feature_level)
+                    >= SERVICE_EXTRAS_LEVEL
+                {
+                    true => StateCommand::Role(
                         service,
                         RoleCommand::AcceptStart { instance, start, level: Some(level) },
                     ),
-                    false => Command::Role(
+                    false => StateCommand::Role(
                         service,
                         RoleCommand::AcceptStart { instance, start, level: None },
                     ),
@@ -331,43 +344,45 @@ impl Serving {
             _ if self.accepted.is_none() => {
                 let why = "the agent has not yet registered with the cluster on this connection";
                 let refused = status::refused("not_accepted", why, "register it first");
-                let outcome = Outcome::Refused(RefusedAsk::of(&refused));
+                let outcome =
+                    AgentRequestOutcome::Refused(AgentRequestRefusal::from_status(&refused));
                 return futures::future::ready((number, ask, outcome)).boxed();
             }
-            Ask::Receipt(receipt, stopped) => {
+            AgentLogRequest::Receipt(receipt, stopped) => {
                 let receipt = receipt.clone();
                 let level = self.parts.state.read().cluster().feature_level;
-                match stopped.filter(|_| level >= REPORTS_LEVEL) {
-                    Some(stopped) => Command::Role(
+                match stopped.filter(|_| level >= RENEWAL_REPORTS_LEVEL) {
+                    Some(stopped) => StateCommand::Role(
                         service,
                         RoleCommand::RecordReceipt { receipt, stopped: Some(stopped) },
                     ),
-                    None => Command::Role(
+                    None => StateCommand::Role(
                         service,
                         RoleCommand::RecordReceipt { receipt, stopped: None },
                     ),
                 }
             }
-            Ask::Site(report) => {
+            AgentLogRequest::Site(report) => {
                 let pair = self.rows.borrow().site.as_ref().map(|order| order.pair.clone());
                 let change = Box::new(PairChange::Report(SiteReport::clone(report)));
-                Command::Pair(pair.unwrap_or(service), change)
+                StateCommand::Pair(pair.unwrap_or(service), change)
             }
-            Ask::Cutover(report) => {
+            AgentLogRequest::Cutover(report) => {
                 let change = Box::new(CutoverChange::Report(*report.clone()));
-                Command::Cutover(service, change)
+                StateCommand::Cutover(service, change)
             }
-            Ask::Verify(report) => {
-                let (id, headway) = (report.id, Box::new(report.headway.clone()));
-                Command::Verify(report.subject.clone(), VerifyCommand::Report { id, headway })
+            AgentLogRequest::Verify(report) => {
+                let (id, headway) = (report.id, Box::new(report.progress.clone()));
+                StateCommand::Verify(report.subject.clone(), VerifyCommand::Report { id, headway })
             }
-            &Ask::History(epoch, history) => {
-                Command::Role(service, RoleCommand::RecordHistory { epoch, history })
+            &AgentLogRequest::History(epoch, history) => {
+                StateCommand::Role(service, RoleCommand::RecordHistory { epoch, history })
             }
-            Ask::Covered { epoch, set } => {
-                Command::Role(service, RoleCommand::ConfirmCovered { epoch: *epoch, set: *set })
-            }
-            Ask::Promoted { epoch, timeline, switch } => Command::Role(
+            AgentLogRequest::Covered { epoch, set } => StateCommand::Role(
+                service,
+                RoleCommand::ConfirmCovered { epoch: *epoch, set: *set },
+            ),
+            AgentLogRequest::Promoted { epoch, timeline, switch } => StateCommand::Role(
                 service,
                 RoleCommand::RecordPromotion {
                     epoch: *epoch,
@@ -377,28 +392,35 @@ impl Serving {
             ),
         };
         let by = self.agent.principal.clone();
-        let until = Instant::now() + ASK_TIMEOUT;
+        let until = Instant::now() + REQUEST_TIMEOUT;
         let proposed = self.parts.log.propose(by, request, command, until);
         let (state, agent) = (self.parts.state.clone(), self.agent.clone());
         async move {
             let outcome = match proposed.await {
-                Ok(Reply::Rejected(why)) => {
-                    Outcome::Refused(RefusedAsk::of(&status::rejected(&why)))
-                }
+                Ok(Reply::Rejected(why)) => AgentRequestOutcome::Refused(
+                    AgentRequestRefusal::from_status(&status::rejected(&why)),
+                ),
                 Ok(reply) => outcome_of(&ask, &reply, &agent, &state.read()),
-                Err(status) => Outcome::Refused(RefusedAsk::of(&status)),
+                Err(status) => {
+                    AgentRequestOutcome::Refused(AgentRequestRefusal::from_status(&status))
+                }
             };
             (number, ask, outcome)
         }
         .boxed()
     }
 
-    async fn answer(&mut self, (number, ask, outcome): Done) -> Result<(), End> {
-        if let (Ask::Start(start), Outcome::Accepted { at, .. }) = (&ask, &outcome) {
+    async fn finish_request(
+        &mut self,
+        (number, ask, outcome): FinishedRequest,
+    ) -> Result<(), StreamEnd> {
+        if let (AgentLogRequest::Start(start), AgentRequestOutcome::Accepted { at, .. }) =
+            (&ask, &outcome)
+        {
             self.accept(start, at.1);
         }
-        if let Outcome::Refused(refused) = &outcome {
-            let Agent { service, instance, .. } = &self.agent;
+        if let AgentRequestOutcome::Refused(refused) = &outcome {
+            let AgentPeer { service, instance, .. } = &self.agent;
             let (rule, why) = (&refused.rule, &refused.why);
             tracing::debug!(%service, %instance, rule, why, "refused an agent's connection");
         }
@@ -406,25 +428,27 @@ impl Serving {
     }
 
     fn accept(&mut self, start: &AgentStart, since: Revision) {
-        let Agent { service, instance, .. } = &self.agent;
-        let attached = match self.accepted.take() {
-            Some(before) => before.attached,
+        let AgentPeer { service, instance, .. } = &self.agent;
+        let relay_handle = match self.accepted.take() {
+            Some(before) => before.relay_handle,
             None => self.parts.relay.attach(self.parts.clock.clone(), service, instance),
         };
-        if self.checks_settings && self.questions.is_none() {
-            self.questions = Some(self.parts.checks.register(service, instance));
+        if self.checks_settings && self.queries.is_none() {
+            self.queries = Some(self.parts.checks.register(service, instance));
         }
         let (session, nonce) = (start.session, start.nonce);
-        self.accepted = Some(Accepted { session, nonce, since, attached });
-        self.news = true;
+        self.accepted = Some(AcceptedStart { session, nonce, since, relay_handle });
+        self.needs_refresh = true;
         tracing::info!(%service, %instance, %session, "an agent has connected");
     }
 
     /// Tells the instruction if it is another one than was told last.
-    async fn instruct(&mut self) -> Result<(), End> {
-        let Some(accepted) = self.accepted.as_ref().filter(|_| self.news) else { return Ok(()) };
-        self.news = false;
-        let told = {
+    async fn send_instruction_if_changed(&mut self) -> Result<(), StreamEnd> {
+        let Some(accepted) = self.accepted.as_ref().filter(|_| self.needs_refresh) else {
+            return Ok(());
+        };
+        self.needs_refresh = false;
+        let current = {
             let rows = self.rows.borrow_and_update();
             let role = rows.role.as_ref();
             let row = role.and_then(|role| role.instances.get(&self.agent.instance));
@@ -432,38 +456,42 @@ impl Serving {
             // that have this very start know of it, however much older they are than its answer.
             let has_it =
                 |row: &InstanceRow| (row.session, row.nonce) == (accepted.session, accepted.nonce);
-            if rows.at.1 < accepted.since && !row.is_some_and(has_it) {
+            if rows.read_at.1 < accepted.since && !row.is_some_and(has_it) {
                 return Ok(());
             }
             if row.is_some_and(|row| row.nonce != accepted.nonce) {
                 let why = "another agent process has registered for this instance";
                 return Err(Some(status::refused("nonce_stale", why, "stop this agent")));
             }
-            instruction(&rows, &self.agent.instance, accepted.session)
+            build_instruction(&rows, &self.agent.instance, accepted.session)
         };
-        let Some(told) = told else {
+        let Some(current) = current else {
             let name = format!("{}/{}", self.agent.service, self.agent.instance);
             return Err(Some(status::not_found("instance", &name)));
         };
-        if !self.knows_sites && told.site.as_ref().is_some_and(|order| order.has_no_copy()) {
+        if !self.supports_sites && current.site.as_ref().is_some_and(|order| order.has_no_copy()) {
             let why = "this agent's site was declared lost, and the agent's release is too old \
                  to block writes to the table partitions that the site owned";
             return Err(Some(status::refused("agent_too_old", why, "upgrade this agent")));
         }
-        if self.told.as_ref().is_some_and(|before| same(before, &told)) {
+        if self.last_instruction.as_ref().is_some_and(|before| has_same_content(before, &current)) {
             return Ok(());
         }
-        let message = instruction_out(&told, self.parts.node.0);
-        self.told = Some(told);
+        let message = instruction_to_proto(&current, self.parts.node.0);
+        self.last_instruction = Some(current);
         self.send(message).await
     }
 
-    async fn send_outcome(&mut self, number: u64, outcome: &Outcome) -> Result<(), End> {
-        self.send(answer_out(number, outcome, self.parts.node.0)).await
+    async fn send_outcome(
+        &mut self,
+        number: u64,
+        outcome: &AgentRequestOutcome,
+    ) -> Result<(), StreamEnd> {
+        self.send(answer_to_proto(number, outcome, self.parts.node.0)).await
     }
 
-    async fn send(&mut self, message: v1::CoordinatorMessage) -> Result<(), End> {
-        match self.out.send_timeout(Ok(message), UNREAD_PATIENCE).await {
+    async fn send(&mut self, message: v1::CoordinatorMessage) -> Result<(), StreamEnd> {
+        match self.out.send_timeout(Ok(message), UNREAD_TIMEOUT).await {
             Ok(()) => Ok(()),
             // The agent is gone, or it reads nothing. Either way it cannot be told why.
             Err(_) => Err(None),
@@ -471,27 +499,34 @@ impl Serving {
     }
 }
 
-fn stopping() -> Status {
+fn stopping_status() -> Status {
     status::unavailable(rule::NOT_READY, "this coordinator is stopping", RETRY_AFTER)
 }
 
 /// What a reply that is no rejection means for the agent that asked.
-fn outcome_of(ask: &Ask, reply: &Reply, agent: &Agent, state: &State) -> Outcome {
+fn outcome_of(
+    ask: &AgentLogRequest,
+    reply: &Reply,
+    agent: &AgentPeer,
+    state: &ReplicatedState,
+) -> AgentRequestOutcome {
     let start = match ask {
-        Ask::Start(start) => start,
-        Ask::Receipt(receipt, _) => return committed(reply, Some((receipt.fence, receipt.proof))),
-        Ask::Covered { .. }
-        | Ask::Promoted { .. }
-        | Ask::History(..)
-        | Ask::Site(_)
-        | Ask::Cutover(_)
-        | Ask::Verify(_) => {
-            return committed(reply, None);
+        AgentLogRequest::Start(start) => start,
+        AgentLogRequest::Receipt(receipt, _) => {
+            return committed_outcome(reply, Some((receipt.fence, receipt.proof)));
+        }
+        AgentLogRequest::Covered { .. }
+        | AgentLogRequest::Promoted { .. }
+        | AgentLogRequest::History(..)
+        | AgentLogRequest::Site(_)
+        | AgentLogRequest::Cutover(_)
+        | AgentLogRequest::Verify(_) => {
+            return committed_outcome(reply, None);
         }
     };
     let incarnation = state.incarnation();
     if let Reply::StartAccepted { boot, lease_revision, revision } = reply {
-        return Outcome::Accepted {
+        return AgentRequestOutcome::Accepted {
             boot: *boot,
             mark: *lease_revision,
             at: (incarnation, *revision),
@@ -502,7 +537,7 @@ fn outcome_of(ask: &Ask, reply: &Reply, agent: &Agent, state: &State) -> Outcome
             instance: agent.instance.to_string(),
             why: why.clone(),
         };
-        return Outcome::Refused(RefusedAsk {
+        return AgentRequestOutcome::Refused(AgentRequestRefusal {
             rule: refused.rule().to_owned(),
             why: refused.to_string(),
             unknown: false,
@@ -517,9 +552,9 @@ fn outcome_of(ask: &Ask, reply: &Reply, agent: &Agent, state: &State) -> Outcome
             let lease = role.and_then(|role| role.lease.as_ref());
             let lease = lease.filter(|lease| lease.session == start.session);
             let mark = lease.map_or(Revision(0), |lease| lease.lease_revision);
-            Outcome::Accepted { boot: row.boot, mark, at: (incarnation, revision) }
+            AgentRequestOutcome::Accepted { boot: row.boot, mark, at: (incarnation, revision) }
         }
-        _ => Outcome::Refused(RefusedAsk {
+        _ => AgentRequestOutcome::Refused(AgentRequestRefusal {
             rule: rule::NOT_READY.to_owned(),
             why: "this coordinator has not caught up with the cluster yet, so it does not know \
                  that this agent has registered"
@@ -530,6 +565,9 @@ fn outcome_of(ask: &Ask, reply: &Reply, agent: &Agent, state: &State) -> Outcome
     }
 }
 
-fn committed(reply: &Reply, receipt: Option<(Revision, regent_core::role::Proof)>) -> Outcome {
-    Outcome::Committed { revision: reply.revision().unwrap_or_default(), receipt }
+fn committed_outcome(
+    reply: &Reply,
+    receipt: Option<(Revision, regent_core::role::FenceAckKind)>,
+) -> AgentRequestOutcome {
+    AgentRequestOutcome::Committed { revision: reply.revision().unwrap_or_default(), receipt }
 }

@@ -8,23 +8,24 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
-use regent_core::authz::{Principal, Role};
-use regent_core::command::{ClusterCommand, Command, Request, SpecCommand};
-use regent_core::decide::Line;
-use regent_core::effect::{Applied, Change};
+use regent_core::authz::{AccessRole, Principal};
+use regent_core::command::{ClusterCommand, IdempotencyKey, SpecCommand, StateCommand};
+use regent_core::decide::DecisionLine;
+use regent_core::effect::{AppliedEntry, RowChange};
 use regent_core::id::{Epoch, InstanceName, NodeId, Nonce, Revision, ServiceName, SessionId};
 use regent_core::reply::{Rejection, Reply};
-use regent_core::role::observe::{Observation, Run, Sight};
-use regent_core::role::{AgentStart, Armed, Directive, DirectiveNumber, Order};
+use regent_core::role::observe::{Observation, PeerReachability, ServerRunState};
+use regent_core::role::{AgentStart, DesiredRole, Directive, DirectiveNumber, FencerGuarantee};
 use regent_core::spec::ServiceSpec;
-use regent_core::state::State;
-use regent_core::state::role::row::{InstanceRow, Pause, ServiceRole};
-use regent_core::state::service::{Life, Service};
-use regent_core::state::version::{REPORTS_LEVEL, ROLES_LEVEL};
-use regent_core::time::{Micros, Reading, WallMs};
+use regent_core::state::ReplicatedState;
+use regent_core::state::role::row::{InstanceRow, ServicePause, ServiceRole};
+use regent_core::state::service::{DeclaredService, ServiceLifecycle};
+use regent_core::state::version::{RENEWAL_REPORTS_LEVEL, ROLES_LEVEL};
+use regent_core::time::{ClockReading, Micros, WallMs};
 use regent_rpc::clock::SystemClock;
 use regent_rpc::convert::agent::{
-    Ask, FromAgent, FromCoordinator, HELLO, Hello, Instruction, Outcome, agent_out, coordinator_in,
+    AgentHello, AgentLogRequest, AgentRequestOutcome, FromAgent, FromCoordinator,
+    HELLO_REQUEST_NUMBER, Instruction, agent_message_to_proto, coordinator_message_from_proto,
 };
 use regent_rpc::pb::v1;
 use tokio::sync::{Semaphore, mpsc};
@@ -32,12 +33,12 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
-use super::instruct::instruction;
-use super::observations::{Fact, ObservationStore};
+use super::instruct::build_instruction;
+use super::observations::{ObservationStore, RelayedReport};
 use super::relay::Relay;
-use super::report::Reports;
-use super::service_rows::{Rows, ServiceRows};
-use super::stream::{Agent, Log, Messages, Parts, serve};
+use super::report::DecisionReports;
+use super::service_rows::{InstructionRows, ServiceRows};
+use super::stream::{AgentPeer, AgentStreamContext, CommandProposer, OutgoingMessages, serve};
 use crate::tests::figures::service as declared;
 
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -53,17 +54,17 @@ fn name(name: &str) -> InstanceName {
 /// Answers what it is told to answer, and keeps what was proposed.
 struct FakeLog {
     replies: Mutex<VecDeque<Result<Reply, Status>>>,
-    proposed: Mutex<Vec<Command>>,
+    proposed: Mutex<Vec<StateCommand>>,
     /// One permit for each answer.
     gate: Arc<Semaphore>,
 }
 
-impl Log for FakeLog {
+impl CommandProposer for FakeLog {
     fn propose(
         &self,
         _: Principal,
-        _: Option<Request>,
-        command: Command,
+        _: Option<IdempotencyKey>,
+        command: StateCommand,
         _: Instant,
     ) -> BoxFuture<'static, Result<Reply, Status>> {
         self.proposed.lock().push(command);
@@ -83,9 +84,9 @@ struct Rig {
     service_rows: Arc<ServiceRows>,
     relay: Arc<Relay>,
     log: Arc<FakeLog>,
-    state: Arc<RwLock<State>>,
+    state: Arc<RwLock<ReplicatedState>>,
     says: Option<mpsc::Sender<Result<v1::AgentMessage, Status>>>,
-    hears: Messages,
+    hears: OutgoingMessages,
 }
 
 fn start(nonce: u64) -> AgentStart {
@@ -96,7 +97,7 @@ fn start(nonce: u64) -> AgentStart {
         disk: 8,
         seen: DirectiveNumber::default(),
         data: None,
-        fencer: Armed::Armed,
+        fencer: FencerGuarantee::Armed,
         run: Nonce(0),
     }
 }
@@ -108,11 +109,11 @@ fn accepted() -> Result<Reply, Status> {
 impl Rig {
     fn attach(replies: Vec<Result<Reply, Status>>) -> Self {
         let (service_rows, relay) = (Arc::new(ServiceRows::default()), Arc::new(Relay::default()));
-        let state = Arc::new(RwLock::new(State::default()));
+        let state = Arc::new(RwLock::new(ReplicatedState::default()));
         let gate = Arc::new(Semaphore::new(1_000));
         let (replies, proposed) = (Mutex::new(replies.into()), Mutex::default());
         let log = Arc::new(FakeLog { replies, proposed, gate });
-        let parts = Parts {
+        let parts = AgentStreamContext {
             node: NodeId(1),
             log: log.clone(),
             state: state.clone(),
@@ -121,12 +122,12 @@ impl Rig {
             checks: Arc::default(),
             clock: Arc::new(SystemClock),
         };
-        let agent = Agent {
-            principal: Principal::new(Role::Agent, "orders/a"),
+        let agent = AgentPeer {
+            principal: Principal::new(AccessRole::Agent, "orders/a"),
             service: orders(),
             instance: name("a"),
         };
-        let hello = Hello {
+        let hello = AgentHello {
             service: orders(),
             instance: name("a"),
             start: start(7),
@@ -140,15 +141,16 @@ impl Rig {
     }
 
     async fn say(&self, message: FromAgent) {
-        self.says.as_ref().unwrap().send(Ok(agent_out(&message))).await.unwrap();
+        self.says.as_ref().unwrap().send(Ok(agent_message_to_proto(&message))).await.unwrap();
     }
 
     async fn next(&mut self) -> Result<FromCoordinator, Status> {
         let next = tokio::time::timeout(PATIENCE, self.hears.recv()).await.expect("in time");
-        next.expect("the stream is open").map(|message| coordinator_in(message).unwrap())
+        next.expect("the stream is open")
+            .map(|message| coordinator_message_from_proto(message).unwrap())
     }
 
-    async fn outcome(&mut self) -> (u64, Outcome) {
+    async fn outcome(&mut self) -> (u64, AgentRequestOutcome) {
         match self.next().await.unwrap() {
             FromCoordinator::Answer(number, outcome) => (number, outcome),
             other => panic!("{other:?}"),
@@ -163,37 +165,37 @@ impl Rig {
     }
 
     /// An entry at `revision` changed these rows.
-    fn apply(&self, revision: u64, changes: Vec<Change>) {
+    fn apply(&self, revision: u64, changes: Vec<RowChange>) {
         let revision = Revision(revision);
         let reply = Reply::Done { revision };
         let (clocks, audit) = (Vec::new(), Vec::new());
-        let applied = Applied { revision, reply, changes, clocks, audit };
+        let applied = AppliedEntry { revision, reply, changes, clocks, audit };
         self.service_rows.applied(&self.state.read(), &applied);
     }
 }
 
-pub(crate) fn put(spec: ServiceSpec) -> Change {
-    let row = Service {
-        life: Life::Declared,
+pub(crate) fn put(spec: ServiceSpec) -> RowChange {
+    let row = DeclaredService {
+        life: ServiceLifecycle::Declared,
         created: Revision(1),
         changed: Revision(1),
         quarantine: None,
         spec,
     };
-    Change::Service(orders(), Some(Arc::new(row)))
+    RowChange::Service(orders(), Some(Arc::new(row)))
 }
 
-fn role(nonce: u64, revision: u64, order: Order) -> Change {
+fn role(nonce: u64, revision: u64, order: DesiredRole) -> RowChange {
     let directive = Directive { epoch: Epoch::NONE, revision: Revision(revision), order };
     let row = InstanceRow {
         boot: 1,
         nonce: Nonce(nonce),
         disk: 8,
         session: SessionId(5),
-        fencer: Armed::Armed,
+        fencer: FencerGuarantee::Armed,
         run: Nonce(0),
         data: None,
-        pledged: DirectiveNumber::default(),
+        promised_directive: DirectiveNumber::default(),
         quarantined: None,
         directive,
         doubt: None,
@@ -217,28 +219,28 @@ fn role(nonce: u64, revision: u64, order: Order) -> Change {
         failovers: Vec::new(),
         changed: Revision(revision),
     };
-    Change::Role(orders(), Some(Arc::new(role)))
+    RowChange::Role(orders(), Some(Arc::new(role)))
 }
 
-fn follow(upstream: &str) -> Order {
-    Order::Follow { upstream: name(upstream) }
+fn follow(upstream: &str) -> DesiredRole {
+    DesiredRole::Follow { upstream: name(upstream) }
 }
 
-fn seen(run: Run) -> Observation {
-    Observation { run, ..Observation::default() }
+fn seen(run_state: ServerRunState) -> Observation {
+    Observation { run_state, ..Observation::default() }
 }
 
 #[tokio::test]
 async fn an_accepted_agent_is_told_its_instruction_now_and_whenever_it_changes() {
     let mut rig = Rig::attach(vec![accepted()]);
     let (number, outcome) = rig.outcome().await;
-    assert_eq!(number, HELLO);
-    assert!(matches!(outcome, Outcome::Accepted { boot: 1, .. }), "{outcome:?}");
+    assert_eq!(number, HELLO_REQUEST_NUMBER);
+    assert!(matches!(outcome, AgentRequestOutcome::Accepted { boot: 1, .. }), "{outcome:?}");
     // Rows from before the start say nothing of it, and nothing is told of them.
     rig.apply(9, vec![put(declared())]);
-    rig.apply(10, vec![role(7, 10, Order::Wait)]);
+    rig.apply(10, vec![role(7, 10, DesiredRole::Wait)]);
     let told = rig.instruction().await;
-    assert_eq!(told.directive.order, Order::Wait);
+    assert_eq!(told.directive.order, DesiredRole::Wait);
     assert_eq!(told.spec, declared());
     rig.apply(11, vec![role(7, 11, follow("b"))]);
     let told = rig.instruction().await;
@@ -251,7 +253,7 @@ async fn an_accepted_agent_is_told_its_instruction_now_and_whenever_it_changes()
     rig.apply(13, vec![put(moved)]);
     let told = rig.instruction().await;
     assert_eq!(told.upstream().unwrap().address, "elsewhere:5432");
-    assert_eq!(told.at.1, Revision(13));
+    assert_eq!(told.read_at.1, Revision(13));
 }
 
 #[tokio::test]
@@ -260,31 +262,37 @@ async fn a_start_that_is_repeated_and_changes_nothing_is_told_what_was_ordered_m
     // The stream before it broke, and the order came then; the answer is of a later entry, which
     // changed no row, so that no newer rows will come.
     rig.apply(6, vec![put(declared()), role(7, 6, follow("b"))]);
-    assert!(matches!(rig.outcome().await, (HELLO, Outcome::Accepted { .. })));
+    assert!(matches!(
+        rig.outcome().await,
+        (HELLO_REQUEST_NUMBER, AgentRequestOutcome::Accepted { .. })
+    ));
     let told = rig.instruction().await;
-    assert_eq!((told.directive.order, told.at.1), (follow("b"), Revision(6)));
+    assert_eq!((told.directive.order, told.read_at.1), (follow("b"), Revision(6)));
     // Rows of another start of it, from before this one, say nothing to it.
     let mut other = Rig::attach(vec![accepted()]);
     other.apply(6, vec![put(declared()), role(3, 6, follow("b"))]);
-    assert!(matches!(other.outcome().await, (HELLO, Outcome::Accepted { .. })));
-    other.apply(10, vec![role(7, 10, Order::Wait)]);
-    assert_eq!(other.instruction().await.directive.order, Order::Wait);
+    assert!(matches!(
+        other.outcome().await,
+        (HELLO_REQUEST_NUMBER, AgentRequestOutcome::Accepted { .. })
+    ));
+    other.apply(10, vec![role(7, 10, DesiredRole::Wait)]);
+    assert_eq!(other.instruction().await.directive.order, DesiredRole::Wait);
 }
 
 #[test]
 fn a_pause_is_told_only_where_renewals_can_say_that_it_is_obeyed() {
-    let (Change::Service(_, service), Change::Role(_, Some(was))) =
+    let (RowChange::Service(_, service), RowChange::Role(_, Some(was))) =
         (put(declared()), role(7, 6, follow("b")))
     else {
         panic!()
     };
     let (since, by, reason) = (Revision(5), "ann".to_owned(), "by hand".to_owned());
-    let paused = Some(Pause { since, by, reason: reason.into() });
+    let paused = Some(ServicePause { since, by, reason: reason.into() });
     let role = Some(Arc::new(ServiceRole { paused, ..(*was).clone() }));
-    for (feature_level, told) in [(ROLES_LEVEL, None), (REPORTS_LEVEL, Some(since))] {
+    for (feature_level, told) in [(ROLES_LEVEL, None), (RENEWAL_REPORTS_LEVEL, Some(since))] {
         let (service, role) = (service.clone(), role.clone());
-        let rows = Rows { service, role, feature_level, ..Rows::default() };
-        let instruction = instruction(&rows, &name("a"), SessionId(5)).unwrap();
+        let rows = InstructionRows { service, role, feature_level, ..InstructionRows::default() };
+        let instruction = build_instruction(&rows, &name("a"), SessionId(5)).unwrap();
         assert_eq!(instruction.paused, told, "level {feature_level}");
     }
 }
@@ -293,38 +301,38 @@ fn a_pause_is_told_only_where_renewals_can_say_that_it_is_obeyed() {
 async fn a_refused_start_is_told_nothing_and_may_be_said_again() {
     let refused = Reply::Rejected(Rejection::FeatureLevel { need: 2, have: 1 });
     let mut rig = Rig::attach(vec![Ok(refused), accepted()]);
-    rig.apply(10, vec![put(declared()), role(7, 10, Order::Wait)]);
+    rig.apply(10, vec![put(declared()), role(7, 10, DesiredRole::Wait)]);
     let (_, outcome) = rig.outcome().await;
-    let Outcome::Refused(refused) = outcome else { panic!("{outcome:?}") };
+    let AgentRequestOutcome::Refused(refused) = outcome else { panic!("{outcome:?}") };
     assert_eq!((refused.rule.as_str(), refused.transient), ("feature_level", false));
     // Nor does it get anything into the log, and nothing that it sees is believed.
-    let covered = Ask::Covered { epoch: Epoch::NONE, set: Revision(3) };
+    let covered = AgentLogRequest::Covered { epoch: Epoch::NONE, set: Revision(3) };
     rig.say(FromAgent::Ask(1, covered, None)).await;
     let (number, outcome) = rig.outcome().await;
-    let Outcome::Refused(refused) = outcome else { panic!("{outcome:?}") };
+    let AgentRequestOutcome::Refused(refused) = outcome else { panic!("{outcome:?}") };
     assert_eq!((number, refused.rule.as_str()), (1, "not_accepted"));
-    rig.say(FromAgent::Observation(Box::new(seen(Run::Primary)))).await;
-    rig.say(FromAgent::Ask(2, Ask::Start(Box::new(start(7))), None)).await;
-    assert!(matches!(rig.outcome().await, (2, Outcome::Accepted { .. })));
-    assert_eq!(rig.instruction().await.directive.order, Order::Wait);
+    rig.say(FromAgent::Observation(Box::new(seen(ServerRunState::Primary)))).await;
+    rig.say(FromAgent::Ask(2, AgentLogRequest::Start(Box::new(start(7))), None)).await;
+    assert!(matches!(rig.outcome().await, (2, AgentRequestOutcome::Accepted { .. })));
+    assert_eq!(rig.instruction().await.directive.order, DesiredRole::Wait);
     assert_eq!(rig.log.proposed.lock().len(), 2, "both starts and nothing else");
 }
 
 #[tokio::test]
 async fn a_later_start_of_the_same_instance_and_the_end_of_the_service_end_the_stream() {
     let mut rig = Rig::attach(vec![accepted()]);
-    rig.apply(10, vec![put(declared()), role(7, 10, Order::Wait)]);
+    rig.apply(10, vec![put(declared()), role(7, 10, DesiredRole::Wait)]);
     rig.outcome().await;
     rig.instruction().await;
-    rig.apply(11, vec![role(8, 11, Order::Wait)]);
+    rig.apply(11, vec![role(8, 11, DesiredRole::Wait)]);
     let ended = rig.next().await.unwrap_err();
     assert_eq!(ended.code(), Code::FailedPrecondition, "{ended}");
 
     let mut rig = Rig::attach(vec![accepted()]);
-    rig.apply(10, vec![put(declared()), role(7, 10, Order::Wait)]);
+    rig.apply(10, vec![put(declared()), role(7, 10, DesiredRole::Wait)]);
     rig.outcome().await;
     rig.instruction().await;
-    rig.apply(11, vec![Change::Service(orders(), None)]);
+    rig.apply(11, vec![RowChange::Service(orders(), None)]);
     assert_eq!(rig.next().await.unwrap_err().code(), Code::NotFound);
 
     let mut rig = Rig::attach(vec![accepted()]);
@@ -336,19 +344,19 @@ async fn a_later_start_of_the_same_instance_and_the_end_of_the_service_end_the_s
 #[tokio::test]
 async fn more_asks_than_may_wait_are_refused_and_hold_up_no_instruction() {
     let mut rig = Rig::attach(vec![accepted()]);
-    rig.apply(10, vec![put(declared()), role(7, 10, Order::Wait)]);
+    rig.apply(10, vec![put(declared()), role(7, 10, DesiredRole::Wait)]);
     rig.outcome().await;
     rig.instruction().await;
     let permits = rig.log.gate.available_permits();
     rig.log.gate.acquire_many(permits as u32).await.unwrap().forget();
     for number in 1..=20 {
-        let covered = Ask::Covered { epoch: Epoch::NONE, set: Revision(number) };
+        let covered = AgentLogRequest::Covered { epoch: Epoch::NONE, set: Revision(number) };
         rig.say(FromAgent::Ask(number, covered, None)).await;
     }
     // One is under way and 16 wait.
     for refused in 18..=20 {
         let (number, outcome) = rig.outcome().await;
-        let Outcome::Refused(why) = outcome else { panic!("{outcome:?}") };
+        let AgentRequestOutcome::Refused(why) = outcome else { panic!("{outcome:?}") };
         assert_eq!((number, why.rule.as_str(), why.transient), (refused, "overloaded", true));
     }
     rig.apply(11, vec![role(7, 11, follow("b"))]);
@@ -357,7 +365,7 @@ async fn more_asks_than_may_wait_are_refused_and_hold_up_no_instruction() {
     for number in 1..=17 {
         let (answered, outcome) = rig.outcome().await;
         assert_eq!(answered, number, "in their order");
-        assert!(matches!(outcome, Outcome::Committed { .. }), "{outcome:?}");
+        assert!(matches!(outcome, AgentRequestOutcome::Committed { .. }), "{outcome:?}");
     }
 }
 
@@ -386,50 +394,59 @@ async fn an_unreadable_observation_does_not_cost_a_start_its_answer() {
     crate::tests::rig::eventually("the node has read it", || says.capacity() == free).await;
     rig.log.gate.add_permits(1);
     let (number, outcome) = rig.outcome().await;
-    assert!(number == HELLO && matches!(outcome, Outcome::Accepted { .. }), "{outcome:?}");
+    assert!(
+        number == HELLO_REQUEST_NUMBER && matches!(outcome, AgentRequestOutcome::Accepted { .. }),
+        "{outcome:?}"
+    );
 }
 
 #[tokio::test]
 async fn the_relay_holds_an_agent_until_the_leader_knows_that_it_is_gone() {
     let mut rig = Rig::attach(vec![accepted()]);
-    rig.apply(10, vec![put(declared()), role(7, 10, Order::Wait)]);
+    rig.apply(10, vec![put(declared()), role(7, 10, DesiredRole::Wait)]);
     rig.outcome().await;
     rig.instruction().await;
     assert_eq!(rig.relay.count(), 1);
-    rig.say(FromAgent::Observation(Box::new(seen(Run::Standby)))).await;
+    rig.say(FromAgent::Observation(Box::new(seen(ServerRunState::Standby)))).await;
     crate::tests::rig::eventually("it is heard", || rig.relay.has_news()).await;
     rig.says = None;
     crate::tests::rig::eventually("it is gone", || rig.relay.has_lost()).await;
     assert_eq!(rig.relay.count(), 1, "nobody has been told");
 }
 
-fn told(instance: &str, stream: u64, age_ms: u64, run: Option<Run>, lost: bool) -> Fact {
+fn told(
+    instance: &str,
+    stream: u64,
+    age_ms: u64,
+    run: Option<ServerRunState>,
+    lost: bool,
+) -> RelayedReport {
     let observation = run.map(seen);
     let age = Micros::from_ms(age_ms);
-    Fact { service: orders(), instance: name(instance), stream, age, observation, lost }
+    RelayedReport { service: orders(), instance: name(instance), stream, age, observation, lost }
 }
 
 /// A state in which [`declared`] is declared.
-pub(crate) fn state() -> State {
-    use regent_core::command::{Entry, Expect};
+pub(crate) fn state() -> ReplicatedState {
+    use regent_core::command::{CommandEntry, Expect};
     use regent_core::id::Incarnation;
     use regent_core::timing::Timing;
-    let mut state = State::default();
+    let mut state = ReplicatedState::default();
     let incarnation = Incarnation { counter: 1, id: 2 };
     let commands = [
-        Command::Cluster(ClusterCommand::Bootstrap {
+        StateCommand::Cluster(ClusterCommand::Bootstrap {
             incarnation,
             cluster: "test".into(),
             timing: Timing::LAN,
         }),
-        Command::Spec(SpecCommand::Put {
+        StateCommand::Spec(SpecCommand::Put {
             spec: Box::new(declared()),
             expect: Expect::Any,
             settings: None,
         }),
     ];
     for (command, revision) in commands.iter().zip(1..) {
-        let entry = Entry::new(WallMs(1), Principal::cluster(), None, command).encode();
+        let entry = CommandEntry::new(WallMs(1), Principal::cluster(), None, command).encode();
         let applied = state.apply(Revision(revision), &entry);
         assert!(!matches!(applied.reply, Reply::Rejected(_)), "{:?}", applied.reply);
     }
@@ -439,67 +456,89 @@ pub(crate) fn state() -> State {
 #[test]
 fn the_desk_takes_what_is_newest_and_only_of_declared_instances_and_only_of_a_leader() {
     let (observations, state) = (ObservationStore::default(), state());
-    let now = Reading::at_us(10_000_000);
+    let now = ClockReading::at_us(10_000_000);
     let run = |observations: &ObservationStore| {
-        observations.facts().of(&orders(), &name("a")).map(|f| f.observation.run)
+        observations.facts().latest_report(&orders(), &name("a")).map(|f| f.observation.run_state)
     };
-    let up = || vec![told("a", 1, 0, Some(Run::Primary), false)];
-    assert!(!observations.take(&state, NodeId(1), up(), now), "it does not lead");
+    let up = || vec![told("a", 1, 0, Some(ServerRunState::Primary), false)];
+    assert!(!observations.record_batch(&state, NodeId(1), up(), now), "it does not lead");
     assert!(observations.open());
-    assert!(observations.take(&state, NodeId(1), up(), now));
-    assert_eq!(run(&observations), Some(Run::Primary));
+    assert!(observations.record_batch(&state, NodeId(1), up(), now));
+    assert_eq!(run(&observations), Some(ServerRunState::Primary));
     // The agent is at another node by now; what the one before has left of it is older.
-    let moved = vec![told("a", 1, 0, Some(Run::Stopping), false)];
-    assert!(observations.take(&state, NodeId(2), moved, now.plus(Micros::from_ms(50))));
-    let late = vec![told("a", 1, 90, Some(Run::Primary), true)];
-    assert!(observations.take(&state, NodeId(1), late, now.plus(Micros::from_ms(60))));
-    assert_eq!(run(&observations), Some(Run::Stopping));
-    assert_eq!(observations.facts().of(&orders(), &name("a")).unwrap().lost, None);
+    let moved = vec![told("a", 1, 0, Some(ServerRunState::Stopping), false)];
+    assert!(observations.record_batch(&state, NodeId(2), moved, now.plus(Micros::from_ms(50))));
+    let late = vec![told("a", 1, 90, Some(ServerRunState::Primary), true)];
+    assert!(observations.record_batch(&state, NodeId(1), late, now.plus(Micros::from_ms(60))));
+    assert_eq!(run(&observations), Some(ServerRunState::Stopping));
+    assert_eq!(
+        observations.facts().latest_report(&orders(), &name("a")).unwrap().disconnected_at,
+        None
+    );
     let gone = vec![told("a", 1, 0, None, true)];
-    assert!(observations.take(&state, NodeId(2), gone, now.plus(Micros::from_ms(70))));
-    assert!(observations.facts().of(&orders(), &name("a")).unwrap().lost.is_some());
+    assert!(observations.record_batch(&state, NodeId(2), gone, now.plus(Micros::from_ms(70))));
+    assert!(
+        observations
+            .facts()
+            .latest_report(&orders(), &name("a"))
+            .unwrap()
+            .disconnected_at
+            .is_some()
+    );
 
-    let stranger = vec![told("x", 1, 0, Some(Run::Primary), false)];
-    assert!(observations.take(&state, NodeId(1), stranger, now));
-    assert!(observations.facts().of(&orders(), &name("x")).is_none());
-    observations.service_changed(&State::default(), &orders());
+    let stranger = vec![told("x", 1, 0, Some(ServerRunState::Primary), false)];
+    assert!(observations.record_batch(&state, NodeId(1), stranger, now));
+    assert!(observations.facts().latest_report(&orders(), &name("x")).is_none());
+    observations.service_changed(&ReplicatedState::default(), &orders());
     assert_eq!(run(&observations), None, "it is declared no more");
-    assert!(observations.take(&state, NodeId(1), up(), now));
+    assert!(observations.record_batch(&state, NodeId(1), up(), now));
     observations.close();
     assert_eq!(run(&observations), None);
 }
 
 #[test]
 fn a_line_of_the_report_is_news_once_and_stays_for_who_asks() {
-    let reports = Reports::default();
-    let line = |text: &str| Line { acted: false, text: text.into() };
+    let reports = DecisionReports::default();
+    let line = |text: &str| DecisionLine { acted: false, text: text.into() };
     let first = vec![line("orders: b is behind"), line("carts: nobody is primary")];
-    assert_eq!(reports.take(first.clone(), WallMs(1)).len(), 2);
-    assert!(reports.take(first, WallMs(2)).is_empty());
+    assert_eq!(reports.record_lines(first.clone(), WallMs(1)).len(), 2);
+    assert!(reports.record_lines(first, WallMs(2)).is_empty());
     let next = vec![line("orders: b is behind"), line("orders: c is lost")];
-    assert_eq!(reports.take(next, WallMs(3)), vec![line("orders: c is lost")]);
-    let said: Vec<_> = reports.of(&orders()).into_iter().map(|said| said.at).collect();
+    assert_eq!(reports.record_lines(next, WallMs(3)), vec![line("orders: c is lost")]);
+    let said: Vec<_> = reports.lines_for(&orders()).into_iter().map(|said| said.at).collect();
     assert_eq!(said, vec![WallMs(1), WallMs(3)]);
     let many = (0..100).map(|at| line(&format!("orders: {at}"))).collect();
-    reports.take(many, WallMs(4));
-    assert_eq!(reports.of(&orders()).len(), 32);
-    assert_eq!(reports.of(&"carts".parse().unwrap()).len(), 1);
+    reports.record_lines(many, WallMs(4));
+    assert_eq!(reports.lines_for(&orders()).len(), 32);
+    assert_eq!(reports.lines_for(&"carts".parse().unwrap()).len(), 1);
     reports.keep_only(|service| service == "orders");
-    assert!(reports.of(&"carts".parse().unwrap()).is_empty());
+    assert!(reports.lines_for(&"carts".parse().unwrap()).is_empty());
 }
 
 #[test]
 fn an_agent_of_an_ended_node_counts_as_lost_once_its_database_refuses_connections() {
     let (observations, state, now) =
-        (ObservationStore::default(), state(), Reading::at_us(1 << 30));
-    let is_lost = || observations.facts().of(&orders(), &name("a")).unwrap().lost.is_some();
+        (ObservationStore::default(), state(), ClockReading::at_us(1 << 30));
+    let is_lost = || {
+        observations.facts().latest_report(&orders(), &name("a")).unwrap().disconnected_at.is_some()
+    };
     observations.open();
-    observations.take(&state, NodeId(1), vec![told("a", 1, 0, Some(Run::Primary), false)], now);
+    observations.record_batch(
+        &state,
+        NodeId(1),
+        vec![told("a", 1, 0, Some(ServerRunState::Primary), false)],
+        now,
+    );
     observations.relay_ended(NodeId(1), now);
     assert!(!is_lost(), "the agent may be on its way to the next node");
-    let mut standby = told("b", 1, 0, Some(Run::Standby), false);
-    let sight = Sight { instance: name("a"), answered_ms: None, refused: true, tried_ms: 0 };
-    standby.observation.as_mut().unwrap().sights = vec![sight];
-    observations.take(&state, NodeId(2), vec![standby], now);
+    let mut standby = told("b", 1, 0, Some(ServerRunState::Standby), false);
+    let sight = PeerReachability {
+        instance: name("a"),
+        last_answer_age_ms: None,
+        refused: true,
+        last_attempt_age_ms: 0,
+    };
+    standby.observation.as_mut().unwrap().peer_probes = vec![sight];
+    observations.record_batch(&state, NodeId(2), vec![standby], now);
     assert!(is_lost());
 }

@@ -29,10 +29,10 @@ fn split(dir: &TempDir, count: u64, split: usize) -> (History, Vec<Arc<Record>>)
 struct Others(u64);
 
 impl RecordSource for Others {
-    fn window_records(&self, _: Missing) -> Vec<Arc<Record>> {
+    fn window_records(&self, _: RecordRange) -> Vec<Arc<Record>> {
         Vec::new()
     }
-    fn peer_records(&self, missing: Missing) -> BoxFuture<'static, Vec<Record>> {
+    fn peer_records(&self, missing: RecordRange) -> BoxFuture<'static, Vec<Record>> {
         let within = missing.first..=missing.last;
         let held: Vec<Record> = chain(self.0).iter().map(|record| (**record).clone()).collect();
         let asked: Vec<Record> =
@@ -56,7 +56,7 @@ async fn an_export_tells_the_history_and_then_the_window_once_and_in_order() {
     let (history, window) = split(&dir, 2_500, 2_200);
     let told = |first, limit| {
         let stream =
-            Exports::default().begin(history.clone(), nothing(), window.clone(), first, limit);
+            AuditExports::default().begin(history.clone(), nothing(), window.clone(), first, limit);
         numbers(stream.unwrap())
     };
     assert_eq!(told(1, usize::MAX).await, (1..=2_500).collect::<Vec<_>>());
@@ -77,7 +77,7 @@ async fn an_export_fetches_what_this_node_lacks_and_leaves_out_only_what_no_node
     history.record(&all[4_900..]);
     assert!(history.flush(Duration::from_secs(20)));
     let told = |others| {
-        let begun = Exports::default().begin(
+        let begun = AuditExports::default().begin(
             history.clone(),
             Arc::new(Others(others)),
             window.clone(),
@@ -101,7 +101,7 @@ async fn an_export_from_a_deleted_record_has_all_that_the_retention_keeps() {
     history.record(&all);
     assert!(history.flush(Duration::from_secs(20)));
     let (others, window) = (Arc::new(Others(500)), all[450..].to_vec());
-    let stream = Exports::default().begin(history, others, window, 1, usize::MAX);
+    let stream = AuditExports::default().begin(history, others, window, 1, usize::MAX);
     assert_eq!(numbers(stream.unwrap()).await, (301..=500).collect::<Vec<_>>());
 }
 
@@ -111,9 +111,9 @@ async fn a_closed_history_refuses_an_export_that_needs_it() {
     std::fs::write(dir.path().join("file"), "").unwrap();
     let config = HistoryConfig { dir: dir.path().join("file/history"), keep_records: None };
     let history = History::open(config, Arc::new(Metrics::new()));
-    assert!(history.flushed().await && history.problem().is_some());
+    assert!(history.flush_async().await && history.problem().is_some());
     let window = chain(30).split_off(20);
-    let (exports, others) = (Exports::default(), Arc::new(Others(20)));
+    let (exports, others) = (AuditExports::default(), Arc::new(Others(20)));
     let begin =
         |first| exports.begin(history.clone(), others.clone(), window.clone(), first, usize::MAX);
     let refused = begin(20).err().unwrap();
@@ -122,15 +122,15 @@ async fn a_closed_history_refuses_an_export_that_needs_it() {
     assert_eq!(numbers(begin(21).unwrap()).await, (21..=30).collect::<Vec<_>>());
 
     // The history has closed after the first page.
-    let mut export = Export {
+    let mut export = AuditExport {
         history,
         source: others,
-        begin: 21,
+        window_start: 21,
         window: window.into_iter(),
         page: chain(1).into_iter(),
         next: 1,
-        left: usize::MAX,
-        _place: exports.places.acquire_owned().await.unwrap(),
+        remaining: usize::MAX,
+        _place: exports.slots.acquire_owned().await.unwrap(),
     };
     assert_eq!(export.next().await.unwrap().unwrap().number, 1);
     assert_eq!(export.next().await.unwrap_err().code(), Code::Unavailable);
@@ -148,7 +148,7 @@ fn readers_that_do_not_read_hold_no_thread_that_apply_may_need() {
     let dir = TempDir::new("export");
     let (history, window) = split(&dir, 3_000, 2_900);
     runtime.block_on(async {
-        let exports = Exports::default();
+        let exports = AuditExports::default();
         let mut stalled = Vec::new();
         for _ in 0..2 * threads {
             let stream =
@@ -168,7 +168,7 @@ fn readers_that_do_not_read_hold_no_thread_that_apply_may_need() {
 async fn one_export_too_many_is_refused_until_another_has_ended() {
     let dir = TempDir::new("export");
     let (history, window) = split(&dir, 10, 0);
-    let exports = Exports::default();
+    let exports = AuditExports::default();
     let begin = || exports.begin(history.clone(), nothing(), window.clone(), 1, usize::MAX);
     let mut under_way: Vec<_> = (0..MAX_EXPORTS).map(|_| begin().unwrap()).collect();
     let refused = begin().err().unwrap();

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use regent_core::state::State;
-use regent_core::state::audit::Anchor;
+use regent_core::state::ReplicatedState;
+use regent_core::state::audit::AuditAnchor;
 use regent_core::state::snapshot::SnapshotError;
 use regent_formats::Format;
 
@@ -17,20 +17,23 @@ const LEVEL: u32 = 19;
 /// The window of a state whose chain has six records: the last two.
 fn window() -> AuditLog {
     let records = Vec::from_iter(chain(6, "")[4..].iter().map(|record| (**record).clone()));
-    let head = Anchor { number: 6, hash: records[1].hash };
+    let head = AuditAnchor { number: 6, hash: records[1].hash };
     postcard::from_bytes(&postcard::to_stdvec(&(records, head)).unwrap()).unwrap()
 }
 
-fn write(records: &[Arc<AuditRecord>], kept_from: u64) -> Result<(Vec<u8>, Coverage), BackupError> {
+fn write(
+    records: &[Arc<AuditRecord>],
+    kept_from: u64,
+) -> Result<(Vec<u8>, AuditCoverage), BackupError> {
     let (mut file, window) = (Vec::new(), window());
-    let mut writer = Writer::new(&mut file, LEVEL, SNAPSHOT, &window)?;
+    let mut writer = StateBackupWriter::new(&mut file, LEVEL, SNAPSHOT, &window)?;
     records.iter().try_for_each(|record| writer.add(record))?;
     let coverage = writer.finish(kept_from)?;
     Ok((file, coverage))
 }
 
-fn read(file: &[u8]) -> Result<(Vec<Arc<AuditRecord>>, Coverage), BackupError> {
-    let (snapshot, reader) = Reader::open(file)?;
+fn read(file: &[u8]) -> Result<(Vec<Arc<AuditRecord>>, AuditCoverage), BackupError> {
+    let (snapshot, reader) = StateBackupReader::open(file)?;
     if snapshot != SNAPSHOT {
         return Err(io::Error::other("the snapshot's own checksum refuses it").into());
     }
@@ -80,26 +83,29 @@ fn records_that_do_not_lead_to_the_head_are_neither_written_nor_read() {
 
     // A forger computes all hashes and the checksum again, but cannot make the window follow.
     let (mut file, window) = (Vec::new(), window());
-    let mut writer = Writer::new(&mut file, LEVEL, SNAPSHOT, &window).unwrap();
+    let mut writer = StateBackupWriter::new(&mut file, LEVEL, SNAPSHOT, &window).unwrap();
     forged.iter().for_each(|record| writer.add(record).unwrap());
-    writer.walk = Walk::default();
+    writer.walk = AuditChainVerifier::default();
     writer.finish(1).unwrap();
     assert!(is_broken(read(&file).unwrap_err()));
 }
 
 #[test]
 fn a_reader_of_snapshots_asks_for_a_newer_release() {
-    let refused = State::decode_snapshot(&write(&chain(4, ""), 1).unwrap().0).unwrap_err();
+    let refused =
+        ReplicatedState::decode_snapshot(&write(&chain(4, ""), 1).unwrap().0).unwrap_err();
     assert!(matches!(refused, SnapshotError::TooNew { .. }), "{refused}");
 }
 
 #[test]
 fn formats_of_backups_are_read_and_written_as_each_release_did() {
-    type Content = (Vec<Arc<AuditRecord>>, Coverage);
+    type Content = (Vec<Arc<AuditRecord>>, AuditCoverage);
     let encode = |(records, coverage): &Content| write(records, coverage.kept_from).unwrap().0;
     let decode = |bytes: &[u8]| read(bytes).map_err(|why| why.to_string());
-    let content =
-        (chain(4, "")[2..].to_vec(), Coverage { kept_from: 2, last: 6, missing: vec![(2, 2)] });
+    let content = (
+        chain(4, "")[2..].to_vec(),
+        AuditCoverage { kept_from: 2, last: 6, missing: vec![(2, 2)] },
+    );
     let format = Format::new(env!("CARGO_MANIFEST_DIR"), "backup", &encode, &decode);
     format.check_cases(vec![("records", content)]);
 }

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use regent_core::decide::voters::survive;
+use regent_core::decide::voters::check_majority_survives;
 use regent_core::id::Locality;
-use regent_core::spec::Survive;
+use regent_core::spec::SurvivalTarget;
 use regent_rpc::hook::can_run;
 use serde::{Deserialize, Serialize};
 
@@ -17,18 +17,18 @@ const MAX_TIMEOUT_MS: u64 = 600_000;
 /// The area whose loss must leave a majority of the voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Goal {
+pub enum VoterSurvivalGoal {
     /// Any one zone.
     Zone,
     /// Any one region.
     Region,
 }
 
-impl From<Goal> for Survive {
-    fn from(goal: Goal) -> Self {
+impl From<VoterSurvivalGoal> for SurvivalTarget {
+    fn from(goal: VoterSurvivalGoal) -> Self {
         match goal {
-            Goal::Zone => Self::Zone,
-            Goal::Region => Self::Region,
+            VoterSurvivalGoal::Zone => Self::Zone,
+            VoterSurvivalGoal::Region => Self::Region,
         }
     }
 }
@@ -58,13 +58,13 @@ impl Hooks {
         Duration::from_millis(self.timeout_ms)
     }
 
-    pub(super) fn are_none(&self) -> bool {
+    pub(super) fn is_default(&self) -> bool {
         *self == Self::default()
     }
 }
 
 impl NodeConfig {
-    pub(super) fn check_areas(&self, bad: &mut impl FnMut(&str, String, &str)) {
+    pub(super) fn check_hooks_and_survival(&self, bad: &mut impl FnMut(&str, String, &str)) {
         for (field, words) in
             [("hooks.question", &self.hooks.question), ("hooks.fence", &self.hooks.fence)]
         {
@@ -87,7 +87,7 @@ impl NodeConfig {
         let places: Vec<Locality> =
             self.initial_members.iter().map(|one| one.locality.clone().into()).collect();
         if let Some(goal) = self.coordinators_survive.filter(|_| !self.raft_dir().exists())
-            && let Err(why) = survive(goal.into(), places.iter())
+            && let Err(why) = check_majority_survives(goal.into(), places.iter())
         {
             bad(
                 "coordinators_survive",

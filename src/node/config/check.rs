@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use regent_core::limits::{AUDIT_WINDOW, MAX_ENTRY_BYTES, MAX_NAME_BYTES, MAX_TEXT_BYTES};
-use regent_core::spec::Problem;
-use regent_raft::api::Member;
+use regent_core::spec::SpecError;
+use regent_raft::api::RaftMember;
 
-use super::{ConfigError, NodeConfig, Profile};
-use crate::announced::{self, Contradiction};
+use super::{ConfigError, NodeConfig, TimingProfile};
+use crate::announced::{self, MemberConfigMismatch};
 use crate::http::server::refuse_plaintext;
 
 /// Voters beyond this only slow every write down.
@@ -21,7 +21,7 @@ impl NodeConfig {
     pub fn check(&self) -> Result<(), ConfigError> {
         let mut found = Vec::new();
         let mut bad = |field: &str, problem: String, fix: &str| {
-            found.push(Problem { field: field.into(), problem: problem.into(), fix: fix.into() });
+            found.push(SpecError { field: field.into(), problem: problem.into(), fix: fix.into() });
         };
         if self.node_id.0 == 0 {
             bad("node_id", "it is 0".into(), "use the id from initial_members or `members add`");
@@ -71,7 +71,7 @@ impl NodeConfig {
         self.check_timing(&mut bad);
         self.check_members(&mut bad);
         self.check_limits(&mut bad);
-        self.check_areas(&mut bad);
+        self.check_hooks_and_survival(&mut bad);
         self.notify.check(&mut bad);
         let otlp = &self.otlp.endpoint;
         if !otlp.is_empty() && !otlp.starts_with("http://") {
@@ -85,12 +85,12 @@ impl NodeConfig {
 
     fn check_timing(&self, bad: &mut impl FnMut(&str, String, &str)) {
         match (self.profile, self.timing.is_some()) {
-            (Profile::Custom, false) => bad(
+            (TimingProfile::Custom, false) => bad(
                 "timing",
                 "profile is \"custom\", but the [timing] table is missing".into(),
                 "add the table, or use profile lan, fast or wan",
             ),
-            (Profile::Lan | Profile::Fast | Profile::Wan, true) => bad(
+            (TimingProfile::Lan | TimingProfile::Fast | TimingProfile::Wan, true) => bad(
                 "profile",
                 "a [timing] table is present, but profile is not \"custom\"".into(),
                 "set profile = \"custom\", or remove [timing]",
@@ -130,20 +130,20 @@ impl NodeConfig {
                 "add it to the list, or set join = true to join an existing cluster",
             );
         }
-        if let Some(own) = members.iter().find(|m| m.id == self.node_id) {
-            let row = Member {
-                address: own.address.clone(),
-                http_address: own.http_address.clone(),
-                locality: own.locality.clone().into(),
-                label: own.label.clone(),
+        if let Some(configured) = members.iter().find(|m| m.id == self.node_id) {
+            let row = RaftMember {
+                address: configured.address.clone(),
+                http_address: configured.http_address.clone(),
+                locality: configured.locality.clone().into(),
+                label: configured.label.clone(),
             };
-            if let Some(Contradiction { field, own, known }) =
-                announced::contradiction(&row, &announced::of(self))
+            if let Some(MemberConfigMismatch { field, configured, recorded }) =
+                announced::first_mismatch(&row, &announced::member_from_config(self))
             {
                 bad(
                     field,
                     format!(
-                        "it is {own:?} here, but {known:?} for this coordinator in initial_members"
+                        "it is {configured:?} here, but {recorded:?} for this coordinator in initial_members"
                     ),
                     "set it only in initial_members, with the same value on every coordinator",
                 );
@@ -257,12 +257,12 @@ mod tests {
     #[test]
     fn every_key_of_a_full_file_is_known() {
         let mut config = NodeConfig::parse(GOOD).expect("it is right");
-        config.profile = Profile::Custom;
+        config.profile = TimingProfile::Custom;
         config.timing = Some(super::super::TimingTable::default());
         config.tls.revoked = Some("revoked.txt".into());
         let (listen, zone) = ("127.0.0.1:53".into(), "db.example.org".into());
         let (ttl, ns) = ("5s".into(), vec!["ns.example.org".into()]);
-        config.dns = Some(super::super::Dns { listen, zone, ttl, ns });
+        config.dns = Some(super::super::DnsConfig { listen, zone, ttl, ns });
         NodeConfig::parse(&config.to_toml()).expect("all keys");
     }
 

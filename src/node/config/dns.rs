@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use regent_dns::{BadName, Zone};
+use regent_dns::{InvalidDnsName, Zone};
 use serde::{Deserialize, Serialize};
 
 /// Longest time that answers may be kept: for as long, clients go to a primary that is none any more.
@@ -12,7 +12,7 @@ const DEFAULT_TTL: &str = "1s";
 /// Answers of DNS.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Dns {
+pub struct DnsConfig {
     /// `ip:port`, UDP and TCP; port 0 lets the system choose.
     pub listen: String,
     /// Services are `primary.<service>.<zone>` and `replicas.<service>.<zone>`.
@@ -29,7 +29,7 @@ fn default_ttl() -> String {
     DEFAULT_TTL.to_owned()
 }
 
-impl Dns {
+impl DnsConfig {
     /// The zone, at `listens`; `None`: the check of the configuration has something to say.
     pub fn zone(&self, listens: SocketAddr) -> Option<Zone> {
         Zone::new(&self.zone, self.ttl_s()?, &self.ns, listens).ok()
@@ -52,7 +52,7 @@ impl Dns {
             bad("dns.ttl", problem, "use whole seconds from \"0s\" to \"60s\"");
         }
         let listens = listens.unwrap_or_else(|_| SocketAddr::from(([0, 0, 0, 0], 0)));
-        let mut name = |field: &str, text: &str, found: Result<Zone, BadName>, fix: &str| {
+        let mut name = |field: &str, text: &str, found: Result<Zone, InvalidDnsName>, fix: &str| {
             if let Err(problem) = found {
                 bad(field, format!("{text:?} is not a valid DNS name: {problem}"), fix);
             }
@@ -71,7 +71,7 @@ impl Dns {
 mod tests {
     use super::*;
 
-    fn problems(dns: &Dns) -> String {
+    fn problems(dns: &DnsConfig) -> String {
         let mut found = String::new();
         dns.check(&mut |field, problem, fix| found += &format!("{field}: {problem}; {fix}\n"));
         found
@@ -79,26 +79,28 @@ mod tests {
 
     #[test]
     fn the_zone_and_where_to_listen_are_enough_and_each_mistake_is_named() {
-        let good: Dns =
+        let good: DnsConfig =
             toml::from_str("listen = '127.0.0.1:53'\nzone = 'db.example.org.'").expect("TOML");
         assert_eq!((problems(&good).as_str(), good.ttl.as_str()), ("", "1s"));
         assert!(good.zone(([127, 0, 0, 1], 53).into()).is_some());
         let ns = vec!["ns1.example.org".into(), "a b".into()];
         let (listen, zone) = ("53".into(), "db..org".into());
-        let got = problems(&Dns { listen, zone, ttl: "1m".into(), ns });
+        let got = problems(&DnsConfig { listen, zone, ttl: "1m".into(), ns });
         for field in ["dns.listen", "dns.zone", "dns.ttl", "dns.ns[1]"] {
             assert!(got.contains(field), "{field} is missing in {got}");
         }
         assert!(!got.contains("dns.ns[0]"), "{got}");
         for ttl in ["", "s", "-1s", "+1s", "1", "61s", "1.5s", "99999999999s"] {
-            let got = problems(&Dns { ttl: ttl.into(), ..good.clone() });
+            let got = problems(&DnsConfig { ttl: ttl.into(), ..good.clone() });
             assert!(got.contains("dns.ttl"), "{ttl:?}: {got}");
         }
         for ttl in ["0s", "60s"] {
-            assert_eq!(problems(&Dns { ttl: ttl.into(), ..good.clone() }), "");
+            assert_eq!(problems(&DnsConfig { ttl: ttl.into(), ..good.clone() }), "");
         }
         for zone in ["", ".", &"a.".repeat(100), "a/b", "ä.org"] {
-            assert!(problems(&Dns { zone: zone.into(), ..good.clone() }).contains("dns.zone"));
+            assert!(
+                problems(&DnsConfig { zone: zone.into(), ..good.clone() }).contains("dns.zone")
+            );
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Which keys a configuration may have, and the nearest one for a misspelt one.
 
-use regent_core::spec::Problem;
+use regent_core::spec::SpecError;
 
 /// Tables by path (list elements as `[]`) and the keys of each.
 const KEYS: &[(&str, &[&str])] = &[
@@ -70,14 +70,14 @@ const KEYS: &[(&str, &[&str])] = &[
 ];
 
 /// Every unknown key of `table`, with a suggestion.
-pub fn unknown(table: &toml::Table) -> Vec<Problem> {
+pub fn find_unknown(table: &toml::Table) -> Vec<SpecError> {
     let mut found = Vec::new();
     walk("", "", table, &mut found);
     found
 }
 
 /// `kind` is the path in [`KEYS`], `shown` the path for people.
-fn walk(kind: &str, shown: &str, table: &toml::Table, found: &mut Vec<Problem>) {
+fn walk(kind: &str, shown: &str, table: &toml::Table, found: &mut Vec<SpecError>) {
     let Some((_, keys)) = KEYS.iter().find(|(path, _)| *path == kind) else {
         return;
     };
@@ -85,7 +85,7 @@ fn walk(kind: &str, shown: &str, table: &toml::Table, found: &mut Vec<Problem>) 
         let path = |base: &str| if base.is_empty() { key.clone() } else { format!("{base}.{key}") };
         let (kind, shown) = (path(kind), path(shown));
         if !keys.contains(&key.as_str()) {
-            found.push(Problem {
+            found.push(SpecError {
                 field: shown,
                 problem: "unknown key".into(),
                 fix: suggest(key, keys).into(),

@@ -9,14 +9,14 @@ mod dns;
 mod keys;
 mod notify;
 
-pub use areas::{Goal, Hooks};
-pub use dns::Dns;
-pub use notify::{Notify, Receiver, ReceiverKind};
+pub use areas::{Hooks, VoterSurvivalGoal};
+pub use dns::DnsConfig;
+pub use notify::{NotificationReceiver, NotifyConfig, ReceiverKind};
 
 use std::path::{Path, PathBuf};
 
 use regent_core::id::{Locality, NodeId};
-use regent_core::spec::Problem;
+use regent_core::spec::SpecError;
 use regent_core::timing::Timing;
 use serde::{Deserialize, Serialize};
 
@@ -39,23 +39,23 @@ pub struct NodeConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_id: Option<String>,
     /// What it listens on.
-    pub listen: Listen,
+    pub listen: ListenConfig,
     /// What others dial, where it differs from `listen`. This, `locality` and `label` are for a node
     /// that joins or is restored; they must not contradict the member's row (see
     /// [`crate::announced`]).
     #[serde(default)]
-    pub advertise: Advertise,
+    pub advertise: AdvertiseConfig,
     /// Where it runs.
     #[serde(default)]
-    pub locality: Place,
+    pub locality: LocalityConfig,
     /// For people.
     #[serde(default)]
     pub label: String,
     /// Certificates.
-    pub tls: Tls,
+    pub tls: TlsConfig,
     /// Which Raft profile.
     #[serde(default)]
-    pub profile: Profile,
+    pub profile: TimingProfile,
     /// The figures of profile `custom`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timing: Option<TimingTable>,
@@ -67,40 +67,40 @@ pub struct NodeConfig {
     pub initial_members: Vec<InitialMember>,
     /// What the voters must survive; each change of them is checked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub coordinators_survive: Option<Goal>,
+    pub coordinators_survive: Option<VoterSurvivalGoal>,
     /// The regions in which the leader should be, the best first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub leader_regions: Vec<String>,
     /// The site's programs.
-    #[serde(default, skip_serializing_if = "Hooks::are_none")]
+    #[serde(default, skip_serializing_if = "Hooks::is_default")]
     pub hooks: Hooks,
     /// The receivers of notifications.
-    #[serde(default, skip_serializing_if = "Notify::is_default")]
-    pub notify: Notify,
+    #[serde(default, skip_serializing_if = "NotifyConfig::is_default")]
+    pub notify: NotifyConfig,
     /// The retention of the audit chain.
-    #[serde(default, skip_serializing_if = "Audit::keeps_all")]
-    pub audit: Audit,
+    #[serde(default, skip_serializing_if = "AuditConfig::keeps_all")]
+    pub audit: AuditConfig,
     /// Bounds.
     #[serde(default)]
-    pub limits: Limits,
+    pub limits: LimitsConfig,
     /// Logging.
     #[serde(default)]
-    pub log: Log,
+    pub log: LogConfig,
     /// Where traces go; none by default.
     #[serde(default)]
     pub otlp: Otlp,
     /// Answers of DNS; none by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub dns: Option<Dns>,
+    pub dns: Option<DnsConfig>,
     /// Answers for clients of Redis Sentinel; none by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub sentinel: Option<Sentinel>,
+    pub sentinel: Option<SentinelConfig>,
 }
 
 /// The port for clients of Redis Sentinel.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Sentinel {
+pub struct SentinelConfig {
     /// `ip:port`.
     pub listen: std::net::SocketAddr,
 }
@@ -108,7 +108,7 @@ pub struct Sentinel {
 /// What a node listens on, as `host:port`; port 0 lets the system choose.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Listen {
+pub struct ListenConfig {
     /// gRPC, for clients and nodes alike.
     pub grpc: String,
     /// Metrics and health.
@@ -124,7 +124,7 @@ pub struct Listen {
 /// What others dial; empty: as `listen`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Advertise {
+pub struct AdvertiseConfig {
     /// `host:port` of the gRPC port.
     pub grpc: String,
     /// `host:port` of the HTTP port.
@@ -134,7 +134,7 @@ pub struct Advertise {
 /// Where something runs; empty parts mean "not said".
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Place {
+pub struct LocalityConfig {
     /// What a disaster takes whole.
     pub region: String,
     /// What one power feed or switch takes.
@@ -143,8 +143,8 @@ pub struct Place {
     pub host: String,
 }
 
-impl From<Place> for Locality {
-    fn from(place: Place) -> Self {
+impl From<LocalityConfig> for Locality {
+    fn from(place: LocalityConfig) -> Self {
         Self { region: place.region, zone: place.zone, host: place.host }
     }
 }
@@ -152,7 +152,7 @@ impl From<Place> for Locality {
 /// Certificates; all files are read again when they change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Tls {
+pub struct TlsConfig {
     /// Certificate chain (PEM) of this node: URI SAN `spiffe://<trust_domain>/node/<node_id>`.
     pub cert: PathBuf,
     /// Its key (PEM).
@@ -170,7 +170,7 @@ pub struct Tls {
 /// Which Raft profile.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Profile {
+pub enum TimingProfile {
     /// Zones of one region.
     #[default]
     Lan,
@@ -240,7 +240,7 @@ pub struct InitialMember {
     pub http_address: String,
     /// Where it runs.
     #[serde(default)]
-    pub locality: Place,
+    pub locality: LocalityConfig,
     /// For people.
     #[serde(default)]
     pub label: String,
@@ -249,12 +249,12 @@ pub struct InitialMember {
 /// The retention of the audit chain on one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Audit {
+pub struct AuditConfig {
     /// The node keeps this many of the newest records, and deletes older ones. `None`: it keeps all.
     pub keep_records: Option<u64>,
 }
 
-impl Audit {
+impl AuditConfig {
     fn keeps_all(&self) -> bool {
         self.keep_records.is_none()
     }
@@ -263,7 +263,7 @@ impl Audit {
 /// Bounds of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Limits {
+pub struct LimitsConfig {
     /// Open connections; more are closed. Clients and routers leave the last ones to agents, operators
     /// and nodes. A connection costs about 60 KiB and an open file.
     pub max_connections: u32,
@@ -277,7 +277,7 @@ pub struct Limits {
     pub max_inflight: u32,
 }
 
-impl Default for Limits {
+impl Default for LimitsConfig {
     fn default() -> Self {
         Self {
             max_connections: 4096,
@@ -292,14 +292,14 @@ impl Default for Limits {
 /// Logging.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Log {
+pub struct LogConfig {
     /// For people, or one JSON object per line.
     pub format: LogFormat,
     /// The least important level that is written.
     pub level: LogLevel,
 }
 
-impl Default for Log {
+impl Default for LogConfig {
     fn default() -> Self {
         Self { format: LogFormat::Text, level: LogLevel::Info }
     }
@@ -357,11 +357,11 @@ pub enum ConfigError {
     #[error("{0}")]
     Syntax(String),
     /// It says something that cannot be; all problems at once.
-    #[error("{}", list(.0))]
-    Problems(Vec<Problem>),
+    #[error("{}", format_problems(.0))]
+    Problems(Vec<SpecError>),
 }
 
-fn list(problems: &[Problem]) -> String {
+fn format_problems(problems: &[SpecError]) -> String {
     problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
 }
 
@@ -383,7 +383,7 @@ impl NodeConfig {
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let table: toml::Table =
             toml::from_str(text).map_err(|e| ConfigError::Syntax(e.to_string()))?;
-        let unknown = keys::unknown(&table);
+        let unknown = keys::find_unknown(&table);
         if !unknown.is_empty() {
             return Err(ConfigError::Problems(unknown));
         }
@@ -401,10 +401,10 @@ impl NodeConfig {
     /// The timing of the chosen profile.
     pub fn timing(&self) -> Timing {
         match self.profile {
-            Profile::Lan => Timing::LAN,
-            Profile::Fast => Timing::FAST,
-            Profile::Wan => Timing::WAN,
-            Profile::Custom => self.timing.unwrap_or_default().into(),
+            TimingProfile::Lan => Timing::LAN,
+            TimingProfile::Fast => Timing::FAST,
+            TimingProfile::Wan => Timing::WAN,
+            TimingProfile::Custom => self.timing.unwrap_or_default().into(),
         }
     }
 

@@ -14,17 +14,17 @@ const MAX_RECEIVERS: usize = 16;
 /// The table `[notify]`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Notify {
+pub struct NotifyConfig {
     /// An approval request without an answer becomes critical after this time.
     pub escalate_after_ms: u64,
     /// The address of a console. Each message links to it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub console_url: Option<String>,
     /// The same list on each node.
-    pub receivers: Vec<Receiver>,
+    pub receivers: Vec<NotificationReceiver>,
 }
 
-impl Default for Notify {
+impl Default for NotifyConfig {
     fn default() -> Self {
         Self { escalate_after_ms: 300_000, console_url: None, receivers: Vec::new() }
     }
@@ -33,7 +33,7 @@ impl Default for Notify {
 /// One destination of notifications.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Receiver {
+pub struct NotificationReceiver {
     /// The outbox knows the receiver by this name.
     pub name: String,
     /// The format of its messages.
@@ -62,30 +62,30 @@ pub enum ReceiverKind {
     Alertmanager,
 }
 
-impl Receiver {
+impl NotificationReceiver {
     /// Whether the receiver gets alerts of this severity. By default a drill pages nobody.
-    pub fn wants(&self, severity: AlertSeverity) -> bool {
+    pub fn accepts_severity(&self, severity: AlertSeverity) -> bool {
         let default = (self.kind == ReceiverKind::PagerDuty).then_some(AlertSeverity::Warning);
         Some(severity) >= self.min_severity.or(default)
     }
 
     /// Whether it gets this alert at this severity. By default a lesser problem pages no one either.
-    pub fn takes(&self, kind: AlertKind, severity: AlertSeverity) -> bool {
+    pub fn accepts_alert(&self, kind: AlertKind, severity: AlertSeverity) -> bool {
         let is_lesser = kind == AlertKind::Degraded && severity < AlertSeverity::Critical;
-        self.wants(severity)
+        self.accepts_severity(severity)
             && !(is_lesser && self.kind == ReceiverKind::PagerDuty && self.min_severity.is_none())
     }
 
     /// Whether it gets this notification. It hears of the end of each severity that it has got.
-    pub fn hears(&self, it: &Notification) -> bool {
+    pub fn accepts_notification(&self, it: &Notification) -> bool {
         [it.severity]
             .into_iter()
             .chain(it.escalated_from)
-            .any(|severity| self.takes(it.kind, severity))
+            .any(|severity| self.accepts_alert(it.kind, severity))
     }
 }
 
-impl Notify {
+impl NotifyConfig {
     pub(super) fn is_default(&self) -> bool {
         *self == Self::default()
     }

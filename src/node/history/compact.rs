@@ -11,24 +11,30 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use super::store::{LOCK_WAIT, Store, StoreError, wait_for_lock};
+use super::store::{AuditStore, LOCK_WAIT, StoreError, wait_for_lock};
 
 /// A store is copied if it is this many times as large as its kept records. A large, fresh store is
 /// less than twice as large.
 const SPARSE_FACTOR: u64 = 3;
 /// sled's own segments, which a copy has too.
-const LEAST_BYTES: u64 = 2 * 1024 * 1024;
+const STORE_OVERHEAD_BYTES: u64 = 2 * 1024 * 1024;
 
 /// Returns a store with the records from `wanted` on, and whether the older ones are gone.
-pub(super) fn compact(store: Store, dir: &Path, wanted: u64) -> Result<(Store, bool), StoreError> {
+pub(super) fn compact(
+    store: AuditStore,
+    dir: &Path,
+    retain_from: u64,
+) -> Result<(AuditStore, bool), StoreError> {
     let before_bytes = store.bytes();
-    if before_bytes <= SPARSE_FACTOR * store.record_bytes(wanted)? + LEAST_BYTES {
+    if before_bytes <= SPARSE_FACTOR * store.record_bytes(retain_from)? + STORE_OVERHEAD_BYTES {
         return Ok((store, false));
     }
     let (new, old) = (dir.with_extension("compacted"), dir.with_extension("expired"));
     // A power cut may have undone the deletion of the last one.
     let _ = fs::remove_dir_all(&old);
-    if let Err(error) = store.copy_to(&new, wanted).and_then(|()| wait_for_lock(&new, LOCK_WAIT)) {
+    if let Err(error) =
+        store.copy_to(&new, retain_from).and_then(|()| wait_for_lock(&new, LOCK_WAIT))
+    {
         tracing::warn!(
             %error,
             "cannot compact this coordinator's copy of the audit log; deleting the expired \
@@ -41,7 +47,7 @@ pub(super) fn compact(store: Store, dir: &Path, wanted: u64) -> Result<(Store, b
     wait_for_lock(dir, LOCK_WAIT)?;
     fs::rename(dir, old)?;
     finish(dir)?;
-    let store = Store::open(dir)?;
+    let store = AuditStore::open(dir)?;
     tracing::info!(
         before_bytes,
         after_bytes = store.bytes(),

@@ -8,7 +8,7 @@ use regent_core::state::audit::AuditRecord;
 use regent_core::time::WallMs;
 use regent_formats::Format;
 
-use super::store::{Found, Store, wait_for_lock};
+use super::store::{AuditStore, RecordLookup, wait_for_lock};
 use crate::testing::TempDir;
 
 const NUMBER: u64 = 7;
@@ -37,7 +37,7 @@ fn record() -> AuditRecord {
 fn records_of_the_history_are_read_and_written_as_each_release_did() {
     let encode = |record: &AuditRecord| {
         let dir = TempDir::new("formats-history");
-        let store = Store::open(dir.path()).unwrap();
+        let store = AuditStore::open(dir.path()).unwrap();
         store.put([record]).unwrap();
         drop(store);
         wait_for_lock(dir.path(), CLOSED_WITHIN).unwrap();
@@ -54,9 +54,9 @@ fn records_of_the_history_are_read_and_written_as_each_release_did() {
         db.open_tree("records").unwrap().insert(NUMBER.to_be_bytes(), record).unwrap();
         drop(db);
         wait_for_lock(dir.path(), CLOSED_WITHIN).unwrap();
-        let store = Store::open(dir.path()).map_err(|why| why.to_string())?;
+        let store = AuditStore::open(dir.path()).map_err(|why| why.to_string())?;
         match store.get(NUMBER).unwrap() {
-            Found::Good(record) => Ok(*record),
+            RecordLookup::Good(record) => Ok(*record),
             _ => Err("it is no record, or does not give its hash".to_owned()),
         }
     };
@@ -68,7 +68,7 @@ fn records_of_the_history_are_read_and_written_as_each_release_did() {
 fn the_mark_of_a_retention_is_read_and_written_as_each_release_did() {
     let encode = |kept_from: &u64| {
         let dir = TempDir::new("formats-history");
-        let store = Store::open(dir.path()).unwrap();
+        let store = AuditStore::open(dir.path()).unwrap();
         store.set_kept_from(*kept_from).unwrap();
         drop(store);
         wait_for_lock(dir.path(), CLOSED_WITHIN).unwrap();
@@ -78,7 +78,9 @@ fn the_mark_of_a_retention_is_read_and_written_as_each_release_did() {
         let dir = TempDir::new("formats-history");
         sled::open(dir.path()).unwrap().insert("kept_from", bytes).unwrap();
         wait_for_lock(dir.path(), CLOSED_WITHIN).unwrap();
-        Store::open(dir.path()).and_then(|store| store.kept_from()).map_err(|why| why.to_string())
+        AuditStore::open(dir.path())
+            .and_then(|store| store.kept_from())
+            .map_err(|why| why.to_string())
     };
     let format = Format::new(env!("CARGO_MANIFEST_DIR"), "history-kept-from", &encode, &decode);
     format.check_cases(vec![("number", 70_001)]);

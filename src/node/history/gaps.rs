@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 
 /// Records that are not there, both ends included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Missing {
+pub struct RecordRange {
     /// First number missing.
     pub first: u64,
     /// Last number missing.
     pub last: u64,
 }
 
-impl Missing {
+impl RecordRange {
     /// How many.
     pub fn count(&self) -> u64 {
         self.last - self.first + 1
     }
 
     /// What both lack.
-    fn and(self, other: Self) -> Option<Self> {
+    fn intersect(self, other: Self) -> Option<Self> {
         let both = Self { first: self.first.max(other.first), last: self.last.min(other.last) };
         (both.first <= both.last).then_some(both)
     }
@@ -32,66 +32,66 @@ impl Missing {
 
 /// The records that a node has, by its own account.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Holding {
+pub struct RecordInventory {
     /// Records before this number were deleted by a retention.
     pub kept_from: u64,
     /// The records that the node lacks and would keep, oldest first.
-    pub missing: Vec<Missing>,
+    pub missing: Vec<RecordRange>,
 }
 
-impl Holding {
+impl RecordInventory {
     /// The records that the node cannot hand on: deleted ones and missing ones. They may overlap.
-    pub fn lacking(&self) -> Vec<Missing> {
+    pub fn lacking(&self) -> Vec<RecordRange> {
         self.deleted().into_iter().chain(self.missing.iter().copied()).collect()
     }
 
-    fn deleted(&self) -> Option<Missing> {
-        (self.kept_from > 1).then(|| Missing { first: 1, last: self.kept_from - 1 })
+    fn deleted(&self) -> Option<RecordRange> {
+        (self.kept_from > 1).then(|| RecordRange { first: 1, last: self.kept_from - 1 })
     }
 
-    fn has_any(&self, of: Missing) -> bool {
-        let kept = of.and(Missing { first: self.kept_from, last: u64::MAX });
-        kept.is_some_and(|kept| !self.missing.iter().any(|gap| gap.and(kept) == Some(kept)))
+    fn has_any(&self, of: RecordRange) -> bool {
+        let kept = of.intersect(RecordRange { first: self.kept_from, last: u64::MAX });
+        kept.is_some_and(|kept| !self.missing.iter().any(|gap| gap.intersect(kept) == Some(kept)))
     }
 }
 
 /// The number before which all of `missing` was deleted and not lost: the retention of a peer has passed
 /// these records, and no peer has one of them.
-pub(super) fn deleted_before(missing: &[Missing], peers: &[Holding]) -> Option<u64> {
+pub(super) fn deleted_before(missing: &[RecordRange], peers: &[RecordInventory]) -> Option<u64> {
     let deleted = peers.iter().max_by_key(|peer| peer.kept_from)?.deleted()?;
-    let parts = missing.iter().map_while(|gap| gap.and(deleted));
+    let parts = missing.iter().map_while(|gap| gap.intersect(deleted));
     let gone = parts.take_while(|part| !peers.iter().any(|peer| peer.has_any(*part)));
     gone.last().map(|part| part.last + 1)
 }
 
 /// What is missing from all of `staying` and not from `leaving`: it is lost when that node is gone. Each
 /// list is in order. Without any `staying` nothing is lost.
-pub fn only_with(leaving: &[Missing], staying: &[Vec<Missing>]) -> Vec<Missing> {
+pub fn lost_on_removal(leaving: &[RecordRange], staying: &[Vec<RecordRange>]) -> Vec<RecordRange> {
     let Some((first, others)) = staying.split_first() else { return Vec::new() };
     let nowhere = others.iter().fold(first.clone(), |both, gaps| {
-        let overlaps = |gap: &Missing| {
+        let overlaps = |gap: &RecordRange| {
             let gap = *gap;
-            gaps.iter().filter_map(move |other| gap.and(*other)).collect::<Vec<_>>()
+            gaps.iter().filter_map(move |other| gap.intersect(*other)).collect::<Vec<_>>()
         };
         both.iter().flat_map(overlaps).collect()
     });
-    let mut held = Ranges::default();
+    let mut held = StoredRanges::default();
     for gap in nowhere {
         held.by_first.insert(gap.first, gap.last);
     }
     for gap in leaving {
         held.remove(gap.first, gap.last);
     }
-    held.by_first.into_iter().map(|(first, last)| Missing { first, last }).collect()
+    held.by_first.into_iter().map(|(first, last)| RecordRange { first, last }).collect()
 }
 
 /// Stored numbers, as disjoint ranges that do not touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Ranges {
+pub(super) struct StoredRanges {
     by_first: BTreeMap<u64, u64>,
 }
 
-impl Ranges {
+impl StoredRanges {
     pub(super) fn insert(&mut self, number: u64) {
         let (mut first, mut last) = (number, number);
         if let Some((&before, &end)) = self.by_first.range(..=number).next_back() {
@@ -129,9 +129,10 @@ impl Ranges {
     }
 
     /// The newest stored numbers from `first` to `last` that follow each other, at most `most`.
-    pub(super) fn newest_within(&self, first: u64, last: u64, most: u64) -> Option<Missing> {
+    pub(super) fn newest_within(&self, first: u64, last: u64, most: u64) -> Option<RecordRange> {
         let (&begin, &end) = self.by_first.range(..=last).next_back()?;
-        let stored = Missing { first: begin, last: end }.and(Missing { first, last })?;
+        let stored =
+            RecordRange { first: begin, last: end }.intersect(RecordRange { first, last })?;
         Some(stored.newest(most))
     }
 
@@ -150,20 +151,20 @@ impl Ranges {
     }
 
     /// What is missing from `wanted` to `head`, oldest first.
-    pub(super) fn missing(&self, wanted: u64, head: u64) -> Vec<Missing> {
+    pub(super) fn missing(&self, retain_from: u64, head: u64) -> Vec<RecordRange> {
         let mut missing = Vec::new();
-        let mut next = wanted.max(1);
+        let mut next = retain_from.max(1);
         for (&first, &last) in &self.by_first {
             if first > head {
                 break;
             }
             if first > next {
-                missing.push(Missing { first: next, last: first - 1 });
+                missing.push(RecordRange { first: next, last: first - 1 });
             }
             next = next.max(last.saturating_add(1));
         }
         if next <= head {
-            missing.push(Missing { first: next, last: head });
+            missing.push(RecordRange { first: next, last: head });
         }
         missing
     }
@@ -173,28 +174,29 @@ impl Ranges {
 mod tests {
     use super::*;
 
-    fn gaps(list: &[(u64, u64)]) -> Vec<Missing> {
-        list.iter().map(|(first, last)| Missing { first: *first, last: *last }).collect()
+    fn gaps(list: &[(u64, u64)]) -> Vec<RecordRange> {
+        list.iter().map(|(first, last)| RecordRange { first: *first, last: *last }).collect()
     }
 
     #[test]
     fn what_only_the_leaving_node_has_is_found() {
         let lacking = |leaving, staying: &[&[(u64, u64)]]| {
             let staying: Vec<_> = staying.iter().map(|list| gaps(list)).collect();
-            only_with(&gaps(leaving), &staying)
+            lost_on_removal(&gaps(leaving), &staying)
         };
         assert_eq!(lacking(&[], &[&[(1, 90)], &[(1, 40), (60, 80)]]), gaps(&[(1, 40), (60, 80)]));
         assert_eq!(lacking(&[(10, 20)], &[&[(1, 90)]]), gaps(&[(1, 9), (21, 90)]));
         assert_eq!(lacking(&[], &[&[(1, 90)], &[]]), []);
         assert_eq!(lacking(&[(1, 90)], &[&[(1, 90)]]), []);
         assert_eq!(lacking(&[], &[]), []);
-        let with_retention = Holding { kept_from: 50, missing: gaps(&[(60, 70)]) }.lacking();
-        assert_eq!(only_with(&with_retention, &[gaps(&[(1, 65)])]), gaps(&[(50, 59)]));
+        let with_retention =
+            RecordInventory { kept_from: 50, missing: gaps(&[(60, 70)]) }.lacking();
+        assert_eq!(lost_on_removal(&with_retention, &[gaps(&[(1, 65)])]), gaps(&[(50, 59)]));
     }
 
     #[test]
     fn missing_records_count_as_deleted_only_behind_a_retention_and_if_no_peer_has_them() {
-        let peer = |kept_from, missing: &[_]| Holding { kept_from, missing: gaps(missing) };
+        let peer = |kept_from, missing: &[_]| RecordInventory { kept_from, missing: gaps(missing) };
         let own = gaps(&[(1, 40), (60, 80)]);
         assert_eq!(deleted_before(&own, &[]), None);
         assert_eq!(deleted_before(&own, &[peer(1, &[(1, 90)])]), None, "lost everywhere");
@@ -206,7 +208,7 @@ mod tests {
 
     #[test]
     fn the_newest_stored_records_of_a_range_are_found() {
-        let mut ranges = Ranges::default();
+        let mut ranges = StoredRanges::default();
         (5..=20).chain(30..=40).for_each(|number| ranges.insert(number));
         let within = |first, last, most| {
             ranges.newest_within(first, last, most).map(|found| (found.first, found.last))

@@ -8,14 +8,14 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
-use regent_core::decide::doctor::HistorySize;
+use regent_core::decide::doctor::AuditLogUsage;
 use regent_core::state::audit::AuditRecord;
 
 use super::RecordSource;
-use super::gaps::{Holding, Missing, deleted_before};
-use super::store::Store;
-use super::writer::{Inner, Work};
-use crate::beat;
+use super::gaps::{RecordInventory, RecordRange, deleted_before};
+use super::store::AuditStore;
+use super::writer::{HistoryState, WriterRequest};
+use crate::aligned_sleep;
 use crate::http::metrics::Metrics;
 
 /// Batches waiting for the thread: entries make few records each, so this is seconds of the
@@ -47,7 +47,7 @@ pub struct HistoryStatus {
     /// Newest record that exists, as far as this node was told.
     pub head: u64,
     /// What is missing in between, oldest first.
-    pub missing: Vec<Missing>,
+    pub missing: Vec<RecordRange>,
     /// Bytes on disk.
     pub bytes: u64,
     /// Why there is no store at present; empty: there is one.
@@ -56,26 +56,26 @@ pub struct HistoryStatus {
 
 /// A piece of the history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Page {
+pub struct HistoryPage {
     /// Consecutive, verified records.
     pub records: Vec<Arc<AuditRecord>>,
     /// What was missing right behind them during the read, if that is why they end.
-    pub missing: Option<Missing>,
+    pub missing: Option<RecordRange>,
 }
 
 /// The history of a node; cheap to clone. The thread ends, flushed, when the last clone is gone.
 #[derive(Clone)]
 pub struct History {
-    queue: SyncSender<Work>,
-    inner: Arc<Inner>,
+    queue: SyncSender<WriterRequest>,
+    inner: Arc<HistoryState>,
 }
 
 impl History {
     /// Opens the history. Never fails: a store that cannot be opened is set aside, and if that
     /// does not help the node runs without one and says so in [`History::status`].
     pub fn open(config: HistoryConfig, metrics: Arc<Metrics>) -> Self {
-        let size = HistorySize { bytes: 0, free_bytes: None, keep_records: config.keep_records };
-        let inner = Arc::new(Inner {
+        let size = AuditLogUsage { bytes: 0, free_bytes: None, keep_records: config.keep_records };
+        let inner = Arc::new(HistoryState {
             config,
             metrics,
             store: RwLock::default(),
@@ -101,7 +101,7 @@ impl History {
         let Some(last) = records.last() else { return };
         self.inner.head.fetch_max(last.number, Ordering::Relaxed);
         // Full, or the thread is gone: the head tells that something is missing.
-        let _ = self.queue.try_send(Work::Records(records.to_vec()));
+        let _ = self.queue.try_send(WriterRequest::Records(records.to_vec()));
     }
 
     /// Says how far the chain reaches: at start and after a snapshot, from the state's head.
@@ -112,7 +112,7 @@ impl History {
     /// Consecutive records from `from` (0: the oldest stored) on, at most `limit`. Reads the disk:
     /// call it where blocking is allowed. The newest are in the state's window before they are
     /// here.
-    pub fn list(&self, from: u64, limit: usize) -> Page {
+    pub fn list(&self, from: u64, limit: usize) -> HistoryPage {
         self.inner.list(from, limit.min(MAX_LIST))
     }
 
@@ -131,22 +131,22 @@ impl History {
     }
 
     /// The records that are missing and were not deleted, oldest first.
-    pub fn missing(&self) -> Vec<Missing> {
+    pub fn missing(&self) -> Vec<RecordRange> {
         self.inner.missing()
     }
 
     /// The first record that this node's retention keeps.
-    pub fn wanted(&self) -> u64 {
-        self.inner.wanted()
+    pub fn retention_start(&self) -> u64 {
+        self.inner.retention_start()
     }
 
     /// The records that this node has, as it tells its peers.
-    pub fn holding(&self) -> Holding {
-        Holding { kept_from: self.inner.kept_from(), missing: self.inner.to_fetch() }
+    pub fn inventory(&self) -> RecordInventory {
+        RecordInventory { kept_from: self.inner.kept_from(), missing: self.inner.to_fetch() }
     }
 
     /// The size at the writer's last look. It never waits for the disk.
-    pub fn size(&self) -> HistorySize {
+    pub fn size(&self) -> AuditLogUsage {
         *self.inner.size.lock()
     }
 
@@ -161,7 +161,7 @@ impl History {
             newest,
             head: self.inner.head.load(Ordering::Relaxed),
             missing: self.inner.missing(),
-            bytes: self.inner.store.read().as_ref().map_or(0, Store::bytes),
+            bytes: self.inner.store.read().as_ref().map_or(0, AuditStore::bytes),
             problem: self.inner.problem.lock().clone(),
         }
     }
@@ -195,7 +195,7 @@ impl History {
     pub fn flush(&self, timeout: Duration) -> bool {
         let (done, answered) = sync_channel(1);
         let until = Instant::now() + timeout;
-        let mut work = Work::Flush(done);
+        let mut work = WriterRequest::Flush(done);
         // The queue may be full for a moment; `send` has no deadline of its own.
         while let Err(error) = self.queue.try_send(work) {
             let std::sync::mpsc::TrySendError::Full(back) = error else { return false };
@@ -220,7 +220,7 @@ impl History {
     }
 
     /// Fetches the newest records of `gap`. Returns how many came.
-    pub async fn fill(&self, gap: Missing, source: &dyn RecordSource) -> usize {
+    pub async fn fill(&self, gap: RecordRange, source: &dyn RecordSource) -> usize {
         if self.problem().is_some() {
             return 0;
         }
@@ -230,9 +230,9 @@ impl History {
             // All of the gap: the newest part of it may be lost everywhere.
             records = source.peer_records(gap).await.into_iter().map(Arc::new).collect();
             let next = gap.last.saturating_add(1);
-            let next = source.window_records(Missing { first: next, last: next }).pop();
+            let next = source.window_records(RecordRange { first: next, last: next }).pop();
             let next = next.or_else(|| self.list(gap.last.saturating_add(1), 1).records.pop());
-            records = linked(records, next.as_deref());
+            records = keep_chained_suffix(records, next.as_deref());
         }
         let asked = |record: &Arc<AuditRecord>| {
             (gap.first..=gap.last).contains(&record.number) && record.computed_hash() == record.hash
@@ -249,7 +249,7 @@ impl History {
         }
         records.sort_by_key(|record| record.number);
         let count = records.len();
-        match self.queue.try_send(Work::Records(records)) {
+        match self.queue.try_send(WriterRequest::Records(records)) {
             Ok(()) => count,
             Err(_) => 0,
         }
@@ -260,7 +260,7 @@ impl History {
         if self.missing().is_empty() || self.problem().is_some() {
             return;
         }
-        let peers = source.peer_holdings().await;
+        let peers = source.peer_inventories().await;
         if let Some(before) = deleted_before(&self.missing(), &peers) {
             tracing::info!(
                 before,
@@ -269,21 +269,21 @@ impl History {
             );
             self.inner.kept_from.fetch_max(before, Ordering::Relaxed);
             // The flush stores the number, and updates the metric of missing records.
-            self.flushed().await;
+            self.flush_async().await;
         }
     }
 
     /// Fills gaps for as long as the history lives.
     pub async fn fill_forever(self, source: Arc<dyn RecordSource>) {
         loop {
-            beat::pause(FILL_INTERVAL).await;
-            while self.fill_once(source.as_ref()).await > 0 && self.flushed().await {}
+            aligned_sleep::sleep_aligned(FILL_INTERVAL).await;
+            while self.fill_once(source.as_ref()).await > 0 && self.flush_async().await {}
             self.learn_of_deletions(source.as_ref()).await;
         }
     }
 
     /// Whether everything taken so far is stored, soon.
-    pub async fn flushed(&self) -> bool {
+    pub async fn flush_async(&self) -> bool {
         let history = self.clone();
         let flushed = regent_tasks::spawn_blocking(move || history.flush(FILL_INTERVAL));
         flushed.await.unwrap_or(false)
@@ -292,7 +292,10 @@ impl History {
 
 /// Those of `records`, in order, that lead to `next`, the record that follows the last of them. A peer of
 /// another life of the cluster has records with the same numbers and good hashes.
-fn linked(mut records: Vec<Arc<AuditRecord>>, next: Option<&AuditRecord>) -> Vec<Arc<AuditRecord>> {
+fn keep_chained_suffix(
+    mut records: Vec<Arc<AuditRecord>>,
+    next: Option<&AuditRecord>,
+) -> Vec<Arc<AuditRecord>> {
     let mut link = next.map(|next| (next.number, next.before));
     let is_foreign = |record: &Arc<AuditRecord>| {
         let wrong = link.is_some_and(|(number, before)| {

@@ -5,18 +5,18 @@ use std::path::Path;
 
 use regent_core::state::audit::AuditRecord;
 
-use super::store::{Store, StoreError};
+use super::store::{AuditStore, StoreError};
 use super::writer::MAX_BATCH;
 
 /// A new store. Unlike a running node's, it reports each error and drops no record.
-pub(crate) struct Import {
-    store: Store,
+pub(crate) struct HistoryImport {
+    store: AuditStore,
     batch: Vec<AuditRecord>,
 }
 
-impl Import {
+impl HistoryImport {
     pub(crate) fn new(dir: &Path) -> io::Result<Self> {
-        Ok(Self { store: Store::open(dir).map_err(io::Error::other)?, batch: Vec::new() })
+        Ok(Self { store: AuditStore::open(dir).map_err(io::Error::other)?, batch: Vec::new() })
     }
 
     /// Takes a verified record.

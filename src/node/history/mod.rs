@@ -29,23 +29,23 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use regent_core::state::audit::AuditRecord;
 
-pub use gaps::{Holding, Missing, only_with};
-pub use handle::{History, HistoryConfig, HistoryStatus, Page};
-pub(crate) use import::Import;
+pub use gaps::{RecordInventory, RecordRange, lost_on_removal};
+pub use handle::{History, HistoryConfig, HistoryPage, HistoryStatus};
+pub(crate) use import::HistoryImport;
 pub(crate) use store::{decode_record, encode_record};
 
 /// Where missing records come from.
 pub trait RecordSource: Send + Sync + 'static {
     /// Records `missing.first` to `missing.last` that the replicated window still holds, in order;
     /// may be fewer.
-    fn window_records(&self, missing: Missing) -> Vec<Arc<AuditRecord>>;
+    fn window_records(&self, missing: RecordRange) -> Vec<Arc<AuditRecord>>;
 
     /// The newest of them that a peer has, in order; may be fewer. Errors are an empty answer: peers are
     /// asked again later.
-    fn peer_records(&self, missing: Missing) -> BoxFuture<'static, Vec<AuditRecord>>;
+    fn peer_records(&self, missing: RecordRange) -> BoxFuture<'static, Vec<AuditRecord>>;
 
     /// The records that each peer has, of those peers that answer.
-    fn peer_holdings(&self) -> BoxFuture<'static, Vec<Holding>> {
+    fn peer_inventories(&self) -> BoxFuture<'static, Vec<RecordInventory>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 }

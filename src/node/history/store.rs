@@ -14,13 +14,13 @@ use std::time::{Duration, Instant};
 
 use regent_core::state::audit::AuditRecord;
 use regent_raft::store::real_disk::RealDisk;
-use regent_raft::store::vfs::{Vfs as _, is_exhausted};
+use regent_raft::store::vfs::{Vfs as _, is_resource_exhausted};
 
 /// sled's page cache: the newest records are read from the replicated window, so old ones may be
 /// slow.
 const CACHE_BYTES: u64 = 4 * 1024 * 1024;
 /// With less space than this a panic of sled's is taken for a full disk: it writes half a MiB at a time.
-const TIGHT_BYTES: u64 = 4 * 1024 * 1024;
+const LOW_FREE_SPACE_BYTES: u64 = 4 * 1024 * 1024;
 /// How long an open waits for the lock of a store that was just closed.
 pub(super) const LOCK_WAIT: Duration = Duration::from_secs(2);
 /// Written into the store; another one is set aside.
@@ -29,7 +29,7 @@ const FORMAT_KEY: &[u8] = b"format";
 /// Records before this number were deleted by a retention. An older release ignores the key.
 const KEPT_FROM_KEY: &[u8] = b"kept_from";
 /// The names of stores that were set aside. A failing disk makes a new one with each sync.
-const ASIDE: [&str; 2] = ["set-aside", "set-aside-2"];
+const SET_ASIDE_EXTENSIONS: [&str; 2] = ["set-aside", "set-aside-2"];
 
 /// The store is of no use any more.
 #[derive(Debug, thiserror::Error)]
@@ -50,15 +50,17 @@ impl StoreError {
     /// Whether the store is as good as before, and only the system has run out of something: then it must
     /// be closed and opened again later, never set aside. A disk fills on all nodes at the same time, and
     /// no node would have the records any more.
-    pub(super) fn may_pass(&self, dir: &Path) -> bool {
+    pub(super) fn is_transient(&self, dir: &Path) -> bool {
         // sled's errors forget the system's code, so the system is asked again.
-        let has_no_files = || File::open(dir).is_err_and(|error| is_exhausted(&error));
+        let has_no_files = || File::open(dir).is_err_and(|error| is_resource_exhausted(&error));
         match self {
             Self::Sled(sled::Error::Io(error)) | Self::Io(error) => {
-                is_exhausted(error) || has_no_files()
+                is_resource_exhausted(error) || has_no_files()
             }
             // sled panics in some of these cases, too.
-            Self::Panic(_) => RealDisk.free_bytes(dir).is_ok_and(|free| free < TIGHT_BYTES),
+            Self::Panic(_) => {
+                RealDisk.free_bytes(dir).is_ok_and(|free| free < LOW_FREE_SPACE_BYTES)
+            }
             Self::Locked => true,
             Self::Sled(_) | Self::Format => false,
         }
@@ -66,23 +68,23 @@ impl StoreError {
 }
 
 /// What lies under a number.
-pub(super) enum Found {
+pub(super) enum RecordLookup {
     Good(Box<AuditRecord>),
     /// Its bytes are not a record, or not that one.
     Bad,
     Nothing,
 }
 
-pub(super) struct Store {
+pub(super) struct AuditStore {
     dir: PathBuf,
-    db: ClosesGuarded<sled::Db>,
-    records: ClosesGuarded<sled::Tree>,
+    db: PanicSafeHandle<sled::Db>,
+    records: PanicSafeHandle<sled::Tree>,
 }
 
 /// A handle of sled's. The last one syncs the file when it is dropped, and panics if that fails.
-struct ClosesGuarded<T>(Option<T>);
+struct PanicSafeHandle<T>(Option<T>);
 
-impl<T> Deref for ClosesGuarded<T> {
+impl<T> Deref for PanicSafeHandle<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -90,10 +92,10 @@ impl<T> Deref for ClosesGuarded<T> {
     }
 }
 
-impl<T> Drop for ClosesGuarded<T> {
+impl<T> Drop for PanicSafeHandle<T> {
     fn drop(&mut self) {
         let handle = self.0.take();
-        let closed = guarded(|| {
+        let closed = catch_sled_panic(|| {
             drop(handle);
             Ok(())
         });
@@ -127,7 +129,9 @@ fn report_only_unguarded_panics() {
 }
 
 /// Runs `f` and turns a panic of sled's into an error.
-pub(super) fn guarded<T>(f: impl FnOnce() -> Result<T, StoreError>) -> Result<T, StoreError> {
+pub(super) fn catch_sled_panic<T>(
+    f: impl FnOnce() -> Result<T, StoreError>,
+) -> Result<T, StoreError> {
     report_only_unguarded_panics();
     let was_guarded = IS_GUARDED.replace(true);
     // Safe to go on after a panic: the store is thrown away then.
@@ -162,21 +166,21 @@ pub(super) fn wait_for_lock(dir: &Path, limit: Duration) -> Result<(), StoreErro
     }
 }
 
-impl Store {
+impl AuditStore {
     /// Opens or creates the store in `dir`.
     pub(super) fn open(dir: &Path) -> Result<Self, StoreError> {
         // Before sled makes it, which would let all users read it: the chain is for auditors.
         RealDisk.create_dir_all(dir)?;
-        RealDisk.keep_private(dir)?;
+        RealDisk.restrict_to_owner(dir)?;
         wait_for_lock(dir, LOCK_WAIT)?;
-        guarded(|| {
+        catch_sled_panic(|| {
             let db = sled::Config::new()
                 .path(dir)
                 .cache_capacity(CACHE_BYTES)
                 .mode(sled::Mode::LowSpace)
                 .flush_every_ms(None)
                 .open()?;
-            let db = ClosesGuarded(Some(db));
+            let db = PanicSafeHandle(Some(db));
             match db.get(FORMAT_KEY)? {
                 Some(format) if format == FORMAT => {}
                 Some(_) => return Err(StoreError::Format),
@@ -184,15 +188,15 @@ impl Store {
                     db.insert(FORMAT_KEY, FORMAT)?;
                 }
             }
-            let records = ClosesGuarded(Some(db.open_tree("records")?));
+            let records = PanicSafeHandle(Some(db.open_tree("records")?));
             Ok(Self { dir: dir.to_owned(), db, records })
         })
     }
 
-    pub(super) fn get(&self, number: u64) -> Result<Found, StoreError> {
-        guarded(|| {
+    pub(super) fn get(&self, number: u64) -> Result<RecordLookup, StoreError> {
+        catch_sled_panic(|| {
             let bytes = self.records.get(key(number))?;
-            Ok(bytes.map_or(Found::Nothing, |bytes| check(number, &bytes)))
+            Ok(bytes.map_or(RecordLookup::Nothing, |bytes| verify_record(number, &bytes)))
         })
     }
 
@@ -201,7 +205,7 @@ impl Store {
         &self,
         records: impl IntoIterator<Item = &'a AuditRecord>,
     ) -> Result<(), StoreError> {
-        guarded(|| {
+        catch_sled_panic(|| {
             let mut batch = sled::Batch::default();
             for record in records {
                 batch.insert(&key(record.number), encode_record(record));
@@ -212,7 +216,7 @@ impl Store {
 
     /// The number before which a retention has deleted the records; 1 if it has deleted none.
     pub(super) fn kept_from(&self) -> Result<u64, StoreError> {
-        guarded(|| {
+        catch_sled_panic(|| {
             let bytes = self.db.get(KEPT_FROM_KEY)?;
             let bytes = bytes.and_then(|bytes| <[u8; 8]>::try_from(bytes.as_ref()).ok());
             Ok(bytes.map_or(1, u64::from_be_bytes))
@@ -223,12 +227,12 @@ impl Store {
         if self.kept_from()? == number {
             return Ok(());
         }
-        guarded(|| Ok(self.db.insert(KEPT_FROM_KEY, &key(number)).map(|_| ())?))
+        catch_sled_panic(|| Ok(self.db.insert(KEPT_FROM_KEY, &key(number)).map(|_| ())?))
     }
 
     /// Removes `from` to `to`, both included.
     pub(super) fn remove(&self, from: u64, to: u64) -> Result<(), StoreError> {
-        guarded(|| {
+        catch_sled_panic(|| {
             for entry in self.records.range(key(from)..=key(to)).keys() {
                 self.records.remove(entry?)?;
             }
@@ -239,14 +243,14 @@ impl Store {
     /// Calls `seen` with each number in order: `true` for a good record that follows the good one
     /// before it.
     pub(super) fn scan(&self, mut seen: impl FnMut(u64, bool)) -> Result<(), StoreError> {
-        guarded(|| {
+        catch_sled_panic(|| {
             let mut before: Option<(u64, [u8; 32])> = None;
             for entry in self.records.iter() {
                 let (key, bytes) = entry?;
                 let Ok(number) = <[u8; 8]>::try_from(key.as_ref()).map(u64::from_be_bytes) else {
                     continue;
                 };
-                let Found::Good(record) = check(number, &bytes) else {
+                let RecordLookup::Good(record) = verify_record(number, &bytes) else {
                     before = None;
                     seen(number, false);
                     continue;
@@ -264,14 +268,14 @@ impl Store {
     /// The bytes of the records from `first` on.
     pub(super) fn record_bytes(&self, first: u64) -> Result<u64, StoreError> {
         let lengths = || self.records.range(key(first)..).values().map(|it| Ok(it?.len() as u64));
-        guarded(|| lengths().sum())
+        catch_sled_panic(|| lengths().sum())
     }
 
     /// Makes a durable store in `dir` with the records from `first` on. The older ones count as deleted.
     pub(super) fn copy_to(&self, dir: &Path, first: u64) -> Result<(), StoreError> {
         let copy = Self::open(dir)?;
         copy.set_kept_from(self.kept_from()?.max(first))?;
-        guarded(|| {
+        catch_sled_panic(|| {
             self.records.range(key(first)..).try_for_each(|entry| {
                 let (key, bytes) = entry?;
                 Ok(copy.records.insert(key, bytes).map(|_| ())?)
@@ -282,7 +286,7 @@ impl Store {
 
     /// Hands what is buffered to the kernel.
     pub(super) fn flush(&self) -> Result<(), StoreError> {
-        guarded(|| Ok(self.db.flush().map(|_| ())?))
+        catch_sled_panic(|| Ok(self.db.flush().map(|_| ())?))
     }
 
     /// Makes durable what was flushed.
@@ -314,22 +318,22 @@ impl Store {
 /// A record as the store and backups keep it.
 pub(crate) fn encode_record(record: &AuditRecord) -> Vec<u8> {
     let mut bytes = postcard::to_stdvec(record).expect("a record has only plain fields");
-    bytes.extend(record.codes());
+    bytes.extend(record.encode_reason_codes());
     bytes
 }
 
 /// Reads [`encode_record`]'s bytes. It does not check the hash.
 pub(crate) fn decode_record(bytes: &[u8]) -> Option<AuditRecord> {
     let (record, codes) = postcard::take_from_bytes::<AuditRecord>(bytes).ok()?;
-    Some(record.with_codes(codes))
+    Some(record.with_reason_codes(codes))
 }
 
-fn check(number: u64, bytes: &[u8]) -> Found {
+fn verify_record(number: u64, bytes: &[u8]) -> RecordLookup {
     match decode_record(bytes) {
         Some(record) if record.number == number && record.computed_hash() == record.hash => {
-            Found::Good(Box::new(record))
+            RecordLookup::Good(Box::new(record))
         }
-        _ => Found::Bad,
+        _ => RecordLookup::Bad,
     }
 }
 
@@ -339,7 +343,7 @@ fn check(number: u64, bytes: &[u8]) -> Found {
 /// and not the oldest. `None`: that was the store in `dir`.
 pub(super) fn set_aside(dir: &Path) -> io::Result<Option<PathBuf>> {
     let size = |store: &Path| fs::metadata(store.join("db")).map_or(0, |file| file.len());
-    let [first, second] = ASIDE.map(|name| dir.with_extension(name));
+    let [first, second] = SET_ASIDE_EXTENSIONS.map(|name| dir.with_extension(name));
     let rank = |place: &Path| (place.exists(), size(place));
     let aside = if rank(&second) < rank(&first) { second } else { first };
     if aside.exists() {

@@ -9,9 +9,9 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use proptest::prelude::*;
-use regent_core::state::audit::{Anchor, AuditRecord, verify};
+use regent_core::state::audit::{AuditAnchor, AuditRecord, verify};
 
-use super::gaps::Ranges;
+use super::gaps::StoredRanges;
 use super::store::{set_aside, wait_for_lock};
 use super::*;
 use crate::http::metrics::Metrics;
@@ -26,16 +26,16 @@ struct Source {
     asked_peer: Mutex<usize>,
 }
 
-fn part(of: &[Arc<AuditRecord>], missing: Missing) -> Vec<Arc<AuditRecord>> {
+fn part(of: &[Arc<AuditRecord>], missing: RecordRange) -> Vec<Arc<AuditRecord>> {
     let within = |r: &&Arc<AuditRecord>| (missing.first..=missing.last).contains(&r.number);
     of.iter().filter(within).cloned().collect()
 }
 
 impl RecordSource for Source {
-    fn window_records(&self, missing: Missing) -> Vec<Arc<AuditRecord>> {
+    fn window_records(&self, missing: RecordRange) -> Vec<Arc<AuditRecord>> {
         part(&self.window, missing)
     }
-    fn peer_records(&self, missing: Missing) -> BoxFuture<'static, Vec<AuditRecord>> {
+    fn peer_records(&self, missing: RecordRange) -> BoxFuture<'static, Vec<AuditRecord>> {
         *self.asked_peer.lock() += 1;
         let records = part(&self.peer, missing).iter().map(|r| (**r).clone()).collect();
         async move { records }.boxed()
@@ -68,7 +68,8 @@ fn assert_whole(history: &History, chain: &[Arc<AuditRecord>]) {
     let page = history.list(0, chain.len() + 10);
     assert_eq!(page.missing, None);
     assert_eq!(page.records, chain);
-    verify(page.records.iter().map(Arc::as_ref), Anchor::default()).expect("the chain verifies");
+    verify(page.records.iter().map(Arc::as_ref), AuditAnchor::default())
+        .expect("the chain verifies");
 }
 
 fn close(opened: Opened, dir: &TempDir) -> PathBuf {
@@ -188,11 +189,11 @@ async fn a_changed_record_is_noticed_and_fetched_again() {
     wait_for_lock(&path, FLUSH).unwrap();
     let again = open(&dir, None);
     let missing = again.history.missing();
-    assert!(missing.contains(&Missing { first: 21, last: 21 }), "{missing:?}");
-    assert!(missing.contains(&Missing { first: 31, last: 31 }), "{missing:?}");
+    assert!(missing.contains(&RecordRange { first: 21, last: 21 }), "{missing:?}");
+    assert!(missing.contains(&RecordRange { first: 31, last: 31 }), "{missing:?}");
     let page = again.history.list(15, 100);
     assert_eq!(page.records.len(), 6, "a page ends where the chain does");
-    assert_eq!(page.missing, Some(Missing { first: 21, last: 21 }));
+    assert_eq!(page.missing, Some(RecordRange { first: 21, last: 21 }));
     let source = Source { window: Vec::new(), peer: records.clone(), asked_peer: 0.into() };
     fill(&again.history, &source).await;
     assert_whole(&again.history, &records);
@@ -207,10 +208,10 @@ async fn what_the_queue_had_no_room_for_is_a_gap_and_is_filled() {
     // 101 to 400 were lost on the way; only later ones arrive.
     opened.history.record(&records[400..]);
     assert!(opened.history.flush(FLUSH));
-    assert_eq!(opened.history.missing(), [Missing { first: 101, last: 400 }]);
+    assert_eq!(opened.history.missing(), [RecordRange { first: 101, last: 400 }]);
     let page = opened.history.list(0, 1_000);
     assert_eq!(page.records.len(), 100);
-    assert_eq!(page.missing, Some(Missing { first: 101, last: 400 }));
+    assert_eq!(page.missing, Some(RecordRange { first: 101, last: 400 }));
     assert_eq!(opened.metrics.audit_gaps.get(), 300);
     let source = Source { window: records.clone(), peer: Vec::new(), asked_peer: 0.into() };
     fill(&opened.history, &source).await;
@@ -232,7 +233,7 @@ async fn a_source_that_offers_forged_records_is_not_believed() {
     let source = Source { window: Vec::new(), peer: forged, asked_peer: 0.into() };
     opened.history.fill_once(&source).await;
     assert!(opened.history.flush(FLUSH));
-    assert_eq!(opened.history.missing(), [Missing { first: 5, last: 5 }]);
+    assert_eq!(opened.history.missing(), [RecordRange { first: 5, last: 5 }]);
     let source = Source { window: Vec::new(), peer: records.clone(), asked_peer: 0.into() };
     fill(&opened.history, &source).await;
     assert_whole(&opened.history, &records);
@@ -267,15 +268,15 @@ async fn after_a_restore_the_records_of_the_former_life_make_room() {
 struct Peer(History);
 
 impl RecordSource for Peer {
-    fn window_records(&self, _: Missing) -> Vec<Arc<AuditRecord>> {
+    fn window_records(&self, _: RecordRange) -> Vec<Arc<AuditRecord>> {
         Vec::new()
     }
-    fn peer_records(&self, missing: Missing) -> BoxFuture<'static, Vec<AuditRecord>> {
+    fn peer_records(&self, missing: RecordRange) -> BoxFuture<'static, Vec<AuditRecord>> {
         let records = self.0.newest_within(missing.first, missing.last);
         std::future::ready(records.iter().map(|record| (**record).clone()).collect()).boxed()
     }
-    fn peer_holdings(&self) -> BoxFuture<'static, Vec<Holding>> {
-        std::future::ready(vec![self.0.holding()]).boxed()
+    fn peer_inventories(&self) -> BoxFuture<'static, Vec<RecordInventory>> {
+        std::future::ready(vec![self.0.inventory()]).boxed()
     }
 }
 
@@ -308,9 +309,9 @@ async fn deleted_records_are_not_missing_when_the_retention_is_removed_and_retur
 
     close(opened, &dir);
     let again = open(&dir, None);
-    assert_eq!((again.history.holding().kept_from, again.history.warning()), (901, None));
+    assert_eq!((again.history.inventory().kept_from, again.history.warning()), (901, None));
     assert_eq!(round(&again.history, &full.history).await, 900);
-    assert_eq!(again.history.holding(), Holding { kept_from: 1, missing: Vec::new() });
+    assert_eq!(again.history.inventory(), RecordInventory { kept_from: 1, missing: Vec::new() });
     assert_whole(&again.history, &records);
 }
 
@@ -324,7 +325,7 @@ async fn a_new_node_without_a_retention_learns_that_its_peer_has_deleted_the_fir
     assert_eq!((joined.history.warning(), joined.metrics.audit_gaps.get()), (None, 0));
     close(joined, &dir);
     let again = open(&dir, None).history;
-    assert_eq!((again.holding().kept_from, again.missing()), (201, Vec::new()));
+    assert_eq!((again.inventory().kept_from, again.missing()), (201, Vec::new()));
 }
 
 #[test]
@@ -385,7 +386,7 @@ fn a_directory_that_cannot_be_used_leaves_the_node_without_a_history_and_says_so
     assert!(history.flush(FLUSH));
     assert_ne!(history.status().problem, "");
     assert_eq!(history.list(0, 10).records, []);
-    assert_eq!(history.missing(), [Missing { first: 1, last: 5 }]);
+    assert_eq!(history.missing(), [RecordRange { first: 1, last: 5 }]);
 }
 
 proptest! {
@@ -393,7 +394,7 @@ proptest! {
     fn ranges_know_exactly_which_numbers_are_stored(
         steps in proptest::collection::vec((any::<bool>(), 1_u64..40, 0_u64..8), 0..60),
     ) {
-        let mut ranges = Ranges::default();
+        let mut ranges = StoredRanges::default();
         let mut model = std::collections::BTreeSet::new();
         for (insert, number, more) in steps {
             if insert {

@@ -7,14 +7,14 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
-use regent_core::decide::doctor::HistorySize;
+use regent_core::decide::doctor::AuditLogUsage;
 use regent_core::state::audit::{AuditHash, AuditRecord};
 use regent_raft::store::real_disk::RealDisk;
 use regent_raft::store::vfs::Vfs as _;
 
-use super::gaps::{Missing, Ranges};
-use super::store::{Found, Store, StoreError, set_aside};
-use super::{HistoryConfig, Page, compact};
+use super::gaps::{RecordRange, StoredRanges};
+use super::store::{AuditStore, RecordLookup, StoreError, set_aside};
+use super::{HistoryConfig, HistoryPage, compact};
 use crate::http::metrics::Metrics;
 
 /// Records written at once.
@@ -27,27 +27,27 @@ const REOPEN_INTERVAL: Duration = Duration::from_secs(30);
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Where a link is broken the records below it are of another life of the cluster; so many are
 /// given up at once, and fetched again.
-const GIVE_UP: u64 = 1_024;
+const BROKEN_CHAIN_DISCARD_COUNT: u64 = 1_024;
 
-pub(super) enum Work {
+pub(super) enum WriterRequest {
     Records(Vec<Arc<AuditRecord>>),
     Flush(SyncSender<()>),
 }
 
-pub(super) struct Inner {
+pub(super) struct HistoryState {
     pub config: HistoryConfig,
     pub metrics: Arc<Metrics>,
-    pub store: RwLock<Option<Store>>,
-    pub ranges: Mutex<Ranges>,
+    pub store: RwLock<Option<AuditStore>>,
+    pub ranges: Mutex<StoredRanges>,
     pub head: AtomicU64,
     /// Records before this number were deleted by a retention: this node's, an earlier one, or a peer's.
     pub kept_from: AtomicU64,
-    pub size: Mutex<HistorySize>,
+    pub size: Mutex<AuditLogUsage>,
     pub problem: Mutex<String>,
 }
 
-impl Inner {
-    pub(super) fn run(&self, work: &Receiver<Work>) {
+impl HistoryState {
+    pub(super) fn run(&self, work: &Receiver<WriterRequest>) {
         let mut reopen_at = Instant::now();
         let mut sync_at = None;
         loop {
@@ -62,12 +62,12 @@ impl Inner {
             let first = match work.recv_timeout(if is_deleting { Duration::ZERO } else { patience })
             {
                 Ok(first) => first,
-                Err(RecvTimeoutError::Timeout) if is_deleting => Work::Records(Vec::new()),
+                Err(RecvTimeoutError::Timeout) if is_deleting => WriterRequest::Records(Vec::new()),
                 Err(RecvTimeoutError::Timeout) => {
                     if sync_at.take().is_some() {
                         self.sync();
                     }
-                    self.report();
+                    self.update_metrics();
                     continue;
                 }
                 Err(RecvTimeoutError::Disconnected) => break,
@@ -76,21 +76,21 @@ impl Inner {
             let mut waiting = Vec::new();
             for work in std::iter::once(first).chain(work.try_iter()) {
                 match work {
-                    Work::Records(more) => records.extend(more),
-                    Work::Flush(done) => waiting.push(done),
+                    WriterRequest::Records(more) => records.extend(more),
+                    WriterRequest::Flush(done) => waiting.push(done),
                 }
                 if records.len() >= MAX_BATCH {
                     break;
                 }
             }
-            self.work(&records);
+            self.write_and_flush(&records);
             let due = *sync_at.get_or_insert_with(|| Instant::now() + SYNC_INTERVAL);
             if !waiting.is_empty() || due <= Instant::now() {
                 sync_at = None;
                 self.sync();
             }
             // The figures come first: a caller that waited for the flush may look at them.
-            self.report();
+            self.update_metrics();
             for done in waiting {
                 // The caller may wait no longer. That is no error.
                 let _ = done.try_send(());
@@ -102,26 +102,26 @@ impl Inner {
     }
 
     fn sync(&self) {
-        let outcome = self.store.read().as_ref().map_or(Ok(()), Store::sync);
+        let outcome = self.store.read().as_ref().map_or(Ok(()), AuditStore::sync);
         if let Err(error) = outcome {
-            self.lose_store(&error);
+            self.handle_store_error(&error);
         }
     }
 
-    fn work(&self, records: &[Arc<AuditRecord>]) {
+    fn write_and_flush(&self, records: &[Arc<AuditRecord>]) {
         let outcome = {
             let store = self.store.read();
             let Some(store) = store.as_ref() else { return };
             self.write(store, records).and_then(|()| store.flush())
         };
         if let Err(error) = outcome {
-            self.lose_store(&error);
+            self.handle_store_error(&error);
         }
     }
 
-    fn write(&self, store: &Store, records: &[Arc<AuditRecord>]) -> Result<(), StoreError> {
+    fn write(&self, store: &AuditStore, records: &[Arc<AuditRecord>]) -> Result<(), StoreError> {
         for record in records {
-            self.give_up_other_life(store, record)?;
+            self.discard_conflicting_records(store, record)?;
         }
         store.put(records.iter().map(Arc::as_ref))?;
         let mut ranges = self.ranges.lock();
@@ -129,8 +129,8 @@ impl Inner {
             ranges.insert(record.number);
         }
         // A peer may have sent records that counted as deleted.
-        let wanted = self.wanted();
-        let settled = |kept_from: u64| Some(ranges.run_before(kept_from).max(wanted));
+        let retain_from = self.retention_start();
+        let settled = |kept_from: u64| Some(ranges.run_before(kept_from).max(retain_from));
         let _ = self.kept_from.fetch_update(Ordering::Relaxed, Ordering::Relaxed, settled);
         drop(ranges);
         // The number is stored first, so that a crash leaves no deleted record that counts as lost.
@@ -143,44 +143,49 @@ impl Inner {
     }
 
     /// The next records that the retention deletes.
-    fn expired(&self) -> Option<Missing> {
-        let (first, wanted) = (self.ranges.lock().oldest()?, self.wanted());
-        (first < wanted).then(|| Missing { first, last: wanted.min(first + MAX_DELETED) - 1 })
+    fn expired(&self) -> Option<RecordRange> {
+        let (first, retain_from) = (self.ranges.lock().oldest()?, self.retention_start());
+        (first < retain_from)
+            .then(|| RecordRange { first, last: retain_from.min(first + MAX_DELETED) - 1 })
     }
 
     /// After a restore the chain goes on from an older record: numbers come again with another
     /// content. What does not link with the record at hand is of the other life and goes.
-    fn give_up_other_life(&self, store: &Store, record: &AuditRecord) -> Result<(), StoreError> {
+    fn discard_conflicting_records(
+        &self,
+        store: &AuditStore,
+        record: &AuditRecord,
+    ) -> Result<(), StoreError> {
         let number = record.number;
         let drop_range = |from: u64, to: u64| {
             store.remove(from, to)?;
             self.ranges.lock().remove(from, to);
             Ok::<(), StoreError>(())
         };
-        if let Found::Good(stored) = store.get(number)?
+        if let RecordLookup::Good(stored) = store.get(number)?
             && stored.hash != record.hash
         {
             drop_range(number, u64::MAX)?;
         }
-        let links = |found: Found, fits: &dyn Fn(&AuditRecord) -> bool| match found {
-            Found::Good(stored) => fits(&stored),
-            Found::Bad => false,
-            Found::Nothing => true,
+        let links = |found: RecordLookup, fits: &dyn Fn(&AuditRecord) -> bool| match found {
+            RecordLookup::Good(stored) => fits(&stored),
+            RecordLookup::Bad => false,
+            RecordLookup::Nothing => true,
         };
         let hash_of = |stored: &AuditRecord| -> AuditHash { stored.hash };
         if number > 1 && !links(store.get(number - 1)?, &|s| hash_of(s) == record.before) {
-            drop_range(number.saturating_sub(GIVE_UP).max(1), number - 1)?;
+            drop_range(number.saturating_sub(BROKEN_CHAIN_DISCARD_COUNT).max(1), number - 1)?;
         }
         if let Some(next) = number.checked_add(1)
             && !links(store.get(next)?, &|s| s.before == record.hash)
         {
-            drop_range(next, next.saturating_add(GIVE_UP))?;
+            drop_range(next, next.saturating_add(BROKEN_CHAIN_DISCARD_COUNT))?;
         }
         Ok(())
     }
 
-    pub(super) fn list(&self, from: u64, limit: usize) -> Page {
-        let mut page = Page::default();
+    pub(super) fn list(&self, from: u64, limit: usize) -> HistoryPage {
+        let mut page = HistoryPage::default();
         let mut bad = None;
         // The thread may fill a gap after the read below has met it. The page must still name that gap,
         // or its reader takes it for the end of the history.
@@ -193,12 +198,14 @@ impl Inner {
             let mut before: Option<AuditHash> = None;
             for number in (first..=u64::MAX).take(limit) {
                 match store.get(number) {
-                    Ok(Found::Good(record)) if before.is_none_or(|hash| hash == record.before) => {
+                    Ok(RecordLookup::Good(record))
+                        if before.is_none_or(|hash| hash == record.before) =>
+                    {
                         before = Some(record.hash);
                         page.records.push(Arc::from(record));
                     }
-                    Ok(Found::Nothing) => break,
-                    Ok(Found::Good(_) | Found::Bad) => {
+                    Ok(RecordLookup::Nothing) => break,
+                    Ok(RecordLookup::Good(_) | RecordLookup::Bad) => {
                         bad = Some((number, None));
                         break;
                     }
@@ -220,7 +227,7 @@ impl Inner {
             }
         }
         if let Some((_, Some(error))) = bad {
-            self.lose_store(&error);
+            self.handle_store_error(&error);
         }
         let next = page.records.last().map_or(from.max(1), |record| record.number + 1);
         let mut gaps = self.to_fetch().into_iter().chain(missing_before);
@@ -229,39 +236,39 @@ impl Inner {
     }
 
     /// First number that is to be kept.
-    pub(super) fn wanted(&self) -> u64 {
+    pub(super) fn retention_start(&self) -> u64 {
         let head = self.head.load(Ordering::Relaxed);
         self.config.keep_records.map_or(1, |keep| head.saturating_sub(keep).saturating_add(1))
     }
 
     pub(super) fn kept_from(&self) -> u64 {
-        self.kept_from.load(Ordering::Relaxed).max(self.wanted())
+        self.kept_from.load(Ordering::Relaxed).max(self.retention_start())
     }
 
     /// The records that are not stored, although no retention has deleted them.
-    pub(super) fn missing(&self) -> Vec<Missing> {
+    pub(super) fn missing(&self) -> Vec<RecordRange> {
         let head = self.head.load(Ordering::Relaxed);
         self.ranges.lock().missing(self.kept_from(), head)
     }
 
     /// The records that are not stored, and that this node would keep.
-    pub(super) fn to_fetch(&self) -> Vec<Missing> {
+    pub(super) fn to_fetch(&self) -> Vec<RecordRange> {
         let head = self.head.load(Ordering::Relaxed);
-        self.ranges.lock().missing(self.wanted(), head)
+        self.ranges.lock().missing(self.retention_start(), head)
     }
 
     fn open_store(&self) {
         match self.open_and_scan() {
             Ok(()) => self.problem.lock().clear(),
-            Err(error) => self.lose_store(&error),
+            Err(error) => self.handle_store_error(&error),
         }
-        self.report();
+        self.update_metrics();
     }
 
     fn open_and_scan(&self) -> Result<(), StoreError> {
         compact::finish(&self.config.dir)?;
-        let mut store = Store::open(&self.config.dir)?;
-        let mut ranges = Ranges::default();
+        let mut store = AuditStore::open(&self.config.dir)?;
+        let mut ranges = StoredRanges::default();
         let mut bad = Vec::new();
         store.scan(|number, good| if good { ranges.insert(number) } else { bad.push(number) })?;
         for number in &bad {
@@ -277,12 +284,12 @@ impl Inner {
         if let Some(newest) = ranges.newest() {
             self.head.fetch_max(newest, Ordering::Relaxed);
         }
-        let wanted = self.wanted();
-        if wanted > 1 {
+        let retain_from = self.retention_start();
+        if retain_from > 1 {
             let is_compacted;
-            (store, is_compacted) = compact::compact(store, &self.config.dir, wanted)?;
+            (store, is_compacted) = compact::compact(store, &self.config.dir, retain_from)?;
             if is_compacted {
-                ranges.remove(0, wanted - 1);
+                ranges.remove(0, retain_from - 1);
             }
         }
         self.kept_from.fetch_max(store.kept_from()?, Ordering::Relaxed);
@@ -293,13 +300,13 @@ impl Inner {
 
     /// The store is of no use now. Where the system has run out of something it is opened again later;
     /// otherwise it is set aside and begun anew, and the other nodes have what was in it.
-    fn lose_store(&self, error: &StoreError) {
+    fn handle_store_error(&self, error: &StoreError) {
         let mut store = self.store.write();
         *store = None;
-        *self.ranges.lock() = Ranges::default();
+        *self.ranges.lock() = StoredRanges::default();
         let why = error.to_string();
         let source = std::error::Error::source(error).map(ToString::to_string).unwrap_or_default();
-        if error.may_pass(&self.config.dir) {
+        if error.is_transient(&self.config.dir) {
             let problem = if source.is_empty() { why.clone() } else { format!("{why}: {source}") };
             *self.problem.lock() = problem;
             tracing::warn!(
@@ -335,7 +342,7 @@ impl Inner {
                 );
             }
         }
-        match Store::open(&self.config.dir) {
+        match AuditStore::open(&self.config.dir) {
             Ok(fresh) => {
                 *store = Some(fresh);
                 self.problem.lock().clear();
@@ -350,15 +357,15 @@ impl Inner {
         }
     }
 
-    fn report(&self) {
+    fn update_metrics(&self) {
         let count = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
-        let missing: u64 = self.missing().iter().map(Missing::count).sum();
+        let missing: u64 = self.missing().iter().map(RecordRange::count).sum();
         self.metrics.audit_records.set(count(self.head.load(Ordering::Relaxed)));
         self.metrics.audit_gaps.set(count(missing));
-        let bytes = self.store.read().as_ref().map_or(0, Store::bytes);
+        let bytes = self.store.read().as_ref().map_or(0, AuditStore::bytes);
         self.metrics.audit_bytes.set(count(bytes));
         let free_bytes = RealDisk.free_bytes(&self.config.dir).ok();
         *self.size.lock() =
-            HistorySize { bytes, free_bytes, keep_records: self.config.keep_records };
+            AuditLogUsage { bytes, free_bytes, keep_records: self.config.keep_records };
     }
 }

@@ -12,24 +12,24 @@ use tokio::sync::watch;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Readiness {
     /// Reasons by subject; empty: ready.
-    pub against: BTreeMap<&'static str, String>,
+    pub unready_reasons: BTreeMap<&'static str, String>,
     /// Set when the process can do nothing useful any more and should be restarted.
-    pub dead: Option<String>,
+    pub fatal_reason: Option<String>,
 }
 
 /// Shared by all parts of a node; cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Health {
+pub struct CoordinatorHealth {
     inner: watch::Sender<Readiness>,
 }
 
-impl Default for Health {
+impl Default for CoordinatorHealth {
     fn default() -> Self {
         Self::starting()
     }
 }
 
-impl Health {
+impl CoordinatorHealth {
     /// A node that has just started: not ready until its `start` reason is cleared.
     pub fn starting() -> Self {
         let health = Self { inner: watch::Sender::default() };
@@ -41,8 +41,8 @@ impl Health {
     pub fn set(&self, subject: &'static str, reason: Option<&str>) {
         self.inner.send_if_modified(|inner| {
             let before = match reason {
-                Some(reason) => inner.against.insert(subject, reason.to_owned()),
-                None => inner.against.remove(subject),
+                Some(reason) => inner.unready_reasons.insert(subject, reason.to_owned()),
+                None => inner.unready_reasons.remove(subject),
             };
             before.as_deref() != reason
         });
@@ -55,7 +55,7 @@ impl Health {
 
     /// The node will never work again in this process (consensus stopped, state hash mismatch).
     pub fn set_dead(&self, reason: &str) {
-        self.inner.send_modify(|inner| inner.dead = Some(reason.to_owned()));
+        self.inner.send_modify(|inner| inner.fatal_reason = Some(reason.to_owned()));
     }
 
     /// What is known now.
@@ -67,7 +67,7 @@ impl Health {
 impl Readiness {
     /// Whether requests should be sent here.
     pub fn is_ready(&self) -> bool {
-        self.against.is_empty() && self.dead.is_none()
+        self.unready_reasons.is_empty() && self.fatal_reason.is_none()
     }
 
     /// The body of `/readyz`: `ok`, or one `subject: reason` a line.
@@ -75,8 +75,9 @@ impl Readiness {
         if self.is_ready() {
             return "ok\n".to_owned();
         }
-        let dead = self.dead.iter().map(|reason| format!("dead: {reason}\n"));
-        let against = self.against.iter().map(|(subject, reason)| format!("{subject}: {reason}\n"));
+        let dead = self.fatal_reason.iter().map(|reason| format!("dead: {reason}\n"));
+        let against =
+            self.unready_reasons.iter().map(|(subject, reason)| format!("{subject}: {reason}\n"));
         dead.chain(against).collect()
     }
 }

@@ -11,5 +11,5 @@ pub(crate) mod monitor;
 pub mod process;
 pub mod server;
 
-pub use health::{Health, Readiness};
+pub use health::{CoordinatorHealth, Readiness};
 pub use metrics::{MetricRow, Metrics, metric_table};

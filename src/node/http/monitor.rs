@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-use super::server::{Secure, serve_within};
+use super::server::{HttpHandshake, serve_with_limit};
 use crate::config::NodeConfig;
 use crate::context::NodeContext;
 use crate::run::{RunError, listen};
@@ -16,11 +16,11 @@ use crate::run::{RunError, listen};
 const CONNECTIONS: usize = 32;
 
 /// Admits every peer.
-struct Open;
+struct AcceptAll;
 
-impl Secure for Open {
+impl HttpHandshake for AcceptAll {
     type Io = TcpStream;
-    fn secure(
+    fn handshake(
         &self,
         stream: TcpStream,
         _: SocketAddr,
@@ -30,7 +30,7 @@ impl Secure for Open {
 }
 
 /// The open files that the port may take.
-pub(crate) fn files(config: &NodeConfig) -> usize {
+pub(crate) fn file_budget(config: &NodeConfig) -> usize {
     if config.listen.monitor.is_some() { CONNECTIONS } else { 0 }
 }
 
@@ -43,11 +43,17 @@ pub(crate) async fn open(config: &NodeConfig) -> Result<Option<TcpListener>, Run
 }
 
 /// Serves until `stop`.
-pub(crate) fn begin(context: &NodeContext, port: Option<TcpListener>, stop: watch::Receiver<bool>) {
+pub(crate) fn spawn_server(
+    context: &NodeContext,
+    port: Option<TcpListener>,
+    stop: watch::Receiver<bool>,
+) {
     let Some(port) = port else { return };
     let (metrics, health) = (context.metrics.clone(), context.health.clone());
     regent_tasks::spawn(async move {
-        if let Err(error) = serve_within(CONNECTIONS, port, Open, metrics, health, stop).await {
+        if let Err(error) =
+            serve_with_limit(CONNECTIONS, port, AcceptAll, metrics, health, stop).await
+        {
             tracing::error!(%error, "the monitoring port has failed; health probes get no answer");
         }
     });

@@ -23,12 +23,12 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, Sleep};
 
-use regent_rpc::metrics::{TEXT_FORMAT, renamed, wants_deprecated};
-use regent_rpc::room::{Room, Seat};
+use regent_rpc::connection_limiter::{ConnectionLimiter, ConnectionSlot};
+use regent_rpc::metrics::{TEXT_FORMAT, apply_renames, includes_deprecated};
 use regent_rpc::tls::{Connection, Tls};
 
-use super::health::Health;
-use super::metrics::{Kind, Metrics, successor};
+use super::health::CoordinatorHealth;
+use super::metrics::{KindLabel, Metrics, successor};
 
 /// Connections open at once: a handful of scrapers and probes, and strangers.
 const MAX_CONNECTIONS: usize = 256;
@@ -37,16 +37,16 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a lasting trouble is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// After a connection that could not be accepted.
-const AFTER_ERROR: Duration = Duration::from_millis(100);
+const ACCEPT_ERROR_DELAY: Duration = Duration::from_millis(100);
 /// Scrapers connect again without noticing; what sends nothing is dropped by then.
-const MAX_CONNECTION_LIFE: Duration = Duration::from_secs(300);
+const MAX_CONNECTION_LIFETIME: Duration = Duration::from_secs(300);
 
 /// Turns an accepted connection into a stream of a verified peer (`regent_rpc::tls`), or fails.
-pub trait Secure: Send + Sync + 'static {
+pub trait HttpHandshake: Send + Sync + 'static {
     /// The stream that HTTP is spoken on.
     type Io: AsyncRead + AsyncWrite + Unpin + Send + 'static;
     /// One handshake.
-    fn secure(
+    fn handshake(
         &self,
         stream: TcpStream,
         from: SocketAddr,
@@ -58,9 +58,9 @@ pub trait Secure: Send + Sync + 'static {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Plaintext;
 
-impl Secure for Plaintext {
+impl HttpHandshake for Plaintext {
     type Io = TcpStream;
-    fn secure(
+    fn handshake(
         &self,
         stream: TcpStream,
         from: SocketAddr,
@@ -81,11 +81,11 @@ impl Secure for Plaintext {
 /// Mutual TLS, as on the gRPC port. Every identity of the trust domain may look at health and
 /// metrics (every role has `status.read`).
 #[derive(Clone, Debug)]
-pub struct Verified(pub Arc<Tls>);
+pub struct MutualTls(pub Arc<Tls>);
 
-impl Secure for Verified {
+impl HttpHandshake for MutualTls {
     type Io = Connection;
-    fn secure(
+    fn handshake(
         &self,
         stream: TcpStream,
         from: SocketAddr,
@@ -120,37 +120,40 @@ pub fn refuse_plaintext(addr: SocketAddr, plaintext: bool) -> Result<(), Plainte
 }
 
 #[derive(Clone)]
-struct Shared {
+struct HttpState {
     metrics: Arc<Metrics>,
-    health: Health,
+    health: CoordinatorHealth,
 }
 
 /// The routes; also what tests call without a socket.
-pub fn router(metrics: Arc<Metrics>, health: Health) -> Router {
+pub fn router(metrics: Arc<Metrics>, health: CoordinatorHealth) -> Router {
     Router::new()
         .route("/metrics", get(scrape))
         .route("/livez", get(livez))
         .route("/readyz", get(readyz))
-        .with_state(Shared { metrics, health })
+        .with_state(HttpState { metrics, health })
 }
 
-async fn scrape(State(shared): State<Shared>, RawQuery(query): RawQuery) -> impl IntoResponse {
-    let deprecated = wants_deprecated(query.as_deref());
+async fn scrape(State(shared): State<HttpState>, RawQuery(query): RawQuery) -> impl IntoResponse {
+    let deprecated = includes_deprecated(query.as_deref());
     let content = match deprecated {
         true => "application/openmetrics-text; version=1.0.0; charset=utf-8",
         false => TEXT_FORMAT,
     };
-    ([(header::CONTENT_TYPE, content)], renamed(&shared.metrics.render(), deprecated, successor))
+    (
+        [(header::CONTENT_TYPE, content)],
+        apply_renames(&shared.metrics.render(), deprecated, successor),
+    )
 }
 
-async fn livez(State(shared): State<Shared>) -> impl IntoResponse {
-    match shared.health.get().dead {
+async fn livez(State(shared): State<HttpState>) -> impl IntoResponse {
+    match shared.health.get().fatal_reason {
         None => (StatusCode::OK, "ok\n".to_owned()),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("dead: {reason}\n")),
     }
 }
 
-async fn readyz(State(shared): State<Shared>) -> impl IntoResponse {
+async fn readyz(State(shared): State<HttpState>) -> impl IntoResponse {
     let readiness = shared.health.get();
     let code = if readiness.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (code, readiness.body())
@@ -160,34 +163,34 @@ async fn readyz(State(shared): State<Shared>) -> impl IntoResponse {
 ///
 /// # Errors
 /// Only when the listener itself is lost; failed handshakes are counted and go on.
-pub async fn serve<S: Secure>(
+pub async fn serve<S: HttpHandshake>(
     listener: TcpListener,
     secure: S,
     metrics: Arc<Metrics>,
-    health: Health,
+    health: CoordinatorHealth,
     stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    serve_within(MAX_CONNECTIONS, listener, secure, metrics, health, stop).await
+    serve_with_limit(MAX_CONNECTIONS, listener, secure, metrics, health, stop).await
 }
 
 /// As [`serve`], with `most` connections open at once.
 ///
 /// # Errors
 /// As [`serve`].
-pub async fn serve_within<S: Secure>(
+pub async fn serve_with_limit<S: HttpHandshake>(
     most: usize,
     listener: TcpListener,
     secure: S,
     metrics: Arc<Metrics>,
-    health: Health,
+    health: CoordinatorHealth,
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
     let addr = listener.local_addr()?;
     let (ready_tx, ready) = mpsc::channel(1);
-    let room = Room::new(most);
+    let limiter = ConnectionLimiter::new(most);
     let accepting =
-        regent_tasks::spawn(accept_loop(listener, secure, room, metrics.clone(), ready_tx));
-    let serving = axum::serve(Ready { ready, addr }, router(metrics, health))
+        regent_tasks::spawn(accept_loop(listener, secure, limiter, metrics.clone(), ready_tx));
+    let serving = axum::serve(HandshakeListener { ready, addr }, router(metrics, health))
         .with_graceful_shutdown(async move {
             let _ = stop.wait_for(|stop| *stop).await;
         })
@@ -197,12 +200,12 @@ pub async fn serve_within<S: Secure>(
     outcome
 }
 
-async fn accept_loop<S: Secure>(
+async fn accept_loop<S: HttpHandshake>(
     listener: TcpListener,
     secure: S,
-    room: Arc<Room>,
+    limiter: Arc<ConnectionLimiter>,
     metrics: Arc<Metrics>,
-    ready: mpsc::Sender<(Bounded<S::Io>, SocketAddr)>,
+    ready: mpsc::Sender<(EvictableStream<S::Io>, SocketAddr)>,
 ) {
     let mut quiet_until = None;
     loop {
@@ -217,19 +220,19 @@ async fn accept_loop<S: Secure>(
                     );
                     quiet_until = Some(Instant::now() + LOG_INTERVAL);
                 }
-                tokio::time::sleep(AFTER_ERROR).await;
+                tokio::time::sleep(ACCEPT_ERROR_DELAY).await;
                 continue;
             }
         };
-        let seat = room.enter(from.ip()).await;
-        let secured = secure.secure(stream, from);
-        let open = metrics.connections.get_or_create_owned(&Kind { kind: "http" });
-        let failed = metrics.tls_handshakes_failed.get_or_create_owned(&Kind { kind: "http" });
+        let slot = limiter.acquire(from.ip()).await;
+        let secured = secure.handshake(stream, from);
+        let open_gauge = metrics.connections.get_or_create_owned(&KindLabel { kind: "http" });
+        let failed = metrics.tls_handshakes_failed.get_or_create_owned(&KindLabel { kind: "http" });
         let ready = ready.clone();
         regent_tasks::spawn(async move {
             let secured = tokio::select! {
                 secured = tokio::time::timeout(HANDSHAKE_TIMEOUT, secured) => secured.ok(),
-                () = seat.sent_away() => None,
+                () = slot.wait_for_eviction() => None,
             };
             let stream = match secured {
                 Some(Ok(stream)) => stream,
@@ -244,20 +247,23 @@ async fn accept_loop<S: Secure>(
                     return;
                 }
             };
-            open.inc();
-            let life = Box::pin(tokio::time::sleep(MAX_CONNECTION_LIFE));
-            let _ = ready.send((Bounded { stream, life, seat, open }, from)).await;
+            open_gauge.inc();
+            let lifetime = Box::pin(tokio::time::sleep(MAX_CONNECTION_LIFETIME));
+            let _ =
+                ready.send((EvictableStream { stream, lifetime, slot, open_gauge }, from)).await;
         });
     }
 }
 
 /// Hands finished handshakes to axum.
-struct Ready<Io> {
+struct HandshakeListener<Io> {
     ready: mpsc::Receiver<(Io, SocketAddr)>,
     addr: SocketAddr,
 }
 
-impl<Io: AsyncRead + AsyncWrite + Unpin + Send + 'static> axum::serve::Listener for Ready<Io> {
+impl<Io: AsyncRead + AsyncWrite + Unpin + Send + 'static> axum::serve::Listener
+    for HandshakeListener<Io>
+{
     type Io = Io;
     type Addr = SocketAddr;
 
@@ -275,39 +281,39 @@ impl<Io: AsyncRead + AsyncWrite + Unpin + Send + 'static> axum::serve::Listener 
 }
 
 /// A stream that fails once it has lived long enough or must make room, and has a seat until then.
-struct Bounded<Io> {
+struct EvictableStream<Io> {
     stream: Io,
-    life: Pin<Box<Sleep>>,
-    seat: Seat,
-    open: super::metrics::Gauge,
+    lifetime: Pin<Box<Sleep>>,
+    slot: ConnectionSlot,
+    open_gauge: super::metrics::Gauge,
 }
 
-impl<Io> Drop for Bounded<Io> {
+impl<Io> Drop for EvictableStream<Io> {
     fn drop(&mut self) {
-        self.open.dec();
+        self.open_gauge.dec();
     }
 }
 
-impl<Io: AsyncRead + Unpin> AsyncRead for Bounded<Io> {
+impl<Io: AsyncRead + Unpin> AsyncRead for EvictableStream<Io> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.life.as_mut().poll(cx).is_ready() || self.seat.poll_leave(cx).is_ready() {
+        if self.lifetime.as_mut().poll(cx).is_ready() || self.slot.poll_evicted(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
-impl<Io: AsyncWrite + Unpin> AsyncWrite for Bounded<Io> {
+impl<Io: AsyncWrite + Unpin> AsyncWrite for EvictableStream<Io> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.life.as_mut().poll(cx).is_ready() || self.seat.poll_leave(cx).is_ready() {
+        if self.lifetime.as_mut().poll(cx).is_ready() || self.slot.poll_evicted(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         Pin::new(&mut self.stream).poll_write(cx, buf)
@@ -338,9 +344,9 @@ mod tests {
 
     /// Never finishes a handshake for the first `stuck` connections.
     struct Stuck(std::sync::atomic::AtomicUsize);
-    impl Secure for Stuck {
+    impl HttpHandshake for Stuck {
         type Io = TcpStream;
-        fn secure(
+        fn handshake(
             &self,
             stream: TcpStream,
             _: SocketAddr,
@@ -359,7 +365,10 @@ mod tests {
         }
     }
 
-    async fn start<S: Secure>(secure: S, health: &Health) -> (SocketAddr, watch::Sender<bool>) {
+    async fn start<S: HttpHandshake>(
+        secure: S,
+        health: &CoordinatorHealth,
+    ) -> (SocketAddr, watch::Sender<bool>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
         let addr = listener.local_addr().expect("an address");
         let (stop, stopped) = watch::channel(false);
@@ -370,7 +379,7 @@ mod tests {
 
     #[tokio::test]
     async fn readiness_names_every_reason_and_liveness_does_not_depend_on_them() {
-        let health = Health::starting();
+        let health = CoordinatorHealth::starting();
         let (addr, _stop) = start(Plaintext, &health).await;
         assert_eq!(get_page(addr, "/livez").await, (200, "ok\n".to_owned()));
         health.set("leader", Some("none known for 900 ms"));
@@ -387,7 +396,7 @@ mod tests {
 
     #[tokio::test]
     async fn metrics_are_open_metrics_and_other_pages_do_not_exist() {
-        let (addr, _stop) = start(Plaintext, &Health::starting()).await;
+        let (addr, _stop) = start(Plaintext, &CoordinatorHealth::starting()).await;
         let (code, body) = get_page(addr, "/metrics").await;
         assert_eq!(code, 200);
         assert!(body.contains("regent_process_build_info{version="));
@@ -402,7 +411,7 @@ mod tests {
     #[tokio::test]
     async fn a_peer_that_never_finishes_its_handshake_does_not_keep_others_out() {
         let many = 3 * MAX_CONNECTIONS;
-        let (addr, _stop) = start(Stuck(many.into()), &Health::starting()).await;
+        let (addr, _stop) = start(Stuck(many.into()), &CoordinatorHealth::starting()).await;
         let mut stuck = Vec::new();
         for _ in 0..many {
             stuck.push(TcpStream::connect(addr).await.expect("connects"));
@@ -414,7 +423,7 @@ mod tests {
     /// Without TLS there is no handshake that a silent connection fails.
     #[tokio::test]
     async fn silent_connections_without_tls_do_not_keep_others_out() {
-        let (addr, _stop) = start(Plaintext, &Health::starting()).await;
+        let (addr, _stop) = start(Plaintext, &CoordinatorHealth::starting()).await;
         let mut silent = Vec::new();
         for _ in 0..3 * MAX_CONNECTIONS {
             silent.push(TcpStream::connect(addr).await.expect("connects"));

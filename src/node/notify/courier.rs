@@ -4,15 +4,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_core::alert::{AlertKind, AlertSeverity, Message, Notification, Transition};
-use regent_core::command::{AlertCommand, Command};
+use regent_core::alert::{AlertKind, AlertMessage, AlertSeverity, AlertTransition, Notification};
+use regent_core::command::{AlertCommand, StateCommand};
 use regent_core::time::WallMs;
 use tokio::time::{Instant, sleep};
 
-use super::LOOK;
-use super::formats::Setting;
-use super::send::Failure;
-use crate::config::{Receiver, ReceiverKind};
+use super::POLL_INTERVAL;
+use super::formats::DeliveryContext;
+use super::send::DeliveryFailure;
+use crate::config::{NotificationReceiver, ReceiverKind};
 use crate::context::NodeContext;
 
 /// A receiver that is back gets its messages within this time.
@@ -22,48 +22,57 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(300);
 /// After this many refusals of the oldest notification, the courier tries later ones.
 const REFUSALS_BEFORE_SKIP: u32 = 5;
 /// How many notifications it then tries.
-const MAX_TRIED: usize = 8;
+const MAX_TRIED_PER_ROUND: usize = 8;
 /// Alertmanager forgets an alert that is not repeated, and keeps none over its restart.
-const REPEAT_EACH: Duration = Duration::from_secs(30);
+const RESEND_INTERVAL: Duration = Duration::from_secs(30);
 /// Alertmanager asks its clients to repeat a resolved alert for this long.
-const REPEAT_END_MS: u64 = 300_000;
+const RESEND_RESOLVED_FOR_MS: u64 = 300_000;
 /// Elections and rolling restarts take less.
-const ALONE_FOR: Duration = Duration::from_secs(15);
-const CONFIRM_WITHIN: Duration = Duration::from_secs(2);
+const NO_QUORUM_ALERT_DELAY: Duration = Duration::from_secs(15);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) struct Courier {
+pub(super) struct NotificationCourier {
     node: Arc<NodeContext>,
-    receiver: Receiver,
+    receiver: NotificationReceiver,
     /// The attempts in a row that the receiver has refused.
     refusal_count: u32,
     repeated_at: Option<Instant>,
     /// The notifications that have lately ended an alert at Alertmanager, each as it was first sent.
-    ends: Vec<(Notification, Setting)>,
+    recent_resolutions: Vec<(Notification, DeliveryContext)>,
     /// Since when this node reaches no majority.
-    alone_since: Option<Instant>,
+    isolated_since: Option<Instant>,
     /// This node's alert about that, and whether the receiver has it.
     no_quorum: Option<(Notification, bool)>,
 }
 
-impl Courier {
-    pub fn new(node: Arc<NodeContext>, receiver: Receiver) -> Self {
-        let (refusal_count, repeated_at, ends, alone_since, no_quorum) = Default::default();
-        let mut this =
-            Self { node, receiver, refusal_count, repeated_at, ends, alone_since, no_quorum };
-        let opened_at =
-            std::fs::read_to_string(this.marker()).ok().and_then(|it| it.trim().parse().ok());
-        this.no_quorum = opened_at.map(|ms| (this.lost_quorum(WallMs(ms)), true));
+impl NotificationCourier {
+    pub fn new(node: Arc<NodeContext>, receiver: NotificationReceiver) -> Self {
+        let (refusal_count, repeated_at, recent_resolutions, isolated_since, no_quorum) =
+            Default::default();
+        let mut this = Self {
+            node,
+            receiver,
+            refusal_count,
+            repeated_at,
+            recent_resolutions,
+            isolated_since,
+            no_quorum,
+        };
+        let opened_at = std::fs::read_to_string(this.no_quorum_marker_path())
+            .ok()
+            .and_then(|it| it.trim().parse().ok());
+        this.no_quorum = opened_at.map(|ms| (this.no_quorum_notification(WallMs(ms)), true));
         this
     }
 
     /// This file has the time of an open `no_quorum`, so that the next start of the node can resolve it.
-    fn marker(&self) -> PathBuf {
+    fn no_quorum_marker_path(&self) -> PathBuf {
         self.node.config.data_dir.join(format!("no-quorum.{}", self.receiver.name))
     }
 
-    fn lost_quorum(&self, at: WallMs) -> Notification {
+    fn no_quorum_notification(&self, at: WallMs) -> Notification {
         let node = self.node.node;
-        let message = Message {
+        let message = AlertMessage {
             title: format!("coordinator {node} cannot reach a majority of the coordinators"),
             lines: vec![
                 "Unless the other coordinators form a majority, no failover can happen and no \
@@ -82,18 +91,18 @@ impl Courier {
     }
 
     pub async fn run(mut self) {
-        let (receiver, mut pause) = (self.receiver.name.clone(), LOOK);
+        let (receiver, mut pause) = (self.receiver.name.clone(), POLL_INTERVAL);
         loop {
             sleep(pause).await;
             let (direct, stored) = (self.report_quorum().await, self.drain().await);
             let outcome = match stored.and(direct) {
-                Ok(()) => self.repeat().await,
+                Ok(()) => self.resend_to_alertmanager().await,
                 failed => failed,
             };
             let mut problems = self.node.delivery_problems.lock();
-            let Err(Failure { why, retry_after, .. }) = outcome else {
+            let Err(DeliveryFailure { why, retry_after, .. }) = outcome else {
                 problems.remove(&receiver);
-                pause = LOOK;
+                pause = POLL_INTERVAL;
                 continue;
             };
             if problems.get(&receiver) != Some(&why) {
@@ -106,42 +115,43 @@ impl Courier {
         }
     }
 
-    async fn send(&mut self, it: &Notification) -> Result<(), Failure> {
-        let mut setting = self.node.setting_of(it);
+    async fn send(&mut self, it: &Notification) -> Result<(), DeliveryFailure> {
+        let mut setting = self.node.delivery_context(it);
         if it.kind == AlertKind::NoQuorum {
-            setting.before = Some(self.lost_quorum(it.opened_at).message);
+            setting.previous_message = Some(self.no_quorum_notification(it.opened_at).message);
         }
         self.receiver.send(it, setting.clone()).await?;
-        if it.transition == Transition::Resolved && self.receiver.kind == ReceiverKind::Alertmanager
+        if it.transition == AlertTransition::Resolved
+            && self.receiver.kind == ReceiverKind::Alertmanager
         {
-            self.ends.push((it.clone(), setting));
+            self.recent_resolutions.push((it.clone(), setting));
         }
         Ok(())
     }
 
     /// A deposed leader could open an alert again that its successor has resolved.
     async fn is_confirmed_leader(&self) -> bool {
-        self.node.leadership.is_here()
+        self.node.leadership.is_leader()
             && self.has_majority().await
-            && self.node.leadership.is_here()
+            && self.node.leadership.is_leader()
     }
 
     async fn has_majority(&self) -> bool {
-        self.node.reads.linearizable(Instant::now() + CONFIRM_WITHIN).await.is_ok()
+        self.node.reads.linearizable(Instant::now() + CONFIRM_TIMEOUT).await.is_ok()
     }
 
     fn has_pending(&self) -> bool {
         self.node.state.read().outbox().pending(&self.receiver.name).next().is_some()
     }
 
-    async fn drain(&mut self) -> Result<(), Failure> {
+    async fn drain(&mut self) -> Result<(), DeliveryFailure> {
         while self.has_pending() && self.is_confirmed_leader().await {
             let sent = self.deliver_next().await;
             let is_refusal = sent.as_ref().is_err_and(|it| it.is_refusal);
             self.refusal_count = if is_refusal { self.refusal_count.saturating_add(1) } else { 0 };
             let ((through, refused_count), receiver) = (sent?, self.receiver.name.clone());
             let command =
-                Command::Alert(AlertCommand::Acknowledge { receiver, through, refused_count });
+                StateCommand::Alert(AlertCommand::Acknowledge { receiver, through, refused_count });
             if self.node.propose_as_cluster(&command).await.and_then(|it| it.revision()).is_none() {
                 return Err(
                     "a notification was sent, but its delivery is not yet recorded in the Raft \
@@ -158,15 +168,16 @@ impl Courier {
     ///
     /// A wrong key is refused with the same status as a wrong message. So a notification is dropped only
     /// when the receiver takes a later one.
-    async fn deliver_next(&mut self) -> Result<(u64, u64), Failure> {
+    async fn deliver_next(&mut self) -> Result<(u64, u64), DeliveryFailure> {
         let receiver = &self.receiver.name.clone();
-        let most = if self.refusal_count < REFUSALS_BEFORE_SKIP { 1 } else { MAX_TRIED };
+        let most = if self.refusal_count < REFUSALS_BEFORE_SKIP { 1 } else { MAX_TRIED_PER_ROUND };
         let (end, next) = {
             let state = self.node.state.read();
             let pending = || state.outbox().pending(receiver);
-            let wanted = pending().filter(|(_, it)| self.receiver.hears(it)).take(most);
+            let deliverable =
+                pending().filter(|(_, it)| self.receiver.accepts_notification(it)).take(most);
             let end = pending().last().map_or(0, |(number, _)| number);
-            (end, Vec::from_iter(wanted.map(|(number, it)| (number, it.clone()))))
+            (end, Vec::from_iter(deliverable.map(|(number, it)| (number, it.clone()))))
         };
         let mut refusals = Vec::new();
         for (number, notification) in &next {
@@ -174,7 +185,7 @@ impl Courier {
                 Err(failure) if failure.is_refusal => refusals.push((notification.id(), failure)),
                 Err(failure) => return Err(failure),
                 Ok(()) => {
-                    for (id, Failure { why, .. }) in &refusals {
+                    for (id, DeliveryFailure { why, .. }) in &refusals {
                         tracing::error!(
                             receiver,
                             id,
@@ -191,46 +202,48 @@ impl Courier {
     }
 
     /// Without a leader each node repeats, or Alertmanager would call the alerts resolved.
-    async fn repeat(&mut self) -> Result<(), Failure> {
-        let is_due = self.repeated_at.is_none_or(|at| at.elapsed() >= REPEAT_EACH);
+    async fn resend_to_alertmanager(&mut self) -> Result<(), DeliveryFailure> {
+        let is_due = self.repeated_at.is_none_or(|at| at.elapsed() >= RESEND_INTERVAL);
         if self.receiver.kind != ReceiverKind::Alertmanager || !is_due {
             return Ok(());
         }
         let now = self.node.clock.wall();
-        self.ends.retain(|(_, first)| now.0.saturating_sub(first.now.0) < REPEAT_END_MS);
-        for (notification, setting) in &self.ends {
+        self.recent_resolutions
+            .retain(|(_, first)| now.0.saturating_sub(first.now.0) < RESEND_RESOLVED_FOR_MS);
+        for (notification, setting) in &self.recent_resolutions {
             self.receiver.send(notification, setting.clone()).await?;
         }
-        let is_in_charge = self.node.leadership.is_here() || self.no_quorum.is_some();
+        let is_in_charge = self.node.leadership.is_leader() || self.no_quorum.is_some();
         if is_in_charge {
             let open =
                 Vec::from_iter(self.node.state.read().alerts().values().map(|it| it.last.clone()));
             for mut it in open.into_iter().chain(self.no_quorum.clone().map(|(it, _)| it)) {
                 // Another post of the severity that an update has ended would let it linger again.
-                it.escalated_from.take_if(|_| it.transition == Transition::Updated);
-                if self.receiver.hears(&it) {
+                it.escalated_from.take_if(|_| it.transition == AlertTransition::Updated);
+                if self.receiver.accepts_notification(&it) {
                     self.send(&it).await?;
                 }
             }
         }
-        if is_in_charge || !self.ends.is_empty() {
+        if is_in_charge || !self.recent_resolutions.is_empty() {
             self.repeated_at = Some(Instant::now());
         }
         Ok(())
     }
 
     /// The outbox needs a majority, so this alert goes around it.
-    async fn report_quorum(&mut self) -> Result<(), Failure> {
+    async fn report_quorum(&mut self) -> Result<(), DeliveryFailure> {
         let (node, now) = (self.node.node, self.node.clock.wall());
-        self.alone_since =
-            self.node.is_alone().then(|| self.alone_since.unwrap_or_else(Instant::now));
-        if self.no_quorum.is_none() && self.alone_since.is_some_and(|it| it.elapsed() >= ALONE_FOR)
+        self.isolated_since =
+            self.node.has_lost_majority().then(|| self.isolated_since.unwrap_or_else(Instant::now));
+        if self.no_quorum.is_none()
+            && self.isolated_since.is_some_and(|it| it.elapsed() >= NO_QUORUM_ALERT_DELAY)
         {
-            self.no_quorum = Some((self.lost_quorum(now), false));
+            self.no_quorum = Some((self.no_quorum_notification(now), false));
             // A full or stalled disk must not hold the alert up.
-            let (marker, text) = (self.marker(), format!("{}\n", now.0));
+            let (marker, text) = (self.no_quorum_marker_path(), format!("{}\n", now.0));
             let write = regent_tasks::spawn_blocking(move || std::fs::write(marker, text));
-            let _ = tokio::time::timeout(CONFIRM_WITHIN, write).await;
+            let _ = tokio::time::timeout(CONFIRM_TIMEOUT, write).await;
         }
         match self.no_quorum.clone() {
             Some((opened, false)) => {
@@ -238,17 +251,17 @@ impl Courier {
                 self.no_quorum = Some((opened, true));
             }
             // A node that has just started does not know yet that it is alone.
-            Some((opened, true)) if self.alone_since.is_none() && self.has_majority().await => {
+            Some((opened, true)) if self.isolated_since.is_none() && self.has_majority().await => {
                 let title =
                     format!("coordinator {node} can reach a majority of the coordinators again");
-                self.send(&opened.then(
-                    Transition::Resolved,
+                self.send(&opened.follow_up(
+                    AlertTransition::Resolved,
                     now,
-                    Message { title, ..Message::default() },
+                    AlertMessage { title, ..AlertMessage::default() },
                 ))
                 .await?;
                 self.no_quorum = None;
-                let _ = tokio::fs::remove_file(self.marker()).await;
+                let _ = tokio::fs::remove_file(self.no_quorum_marker_path()).await;
             }
             _ => {}
         }

@@ -1,13 +1,13 @@
 //! A notification in the format of each kind of receiver. docs/notifications.md names the specifications.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use regent_core::alert::{AlertKind, AlertSeverity, Message, Notification, Transition};
+use regent_core::alert::{AlertKind, AlertMessage, AlertSeverity, AlertTransition, Notification};
 use regent_core::time::WallMs;
-use regent_rpc::post::{Post, parse_url};
+use regent_rpc::post::{HttpPost, parse_url};
 use ring::hmac;
 use serde_json::{Value, json};
 
-use crate::config::{Receiver, ReceiverKind};
+use crate::config::{NotificationReceiver, ReceiverKind};
 
 const PAGERDUTY_URL: &str = "https://events.pagerduty.com/v2/enqueue";
 const ALERTS_PATH: &str = "/api/v2/alerts";
@@ -22,26 +22,26 @@ const LINGER_MS: u64 = 60_000;
 
 /// The surroundings of one attempt.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Setting {
+pub(super) struct DeliveryContext {
     pub cluster: String,
     pub console_url: Option<String>,
     /// The alert's text before this notification.
-    pub before: Option<Message>,
+    pub previous_message: Option<AlertMessage>,
     /// The time of this attempt.
     pub now: WallMs,
 }
 
 /// A notification on its way to one receiver.
-pub(super) struct Envelope<'a> {
-    pub receiver: &'a Receiver,
+pub(super) struct NotificationEnvelope<'a> {
+    pub receiver: &'a NotificationReceiver,
     /// The content of its `secret_file`, or nothing.
     pub secret: &'a str,
     pub notification: &'a Notification,
-    pub setting: &'a Setting,
+    pub setting: &'a DeliveryContext,
 }
 
 /// Reasons and messages of servers come from other people. Some characters reverse the text that follows.
-pub(super) fn plain(text: &str) -> String {
+pub(super) fn sanitize_text(text: &str) -> String {
     text.replace(
         |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}'),
         " ",
@@ -53,18 +53,18 @@ fn rfc3339(at: WallMs) -> String {
     time.unwrap_or_default().to_string()
 }
 
-fn cut(text: &str, most: usize) -> String {
+fn truncate_chars(text: &str, most: usize) -> String {
     text.chars().take(most).collect()
 }
 
-impl Envelope<'_> {
+impl NotificationEnvelope<'_> {
     /// The requests, in their order. An error is a fault of the secret.
-    pub fn posts(&self) -> Result<Vec<Post>, String> {
+    pub fn build_requests(&self) -> Result<Vec<HttpPost>, String> {
         let url = self.receiver.url.as_deref();
         let post = |url: &str, content_type: &str, body: Value| {
             let url = parse_url(url).ok_or("secret_file does not contain an HTTP or HTTPS URL")?;
             let headers = vec![("content-type", content_type.to_owned())];
-            Ok::<_, String>(Post { url, headers, body: body.to_string() })
+            Ok::<_, String>(HttpPost { url, headers, body: body.to_string() })
         };
         match self.receiver.kind {
             ReceiverKind::Webhook => {
@@ -101,11 +101,11 @@ impl Envelope<'_> {
     }
 
     fn title(&self) -> String {
-        plain(&self.notification.message.title)
+        sanitize_text(&self.notification.message.title)
     }
 
     fn lines(&self) -> Vec<String> {
-        self.notification.message.lines.iter().map(|it| plain(it)).collect()
+        self.notification.message.lines.iter().map(|it| sanitize_text(it)).collect()
     }
 
     fn only_service(&self) -> Option<&str> {
@@ -129,13 +129,15 @@ impl Envelope<'_> {
     fn severities(&self) -> (Vec<AlertSeverity>, Vec<AlertSeverity>) {
         let it = self.notification;
         let takes = |severity: &AlertSeverity| {
-            it.kind == AlertKind::Test || self.receiver.takes(it.kind, *severity)
+            it.kind == AlertKind::Test || self.receiver.accepts_alert(it.kind, *severity)
         };
         let all = Vec::from_iter([it.severity].into_iter().chain(it.escalated_from).filter(takes));
         match it.transition {
-            Transition::Opened | Transition::Escalated => (all, Vec::new()),
-            Transition::Updated => all.into_iter().partition(|severity| *severity == it.severity),
-            Transition::Resolved => (Vec::new(), all),
+            AlertTransition::Opened | AlertTransition::Escalated => (all, Vec::new()),
+            AlertTransition::Updated => {
+                all.into_iter().partition(|severity| *severity == it.severity)
+            }
+            AlertTransition::Resolved => (Vec::new(), all),
         }
     }
 
@@ -177,7 +179,7 @@ impl Envelope<'_> {
     }
 
     /// Each line of the secret is a key, so that a key can be replaced without a gap.
-    fn signed(&self, mut post: Post) -> Result<Post, String> {
+    fn signed(&self, mut post: HttpPost) -> Result<HttpPost, String> {
         let (id, seconds) = (self.notification.id(), self.setting.now.0 / 1_000);
         let content = format!("{id}.{seconds}.{}", post.body);
         let sign = |key: &str| {
@@ -210,13 +212,14 @@ impl Envelope<'_> {
         if open.is_empty() {
             return ends.collect();
         }
-        let (mut trigger, cluster) = (event("trigger", it.severity), plain(&self.setting.cluster));
+        let (mut trigger, cluster) =
+            (event("trigger", it.severity), sanitize_text(&self.setting.cluster));
         if let Some(link) = self.link() {
             trigger["links"] = json!([{ "href": link, "text": "Regent's console" }]);
         }
         trigger["client"] = "Regent".into();
         trigger["payload"] = json!({
-            "summary": cut(&format!("[{cluster}] {}", self.title()), MAX_SUMMARY_CHARS),
+            "summary": truncate_chars(&format!("[{cluster}] {}", self.title()), MAX_SUMMARY_CHARS),
             "source": cluster,
             "severity": it.severity.as_str(),
             "timestamp": rfc3339(it.at),
@@ -232,15 +235,19 @@ impl Envelope<'_> {
         let escaped =
             |text: &str| text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
         let text = |text: &str| {
-            let text = cut(&escaped(text), MAX_SECTION_CHARS);
+            let text = truncate_chars(&escaped(text), MAX_SECTION_CHARS);
             json!({ "type": "plain_text", "text": text, "emoji": false })
         };
         let word = match it.transition {
-            Transition::Opened => it.severity.as_str(),
+            AlertTransition::Opened => it.severity.as_str(),
             other => other.as_str(),
         };
-        let title =
-            format!("{} [{}] {}", word.to_uppercase(), plain(&self.setting.cluster), self.title());
+        let title = format!(
+            "{} [{}] {}",
+            word.to_uppercase(),
+            sanitize_text(&self.setting.cluster),
+            self.title()
+        );
         let sections =
             [title.clone(), self.lines().join("\n")].into_iter().filter(|it| !it.is_empty());
         let mut blocks =
@@ -263,7 +270,7 @@ impl Envelope<'_> {
             let mut alert = json!({
                 "labels": {
                     "alertname": format!("regent_{}", it.kind.as_str()),
-                    "cluster": plain(&self.setting.cluster),
+                    "cluster": sanitize_text(&self.setting.cluster),
                     "severity": severity.as_str(),
                     "regent_alert": it.alert,
                 },
@@ -277,11 +284,11 @@ impl Envelope<'_> {
                 alert["generatorURL"] = link.into();
             }
             // Alertmanager shows the newest annotations, also in the first page of an alert that lingers.
-            if let Some(before) = self.setting.before.as_ref().filter(|_| has_ended) {
+            if let Some(before) = self.setting.previous_message.as_ref().filter(|_| has_ended) {
                 let description =
-                    Vec::from_iter(before.lines.iter().map(|it| plain(it))).join("\n");
+                    Vec::from_iter(before.lines.iter().map(|it| sanitize_text(it))).join("\n");
                 alert["annotations"] = json!({
-                    "summary": plain(&before.title),
+                    "summary": sanitize_text(&before.title),
                     "description": description,
                     "resolution": self.title(),
                 });

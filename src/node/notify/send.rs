@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use regent_core::alert::{AlertKind, AlertSeverity, Message, Notification};
+use regent_core::alert::{AlertKind, AlertMessage, AlertSeverity, Notification};
 use regent_core::time::WallMs;
 use regent_rpc::post;
 
-use super::formats::{Envelope, Setting, plain};
-use crate::config::{Receiver, ReceiverKind};
+use super::formats::{DeliveryContext, NotificationEnvelope, sanitize_text};
+use crate::config::{NotificationReceiver, ReceiverKind};
 
 /// The time for one request.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -21,7 +21,7 @@ const MIN_TOKEN_BYTES: usize = 4;
 
 /// A failed attempt.
 #[derive(Debug, Default)]
-pub(super) struct Failure {
+pub(super) struct DeliveryFailure {
     /// A sentence without secrets.
     pub why: String,
     /// The receiver objects to the content.
@@ -30,13 +30,13 @@ pub(super) struct Failure {
     pub retry_after: Option<Duration>,
 }
 
-impl From<String> for Failure {
+impl From<String> for DeliveryFailure {
     fn from(why: String) -> Self {
         Self { why, ..Self::default() }
     }
 }
 
-impl Receiver {
+impl NotificationReceiver {
     /// Checks the files that the receiver names, and sends nothing.
     ///
     /// # Errors
@@ -47,12 +47,17 @@ impl Receiver {
             0,
             (AlertKind::Test, AlertSeverity::Info),
             now,
-            Message::default(),
+            AlertMessage::default(),
         );
-        let posts = Envelope { receiver: self, secret, notification, setting: &Setting::default() }
-            .posts()?;
+        let posts = NotificationEnvelope {
+            receiver: self,
+            secret,
+            notification,
+            setting: &DeliveryContext::default(),
+        }
+        .build_requests()?;
         if self.ca_file.is_some() || posts.iter().any(|it| it.url.scheme_str() == Some("https")) {
-            post::authorities(self.ca_file.as_deref())?;
+            post::load_ca_certificates(self.ca_file.as_deref())?;
         }
         Ok(())
     }
@@ -69,19 +74,29 @@ impl Receiver {
         }
     }
 
-    pub(super) async fn send(&self, it: &Notification, setting: Setting) -> Result<(), Failure> {
+    pub(super) async fn send(
+        &self,
+        it: &Notification,
+        setting: DeliveryContext,
+    ) -> Result<(), DeliveryFailure> {
         let (receiver, it) = (self.clone(), it.clone());
-        let (tell, told) = tokio::sync::oneshot::channel();
+        let (result_tx, result_rx) = tokio::sync::oneshot::channel();
         std::thread::Builder::new()
             .name("notify".to_owned())
-            .spawn(move || tell.send(receiver.send_blocking(&it, &setting)))
+            .spawn(move || result_tx.send(receiver.send_blocking(&it, &setting)))
             .map_err(|error| format!("cannot start a thread: {error}"))?;
-        told.await.map_err(|_| "internal error: the HTTP client has panicked".to_owned())?
+        result_rx.await.map_err(|_| "internal error: the HTTP client has panicked".to_owned())?
     }
 
-    fn send_blocking(&self, notification: &Notification, setting: &Setting) -> Result<(), Failure> {
+    fn send_blocking(
+        &self,
+        notification: &Notification,
+        setting: &DeliveryContext,
+    ) -> Result<(), DeliveryFailure> {
         let secret = &self.secret()?;
-        for post in (Envelope { receiver: self, secret, notification, setting }).posts()? {
+        for post in (NotificationEnvelope { receiver: self, secret, notification, setting })
+            .build_requests()?
+        {
             let answer = post.send(self.ca_file.as_deref(), TIMEOUT)?;
             if (200..300).contains(&answer.status) {
                 continue;
@@ -94,8 +109,8 @@ impl Receiver {
                 .chain([secret.as_str()])
                 .filter(|it| it.len() >= MIN_TOKEN_BYTES)
                 .fold(answer.body, |body, token| body.replace(token, "***"));
-            let body: String = plain(body.trim()).chars().take(MAX_SHOWN_CHARS).collect();
-            return Err(Failure {
+            let body: String = sanitize_text(body.trim()).chars().take(MAX_SHOWN_CHARS).collect();
+            return Err(DeliveryFailure {
                 why: match answer.status {
                     status @ 300..400 => {
                         format!("HTTP {status}: a redirect; the URL is wrong or has moved")

@@ -1,35 +1,44 @@
 //! The formats of notifications. tests/it/notify.rs has their delivery.
 
-use regent_core::alert::{AlertKind, AlertSeverity, Message, Notification, Transition};
+use regent_core::alert::{AlertKind, AlertMessage, AlertSeverity, AlertTransition, Notification};
 use regent_core::time::WallMs;
-use regent_rpc::post::Post;
+use regent_rpc::post::HttpPost;
 use serde_json::{Value, json};
 
-use super::formats::{Envelope, Setting};
+use super::formats::{DeliveryContext, NotificationEnvelope};
 
 const KEY: &str = "MDEyMzQ1Njc4OTAxMjM0NTY3ODkwMTIz";
 
 /// An alert that opens, escalates and resolves.
 fn life(title: &str) -> [Notification; 3] {
-    let message =
-        Message { title: title.into(), lines: vec![title.into()], services: vec!["orders".into()] };
+    let message = AlertMessage {
+        title: title.into(),
+        lines: vec![title.into()],
+        services: vec!["orders".into()],
+    };
     let opened = Notification::opened(
         7,
         (AlertKind::Approval, AlertSeverity::Warning),
         WallMs(1_000),
         message.clone(),
     );
-    let escalated = opened.then(Transition::Escalated, WallMs(2_000), message);
-    let resolved = escalated.then(Transition::Resolved, WallMs(3_000), Message::default());
+    let escalated = opened.follow_up(AlertTransition::Escalated, WallMs(2_000), message);
+    let resolved =
+        escalated.follow_up(AlertTransition::Resolved, WallMs(3_000), AlertMessage::default());
     [opened, escalated, resolved]
 }
 
-fn posts(keys: &str, secret: &str, notification: &Notification) -> Result<Vec<Post>, String> {
+fn posts(keys: &str, secret: &str, notification: &Notification) -> Result<Vec<HttpPost>, String> {
     let receiver = &toml::from_str(&format!("name = 'r'\n{keys}")).expect("well formed");
-    let before = Some(Message { title: "before".into(), ..Message::default() });
+    let previous_message = Some(AlertMessage { title: "before".into(), ..AlertMessage::default() });
     let console_url = keys.contains("#console").then(|| "https://c/regent/".to_owned());
-    let setting = &Setting { cluster: "eu prod".into(), console_url, before, now: WallMs(9_000) };
-    Envelope { receiver, secret, notification, setting }.posts()
+    let setting = &DeliveryContext {
+        cluster: "eu prod".into(),
+        console_url,
+        previous_message,
+        now: WallMs(9_000),
+    };
+    NotificationEnvelope { receiver, secret, notification, setting }.build_requests()
 }
 
 fn bodies(keys: &str, secret: &str, notification: &Notification) -> Vec<Value> {
@@ -114,7 +123,7 @@ fn alertmanager_gets_the_same_labels_at_the_end_of_an_alert() {
 #[test]
 fn an_alert_that_becomes_a_warning_ends_the_critical_page() {
     let [_, critical, _] = life("down");
-    let warning = critical.updated(AlertSeverity::Warning, WallMs(3_000), Message::default());
+    let warning = critical.updated(AlertSeverity::Warning, WallMs(3_000), AlertMessage::default());
     let actions = |keys: &str, it: &Notification| {
         let action =
             |it: &Value| format!("{} {}", it["event_action"], it["dedup_key"]).replace('"', "");
@@ -123,19 +132,21 @@ fn an_alert_that_becomes_a_warning_ends_the_critical_page() {
     let end = "resolve regent-1000-7-critical";
     assert_eq!(actions("", &warning), ["trigger regent-1000-7-warning", end]);
     assert_eq!(actions("min_severity = 'critical'", &warning), [end]);
-    let resolved = warning.then(Transition::Resolved, WallMs(4_000), Message::default());
+    let resolved =
+        warning.follow_up(AlertTransition::Resolved, WallMs(4_000), AlertMessage::default());
     assert_eq!(actions("", &resolved), ["resolve regent-1000-7-warning"]);
-    let again = warning.then(Transition::Escalated, WallMs(4_000), Message::default());
+    let again =
+        warning.follow_up(AlertTransition::Escalated, WallMs(4_000), AlertMessage::default());
     assert_ne!(again.id(), critical.id());
 }
 
 #[test]
 fn an_alert_that_lingers_at_alertmanager_keeps_its_summary() {
     let [opened, ..] = life("t");
-    let resolved = opened.then(
-        Transition::Resolved,
+    let resolved = opened.follow_up(
+        AlertTransition::Resolved,
         WallMs(2_000),
-        Message { title: "over".into(), ..Message::default() },
+        AlertMessage { title: "over".into(), ..AlertMessage::default() },
     );
     let alert = &bodies("kind = 'alertmanager'\nurl = 'http://h'", "", &resolved)[0][0];
     assert_eq!(

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use regent_core::decide::facts::Routers;
+use regent_core::decide::facts::RouterProgress;
 use regent_core::id::{NodeId, Revision, ServiceName};
-use regent_core::role::Phase;
-use regent_core::state::State;
+use regent_core::role::RoleChangePhase;
+use regent_core::state::ReplicatedState;
 use regent_rpc::pb::raft::RoutersRequest;
 use regent_rpc::pb::v1;
 
@@ -18,17 +18,17 @@ use crate::context::NodeContext;
 /// How long another node may take to list the routers that follow routes there.
 const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Between two looks while a switchover stands still for routers.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Between two looks while nothing stands still: only the end of an operation waits for routers.
-const LOOK_SELDOM: Duration = Duration::from_millis(100);
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The services whose operation waits for routers, and whether it stands still.
-fn awaited(state: &State) -> BTreeMap<ServiceName, bool> {
+fn services_awaiting_routers(state: &ReplicatedState) -> BTreeMap<ServiceName, bool> {
     let waits = |name: &ServiceName| {
         let id = state.roles().get(name)?.operation?;
         let row = state.operations().get(&(name.clone(), id))?;
-        let waits = matches!(row.phase, Phase::Drain | Phase::Repair);
-        waits.then_some(row.phase == Phase::Drain)
+        let waits = matches!(row.phase, RoleChangePhase::Drain | RoleChangePhase::Repair);
+        waits.then_some(row.phase == RoleChangePhase::Drain)
     };
     // This runs after each change of a role, so other services must cost no lookup.
     let services =
@@ -41,9 +41,10 @@ impl NodeContext {
     pub async fn list_routers(&self, service: &ServiceName) -> (Vec<v1::Router>, Vec<u64>) {
         let members = self.leadership.status().members.clone();
         let others = members.iter().filter(|(id, _, _)| *id != self.node);
-        let asked = others.map(|(id, member, _)| self.ask_routers(*id, &member.address, service));
+        let asked =
+            others.map(|(id, member, _)| self.fetch_peer_routers(*id, &member.address, service));
         let answers = join_all(asked).await;
-        let mut routers = self.routers.of(service, self.node.0);
+        let mut routers = self.routers.list_for_service(service, self.node.0);
         let mut silent_nodes = Vec::new();
         for (node, answer) in answers {
             match answer {
@@ -55,7 +56,7 @@ impl NodeContext {
     }
 
     /// `None`: it does not answer.
-    async fn ask_routers(
+    async fn fetch_peer_routers(
         &self,
         node: NodeId,
         address: &str,
@@ -77,25 +78,26 @@ impl NodeContext {
             let term = self.leadership.status();
             let term = term.is_leader.then_some(term.term);
             let waits = match term {
-                Some(_) => awaited(&self.state.read()),
+                Some(_) => services_awaiting_routers(&self.state.read()),
                 None => BTreeMap::new(),
             };
-            self.observations.followed_only(|service| waits.contains_key(service));
-            let asked = waits.keys().map(|service| self.follow_up(service));
+            self.observations.retain_routers(|service| waits.contains_key(service));
+            let asked = waits.keys().map(|service| self.refresh_router_progress(service));
             futures::future::join_all(asked).await;
-            let stands_still = waits.values().any(|stands_still| *stands_still);
-            let rest = if stands_still { LOOK_EVERY } else { LOOK_SELDOM };
+            let is_blocked = waits.values().any(|is_blocked| *is_blocked);
+            let rest = if is_blocked { DRAIN_POLL_INTERVAL } else { REPAIR_POLL_INTERVAL };
             tokio::select! {
                 () = tokio::time::sleep(rest), if !waits.is_empty() => {}
-                () = self.service_rows.awaited_changed() => {}
-                () = self.leadership.other_than_term(term) => {}
+                () = self.service_rows.router_wait_changed() => {}
+                () = self.leadership.wait_for_term_change(term) => {}
             }
         }
     }
 
-    async fn follow_up(&self, service: &ServiceName) {
+    async fn refresh_router_progress(&self, service: &ServiceName) {
         let (routers, silent) = self.list_routers(service).await;
         let applied = routers.iter().map(|router| Revision(router.revision)).collect();
-        self.observations.followed(service, Routers { applied, silent_nodes: silent.len() });
+        self.observations
+            .record_routers(service, RouterProgress { applied, silent_coordinators: silent.len() });
     }
 }

@@ -8,50 +8,50 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use regent_core::id::{Locality, ServiceName};
 use regent_core::route::table::Routes;
-use regent_rpc::convert::routing::routes_out;
+use regent_rpc::convert::routing::routes_to_proto;
 use regent_rpc::pb::v1;
 
 /// With fewer audiences than this, the ones without followers are not looked for.
-const FEW: usize = 64;
+const PRUNE_THRESHOLD: usize = 64;
 
 /// The followers of one service from one place. All of them are told the same.
-pub struct Audience {
+pub struct RouteAudience {
     service: ServiceName,
     client: Locality,
-    last: Mutex<Option<Last>>,
+    last: Mutex<Option<EncodedTable>>,
 }
 
 /// What the followers were told last.
-struct Last {
+struct EncodedTable {
     routes: Weak<Routes>,
     bytes: Bytes,
 }
 
 /// The audiences that have followers.
 #[derive(Default)]
-pub struct Audiences(Mutex<HashMap<(ServiceName, Locality), Weak<Audience>>>);
+pub struct RouteAudiences(Mutex<HashMap<(ServiceName, Locality), Weak<RouteAudience>>>);
 
-impl Audiences {
+impl RouteAudiences {
     /// The followers of `service` from `client`. The client's host does not matter: near is the
     /// same zone.
-    pub fn of(&self, service: ServiceName, client: Locality) -> Arc<Audience> {
+    pub fn of(&self, service: ServiceName, client: Locality) -> Arc<RouteAudience> {
         let client = Locality { host: String::new(), ..client };
         let mut all = self.0.lock();
         let key = (service, client);
         if let Some(known) = all.get(&key).and_then(Weak::upgrade) {
             return known;
         }
-        if all.len() >= FEW && all.len() == all.capacity() {
+        if all.len() >= PRUNE_THRESHOLD && all.len() == all.capacity() {
             all.retain(|_, audience| audience.strong_count() > 0);
         }
         let (service, client) = key.clone();
-        let new = Arc::new(Audience { service, client, last: Mutex::new(None) });
+        let new = Arc::new(RouteAudience { service, client, last: Mutex::new(None) });
         all.insert(key, Arc::downgrade(&new));
         new
     }
 }
 
-impl Audience {
+impl RouteAudience {
     /// What the audience follows.
     pub fn service(&self) -> &ServiceName {
         &self.service
@@ -61,15 +61,15 @@ impl Audience {
     /// that each stream puts its own stamp in front.
     pub fn encoded(&self, routes: &Arc<Routes>) -> Bytes {
         let mut last = self.last.lock();
-        let same = |last: &&Last| std::ptr::eq(last.routes.as_ptr(), Arc::as_ptr(routes));
+        let same = |last: &&EncodedTable| std::ptr::eq(last.routes.as_ptr(), Arc::as_ptr(routes));
         if let Some(last) = last.as_ref().filter(same) {
             return last.bytes.clone();
         }
         // The lock stays held meanwhile: the other followers are about to ask for the same bytes.
-        let table = routes_out(routes, &self.client);
+        let table = routes_to_proto(routes, &self.client);
         let message = v1::WatchRoutesResponse { stamp: None, routes: Some(table) };
         let bytes = Bytes::from(message.encode_to_vec());
-        *last = Some(Last { routes: Arc::downgrade(routes), bytes: bytes.clone() });
+        *last = Some(EncodedTable { routes: Arc::downgrade(routes), bytes: bytes.clone() });
         bytes
     }
 }
@@ -77,13 +77,13 @@ impl Audience {
 #[cfg(test)]
 mod tests {
     use regent_core::id::{Epoch, Incarnation, Revision};
-    use regent_core::route::table::{Closed, Write};
+    use regent_core::route::table::{NoWriteRouteReason, WriteRoute};
 
     use super::*;
 
     fn table() -> Arc<Routes> {
         let (service, at) = ("s".parse().expect("a name"), (Incarnation::default(), Revision(1)));
-        let write = Write::Nobody(Closed::Lapsed);
+        let write = WriteRoute::Nobody(NoWriteRouteReason::Lapsed);
         Arc::new(Routes {
             service,
             epoch: Epoch::NONE,
@@ -97,14 +97,14 @@ mod tests {
         })
     }
 
-    fn from(all: &Audiences, zone: &str, host: &str) -> Arc<Audience> {
+    fn from(all: &RouteAudiences, zone: &str, host: &str) -> Arc<RouteAudience> {
         let (region, zone, host) = (String::new(), zone.to_owned(), host.to_owned());
         all.of("s".parse().expect("a name"), Locality { region, zone, host })
     }
 
     #[test]
     fn followers_from_one_place_share_what_is_encoded_until_the_table_is_another() {
-        let (all, old, new) = (Audiences::default(), table(), table());
+        let (all, old, new) = (RouteAudiences::default(), table(), table());
         let (one, same, other) =
             (from(&all, "a", "h1"), from(&all, "a", "h2"), from(&all, "b", ""));
         let bytes = one.encoded(&old);
@@ -114,18 +114,18 @@ mod tests {
         assert_ne!(newer, bytes.as_ptr(), "another table is encoded anew, whatever it says");
         assert_eq!(one.encoded(&new).as_ptr(), newer);
         let message = v1::WatchRoutesResponse::decode(bytes).expect("a message");
-        assert_eq!(message.routes, Some(routes_out(&old, &Locality::default())));
+        assert_eq!(message.routes, Some(routes_to_proto(&old, &Locality::default())));
     }
 
     /// Unused audiences must make room, because a client may name any place.
     #[test]
     fn audiences_that_nobody_belongs_to_any_more_make_room() {
-        let all = Audiences::default();
+        let all = RouteAudiences::default();
         let stays = from(&all, "stays", "");
         for at in 0..10_000 {
             from(&all, &at.to_string(), "");
         }
-        assert!(all.0.lock().len() < 4 * FEW);
+        assert!(all.0.lock().len() < 4 * PRUNE_THRESHOLD);
         assert!(Arc::ptr_eq(&stays, &from(&all, "stays", "")));
     }
 }

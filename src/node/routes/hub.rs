@@ -5,67 +5,67 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use regent_core::decide::facts::Fact;
-use regent_core::effect::{Applied, Change};
+use regent_core::decide::facts::InstanceFact;
+use regent_core::effect::{AppliedEntry, RowChange};
 use regent_core::id::{InstanceName, ServiceName};
 use regent_core::role::Lsn;
-use regent_core::route::fitness::Judge;
-use regent_core::route::table::{Closed, Routes, Write};
-use regent_core::state::State;
-use regent_core::state::service::Service;
-use regent_core::time::Reading;
+use regent_core::route::fitness::FitnessTracker;
+use regent_core::route::table::{NoWriteRouteReason, Routes, WriteRoute};
+use regent_core::state::ReplicatedState;
+use regent_core::state::service::DeclaredService;
+use regent_core::time::ClockReading;
 use regent_rpc::convert::status::{quota, rule, unavailable};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::encoded::Audiences;
-use super::fits::{Early, Fits, Row};
-use super::followed::Followed;
-use crate::watch::Believes;
+use super::encoded::RouteAudiences;
+use super::fitness_table::{FitnessRow, FitnessTable, UndeclaredFitnessRows};
+use super::followed::WatchedRouteTable;
+use crate::watch::LeaseLiveness;
 
 /// How often belief is looked at. A table may name a primary this much longer than belief lasts.
-const SWEEP_EVERY: Duration = Duration::from_millis(20);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(20);
 /// How long it may take until this node first believes a lease live: two renewal intervals at most.
-pub const LOOK_FIRST: Duration = Duration::from_secs(1);
+pub const INITIAL_LIVENESS_WAIT: Duration = Duration::from_secs(1);
 /// Followers of all services on one node at most.
-pub(super) const MAX_FOLLOWERS: usize = 65_536;
+pub(super) const MAX_ROUTE_SUBSCRIBERS: usize = 65_536;
 
 /// The newest table; `None`: there is no such service.
 pub type NewestTable = Option<Arc<Routes>>;
 
 /// Tables of followed services.
 pub struct RouteHub {
-    believes: Arc<dyn Believes>,
+    lease_liveness: Arc<dyn LeaseLiveness>,
     /// The followers, grouped by what they are told.
-    pub audiences: Audiences,
-    pub(super) look_first: Duration,
-    inner: Mutex<Inner>,
+    pub audiences: RouteAudiences,
+    pub(super) initial_liveness_wait: Duration,
+    inner: Mutex<RouteHubState>,
     /// Notified when a follower joins.
-    followed: Notify,
+    subscriber_joined: Notify,
     /// Number of the newest change of what the leader says.
-    said: watch::Sender<u64>,
+    fitness_sequence: watch::Sender<u64>,
     /// Told whenever the set of declared services may have changed.
-    declared: watch::Sender<()>,
+    declarations_changed: watch::Sender<()>,
 }
 
 #[derive(Default)]
-struct Inner {
-    followed: HashMap<ServiceName, Followed>,
+struct RouteHubState {
+    tables: HashMap<ServiceName, WatchedRouteTable>,
     /// The followed names that can be those of partitions.
     partitions: BTreeSet<ServiceName>,
-    fits: Fits,
-    early: Early,
+    fitness_table: FitnessTable,
+    undeclared: UndeclaredFitnessRows,
     /// While this node leads.
-    judges: HashMap<ServiceName, HashMap<InstanceName, Judge>>,
+    evaluators: HashMap<ServiceName, HashMap<InstanceName, FitnessTracker>>,
     closed: bool,
     /// Followers of all services: counted by each look at belief, and upwards in between.
-    followers: usize,
+    subscriber_count: usize,
 }
 
 /// How many followed services have which write route.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Writable {
+pub struct WriteRouteCounts {
     /// An instance takes writes.
     pub open: u64,
     /// No instance takes writes.
@@ -75,32 +75,40 @@ pub struct Writable {
 }
 
 /// The service whose routes a change may change.
-fn of_routes(change: &Change) -> Option<&ServiceName> {
+fn affected_service(change: &RowChange) -> Option<&ServiceName> {
     match change {
-        Change::Service(name, _) | Change::Role(name, _) | Change::Operation(name, _, _) => {
-            Some(name)
-        }
+        RowChange::Service(name, _)
+        | RowChange::Role(name, _)
+        | RowChange::Operation(name, _, _) => Some(name),
         _ => None,
     }
 }
 
 impl RouteHub {
     /// A hub without followers.
-    pub fn new(believes: Arc<dyn Believes>) -> Self {
-        let (inner, followed) = (Mutex::default(), Notify::new());
-        let said = watch::Sender::new(0);
-        let declared = watch::Sender::new(());
-        let (audiences, look_first) = (Audiences::default(), LOOK_FIRST);
-        Self { believes, audiences, look_first, inner, followed, said, declared }
+    pub fn new(lease_liveness: Arc<dyn LeaseLiveness>) -> Self {
+        let (inner, subscriber_joined) = (Mutex::default(), Notify::new());
+        let fitness_sequence = watch::Sender::new(0);
+        let declarations_changed = watch::Sender::new(());
+        let (audiences, initial_liveness_wait) = (RouteAudiences::default(), INITIAL_LIVENESS_WAIT);
+        Self {
+            lease_liveness,
+            audiences,
+            initial_liveness_wait,
+            inner,
+            subscriber_joined,
+            fitness_sequence,
+            declarations_changed,
+        }
     }
 
     /// Follows the routes of `service`, from those of `state` on.
     ///
     /// # Errors
     /// UNAVAILABLE while the node stops, RESOURCE_EXHAUSTED for too many followers.
-    pub fn follow(
+    pub fn subscribe(
         &self,
-        state: &State,
+        state: &ReplicatedState,
         service: &ServiceName,
     ) -> Result<watch::Receiver<NewestTable>, Status> {
         let mut inner = self.inner.lock();
@@ -108,34 +116,35 @@ impl RouteHub {
             let why = "this coordinator is stopping";
             return Err(unavailable(rule::NOT_READY, why, crate::error_status::RETRY_AFTER));
         }
-        if inner.followers >= MAX_FOLLOWERS {
-            let text =
-                format!("this coordinator has reached its limit of {MAX_FOLLOWERS} route watchers");
+        if inner.subscriber_count >= MAX_ROUTE_SUBSCRIBERS {
+            let text = format!(
+                "this coordinator has reached its limit of {MAX_ROUTE_SUBSCRIBERS} route watchers"
+            );
             return Err(quota("max_followers", text));
         }
-        inner.followers += 1;
+        inner.subscriber_count += 1;
         if service.as_str().contains('/') {
             inner.partitions.insert(service.clone());
         }
-        let Inner { followed, fits, .. } = &mut *inner;
+        let RouteHubState { tables, fitness_table, .. } = &mut *inner;
         // A table that is here is as new as the state, even if its last follower has gone.
-        let it = followed.entry(service.clone()).or_insert_with(|| {
-            let mut it = Followed::of(state, service);
-            it.looks_until = Some(Instant::now() + self.look_first);
-            it.make(service, fits, self.believes.as_ref());
+        let it = tables.entry(service.clone()).or_insert_with(|| {
+            let mut it = WatchedRouteTable::of(state, service);
+            it.lease_unknown_until = Some(Instant::now() + self.initial_liveness_wait);
+            it.rebuild(service, fitness_table, self.lease_liveness.as_ref());
             it
         });
         let receiver = it.sender.subscribe();
         drop(inner);
-        self.followed.notify_one();
+        self.subscriber_joined.notify_one();
         Ok(receiver)
     }
 
     /// The routes of `service` as of `state`.
-    pub fn resolve(&self, state: &State, service: &ServiceName) -> NewestTable {
+    pub fn resolve(&self, state: &ReplicatedState, service: &ServiceName) -> NewestTable {
         let inner = self.inner.lock();
-        let mut it = Followed::of(state, service);
-        it.make(service, &inner.fits, self.believes.as_ref());
+        let mut it = WatchedRouteTable::of(state, service);
+        it.rebuild(service, &inner.fitness_table, self.lease_liveness.as_ref());
         it.sender.borrow().clone()
     }
 
@@ -144,122 +153,123 @@ impl RouteHub {
     /// followed, or the node stops.
     pub fn current(&self, service: &ServiceName) -> Option<NewestTable> {
         let mut inner = self.inner.lock();
-        let Inner { followed, fits, .. } = &mut *inner;
-        let it = followed.get_mut(service)?;
-        it.look(service, fits, self.believes.as_ref());
+        let RouteHubState { tables, fitness_table, .. } = &mut *inner;
+        let it = tables.get_mut(service)?;
+        it.rebuild_if_stale(service, fitness_table, self.lease_liveness.as_ref());
         Some(it.sender.borrow().clone())
     }
 
     /// Told whenever the set of declared services may have changed.
-    pub fn declared(&self) -> watch::Receiver<()> {
-        self.declared.subscribe()
+    pub fn watch_declarations(&self) -> watch::Receiver<()> {
+        self.declarations_changed.subscribe()
     }
 
     /// An entry was applied; `state` is the state after it, and the clocks have heard of it.
-    pub fn applied(&self, state: &State, applied: &Applied) {
-        if applied.changes.contains(&Change::Incarnation) {
+    pub fn applied(&self, state: &ReplicatedState, applied: &AppliedEntry) {
+        if applied.changes.contains(&RowChange::Incarnation) {
             return self.installed(state);
         }
         let mut inner = self.inner.lock();
         for change in &applied.changes {
-            if let Change::Service(name, row) = change {
-                inner.declared(name, row.as_deref());
-                self.declared.send_replace(());
+            if let RowChange::Service(name, row) = change {
+                inner.apply_declaration(name, row.as_deref());
+                self.declarations_changed.send_replace(());
             }
         }
         // Each table is made once, when the whole entry is in: no follower must see half of it.
         let mut names: BTreeSet<_> =
-            applied.changes.iter().filter_map(of_routes).cloned().collect();
-        let Inner { followed, fits, partitions, .. } = &mut *inner;
+            applied.changes.iter().filter_map(affected_service).cloned().collect();
+        let RouteHubState { tables, fitness_table, partitions, .. } = &mut *inner;
         if !state.pairs_touched(&applied.changes).is_empty() {
             // A name may be followed before its partition is declared, and after that is gone.
             names.extend(partitions.iter().cloned());
         }
         for name in &names {
-            if let Some(it) = followed.get_mut(name) {
+            if let Some(it) = tables.get_mut(name) {
                 it.apply(state, name, &applied.changes);
-                it.make(name, fits, self.believes.as_ref());
+                it.rebuild(name, fitness_table, self.lease_liveness.as_ref());
             }
         }
     }
 
     /// The whole state was replaced.
-    pub fn installed(&self, state: &State) {
-        self.declared.send_replace(());
+    pub fn installed(&self, state: &ReplicatedState) {
+        self.declarations_changed.send_replace(());
         let mut inner = self.inner.lock();
-        for name in inner.fits.services().into_iter().chain(inner.early.services()) {
-            inner.declared(&name, state.services().get(&name).map(AsRef::as_ref));
+        for name in inner.fitness_table.services().into_iter().chain(inner.undeclared.services()) {
+            inner.apply_declaration(&name, state.services().get(&name).map(AsRef::as_ref));
         }
-        let Inner { followed, fits, .. } = &mut *inner;
-        for (name, it) in followed {
-            it.take(state, name);
-            it.make(name, fits, self.believes.as_ref());
+        let RouteHubState { tables, fitness_table, .. } = &mut *inner;
+        for (name, it) in tables {
+            it.reload_rows(state, name);
+            it.rebuild(name, fitness_table, self.lease_liveness.as_ref());
         }
     }
 
     /// Judges what an agent's report means for routes, on the leader. `head`: where the WAL of the
     /// primary ended at the primary's last report.
-    pub fn judge(
+    pub fn evaluate_fitness(
         &self,
         (service, instance): (&ServiceName, &InstanceName),
-        fact: Option<&Fact>,
+        fact: Option<&InstanceFact>,
         head: Option<Lsn>,
-        now: Reading,
+        now: ClockReading,
     ) {
         let mut inner = self.inner.lock();
-        inner.fits.listens();
-        let Inner { fits, judges, .. } = &mut *inner;
-        let judges = judges.entry(service.clone()).or_default();
-        let known = || fits.one(service, instance).cloned();
-        let judge = judges.entry(instance.clone()).or_insert_with(|| Judge::resume(known()));
-        if let (true, Some(fitness)) = (judge.look(fact, head, now), judge.fitness().cloned())
-            && inner.fits.set((service.clone(), instance.clone(), fitness))
+        inner.fitness_table.start_settling();
+        let RouteHubState { fitness_table, evaluators, .. } = &mut *inner;
+        let evaluators = evaluators.entry(service.clone()).or_default();
+        let known = || fitness_table.for_instance(service, instance).cloned();
+        let judge =
+            evaluators.entry(instance.clone()).or_insert_with(|| FitnessTracker::resume(known()));
+        if let (true, Some(fitness)) = (judge.update(fact, head, now), judge.fitness().cloned())
+            && inner.fitness_table.set((service.clone(), instance.clone(), fitness))
         {
-            self.make_said(&mut inner, [service]);
+            self.publish_fitness_change(&mut inner, [service]);
         }
     }
 
     /// This node leads, or hears the leader: from now on silence means something.
-    pub fn listens(&self) {
-        self.inner.lock().fits.listens();
+    pub fn start_settling(&self) {
+        self.inner.lock().fitness_table.start_settling();
     }
 
     /// Takes what the leader, another node, says of instances.
-    pub fn told(&self, state: &State, rows: Vec<Row>) {
+    pub fn apply_leader_fitness(&self, state: &ReplicatedState, rows: Vec<FitnessRow>) {
         let mut inner = self.inner.lock();
-        inner.fits.listens();
-        inner.judges.clear();
+        inner.fitness_table.start_settling();
+        inner.evaluators.clear();
         let mut changed = BTreeSet::new();
         for row in rows {
             let service = row.0.clone();
             if !is_declared(state.services().get(&service).map(AsRef::as_ref), &row.1) {
                 // This node may only be late.
-                inner.early.keep(row);
-            } else if inner.fits.set(row) {
+                inner.undeclared.keep(row);
+            } else if inner.fitness_table.set(row) {
                 changed.insert(service);
             }
         }
         // The tables are made when all rows are in: no follower must see only some of the standbys.
         if !changed.is_empty() {
-            self.make_said(&mut inner, &changed);
+            self.publish_fitness_change(&mut inner, &changed);
         }
     }
 
     /// What is said of instances of these services has changed: makes their tables anew.
-    fn make_said<'a>(
+    fn publish_fitness_change<'a>(
         &self,
-        inner: &mut Inner,
+        inner: &mut RouteHubState,
         services: impl IntoIterator<Item = &'a ServiceName>,
     ) {
-        self.said.send_replace(inner.fits.last());
-        let Inner { followed, fits, partitions, .. } = inner;
+        self.fitness_sequence.send_replace(inner.fitness_table.last_sequence());
+        let RouteHubState { tables, fitness_table, partitions, .. } = inner;
         for service in services {
-            if let Some(it) = followed.get_mut(service) {
-                it.make(service, fits, self.believes.as_ref());
+            if let Some(it) = tables.get_mut(service) {
+                it.rebuild(service, fitness_table, self.lease_liveness.as_ref());
             }
             for name in partitions.iter() {
-                if let Some(it) = followed.get_mut(name).filter(|it| it.has_site(service)) {
-                    it.make(name, fits, self.believes.as_ref());
+                if let Some(it) = tables.get_mut(name).filter(|it| it.has_site(service)) {
+                    it.rebuild(name, fitness_table, self.lease_liveness.as_ref());
                 }
             }
         }
@@ -267,22 +277,22 @@ impl RouteHub {
 
     #[cfg(test)]
     pub(super) fn early(&self) -> usize {
-        self.inner.lock().early.count()
+        self.inner.lock().undeclared.count()
     }
 
     #[cfg(test)]
     pub(super) fn settle_after(&self, settle: Duration) {
-        self.inner.lock().fits.settle = settle;
+        self.inner.lock().fitness_table.settle_time = settle;
     }
 
     /// Up to `most` rows of what was said after change `after`, and the number to go on from.
-    pub fn since(&self, after: u64, most: usize) -> (Vec<Row>, u64) {
-        self.inner.lock().fits.since(after, most)
+    pub fn fitness_changes_since(&self, after: u64, most: usize) -> (Vec<FitnessRow>, u64) {
+        self.inner.lock().fitness_table.changes_since(after, most)
     }
 
     /// Number of the newest change of what is said.
-    pub fn said(&self) -> watch::Receiver<u64> {
-        self.said.subscribe()
+    pub fn watch_fitness(&self) -> watch::Receiver<u64> {
+        self.fitness_sequence.subscribe()
     }
 
     /// Looks at belief for as long as the node runs, because belief begins and ends by the clock
@@ -290,9 +300,9 @@ impl RouteHub {
     pub async fn sweep_forever(self: Arc<Self>) {
         loop {
             if self.sweep() {
-                tokio::time::sleep(SWEEP_EVERY).await;
+                tokio::time::sleep(SWEEP_INTERVAL).await;
             } else {
-                self.followed.notified().await;
+                self.subscriber_joined.notified().await;
             }
         }
     }
@@ -300,33 +310,35 @@ impl RouteHub {
     /// Looks at belief once. Returns whether any service is followed.
     pub(super) fn sweep(&self) -> bool {
         let mut inner = self.inner.lock();
-        let settles = inner.fits.settles();
-        let Inner { followed, fits, followers, partitions, .. } = &mut *inner;
-        followed.retain(|_, it| it.sender.receiver_count() > 0);
-        partitions.retain(|name| followed.contains_key(name));
-        *followers = followed.values().map(|it| it.sender.receiver_count()).sum();
-        for (name, it) in followed.iter_mut() {
+        let settles = inner.fitness_table.take_just_settled();
+        let RouteHubState { tables, fitness_table, subscriber_count, partitions, .. } = &mut *inner;
+        tables.retain(|_, it| it.sender.receiver_count() > 0);
+        partitions.retain(|name| tables.contains_key(name));
+        *subscriber_count = tables.values().map(|it| it.sender.receiver_count()).sum();
+        for (name, it) in tables.iter_mut() {
             if settles {
-                it.make(name, fits, self.believes.as_ref());
+                it.rebuild(name, fitness_table, self.lease_liveness.as_ref());
             }
-            it.look(name, fits, self.believes.as_ref());
+            it.rebuild_if_stale(name, fitness_table, self.lease_liveness.as_ref());
         }
-        !followed.is_empty()
+        !tables.is_empty()
     }
 
     /// How long ago the table of a followed service last changed.
     pub fn changed_ago(&self, service: &ServiceName) -> Option<Duration> {
-        Some(self.inner.lock().followed.get(service)?.changed.elapsed())
+        Some(self.inner.lock().tables.get(service)?.changed.elapsed())
     }
 
     /// How many followed services take writes.
-    pub fn writable(&self) -> Writable {
-        let mut count = Writable::default();
-        for it in self.inner.lock().followed.values() {
+    pub fn write_route_counts(&self) -> WriteRouteCounts {
+        let mut count = WriteRouteCounts::default();
+        for it in self.inner.lock().tables.values() {
             match it.sender.borrow().as_deref().map(|table| &table.write) {
-                Some(Write::To(_)) => count.open += 1,
-                Some(Write::Nobody(Closed::Unproven { holds: true })) => count.held += 1,
-                Some(Write::Nobody(_)) => count.closed += 1,
+                Some(WriteRoute::To(_)) => count.open += 1,
+                Some(WriteRoute::Nobody(NoWriteRouteReason::Unproven { keeps_route: true })) => {
+                    count.held += 1
+                }
+                Some(WriteRoute::Nobody(_)) => count.closed += 1,
                 // There is no such service.
                 None => {}
             }
@@ -338,25 +350,27 @@ impl RouteHub {
     pub fn close(&self) {
         let mut inner = self.inner.lock();
         inner.closed = true;
-        inner.followed.clear();
+        inner.tables.clear();
     }
 }
 
-fn is_declared(service: Option<&Service>, instance: &InstanceName) -> bool {
+fn is_declared(service: Option<&DeclaredService>, instance: &InstanceName) -> bool {
     service.is_some_and(|row| row.spec.instances.iter().any(|one| one.name == *instance))
 }
 
-impl Inner {
+impl RouteHubState {
     /// A service was declared or changed; `None`: it was removed.
-    fn declared(&mut self, name: &ServiceName, service: Option<&Service>) {
-        for row in self.fits.keep(name, |instance| is_declared(service, instance)) {
+    fn apply_declaration(&mut self, name: &ServiceName, service: Option<&DeclaredService>) {
+        for row in
+            self.fitness_table.retain_instances(name, |instance| is_declared(service, instance))
+        {
             // The declaration that lacks the instance may be older than what the leader said of it.
-            self.early.keep(row);
+            self.undeclared.keep(row);
         }
-        for row in self.early.take(name, |instance| is_declared(service, instance)) {
-            self.fits.set(row);
+        for row in self.undeclared.take(name, |instance| is_declared(service, instance)) {
+            self.fitness_table.set(row);
         }
-        if let Some(judges) = self.judges.get_mut(name) {
+        if let Some(judges) = self.evaluators.get_mut(name) {
             judges.retain(|instance, _| is_declared(service, instance));
         }
     }

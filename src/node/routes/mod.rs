@@ -13,15 +13,15 @@
 
 mod awaited;
 pub mod encoded;
-mod fits;
+pub mod fitness_stream;
+mod fitness_table;
 mod followed;
 pub(crate) mod holds;
 mod hub;
 mod routers;
 pub(crate) mod sentinel;
-pub mod spread;
 #[cfg(test)]
 mod tests;
 
-pub use hub::{LOOK_FIRST, NewestTable, RouteHub, Writable};
-pub use routers::{Count, Following, Routers};
+pub use hub::{INITIAL_LIVENESS_WAIT, NewestTable, RouteHub, WriteRouteCounts};
+pub use routers::{RouterCount, RouterRegistration, RouterRegistry};

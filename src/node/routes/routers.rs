@@ -5,24 +5,24 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use regent_core::id::{Epoch, Revision, ServiceName};
-use regent_rpc::convert::common::epoch_out;
+use regent_rpc::convert::common::epoch_to_proto;
 use regent_rpc::pb::v1;
 use tokio::time::Instant;
 
 /// The routers of this node.
 #[derive(Debug, Default)]
-pub struct Routers {
-    inner: Mutex<Inner>,
+pub struct RouterRegistry {
+    inner: Mutex<RouterRegistryState>,
 }
 
 #[derive(Debug, Default)]
-struct Inner {
-    rows: BTreeMap<(ServiceName, u64), Row>,
-    last: u64,
+struct RouterRegistryState {
+    rows: BTreeMap<(ServiceName, u64), RouterEntry>,
+    last_id: u64,
 }
 
 #[derive(Debug)]
-struct Row {
+struct RouterEntry {
     principal: String,
     name: String,
     protocol: &'static str,
@@ -33,31 +33,32 @@ struct Row {
 
 /// One router's stream; it is forgotten when this is dropped.
 #[derive(Debug)]
-pub struct Following {
-    routers: Arc<Routers>,
+pub struct RouterRegistration {
+    routers: Arc<RouterRegistry>,
     key: (ServiceName, u64),
 }
 
-impl Routers {
+impl RouterRegistry {
     /// A router follows `service`.
-    pub fn follow(
+    pub fn register(
         self: &Arc<Self>,
         service: &ServiceName,
         principal: String,
         name: String,
         protocol: &'static str,
-    ) -> Following {
+    ) -> RouterRegistration {
         let mut inner = self.inner.lock();
-        inner.last += 1;
-        let key = (service.clone(), inner.last);
-        let row = Row { principal, name, protocol, applied: None, refused: BTreeMap::new() };
+        inner.last_id += 1;
+        let key = (service.clone(), inner.last_id);
+        let row =
+            RouterEntry { principal, name, protocol, applied: None, refused: BTreeMap::new() };
         inner.rows.insert(key.clone(), row);
-        Following { routers: self.clone(), key }
+        RouterRegistration { routers: self.clone(), key }
     }
 
     /// The router with this certificate and name says what it has applied. Returns whether it
     /// follows here.
-    pub fn applied(
+    pub fn record_applied(
         &self,
         service: &ServiceName,
         (principal, name): (&str, &str),
@@ -74,7 +75,7 @@ impl Routers {
     }
 
     /// The routers of one service.
-    pub fn of(&self, service: &ServiceName, node: u64) -> Vec<v1::Router> {
+    pub fn list_for_service(&self, service: &ServiceName, node: u64) -> Vec<v1::Router> {
         let inner = self.inner.lock();
         let rows = inner.rows.range((service.clone(), 0)..=(service.clone(), u64::MAX));
         rows.map(|(_, row)| v1::Router {
@@ -82,7 +83,7 @@ impl Routers {
             name: row.name.clone(),
             node,
             protocol: row.protocol.to_owned(),
-            epoch: row.applied.map(|(epoch, _, _)| epoch_out(epoch)),
+            epoch: row.applied.map(|(epoch, _, _)| epoch_to_proto(epoch)),
             revision: row.applied.map_or(0, |(_, revision, _)| revision.0),
             applied_ms: row.applied.map_or(0, |(_, _, at)| at.elapsed().as_millis() as u64),
             refused: row.refused.values().map(String::as_str).collect::<Vec<_>>().join("; "),
@@ -93,17 +94,20 @@ impl Routers {
 
 /// How many routers there are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Count {
+pub struct RouterCount {
     /// Routers that follow by this protocol.
     pub all: u64,
     /// Those of them that have not applied the newest epoch of their service.
     pub behind: u64,
 }
 
-impl Routers {
+impl RouterRegistry {
     /// How many follow by each protocol; `newest`: the epoch of a service.
-    pub fn count(&self, newest: impl Fn(&ServiceName) -> Epoch) -> BTreeMap<&'static str, Count> {
-        let mut counts: BTreeMap<_, Count> = BTreeMap::new();
+    pub fn count(
+        &self,
+        newest: impl Fn(&ServiceName) -> Epoch,
+    ) -> BTreeMap<&'static str, RouterCount> {
+        let mut counts: BTreeMap<_, RouterCount> = BTreeMap::new();
         for ((service, _), row) in &self.inner.lock().rows {
             let count = counts.entry(row.protocol).or_default();
             count.all += 1;
@@ -114,7 +118,7 @@ impl Routers {
     }
 }
 
-impl Row {
+impl RouterEntry {
     /// Keeps the newest only: the word of an older table may come late.
     fn apply(&mut self, (epoch, revision): (Epoch, Revision)) {
         if self.applied.is_none_or(|(e, r, _)| (e, r) < (epoch, revision)) {
@@ -123,37 +127,37 @@ impl Row {
     }
 }
 
-impl Following {
+impl RouterRegistration {
     /// The router has applied this.
-    pub fn applied(&self, applied: (Epoch, Revision)) {
+    pub fn record_applied(&self, applied: (Epoch, Revision)) {
         if let Some(row) = self.routers.inner.lock().rows.get_mut(&self.key) {
             row.apply(applied);
         }
     }
 
     /// The router gives its name.
-    pub fn named(&self, name: &str) {
+    pub fn set_name(&self, name: &str) {
         if let Some(row) = self.routers.inner.lock().rows.get_mut(&self.key) {
             name.clone_into(&mut row.name);
         }
     }
 
     /// It refused what it was sent of this kind.
-    pub fn refused(&self, kind: &'static str, why: String) {
+    pub fn record_rejected(&self, kind: &'static str, why: String) {
         if let Some(row) = self.routers.inner.lock().rows.get_mut(&self.key) {
             row.refused.insert(kind, why);
         }
     }
 
     /// It took what it was sent of this kind.
-    pub fn accepted(&self, kind: &'static str) {
+    pub fn record_accepted(&self, kind: &'static str) {
         if let Some(row) = self.routers.inner.lock().rows.get_mut(&self.key) {
             row.refused.remove(kind);
         }
     }
 }
 
-impl Drop for Following {
+impl Drop for RouterRegistration {
     fn drop(&mut self) {
         self.routers.inner.lock().rows.remove(&self.key);
     }

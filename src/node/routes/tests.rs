@@ -5,31 +5,33 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use regent_core::decide::facts::Fact;
-use regent_core::effect::{Applied, Change};
+use regent_core::decide::facts::InstanceFact;
+use regent_core::effect::{AppliedEntry, RowChange};
 use regent_core::id::{Epoch, InstanceName, Nonce, Revision, ServiceName, SessionId};
 use regent_core::reply::Reply;
-use regent_core::role::observe::{Observation, Probe, Receiver, Run};
-use regent_core::role::{Armed, FenceKind, Lsn};
-use regent_core::route::fitness::Fitness;
-use regent_core::route::table::{Closed, Write};
-use regent_core::spec::{InstanceSpec, Mode, Policy};
-use regent_core::state::State;
+use regent_core::role::observe::{
+    LoginProbeResult, Observation, ServerRunState, WalReceiverStatus,
+};
+use regent_core::role::{FenceKind, FencerGuarantee, Lsn};
+use regent_core::route::fitness::ReadFitness;
+use regent_core::route::table::{NoWriteRouteReason, WriteRoute};
+use regent_core::spec::{InstanceSpec, Policy, ReplicationMode};
+use regent_core::state::ReplicatedState;
 use regent_core::state::role::row::{Fence, Promotion, RoleLease, ServiceRole};
-use regent_core::time::Reading;
+use regent_core::time::ClockReading;
 use tonic::Code;
 
 use super::*;
 use crate::agents::tests::{put, state};
 use crate::tests::figures::service as declared;
-use crate::watch::Believes;
+use crate::watch::LeaseLiveness;
 
 /// Sessions that are believed live.
 #[derive(Default)]
 struct Belief(Mutex<HashSet<SessionId>>);
 
-impl Believes for Belief {
-    fn believed_live(&self, session: SessionId) -> bool {
+impl LeaseLiveness for Belief {
+    fn is_session_live(&self, session: SessionId) -> bool {
         self.0.lock().contains(&session)
     }
     fn age_ms(&self) -> u64 {
@@ -51,9 +53,9 @@ fn hub() -> (Arc<RouteHub>, Arc<Belief>) {
 }
 
 /// `holder` serves under the epoch of `revision`, by session 5.
-fn serves(holder: &str, revision: u64) -> Change {
+fn serves(holder: &str, revision: u64) -> RowChange {
     let at = Revision(revision);
-    let fencer = Armed::Armed;
+    let fencer = FencerGuarantee::Armed;
     let role = ServiceRole {
         epoch: Epoch { incarnation: 1, revision: at },
         holder: Some(name(holder)),
@@ -73,41 +75,46 @@ fn serves(holder: &str, revision: u64) -> Change {
         failovers: Vec::new(),
         changed: at,
     };
-    Change::Role(orders(), Some(Arc::new(role)))
+    RowChange::Role(orders(), Some(Arc::new(role)))
 }
 
-fn apply(hub: &RouteHub, state: &State, revision: u64, changes: Vec<Change>) {
+fn apply(hub: &RouteHub, state: &ReplicatedState, revision: u64, changes: Vec<RowChange>) {
     let revision = Revision(revision);
     let (reply, clocks, audit) = (Reply::Done { revision }, Vec::new(), Vec::new());
-    hub.applied(state, &Applied { revision, reply, changes, clocks, audit });
+    hub.applied(state, &AppliedEntry { revision, reply, changes, clocks, audit });
 }
 
 fn primary(told: &NewestTable) -> Option<String> {
     Some(told.as_ref()?.write.primary()?.instance.to_string())
 }
 
-fn fact(run: Run) -> Fact {
-    let receiver = Some(Receiver { from: None, streams: true, silent_ms: 0 });
-    let probe = Probe::Answered(1);
-    let observation = Observation { run, receiver, probe, ..Observation::default() };
-    Fact { observation, heard: Reading::at_us(0), lost: None, called: None }
+fn fact(run_state: ServerRunState) -> InstanceFact {
+    let receiver = Some(WalReceiverStatus { upstream: None, is_streaming: true, silent_ms: 0 });
+    let probe = LoginProbeResult::Answered(1);
+    let observation = Observation { run_state, receiver, probe, ..Observation::default() };
+    InstanceFact {
+        observation,
+        received_at: ClockReading::at_us(0),
+        disconnected_at: None,
+        wake_sent_at: None,
+    }
 }
 
 /// Standby b is well for long enough to take reads.
 fn judge_b(hub: &RouteHub) {
     for ms in [0, 1_000] {
-        let now = Reading::at_us(ms * 1_000);
-        let fact = Fact { heard: now, ..fact(Run::Standby) };
-        hub.judge((&orders(), &name("b")), Some(&fact), None, now);
+        let now = ClockReading::at_us(ms * 1_000);
+        let fact = InstanceFact { received_at: now, ..fact(ServerRunState::Standby) };
+        hub.evaluate_fitness((&orders(), &name("b")), Some(&fact), None, now);
     }
 }
 
 #[test]
 fn those_who_ask_are_told_by_belief_as_it_is_then_and_nothing_once_the_node_stops() {
     let ((hub, belief), state) = (hub(), state());
-    let declared = hub.declared();
+    let declared = hub.watch_declarations();
     assert!(hub.current(&orders()).is_none(), "nobody follows it");
-    let _following = hub.follow(&state, &orders()).unwrap();
+    let _following = hub.subscribe(&state, &orders()).unwrap();
     belief.0.lock().insert(SessionId(5));
     apply(&hub, &state, 10, vec![serves("a", 10)]);
     assert_eq!(primary(&hub.current(&orders()).unwrap()).as_deref(), Some("a"));
@@ -117,7 +124,7 @@ fn those_who_ask_are_told_by_belief_as_it_is_then_and_nothing_once_the_node_stop
     belief.0.lock().insert(SessionId(5));
     assert_eq!(primary(&hub.current(&orders()).unwrap()).as_deref(), Some("a"));
     assert!(!declared.has_changed().unwrap());
-    apply(&hub, &state, 11, vec![Change::Service(orders(), None)]);
+    apply(&hub, &state, 11, vec![RowChange::Service(orders(), None)]);
     assert!(declared.has_changed().unwrap());
     assert_eq!(hub.current(&orders()), Some(None), "there is no such service");
     hub.close();
@@ -128,8 +135,8 @@ fn those_who_ask_are_told_by_belief_as_it_is_then_and_nothing_once_the_node_stop
 fn a_change_makes_a_table_for_those_who_follow_that_service_and_for_nobody_else() {
     let ((hub, belief), state) = (hub(), state());
     belief.0.lock().insert(SessionId(5));
-    let mut mine = hub.follow(&state, &orders()).unwrap();
-    let other = hub.follow(&state, &"other".parse().unwrap()).unwrap();
+    let mut mine = hub.subscribe(&state, &orders()).unwrap();
+    let other = hub.subscribe(&state, &"other".parse().unwrap()).unwrap();
     assert!(other.borrow().is_none(), "there is no such service");
     assert_eq!(primary(&mine.borrow_and_update()), None);
     apply(&hub, &state, 10, vec![serves("a", 10)]);
@@ -139,7 +146,7 @@ fn a_change_makes_a_table_for_those_who_follow_that_service_and_for_nobody_else(
     // What is no news to routers is not told.
     apply(&hub, &state, 11, vec![serves("a", 10)]);
     assert!(!mine.has_changed().unwrap());
-    apply(&hub, &state, 12, vec![Change::Service(orders(), None)]);
+    apply(&hub, &state, 12, vec![RowChange::Service(orders(), None)]);
     assert!(mine.borrow_and_update().is_none());
 }
 
@@ -148,10 +155,10 @@ fn a_change_makes_a_table_for_those_who_follow_that_service_and_for_nobody_else(
 fn a_table_has_the_revision_of_what_it_says_and_not_of_what_else_was_applied() {
     let ((hub, belief), state) = (hub(), state());
     belief.0.lock().insert(SessionId(5));
-    let mine = hub.follow(&state, &orders()).unwrap();
+    let mine = hub.subscribe(&state, &orders()).unwrap();
     apply(&hub, &state, 10, vec![serves("a", 10)]);
     // An operation of long ago is forgotten.
-    apply(&hub, &state, 12, vec![Change::Operation(orders(), Revision(3), None)]);
+    apply(&hub, &state, 12, vec![RowChange::Operation(orders(), Revision(3), None)]);
     belief.0.lock().clear();
     hub.sweep();
     assert_eq!(primary(&mine.borrow()), None, "belief has ended");
@@ -163,11 +170,11 @@ fn a_table_has_the_revision_of_what_it_says_and_not_of_what_else_was_applied() {
 async fn a_revision_that_changes_no_route_reaches_followers_a_second_later() {
     let ((hub, belief), state) = (hub(), state());
     belief.0.lock().insert(SessionId(5));
-    let mine = hub.follow(&state, &orders()).unwrap();
+    let mine = hub.subscribe(&state, &orders()).unwrap();
     apply(&hub, &state, 10, vec![serves("a", 10)]);
-    let Change::Role(_, Some(mut role)) = serves("a", 10) else { panic!("no role") };
+    let RowChange::Role(_, Some(mut role)) = serves("a", 10) else { panic!("no role") };
     Arc::make_mut(&mut role).changed = Revision(12);
-    apply(&hub, &state, 12, vec![Change::Role(orders(), Some(role))]);
+    apply(&hub, &state, 12, vec![RowChange::Role(orders(), Some(role))]);
     for revision in [10, 12] {
         hub.sweep();
         assert_eq!(mine.borrow().as_ref().unwrap().at.1, Revision(revision));
@@ -177,23 +184,23 @@ async fn a_revision_that_changes_no_route_reaches_followers_a_second_later() {
 
 fn holds(told: &NewestTable) -> bool {
     let table = told.as_ref().unwrap();
-    matches!(table.write, Write::Nobody(Closed::Unproven { holds: true }))
+    matches!(table.write, WriteRoute::Nobody(NoWriteRouteReason::Unproven { keeps_route: true }))
 }
 
 #[test]
 fn a_node_that_has_only_begun_to_look_takes_nothing_back_for_a_while() {
     let (belief, state) = (Arc::new(Belief::default()), state());
     let mut hub = RouteHub::new(belief.clone());
-    hub.look_first = Duration::from_millis(50);
+    hub.initial_liveness_wait = Duration::from_millis(50);
     let begun = Instant::now();
     let mut spec = declared();
-    spec.policy = Policy::default_for(Mode::Lease);
-    let mut told = hub.follow(&state, &orders()).unwrap();
+    spec.policy = Policy::default_for(ReplicationMode::Lease);
+    let mut told = hub.subscribe(&state, &orders()).unwrap();
     apply(&hub, &state, 10, vec![put(spec), serves("a", 10)]);
     while holds(&told.borrow_and_update()) {
         assert!(hub.sweep());
     }
-    assert!(begun.elapsed() >= hub.look_first, "{:?}", begun.elapsed());
+    assert!(begun.elapsed() >= hub.initial_liveness_wait, "{:?}", begun.elapsed());
     // Once it believed, the end of belief is the end.
     belief.0.lock().insert(SessionId(5));
     assert!(hub.sweep() && primary(&told.borrow_and_update()).is_some());
@@ -204,7 +211,7 @@ fn a_node_that_has_only_begun_to_look_takes_nothing_back_for_a_while() {
 #[test]
 fn nobody_is_named_before_this_node_believes_and_not_after() {
     let ((hub, belief), state) = (hub(), state());
-    let mut told = hub.follow(&state, &orders()).unwrap();
+    let mut told = hub.subscribe(&state, &orders()).unwrap();
     apply(&hub, &state, 10, vec![serves("a", 10)]);
     assert_eq!(primary(&told.borrow_and_update()), None);
     for believed in [true, false, true] {
@@ -221,21 +228,27 @@ fn nobody_is_named_before_this_node_believes_and_not_after() {
 #[test]
 fn what_the_leader_says_of_a_standby_reaches_followers_here_and_there() {
     let ((leader, _), (there, _), state) = (hub(), hub(), state());
-    let mut told = [&leader, &there].map(|hub| hub.follow(&state, &orders()).unwrap());
+    let mut told = [&leader, &there].map(|hub| hub.subscribe(&state, &orders()).unwrap());
     judge_b(&leader);
-    let (rows, at) = leader.since(0, 10);
-    assert_eq!((rows.len(), at), (1, *leader.said().borrow()));
-    there.told(&state, rows);
+    let (rows, at) = leader.fitness_changes_since(0, 10);
+    assert_eq!((rows.len(), at), (1, *leader.watch_fitness().borrow()));
+    there.apply_leader_fitness(&state, rows);
     for told in &mut told {
         let reads = told.borrow_and_update().as_ref().unwrap().reads.clone();
         assert_eq!(reads.iter().map(|one| one.instance.as_str()).collect::<Vec<_>>(), ["b"]);
     }
-    assert_eq!(leader.since(at, 10), (Vec::new(), at));
+    assert_eq!(leader.fitness_changes_since(at, 10), (Vec::new(), at));
     // The next leader goes on from there: one look that is well takes nothing away.
-    let down = Fact { heard: Reading::at_us(9), ..fact(Run::Standby) };
-    there.judge((&orders(), &name("b")), Some(&down), None, Reading::at_us(9));
+    let down =
+        InstanceFact { received_at: ClockReading::at_us(9), ..fact(ServerRunState::Standby) };
+    there.evaluate_fitness((&orders(), &name("b")), Some(&down), None, ClockReading::at_us(9));
     assert!(!told[1].has_changed().unwrap());
-    there.judge((&orders(), &name("b")), Some(&fact(Run::Down)), None, Reading::at_us(9));
+    there.evaluate_fitness(
+        (&orders(), &name("b")),
+        Some(&fact(ServerRunState::Down)),
+        None,
+        ClockReading::at_us(9),
+    );
     assert!(told[1].borrow_and_update().as_ref().unwrap().reads.is_empty());
 }
 
@@ -249,7 +262,7 @@ fn unknown(told: &NewestTable) -> bool {
 fn a_node_that_was_just_started_knows_no_standby_until_it_has_heard_and_listened() {
     let ((hub, belief), state) = (hub(), state());
     belief.0.lock().insert(SessionId(5));
-    let mut told = hub.follow(&state, &orders()).unwrap();
+    let mut told = hub.subscribe(&state, &orders()).unwrap();
     apply(&hub, &state, 10, vec![serves("a", 10)]);
     assert!(unknown(&told.borrow_and_update()) && unknown(&hub.resolve(&state, &orders())));
     hub.settle_after(Duration::ZERO);
@@ -257,11 +270,16 @@ fn a_node_that_was_just_started_knows_no_standby_until_it_has_heard_and_listened
     hub.settle_after(Duration::MAX);
 
     // Now it leads: the primary's agent comes first, and a standby that cannot be judged yet.
-    hub.judge((&orders(), &name("a")), Some(&fact(Run::Primary)), None, Reading::at_us(0));
-    let mut alone = fact(Run::Standby);
+    hub.evaluate_fitness(
+        (&orders(), &name("a")),
+        Some(&fact(ServerRunState::Primary)),
+        None,
+        ClockReading::at_us(0),
+    );
+    let mut alone = fact(ServerRunState::Standby);
     alone.observation.receiver = None;
-    hub.judge((&orders(), &name("b")), Some(&alone), None, Reading::at_us(0));
-    let (rows, _) = hub.since(0, 10);
+    hub.evaluate_fitness((&orders(), &name("b")), Some(&alone), None, ClockReading::at_us(0));
+    let (rows, _) = hub.fitness_changes_since(0, 10);
     assert_eq!(rows.len(), 1, "of b it says nothing to the others");
     assert!(unknown(&told.borrow_and_update()));
     // The other standby is silent: it has listened for long enough.
@@ -272,10 +290,10 @@ fn a_node_that_was_just_started_knows_no_standby_until_it_has_heard_and_listened
 
     // A standby that is heard of ends it at once.
     let (young, _) = self::hub();
-    let mut told = young.follow(&state, &orders()).unwrap();
+    let mut told = young.subscribe(&state, &orders()).unwrap();
     assert!(unknown(&told.borrow_and_update()));
-    let fit = Fitness { reads: true, ..Fitness::default() };
-    young.told(&state, vec![(orders(), name("b"), fit)]);
+    let fit = ReadFitness { reads: true, ..ReadFitness::default() };
+    young.apply_leader_fitness(&state, vec![(orders(), name("b"), fit)]);
     assert!(!unknown(&told.borrow_and_update()));
 }
 
@@ -283,23 +301,23 @@ fn a_node_that_was_just_started_knows_no_standby_until_it_has_heard_and_listened
 fn what_is_said_of_instances_that_are_not_declared_is_forgotten() {
     let ((hub, _), state) = (hub(), state());
     judge_b(&hub);
-    let fit = |reads| Fitness { reads, ..Fitness::default() };
-    hub.told(&state, vec![(orders(), name("x"), fit(true))]);
-    hub.told(&state, vec![("nothing".parse().unwrap(), name("b"), fit(true))]);
-    assert_eq!(hub.since(0, 10).0.len(), 1);
+    let fit = |reads| ReadFitness { reads, ..ReadFitness::default() };
+    hub.apply_leader_fitness(&state, vec![(orders(), name("x"), fit(true))]);
+    hub.apply_leader_fitness(&state, vec![("nothing".parse().unwrap(), name("b"), fit(true))]);
+    assert_eq!(hub.fitness_changes_since(0, 10).0.len(), 1);
     let mut spec = declared();
     spec.instances.retain(|one| one.name != name("b"));
     apply(&hub, &state, 20, vec![put(spec)]);
-    assert!(hub.since(0, 10).0.is_empty());
+    assert!(hub.fitness_changes_since(0, 10).0.is_empty());
 }
 
 /// Nothing is said twice on one stream, and the node may apply late what the leader speaks of.
 #[test]
 fn what_is_said_of_an_instance_before_it_is_declared_here_counts_once_it_is() {
     let ((hub, _), state) = (hub(), state());
-    let mut told = hub.follow(&state, &orders()).unwrap();
-    let fit = |reads| Fitness { reads, ..Fitness::default() };
-    hub.told(&state, vec![(orders(), name("late"), fit(true))]);
+    let mut told = hub.subscribe(&state, &orders()).unwrap();
+    let fit = |reads| ReadFitness { reads, ..ReadFitness::default() };
+    hub.apply_leader_fitness(&state, vec![(orders(), name("late"), fit(true))]);
     let names = |told: &NewestTable| -> Vec<String> {
         let reads = &told.as_ref().unwrap().reads;
         reads.iter().map(|one| one.instance.to_string()).collect()
@@ -320,39 +338,40 @@ fn what_is_said_of_an_instance_before_it_is_declared_here_counts_once_it_is() {
     assert_eq!(names(&told.borrow_and_update()), ["late"]);
     // Whatever is said of those that are never declared, the newest of it alone is kept.
     for at in 0..5_000 {
-        hub.told(&state, vec![(orders(), name(&format!("x{at}")), fit(true))]);
+        hub.apply_leader_fitness(&state, vec![(orders(), name(&format!("x{at}")), fit(true))]);
     }
     assert_eq!(hub.early(), 1_024);
 }
 
 #[test]
 fn rows_are_told_once_in_the_order_of_their_last_change_and_in_parts() {
-    let mut fits = fits::Fits::default();
-    let row =
-        |at: &str, lag_bytes| (orders(), name(at), Fitness { lag_bytes, ..Fitness::default() });
+    let mut fits = fitness_table::FitnessTable::default();
+    let row = |at: &str, lag_bytes| {
+        (orders(), name(at), ReadFitness { lag_bytes, ..ReadFitness::default() })
+    };
     assert!(fits.set(row("a", 1)) && fits.set(row("b", 1)) && fits.set(row("c", 1)));
     assert!(!fits.set(row("b", 1)), "no news");
     assert!(fits.set(row("a", 2)));
-    let (first, at) = fits.since(0, 2);
+    let (first, at) = fits.changes_since(0, 2);
     assert_eq!(first, [row("b", 1), row("c", 1)]);
-    let (rest, end) = fits.since(at, 2);
-    assert_eq!((rest, end), (vec![row("a", 2)], fits.last()));
+    let (rest, end) = fits.changes_since(at, 2);
+    assert_eq!((rest, end), (vec![row("a", 2)], fits.last_sequence()));
 }
 
 #[test]
 fn a_node_that_stops_ends_every_table_and_takes_no_follower() {
     let ((hub, _), state) = (hub(), state());
-    let told = hub.follow(&state, &orders()).unwrap();
+    let told = hub.subscribe(&state, &orders()).unwrap();
     hub.close();
     assert!(told.has_changed().is_err());
-    assert_eq!(hub.follow(&state, &orders()).unwrap_err().code(), Code::Unavailable);
+    assert_eq!(hub.subscribe(&state, &orders()).unwrap_err().code(), Code::Unavailable);
 }
 
 #[test]
 fn followers_are_bounded_and_their_places_come_back() {
     let ((hub, _), state) = (hub(), state());
-    let follow = || hub.follow(&state, &orders());
-    let all: Vec<_> = (0..hub::MAX_FOLLOWERS).map(|_| follow().unwrap()).collect();
+    let follow = || hub.subscribe(&state, &orders());
+    let all: Vec<_> = (0..hub::MAX_ROUTE_SUBSCRIBERS).map(|_| follow().unwrap()).collect();
     assert_eq!(follow().unwrap_err().code(), Code::ResourceExhausted);
     assert!(hub.sweep());
     assert_eq!(follow().unwrap_err().code(), Code::ResourceExhausted);
@@ -363,44 +382,44 @@ fn followers_are_bounded_and_their_places_come_back() {
 
 #[test]
 fn what_a_router_applied_is_kept_for_as_long_as_it_follows_and_never_goes_back() {
-    let routers = Arc::new(Routers::default());
+    let routers = Arc::new(RouterRegistry::default());
     let epoch = |revision| Epoch { incarnation: 1, revision: Revision(revision) };
     let lb = || ("router/lb", "a");
-    let first = routers.follow(&orders(), "router/lb".into(), "a".into(), "watch");
-    let other = routers.follow(&orders(), "router/lb".into(), "b".into(), "ads");
-    assert!(routers.applied(&orders(), lb(), (epoch(10), Revision(12))));
-    assert!(routers.applied(&orders(), lb(), (epoch(7), Revision(9))), "late, and no harm");
-    assert!(!routers.applied(&orders(), ("router/eve", "a"), (epoch(99), Revision(99))));
-    assert!(!routers.applied(&"other".parse().unwrap(), lb(), (epoch(10), Revision(12))));
-    other.refused("lds", "no such address".into());
-    other.refused("cds", "a cluster without a name".into());
+    let first = routers.register(&orders(), "router/lb".into(), "a".into(), "watch");
+    let other = routers.register(&orders(), "router/lb".into(), "b".into(), "ads");
+    assert!(routers.record_applied(&orders(), lb(), (epoch(10), Revision(12))));
+    assert!(routers.record_applied(&orders(), lb(), (epoch(7), Revision(9))), "late, and no harm");
+    assert!(!routers.record_applied(&orders(), ("router/eve", "a"), (epoch(99), Revision(99))));
+    assert!(!routers.record_applied(&"other".parse().unwrap(), lb(), (epoch(10), Revision(12))));
+    other.record_rejected("lds", "no such address".into());
+    other.record_rejected("cds", "a cluster without a name".into());
     // What is said of endpoints does not take back what is said of the others.
-    other.accepted("lds");
-    other.applied((epoch(10), Revision(12)));
-    let rows = routers.of(&orders(), 3);
+    other.record_accepted("lds");
+    other.record_applied((epoch(10), Revision(12)));
+    let rows = routers.list_for_service(&orders(), 3);
     assert_eq!(rows.len(), 2);
     let of = |name: &str| rows.iter().find(|row| row.name == name).unwrap();
     assert_eq!((of("a").epoch.unwrap().revision, of("a").revision, of("a").node), (10, 12, 3));
     assert_eq!((of("b").revision, of("b").refused.as_str()), (12, "a cluster without a name"));
     let count = |newest| routers.count(|_| epoch(newest));
-    assert_eq!(count(10)["watch"], Count { all: 1, behind: 0 });
-    assert_eq!(count(11)["ads"], Count { all: 1, behind: 1 });
+    assert_eq!(count(10)["watch"], RouterCount { all: 1, behind: 0 });
+    assert_eq!(count(11)["ads"], RouterCount { all: 1, behind: 1 });
     drop((first, other));
-    assert!(routers.of(&orders(), 3).is_empty());
+    assert!(routers.list_for_service(&orders(), 3).is_empty());
 }
 
 #[test]
 fn a_former_primary_stays_known_for_a_while_so_that_far_routers_can_cut_its_sessions() {
     let ((hub, belief), state) = (hub(), state());
     belief.0.lock().insert(SessionId(5));
-    let routes = hub.follow(&state, &orders()).unwrap();
+    let routes = hub.subscribe(&state, &orders()).unwrap();
     let former = || {
         let table = routes.borrow().clone().unwrap();
         table.former.as_ref().map(|one| one.instance.to_string())
     };
     apply(&hub, &state, 10, vec![serves("a", 10)]);
     assert_eq!(former(), None);
-    let Change::Role(_, Some(role)) = serves("a", 10) else { panic!("a role") };
+    let RowChange::Role(_, Some(role)) = serves("a", 10) else { panic!("a role") };
     let fence = Fence {
         fence: Revision(11),
         operation: Revision(11),
@@ -411,7 +430,7 @@ fn a_former_primary_stays_known_for_a_while_so_that_far_routers_can_cut_its_sess
         admits: None,
     };
     let fenced = ServiceRole { fence: Some(fence), ..(*role).clone() };
-    apply(&hub, &state, 11, vec![Change::Role(orders(), Some(Arc::new(fenced)))]);
+    apply(&hub, &state, 11, vec![RowChange::Role(orders(), Some(Arc::new(fenced)))]);
     assert_eq!(former().as_deref(), Some("a"));
     apply(&hub, &state, 12, vec![serves("b", 12)]);
     assert_eq!((primary(&routes.borrow()), former()), (Some("b".into()), Some("a".into())));

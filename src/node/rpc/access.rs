@@ -2,36 +2,36 @@
 
 use std::sync::Arc;
 
-use regent_core::authz::{Principal, Verb, allows};
-use regent_core::command::{ClusterCommand, Command};
+use regent_core::authz::{Permission, Principal, allows};
+use regent_core::command::{ClusterCommand, StateCommand};
 use regent_core::reply::Reply;
 use regent_core::state::bindings::Binding;
-use regent_rpc::convert::common::text;
-use regent_rpc::convert::{Invalid, status};
+use regent_rpc::convert::common::parse_text;
+use regent_rpc::convert::{InvalidField, status};
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::access_service_server::AccessService;
 use tonic::{Request, Response, Status};
 
-use super::guard::Caller;
+use super::guard::AdmittedCaller;
 use crate::context::NodeContext;
 
-type Answer<T = v1::BindingsResponse> = Result<Response<T>, Status>;
+type AccessResult<T = v1::BindingsResponse> = Result<Response<T>, Status>;
 
 /// Serves bindings.
 pub struct AccessHandler(pub Arc<NodeContext>);
 
 impl AccessHandler {
-    async fn bind(
+    async fn write_binding(
         &self,
-        caller: Caller,
+        caller: AdmittedCaller,
         id: Option<v1::RequestId>,
         identity: String,
         binding: Option<Binding>,
-    ) -> Answer {
+    ) -> AccessResult {
         let (command, until) =
-            (Command::Cluster(ClusterCommand::Bind { identity, binding }), caller.until);
+            (StateCommand::Cluster(ClusterCommand::Bind { identity, binding }), caller.until);
         let reply = self.0.write(caller, id, &command).await?;
-        self.0.reads.applied(reply.revision().unwrap_or_default(), until).await?;
+        self.0.reads.wait_applied(reply.revision().unwrap_or_default(), until).await?;
         Ok(Response::new(v1::BindingsResponse {
             stamp: Some(self.0.stamp_at(reply.revision())),
             bindings: Vec::new(),
@@ -40,35 +40,35 @@ impl AccessHandler {
     }
 }
 
-fn principal(identity: &str) -> Result<Principal, Invalid> {
+fn parse_principal(identity: &str) -> Result<Principal, InvalidField> {
     let wrong = |problem: String| {
-        Invalid::new("identity", problem, "write ROLE/NAME, such as operator/bob")
+        InvalidField::new("identity", problem, "write ROLE/NAME, such as operator/bob")
     };
     let parts = identity.split_once('/').filter(|(_, name)| !name.is_empty());
     let (role, name) = parts.ok_or_else(|| wrong("the role or the name is missing".to_owned()))?;
     let role = role.parse().map_err(|unknown| wrong(format!("{unknown}")))?;
-    Ok(Principal::new(role, text("identity", name)?))
+    Ok(Principal::new(role, parse_text("identity", name)?))
 }
 
 #[regent_boxed::boxed]
 impl AccessService for AccessHandler {
-    async fn set_binding(&self, request: Request<v1::SetBindingRequest>) -> Answer {
-        let caller = self.0.admit(&request, Verb::MembersWrite, "bindings")?;
+    async fn set_binding(&self, request: Request<v1::SetBindingRequest>) -> AccessResult {
+        let caller = self.0.admit(&request, Permission::MembersWrite, "bindings")?;
         let request = request.into_inner();
         let v1::Binding { identity, services, tags, election_prefixes } =
             request.binding.unwrap_or_default();
         let binding = Binding { services, tags, elections: election_prefixes };
-        self.bind(caller, request.request, identity, Some(binding)).await
+        self.write_binding(caller, request.request, identity, Some(binding)).await
     }
 
-    async fn remove_binding(&self, request: Request<v1::RemoveBindingRequest>) -> Answer {
-        let caller = self.0.admit(&request, Verb::MembersWrite, "bindings")?;
+    async fn remove_binding(&self, request: Request<v1::RemoveBindingRequest>) -> AccessResult {
+        let caller = self.0.admit(&request, Permission::MembersWrite, "bindings")?;
         let request = request.into_inner();
-        self.bind(caller, request.request, request.identity, None).await
+        self.write_binding(caller, request.request, request.identity, None).await
     }
 
-    async fn list_bindings(&self, request: Request<v1::ListBindingsRequest>) -> Answer {
-        let caller = self.0.admit(&request, Verb::MembersRead, "bindings")?;
+    async fn list_bindings(&self, request: Request<v1::ListBindingsRequest>) -> AccessResult {
+        let caller = self.0.admit(&request, Permission::MembersRead, "bindings")?;
         self.0.reads.linearizable(caller.until).await?;
         let state = self.0.state.read();
         let bindings = state.bindings().iter().map(|(identity, row)| v1::Binding {
@@ -85,21 +85,26 @@ impl AccessService for AccessHandler {
         }))
     }
 
-    async fn can(&self, request: Request<v1::CanRequest>) -> Answer<v1::CanResponse> {
-        let caller = self.0.admit(&request, Verb::StatusRead, "rights")?;
+    async fn can(&self, request: Request<v1::CanRequest>) -> AccessResult<v1::CanResponse> {
+        let caller = self.0.admit(&request, Permission::StatusRead, "rights")?;
         let v1::CanRequest { right, resource, identity, deletes } = request.into_inner();
-        let verb = Verb::ALL.into_iter().find(|verb| verb.as_str() == right).ok_or_else(|| {
-            Invalid::new(
-                "right",
-                "there is no such permission",
-                format!("use one of {}", Verb::ALL.map(Verb::as_str).join(", ")),
-            )
-        })?;
-        let by = if identity.is_empty() { caller.principal.clone() } else { principal(&identity)? };
-        if by != caller.principal && !allows(caller.principal.role, Verb::MembersRead) {
+        let verb =
+            Permission::ALL.into_iter().find(|verb| verb.as_str() == right).ok_or_else(|| {
+                InvalidField::new(
+                    "right",
+                    "there is no such permission",
+                    format!("use one of {}", Permission::ALL.map(Permission::as_str).join(", ")),
+                )
+            })?;
+        let by = if identity.is_empty() {
+            caller.principal.clone()
+        } else {
+            parse_principal(&identity)?
+        };
+        if by != caller.principal && !allows(caller.principal.role, Permission::MembersRead) {
             self.0.refusals.note(
                 &caller.principal.to_string(),
-                Verb::MembersRead,
+                Permission::MembersRead,
                 "rights",
                 "not allowed",
             );
@@ -108,15 +113,15 @@ impl AccessService for AccessHandler {
                 caller.principal
             )));
         }
-        let resource = text("resource", &resource)?;
+        let resource = parse_text("resource", &resource)?;
         self.0.reads.linearizable(caller.until).await?;
         let state = self.0.state.read();
         let answer = if self.0.tls.denies_identity(&by) {
             Err(format!("{by} is on the deny list of coordinator {}", self.0.node).into())
         } else if deletes {
-            state.can_delete(&by, &resource)
+            state.explain_delete_access(&by, &resource)
         } else {
-            state.can(&by, verb, &resource)
+            state.explain_access(&by, verb, &resource)
         };
         let (Ok(why) | Err(why)) = &answer;
         Ok(Response::new(v1::CanResponse {

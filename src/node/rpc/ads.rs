@@ -5,20 +5,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use regent_core::authz::{Principal, Role, Verb};
+use regent_core::authz::{AccessRole, Permission, Principal};
 use regent_core::id::ServiceName;
 use regent_core::route::table::Routes;
-use regent_core::state::bindings::Resource;
-use regent_xds::client::Client;
-use regent_xds::serve::{Routed, Source};
-use regent_xds::session::Note;
+use regent_core::state::bindings::AccessTarget;
+use regent_xds::client::XdsClient;
+use regent_xds::serve::{RoutesReceiver, XdsRouteSource};
+use regent_xds::session::StreamEvent;
 use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Status};
 
 use crate::context::NodeContext;
-use crate::http::metrics::Kind;
-use crate::routes::Following;
+use crate::http::metrics::KindLabel;
+use crate::routes::RouterRegistration;
 
 /// Serves the routes of this node.
 #[derive(Clone)]
@@ -28,64 +28,68 @@ pub struct AdsSource(pub Arc<NodeContext>);
 pub struct AdsCaller {
     principal: Principal,
     is_router: bool,
-    following: Mutex<BTreeMap<ServiceName, Following>>,
+    registrations: Mutex<BTreeMap<ServiceName, RouterRegistration>>,
     /// The routes of each service outside the caller's binding: there are none.
     absent: watch::Sender<Option<Arc<Routes>>>,
 }
 
-impl Source for AdsSource {
+impl XdsRouteSource for AdsSource {
     type Caller = AdsCaller;
 
-    fn judge(&self, said: &MetadataMap, extensions: &Extensions) -> Result<AdsCaller, Status> {
-        let request = Request::from_parts(said.clone(), extensions.clone(), ());
-        let caller = self.0.admit_role(&request, Verb::ServicesRead, "routes")?;
-        self.0.must_know_routes()?;
-        let is_router = caller.principal.role == Role::Router;
-        let (following, absent) = (Mutex::default(), watch::Sender::new(None));
-        Ok(AdsCaller { principal: caller.principal, is_router, following, absent })
+    fn authenticate(
+        &self,
+        metadata: &MetadataMap,
+        extensions: &Extensions,
+    ) -> Result<AdsCaller, Status> {
+        let request = Request::from_parts(metadata.clone(), extensions.clone(), ());
+        let caller = self.0.admit_role(&request, Permission::ServicesRead, "routes")?;
+        self.0.require_routes_known()?;
+        let is_router = caller.principal.role == AccessRole::Router;
+        let (registrations, absent) = (Mutex::default(), watch::Sender::new(None));
+        Ok(AdsCaller { principal: caller.principal, is_router, registrations, absent })
     }
 
-    fn follow(&self, caller: &AdsCaller, service: &ServiceName) -> Result<Routed, Status> {
-        let resource = Resource::Service(service.as_str());
+    fn follow(&self, caller: &AdsCaller, service: &ServiceName) -> Result<RoutesReceiver, Status> {
+        let resource = AccessTarget::Service(service.as_str());
         // An error would end the stream, and with it the routes of the caller's own services.
-        if self.0.within_binding(&caller.principal, Verb::ServicesRead, resource).is_err() {
+        if self.0.check_binding(&caller.principal, Permission::ServicesRead, resource).is_err() {
             return Ok(caller.absent.subscribe());
         }
         let routed = {
             let state = self.0.state.read();
-            self.0.routes.follow(&state, service)?
+            self.0.routes.subscribe(&state, service)?
         };
         if caller.is_router {
             let (principal, name) = (caller.principal.to_string(), String::new());
-            let following = self.0.routers.follow(service, principal, name, "ads");
-            caller.following.lock().insert(service.clone(), following);
+            let following = self.0.routers.register(service, principal, name, "ads");
+            caller.registrations.lock().insert(service.clone(), following);
         }
         Ok(routed)
     }
 
     fn unfollow(&self, caller: &AdsCaller, service: &ServiceName) {
-        caller.following.lock().remove(service);
+        caller.registrations.lock().remove(service);
     }
 
-    fn sent(&self, _: &AdsCaller, service: &ServiceName, answers: usize) {
-        self.0.pushed("ads", service, answers);
+    fn on_responses_sent(&self, _: &AdsCaller, service: &ServiceName, answers: usize) {
+        self.0.record_route_push("ads", service, answers);
     }
 
-    fn noted(&self, caller: &AdsCaller, client: &Client, note: Note) {
-        let following = caller.following.lock();
+    fn on_event(&self, caller: &AdsCaller, client: &XdsClient, note: StreamEvent) {
+        let following = caller.registrations.lock();
         match note {
-            Note::Applied { kind, reached, .. } => {
+            StreamEvent::Applied { kind, routes, .. } => {
                 for following in following.values() {
-                    following.accepted(kind.as_str());
+                    following.record_accepted(kind.as_str());
                 }
-                for one in reached {
+                for one in routes {
                     if let Some(following) = following.get(&one.name.service) {
-                        following.named(&client.id);
-                        following.applied((one.epoch, one.revision));
+                        following.set_name(&client.id);
+                        following.record_applied((one.epoch, one.revision));
                     }
                 }
             }
-            Note::Refused { kind, version, why, .. } => {
+            StreamEvent::Refused { kind, version, why, .. } => {
                 let (who, id) = (&caller.principal, &client.id);
                 tracing::warn!(
                     %who,
@@ -96,13 +100,17 @@ impl Source for AdsSource {
                     "a router (an xDS client, such as Envoy) rejected a routing update, and may \
                      still use outdated routes"
                 );
-                self.0.metrics.route_refusals.get_or_create(&Kind { kind: kind.as_str() }).inc();
+                self.0
+                    .metrics
+                    .route_refusals
+                    .get_or_create(&KindLabel { kind: kind.as_str() })
+                    .inc();
                 for following in following.values() {
-                    following.named(&client.id);
-                    following.refused(kind.as_str(), why.clone());
+                    following.set_name(&client.id);
+                    following.record_rejected(kind.as_str(), why.clone());
                 }
             }
-            Note::UnknownKind { type_url } => {
+            StreamEvent::UnknownKind { type_url } => {
                 tracing::debug!(
                     who = %caller.principal,
                     type_url,
@@ -110,7 +118,7 @@ impl Source for AdsSource {
                      Regent does not provide"
                 );
             }
-            Note::LeftOut { name, unroutable } => {
+            StreamEvent::LeftOut { name, unroutable } => {
                 for one in unroutable {
                     tracing::warn!(resource = %name, "{one}");
                 }

@@ -7,11 +7,11 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
-use regent_core::authz::{Principal, Verb};
-use regent_core::command::{Command, Request as RequestId};
+use regent_core::authz::{Permission, Principal};
+use regent_core::command::{IdempotencyKey as RequestId, StateCommand};
 use regent_core::reply::Reply;
-use regent_core::state::State;
-use regent_rpc::convert::agent::{FromAgent, Hello, agent_in};
+use regent_core::state::ReplicatedState;
+use regent_rpc::convert::agent::{AgentHello, FromAgent, agent_message_from_proto};
 use regent_rpc::convert::status;
 use regent_rpc::pb::v1::agent_service_server::AgentService;
 use regent_rpc::pb::v1::{AgentMessage, CoordinatorMessage};
@@ -19,25 +19,25 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::agents::arrivals::Rank;
-use crate::agents::stream::{Agent, Log, Parts, serve};
+use crate::agents::arrivals::AdmissionRank;
+use crate::agents::stream::{AgentPeer, AgentStreamContext, CommandProposer, serve};
 use crate::context::NodeContext;
 use crate::error_status::RETRY_AFTER;
 
 /// A caller that opens a stream and says nothing holds a place for no longer than this.
-const HELLO_PATIENCE: Duration = Duration::from_secs(5);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves agents.
 pub struct AgentHandler(pub Arc<NodeContext>);
 
-struct Proposals(Arc<NodeContext>);
+struct AgentProposer(Arc<NodeContext>);
 
-impl Log for Proposals {
+impl CommandProposer for AgentProposer {
     fn propose(
         &self,
         by: Principal,
         request: Option<RequestId>,
-        command: Command,
+        command: StateCommand,
         until: Instant,
     ) -> BoxFuture<'static, Result<Reply, Status>> {
         let context = self.0.clone();
@@ -45,32 +45,33 @@ impl Log for Proposals {
     }
 }
 
-fn is_declared(state: &State, agent: &Agent) -> bool {
+fn is_declared(state: &ReplicatedState, agent: &AgentPeer) -> bool {
     let row = state.services().get(&agent.service);
     row.is_some_and(|row| row.spec.instances.iter().any(|one| one.name == agent.instance))
 }
 
 impl AgentHandler {
     /// Reads the first message.
-    async fn hello(
+    async fn read_hello(
         &self,
-        agent: &Agent,
+        agent: &AgentPeer,
         incoming: &mut Streaming<AgentMessage>,
-    ) -> Result<(Hello, Option<RequestId>), Status> {
-        let first = tokio::time::timeout(HELLO_PATIENCE, incoming.message()).await;
+    ) -> Result<(AgentHello, Option<RequestId>), Status> {
+        let first = tokio::time::timeout(HELLO_TIMEOUT, incoming.message()).await;
         let first = first.map_err(|_| {
             Status::deadline_exceeded("timed out waiting for the agent's hello message")
         })??;
         let first = first.ok_or_else(|| {
             Status::invalid_argument("the first message of the stream must be hello")
         })?;
-        let FromAgent::Hello(hello, request) = agent_in(&agent.instance, first)? else {
+        let FromAgent::Hello(hello, request) = agent_message_from_proto(&agent.instance, first)?
+        else {
             return Err(Status::invalid_argument("the first message of the stream must be hello"));
         };
         if hello.service != agent.service || hello.instance != agent.instance {
             let resource = format!("instance {}/{}", hello.service, hello.instance);
             let by = agent.principal.to_string();
-            self.0.refusals.note(&by, Verb::InstanceSpeak, &resource, "another instance's");
+            self.0.refusals.note(&by, Permission::InstanceSpeak, &resource, "another instance's");
             return Err(status::not_allowed(format!(
                 "{by} may not speak for {resource}: an agent's certificate is valid only for its \
                  own instance"
@@ -88,7 +89,7 @@ impl AgentService for AgentHandler {
         &self,
         request: Request<Streaming<AgentMessage>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
-        let caller = self.0.admit(&request, Verb::InstanceSpeak, "instance")?;
+        let caller = self.0.admit(&request, Permission::InstanceSpeak, "instance")?;
         let principal = caller.principal.clone();
         let Some((service, instance)) = principal.instance() else {
             let why = format!(
@@ -96,9 +97,9 @@ impl AgentService for AgentHandler {
             );
             return Err(status::not_allowed(why));
         };
-        let agent = Agent { principal, service, instance };
+        let agent = AgentPeer { principal, service, instance };
         let mut incoming = request.into_inner();
-        let (hello, id) = self.hello(&agent, &mut incoming).await?;
+        let (hello, id) = self.read_hello(&agent, &mut incoming).await?;
         if !is_declared(&self.0.state.read(), &agent) {
             // This node may be behind.
             self.0.reads.linearizable(caller.until).await?;
@@ -108,18 +109,18 @@ impl AgentService for AgentHandler {
             }
         }
         let context = &self.0;
-        let rank = Rank::of(&context.state.read(), &agent.service, &agent.instance);
+        let rank = AdmissionRank::of(&context.state.read(), &agent.service, &agent.instance);
         if !context.arrivals.admit(rank).await {
             let why = "too many agents are connecting to this coordinator at once, and others \
                 have priority; try again shortly";
             return Err(status::overloaded(why, RETRY_AFTER));
         }
-        let parts = Parts {
+        let parts = AgentStreamContext {
             node: context.node,
-            log: Arc::new(Proposals(context.clone())),
+            log: Arc::new(AgentProposer(context.clone())),
             state: context.state.clone(),
             service_rows: context.service_rows.clone(),
-            relay: context.relay.clone(),
+            relay: context.observation_relay.clone(),
             checks: context.settings_checks.clone(),
             clock: context.clock.clone(),
         };

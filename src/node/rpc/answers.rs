@@ -1,32 +1,32 @@
 //! The calls of `regent.v1.OperationService` that approvers make.
 
-use regent_core::authz::Verb;
+use regent_core::authz::Permission;
 use regent_core::command::ApprovalCommand;
-use regent_core::command::{Command, RoleCommand, SpecCommand};
+use regent_core::command::{RoleCommand, SpecCommand, StateCommand};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::reason::Reason;
 use regent_core::reply::{Rejection, Reply};
-use regent_core::state::approvals::Subject;
+use regent_core::state::approvals::ApprovalSubject;
 use regent_core::state::cutover::CutoverChange;
 use regent_core::state::pair::PairChange;
-use regent_core::state::role::question::Say;
-use regent_core::state::version::{APPROVALS_LEVEL, REGIONS_LEVEL, RIGHTS_LEVEL};
-use regent_rpc::convert::common::{positive, service_name};
-use regent_rpc::convert::records::request_out;
+use regent_core::state::role::approval_request::VoteChoice;
+use regent_core::state::version::{ACCESS_CONTROL_LEVEL, APPROVALS_LEVEL, REGIONS_LEVEL};
+use regent_rpc::convert::common::{require_positive, service_name};
+use regent_rpc::convert::maintenance::settings_from_proto;
+use regent_rpc::convert::records::approval_request_to_proto;
 use regent_rpc::convert::status;
-use regent_rpc::convert::topology::applied_spec;
-use regent_rpc::convert::upkeep::settings_in;
+use regent_rpc::convert::topology::require_spec;
 use regent_rpc::pb::v1;
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
-use super::operation::{OperationHandler, reason};
+use super::operation::{OperationHandler, parse_reason};
 use super::pairs;
 use crate::context::NodeContext;
 
 impl NodeContext {
     /// Refuses a call while the cluster is below [`REGIONS_LEVEL`].
-    pub(crate) fn knows_regions(&self) -> Result<(), Status> {
+    pub(crate) fn require_regions_level(&self) -> Result<(), Status> {
         match self.state.read().cluster().feature_level {
             REGIONS_LEVEL.. => Ok(()),
             have => Err(status::rejected(&Rejection::FeatureLevel { need: REGIONS_LEVEL, have })),
@@ -35,79 +35,90 @@ impl NodeContext {
 }
 
 impl OperationHandler {
-    pub(super) async fn answer(
+    pub(super) async fn handle_answer_approval(
         &self,
         request: Request<v1::AnswerApprovalRequest>,
     ) -> Result<v1::AnswerApprovalResponse, Status> {
-        let caller = self.0.admit(&request, Verb::ApprovalsAnswer, &request.get_ref().service)?;
+        let caller =
+            self.0.admit(&request, Permission::ApprovalsAnswer, &request.get_ref().service)?;
         let (request, until) = (request.into_inner(), caller.until);
-        let (name, reason) = (service_name("service", &request.service)?, reason(&request.reason)?);
-        let (service, approval) = (name.clone(), Revision(positive("approval", request.approval)?));
+        let (name, reason) =
+            (service_name("service", &request.service)?, parse_reason(&request.reason)?);
+        let (service, approval) =
+            (name.clone(), Revision(require_positive("approval", request.approval)?));
         self.0.reads.linearizable(until).await?;
         // Below that level each yes stands in for the proof, if the question lacks it.
-        let yes = if request.unproven_fence { Say::YesUnproven } else { Say::Yes };
-        let say = if request.granted { yes } else { Say::No };
-        let command = match (self.vote(&name, approval, say, &reason)?, request.granted) {
+        let yes = if request.unproven_fence { VoteChoice::YesUnproven } else { VoteChoice::Yes };
+        let say = if request.granted { yes } else { VoteChoice::No };
+        let command = match (self.vote_command(&name, approval, say, &reason)?, request.granted) {
             (Some(vote), _) => vote,
             _ if self.is_pair(&name) => {
                 pairs::command(&name, PairChange::Vote { question: approval, say, reason })
             }
-            (_, true) if request.unproven_fence && self.0.knows_regions().is_ok() => Command::Role(
-                service,
-                RoleCommand::CastVote { approval, say: Say::YesUnproven, reason },
-            ),
-            (_, granted) => {
-                Command::Role(service, RoleCommand::AnswerApproval { approval, granted, reason })
+            (_, true) if request.unproven_fence && self.0.require_regions_level().is_ok() => {
+                StateCommand::Role(
+                    service,
+                    RoleCommand::CastVote { approval, say: VoteChoice::YesUnproven, reason },
+                )
             }
+            (_, granted) => StateCommand::Role(
+                service,
+                RoleCommand::AnswerApproval { approval, granted, reason },
+            ),
         };
         let reply = self.0.write(caller, request.request, &command).await?;
-        self.answered(&name, approval, &reply, until).await
+        self.approval_response(&name, approval, &reply, until).await
     }
 
-    pub(super) async fn withdraw(
+    pub(super) async fn handle_withdraw_approval(
         &self,
         request: Request<v1::WithdrawApprovalRequest>,
     ) -> Result<v1::AnswerApprovalResponse, Status> {
-        let caller = self.0.admit(&request, Verb::ApprovalsAnswer, &request.get_ref().service)?;
+        let caller =
+            self.0.admit(&request, Permission::ApprovalsAnswer, &request.get_ref().service)?;
         let (request, until) = (request.into_inner(), caller.until);
-        let (name, reason) = (service_name("service", &request.service)?, reason(&request.reason)?);
-        let (service, approval) = (name.clone(), Revision(positive("approval", request.approval)?));
+        let (name, reason) =
+            (service_name("service", &request.service)?, parse_reason(&request.reason)?);
+        let (service, approval) =
+            (name.clone(), Revision(require_positive("approval", request.approval)?));
         self.0.reads.linearizable(until).await?;
-        let say = Say::Withdraw;
-        let command = match self.vote(&name, approval, say, &reason)? {
+        let say = VoteChoice::Withdraw;
+        let command = match self.vote_command(&name, approval, say, &reason)? {
             Some(vote) => vote,
             None if self.is_pair(&name) => {
                 pairs::command(&name, PairChange::Vote { question: approval, say, reason })
             }
-            None => Command::Role(service, RoleCommand::CastVote { approval, say, reason }),
+            None => StateCommand::Role(service, RoleCommand::CastVote { approval, say, reason }),
         };
         let reply = self.0.write(caller, request.request, &command).await?;
-        self.answered(&name, approval, &reply, until).await
+        self.approval_response(&name, approval, &reply, until).await
     }
 
     /// The command for a vote of any kind. `None`: the cluster is below that level, and the request belongs
     /// to a role change or a takeover.
-    fn vote(
+    fn vote_command(
         &self,
         name: &ServiceName,
         approval: Revision,
-        say: Say,
+        say: VoteChoice,
         reason: &Reason,
-    ) -> Result<Option<Command>, Status> {
+    ) -> Result<Option<StateCommand>, Status> {
         let (state, reason) = (self.0.state.read(), reason.clone());
-        if state.level() >= APPROVALS_LEVEL {
-            return Ok(Some(Command::Approval(
+        if state.feature_level() >= APPROVALS_LEVEL {
+            return Ok(Some(StateCommand::Approval(
                 name.clone(),
                 ApprovalCommand::Vote { approval, say, reason },
             )));
         }
         match (state.cutovers().get(name).filter(|row| row.id == approval), say) {
             (None, _) => Ok(None),
-            (Some(_), Say::Yes | Say::YesUnproven) => Ok(Some(Command::Cutover(
-                name.clone(),
-                Box::new(CutoverChange::Approve { id: approval, reason }),
-            ))),
-            (Some(_), Say::No | Say::Withdraw) => {
+            (Some(_), VoteChoice::Yes | VoteChoice::YesUnproven) => {
+                Ok(Some(StateCommand::Cutover(
+                    name.clone(),
+                    Box::new(CutoverChange::Approve { id: approval, reason }),
+                )))
+            }
+            (Some(_), VoteChoice::No | VoteChoice::Withdraw) => {
                 let why = format!(
                     "until all coordinators are upgraded to feature level {APPROVALS_LEVEL}, a \
                      cutover (restore, major upgrade or rollback) can be approved, but not \
@@ -126,36 +137,37 @@ impl OperationHandler {
         self.0.state.read().pairs().contains_key(name)
     }
 
-    async fn answered(
+    async fn approval_response(
         &self,
         service: &ServiceName,
         id: Revision,
         reply: &Reply,
         until: Instant,
     ) -> Result<v1::AnswerApprovalResponse, Status> {
-        self.0.reads.applied(reply.revision().unwrap_or_default(), until).await?;
+        self.0.reads.wait_applied(reply.revision().unwrap_or_default(), until).await?;
         let stamp = Some(self.0.stamp_at(reply.revision()));
         let state = self.0.state.read();
         let found =
             state.approval_requests().find(|it| it.service == service && it.approval.id == id);
-        let approval = found.and_then(|it| request_out(&state, &it).approval);
+        let approval = found.and_then(|it| approval_request_to_proto(&state, &it).approval);
         Ok(v1::AnswerApprovalResponse { stamp, approval })
     }
 
-    pub(super) async fn allow(
+    pub(super) async fn handle_allow_policy(
         &self,
         request: Request<v1::AllowPolicyRequest>,
     ) -> Result<v1::AllowPolicyResponse, Status> {
         let resource = request.get_ref().spec.as_ref().map_or("", |spec| spec.name.as_str());
-        let caller = self.0.admit(&request, Verb::ApprovalsAnswer, resource)?;
+        let caller = self.0.admit(&request, Permission::ApprovalsAnswer, resource)?;
         let request = request.into_inner();
-        let (spec, reason) = (Box::new(applied_spec(request.spec)?), reason(&request.reason)?);
+        let (spec, reason) =
+            (Box::new(require_spec(request.spec)?), parse_reason(&request.reason)?);
         self.0.reads.linearizable(caller.until).await?;
         let (name, until) = (spec.name.clone(), caller.until);
-        let guards_settings = self.0.state.read().level() >= RIGHTS_LEVEL;
+        let guards_settings = self.0.state.read().feature_level() >= ACCESS_CONTROL_LEVEL;
         let settings = match request.settings.filter(|_| guards_settings) {
             Some(settings) => {
-                Some(self.0.with_secrets(&spec, settings_in(settings)?, until).await?)
+                Some(self.0.with_secrets(&spec, settings_from_proto(settings)?, until).await?)
             }
             None => None,
         };
@@ -164,13 +176,13 @@ impl OperationHandler {
             Some(settings) => SpecCommand::Allow { spec, settings: Box::new(settings), reason },
             None => SpecCommand::AllowPolicy { spec, reason },
         };
-        let reply = self.0.write(caller, request.request, &Command::Spec(command)).await?;
-        self.0.reads.applied(reply.revision().unwrap_or_default(), until).await?;
+        let reply = self.0.write(caller, request.request, &StateCommand::Spec(command)).await?;
+        self.0.reads.wait_applied(reply.revision().unwrap_or_default(), until).await?;
         let (stamp, state) = (Some(self.0.stamp_at(reply.revision())), self.0.state.read());
         let found = state
             .approval_requests()
-            .find(|it| *it.service == name && it.subject == Subject::Policy);
-        let approval = found.and_then(|it| request_out(&state, &it).approval);
+            .find(|it| *it.service == name && it.subject == ApprovalSubject::Policy);
+        let approval = found.and_then(|it| approval_request_to_proto(&state, &it).approval);
         Ok(v1::AllowPolicyResponse { stamp, weaker, approval })
     }
 }

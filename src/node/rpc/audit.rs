@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::stream::BoxStream;
-use regent_core::authz::Verb;
+use regent_core::authz::Permission;
 use regent_rpc::pb::v1::audit_service_server::AuditService;
 use regent_rpc::pb::v1::{AuditHeadRequest, AuditHeadResponse, AuditRecord, ListAuditRequest};
 use tonic::{Request, Response, Status};
@@ -21,7 +21,7 @@ impl AuditService for AuditHandler {
         &self,
         request: Request<ListAuditRequest>,
     ) -> Result<Response<Self::ListAuditStream>, Status> {
-        let caller = self.0.admit(&request, Verb::AuditRead, "audit")?;
+        let caller = self.0.admit(&request, Permission::AuditRead, "audit")?;
         self.0.reads.linearizable(caller.until).await?;
         self.0.list_audit(request.into_inner()).map(Response::new)
     }
@@ -30,7 +30,7 @@ impl AuditService for AuditHandler {
         &self,
         request: Request<AuditHeadRequest>,
     ) -> Result<Response<AuditHeadResponse>, Status> {
-        let caller = self.0.admit(&request, Verb::AuditRead, "audit")?;
+        let caller = self.0.admit(&request, Permission::AuditRead, "audit")?;
         self.0.reads.linearizable(caller.until).await?;
         self.0.audit_head().map(Response::new)
     }

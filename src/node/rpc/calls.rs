@@ -19,82 +19,82 @@ use tracing::Instrument as _;
 use tracing::instrument::Instrumented;
 
 use crate::http::Metrics;
-use crate::http::metrics::Answered;
-use crate::telemetry::request::{Pace, REQUEST_ID, RequestId, at_once_on_behalf_of, span};
+use crate::http::metrics::CallOutcomeLabel;
+use crate::telemetry::request::{CallFrequency, REQUEST_ID, RequestId, span, with_request_id_sync};
 
 /// A service whose calls are counted, named and, when they fail, logged.
 #[derive(Clone)]
-pub struct Calls<S> {
+pub struct InstrumentedService<S> {
     inner: S,
-    pace: Pace,
+    call_rate: CallFrequency,
     metrics: Arc<Metrics>,
 }
 
-impl<S> Calls<S> {
+impl<S> InstrumentedService<S> {
     /// In front of `inner`, whose calls come at `pace`.
-    pub fn of(inner: S, pace: Pace, metrics: Arc<Metrics>) -> Self {
-        Self { inner, pace, metrics }
+    pub fn of(inner: S, call_rate: CallFrequency, metrics: Arc<Metrics>) -> Self {
+        Self { inner, call_rate, metrics }
     }
 }
 
-impl<S: NamedService> NamedService for Calls<S> {
+impl<S: NamedService> NamedService for InstrumentedService<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S> Service<http::Request<Body>> for Calls<S>
+impl<S> Service<http::Request<Body>> for InstrumentedService<S>
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
     S::Future: Unpin,
 {
     type Response = http::Response<Body>;
     type Error = Infallible;
-    type Future = Call<S::Future>;
+    type Future = InstrumentedCall<S::Future>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.inner.poll_ready(cx)
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let id = RequestId::of(request.headers());
-        let span = span(self.pace, &id, &request);
+        let id = RequestId::from_headers(request.headers());
+        let span = span(self.call_rate, &id, &request);
         // Shares the request's own bytes.
         let method = request.uri().path_and_query().cloned();
         // Inside the span, because some services begin their work before they are polled.
         let inner = span.in_scope(|| self.inner.call(request)).instrument(span.clone());
-        Call { inner, id, method, counted: Counted::begin(&self.metrics) }
+        InstrumentedCall { inner, id, method, counted: CallCounter::begin(&self.metrics) }
     }
 }
 
 /// A call under way: counted once, by its answer, or as abandoned when it is dropped before.
-pub struct Counted {
+pub struct CallCounter {
     metrics: Arc<Metrics>,
     answered: bool,
 }
 
-impl Counted {
+impl CallCounter {
     /// A call has begun.
     pub fn begin(metrics: &Arc<Metrics>) -> Self {
         Self { metrics: metrics.clone(), answered: false }
     }
 
     /// It was answered with `code`.
-    pub fn answered(&mut self, code: Code) {
+    pub fn record_response(&mut self, code: Code) {
         self.answered = true;
         self.metrics.requests.inc(code.into());
     }
 }
 
-impl Drop for Counted {
+impl Drop for CallCounter {
     fn drop(&mut self) {
         if !self.answered {
-            self.metrics.requests.inc(Answered::Abandoned);
+            self.metrics.requests.inc(CallOutcomeLabel::Abandoned);
         }
     }
 }
 
 /// Logs what became of a call that did not go well. What happens to every caller while the cluster
 /// elects, or is the caller's own doing, is not worth a line each unless asked for.
-pub fn log(id: &RequestId, method: &str, status: &Status) {
+pub fn log_failure(id: &RequestId, method: &str, status: &Status) {
     let (code, why) = (status.code(), status.message());
     match code {
         // tonic says so when a caller goes away between its headers and its message.
@@ -112,14 +112,14 @@ pub fn log(id: &RequestId, method: &str, status: &Status) {
 }
 
 /// One call under way.
-pub struct Call<F> {
+pub struct InstrumentedCall<F> {
     inner: Instrumented<F>,
     id: RequestId,
     method: Option<PathAndQuery>,
-    counted: Counted,
+    counted: CallCounter,
 }
 
-impl<F> Future for Call<F>
+impl<F> Future for InstrumentedCall<F>
 where
     F: Future<Output = Result<http::Response<Body>, Infallible>> + Unpin,
 {
@@ -127,14 +127,14 @@ where
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { inner, id, .. } = &mut *self;
-        let polled = at_once_on_behalf_of(id, || Pin::new(inner).poll(cx));
+        let polled = with_request_id_sync(id, || Pin::new(inner).poll(cx));
         let Ok(mut response) = ready!(polled);
         // A call that failed has its status in the head; one that went well has it behind the body.
         let failed = Status::from_header_map(response.headers()).filter(|s| s.code() != Code::Ok);
-        self.counted.answered(failed.as_ref().map_or(Code::Ok, Status::code));
+        self.counted.record_response(failed.as_ref().map_or(Code::Ok, Status::code));
         if let Some(status) = &failed {
             let method = self.method.as_ref().map_or("", PathAndQuery::path);
-            self.inner.span().in_scope(|| log(&self.id, method, status));
+            self.inner.span().in_scope(|| log_failure(&self.id, method, status));
         }
         if failed.is_some() || matches!(self.id, RequestId::Theirs(_)) {
             response.headers_mut().insert(REQUEST_ID, self.id.to_header());
@@ -184,7 +184,8 @@ mod tests {
     #[tokio::test]
     async fn every_call_is_counted_once_by_how_it_was_answered() {
         let metrics = Arc::new(Metrics::new());
-        let mut calls = Calls::of(Answering, Pace::Frequent, metrics.clone());
+        let mut calls =
+            InstrumentedService::of(Answering, CallFrequency::Frequent, metrics.clone());
         for code in [Code::Ok, Code::NotFound, Code::NotFound, Code::Unavailable] {
             let answered = calls.call(ask(Some(code as i32), None)).await;
             assert!(answered.is_ok());
@@ -212,8 +213,8 @@ mod tests {
     }
 
     /// The lines that one call leaves behind.
-    async fn logged(pace: Pace, code: Code) -> Vec<String> {
-        let mut calls = Calls::of(Answering, pace, Arc::new(Metrics::new()));
+    async fn logged(call_rate: CallFrequency, code: Code) -> Vec<String> {
+        let mut calls = InstrumentedService::of(Answering, call_rate, Arc::new(Metrics::new()));
         lines_of(async {
             assert!(calls.call(ask(Some(code as i32), Some("deploy-42"))).await.is_ok())
         })
@@ -223,8 +224,8 @@ mod tests {
     #[tokio::test]
     async fn a_caller_that_leaves_before_its_message_is_no_error_of_the_node() {
         let lines = async |why: &str| {
-            let id = RequestId::of(&http::HeaderMap::new());
-            lines_of(async { log(&id, "/a/b", &Status::internal(why)) }).await
+            let id = RequestId::from_headers(&http::HeaderMap::new());
+            lines_of(async { log_failure(&id, "/a/b", &Status::internal(why)) }).await
         };
         assert!(lines("Missing request message.").await.is_empty());
         assert!(lines("anything else").await[0].contains("ERROR"));
@@ -249,22 +250,23 @@ mod tests {
 
     #[tokio::test]
     async fn a_rare_call_shows_its_id_in_every_line_and_a_frequent_one_where_it_fails() {
-        let rare = logged(Pace::Rare, Code::Ok).await;
+        let rare = logged(CallFrequency::Rare, Code::Ok).await;
         assert!(rare.len() == 1 && rare[0].contains("id=deploy-42"), "{rare:?}");
-        let fine = logged(Pace::Frequent, Code::Ok).await;
+        let fine = logged(CallFrequency::Frequent, Code::Ok).await;
         assert!(fine.len() == 1 && !fine[0].contains("deploy-42"), "{fine:?}");
         for (code, level) in [(Code::Internal, "ERROR"), (Code::PermissionDenied, "WARN")] {
-            let failed = logged(Pace::Frequent, code).await;
+            let failed = logged(CallFrequency::Frequent, code).await;
             assert_eq!(failed.len(), 2, "{failed:?}");
             assert!(failed[1].contains(level) && failed[1].contains("id=deploy-42"), "{failed:?}");
         }
         // An election makes thousands of these a second.
-        assert_eq!(logged(Pace::Frequent, Code::Unavailable).await.len(), 1);
+        assert_eq!(logged(CallFrequency::Frequent, Code::Unavailable).await.len(), 1);
     }
 
     #[tokio::test]
     async fn an_answer_that_says_no_carries_the_id_and_a_good_one_the_id_that_was_sent() {
-        let mut calls = Calls::of(Answering, Pace::Rare, Arc::new(Metrics::new()));
+        let mut calls =
+            InstrumentedService::of(Answering, CallFrequency::Rare, Arc::new(Metrics::new()));
         for (code, sent, carried) in [
             (Code::Ok, None, false),
             (Code::Ok, Some("deploy-42"), true),

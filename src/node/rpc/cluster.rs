@@ -6,13 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use regent_core::authz::Verb;
+use regent_core::authz::Permission;
 use regent_core::id::NodeId;
-use regent_raft::api::{ConsensusStatus, Member};
-use regent_rpc::convert::cluster::{new_member, node_id, timing_in, timing_out};
-use regent_rpc::convert::common::{locality_out, request as request_id};
+use regent_raft::api::{ConsensusStatus, RaftMember};
+use regent_rpc::convert::cluster::{node_id, parse_new_member, timing_from_proto, timing_to_proto};
+use regent_rpc::convert::common::{locality_to_proto, parse_request_id as request_id};
 use regent_rpc::convert::election::FENCE_BUDGET_MS;
-use regent_rpc::convert::reason::{reason_out, sentences};
+use regent_rpc::convert::reason::{reason_to_proto, render_reasons};
 use regent_rpc::limits::CHUNK_BYTES;
 use regent_rpc::pb::v1::cluster_service_server::ClusterService;
 use regent_rpc::pb::v1::{
@@ -25,12 +25,12 @@ use regent_rpc::pb::v1::{
 use tonic::{Request, Response, Status};
 
 use crate::context::NodeContext;
-use crate::members::MEMBERSHIP;
+use crate::members::MEMBERSHIP_READINESS_KEY;
 
 /// Serves the cluster's own matters.
 pub struct ClusterHandler(pub Arc<NodeContext>);
 
-fn ms(duration: Duration) -> u64 {
+fn duration_ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -49,7 +49,7 @@ impl ClusterHandler {
                     id: id.0,
                     address: member.address.clone(),
                     http_address: member.http_address.clone(),
-                    locality: Some(locality_out(&member.locality)),
+                    locality: Some(locality_to_proto(&member.locality)),
                     voter: *voter,
                     leader: status.leader == Some(*id),
                     behind,
@@ -60,18 +60,18 @@ impl ClusterHandler {
     }
 
     fn node_status(&self, status: &ConsensusStatus) -> NodeStatus {
-        let (expiry, size) = (self.0.tls.expires_in(), self.0.history.size());
-        let role = if self.0.health.get().against.contains_key(MEMBERSHIP) {
+        let (expiry, size) = (self.0.tls.expires_in(), self.0.audit_history.size());
+        let role = if self.0.health.get().unready_reasons.contains_key(MEMBERSHIP_READINESS_KEY) {
             "removed"
-        } else if self.0.admission.quarantine().is_some() {
+        } else if self.0.admission.quarantine_reason().is_some() {
             "quarantined"
         } else {
             status.role
         };
         let warnings: Vec<_> = (self.0.tls.problem().into_iter().map(Into::into))
             .chain(self.0.tls.expiry_reasons())
-            .chain(self.0.tls.peer_expiry_reasons(is_told_here_alone))
-            .chain(self.0.history.warning().map(Into::into))
+            .chain(self.0.tls.peer_expiry_reasons(needs_peer_expiry_warning))
+            .chain(self.0.audit_history.warning().map(Into::into))
             .chain(self.0.condition_reasons())
             .collect();
         NodeStatus {
@@ -82,14 +82,14 @@ impl ClusterHandler {
             applied: status.applied.0,
             snapshot: status.snapshot.0,
             boot: self.0.boot,
-            storage_problem: status.notice().to_owned(),
-            certificate_expires_in_ms: ms(expiry.leaf),
-            ca_expires_in_ms: ms(expiry.ca),
-            uptime_ms: ms(self.0.started.elapsed()),
+            storage_problem: status.operator_message().to_owned(),
+            certificate_expires_in_ms: duration_ms(expiry.leaf),
+            ca_expires_in_ms: duration_ms(expiry.ca),
+            uptime_ms: duration_ms(self.0.started.elapsed()),
             clock_skew_ppm: self.0.comparison.worst_ppm(),
-            timing: Some(timing_out(&self.0.config.timing())),
-            warnings: sentences(&warnings),
-            warning_reasons: warnings.iter().filter_map(reason_out).collect(),
+            timing: Some(timing_to_proto(&self.0.config.timing())),
+            warnings: render_reasons(&warnings),
+            warning_reasons: warnings.iter().filter_map(reason_to_proto).collect(),
             warns_of_expiry: true,
             bundle_sha256: self.0.tls.bundle_sha256(),
             audit_history: Some(v1::AuditHistory {
@@ -102,7 +102,7 @@ impl ClusterHandler {
 }
 
 /// Whether only the nodes can tell of a peer's certificate: nodes and agents do it themselves.
-fn is_told_here_alone(spiffe: &str) -> bool {
+fn needs_peer_expiry_warning(spiffe: &str) -> bool {
     let role = spiffe.strip_prefix("spiffe://").and_then(|rest| rest.split('/').nth(1));
     !matches!(role, Some("node" | "agent"))
 }
@@ -117,10 +117,10 @@ impl ClusterService for ClusterHandler {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
-        self.0.authorize(&request, Verb::StatusRead, "status")?;
+        self.0.authorize(&request, Permission::StatusRead, "status")?;
         let status = self.0.leadership.status();
-        let is_alone = self.0.is_alone();
-        let leader = self.0.leadership.now().filter(|_| !is_alone);
+        let is_alone = self.0.has_lost_majority();
+        let leader = self.0.leadership.current_leader().filter(|_| !is_alone);
         let age_ms = self.0.reads.age_ms().unwrap_or(u64::MAX);
         let node = Some(self.node_status(&status));
         let mut members = self.members(&status);
@@ -139,14 +139,14 @@ impl ClusterService for ClusterHandler {
             term: status.term,
             feature_level: cluster.feature_level,
             state_hash: hash,
-            timing: Some(timing_out(&cluster.timing)),
+            timing: Some(timing_to_proto(&cluster.timing)),
             sessions: state.sessions().len() as u64,
             elections: state.elections().len() as u64,
             services: state.services().len() as u64,
             quarantined: quarantined as u64,
             restorable,
             audit_records: state.audit().head().number,
-            least_ttl_ms: cluster.timing.least_ttl_ms(FENCE_BUDGET_MS),
+            least_ttl_ms: cluster.timing.min_ttl_ms(FENCE_BUDGET_MS),
             grants_held_ms: cluster.grants_held_ms,
             members,
         }))
@@ -156,7 +156,7 @@ impl ClusterService for ClusterHandler {
         &self,
         request: Request<ListMembersRequest>,
     ) -> Result<Response<ListMembersResponse>, Status> {
-        let caller = self.0.admit(&request, Verb::MembersRead, "members")?;
+        let caller = self.0.admit(&request, Permission::MembersRead, "members")?;
         self.0.reads.linearizable(caller.until).await?;
         let members = self.members(&self.0.consensus.fresh_status());
         let committed = {
@@ -173,11 +173,11 @@ impl ClusterService for ClusterHandler {
         request: Request<AddMemberRequest>,
     ) -> Result<Response<AddMemberResponse>, Status> {
         let resource = &request.get_ref().address;
-        let caller = self.0.admit(&request, Verb::MembersWrite, resource)?;
+        let caller = self.0.admit(&request, Permission::MembersWrite, resource)?;
         let request = request.into_inner();
-        let new = new_member(&request)?;
+        let new = parse_new_member(&request)?;
         let id = request_id("request", request.request)?;
-        let member = Member {
+        let member = RaftMember {
             address: new.address,
             http_address: new.http_address,
             locality: new.locality,
@@ -193,7 +193,7 @@ impl ClusterService for ClusterHandler {
         request: Request<PromoteMemberRequest>,
     ) -> Result<Response<PromoteMemberResponse>, Status> {
         let resource = format!("node {}", request.get_ref().node);
-        let caller = self.0.admit(&request, Verb::MembersWrite, &resource)?;
+        let caller = self.0.admit(&request, Permission::MembersWrite, &resource)?;
         let PromoteMemberRequest { node, replaces } = request.into_inner();
         let (by, node) = (&caller.principal, node_id("node", node)?);
         match replaces {
@@ -208,7 +208,7 @@ impl ClusterService for ClusterHandler {
         request: Request<RemoveMemberRequest>,
     ) -> Result<Response<RemoveMemberResponse>, Status> {
         let resource = format!("node {}", request.get_ref().node);
-        let caller = self.0.admit(&request, Verb::MembersWrite, &resource)?;
+        let caller = self.0.admit(&request, Permission::MembersWrite, &resource)?;
         let node = node_id("node", request.into_inner().node)?;
         self.0.remove_member(&caller.principal, node, caller.until).await?;
         Ok(Response::new(RemoveMemberResponse { stamp: Some(self.0.stamp_at(None)) }))
@@ -218,7 +218,7 @@ impl ClusterService for ClusterHandler {
         &self,
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<TransferLeaderResponse>, Status> {
-        let caller = self.0.admit(&request, Verb::MembersWrite, "leader")?;
+        let caller = self.0.admit(&request, Permission::MembersWrite, "leader")?;
         let to = Some(request.into_inner().to).filter(|to| *to > 0).map(NodeId);
         let leader = self.0.transfer(&caller.principal, to).await?;
         let stamp = Some(self.0.stamp_at(None));
@@ -229,13 +229,13 @@ impl ClusterService for ClusterHandler {
         &self,
         request: Request<SetTimingRequest>,
     ) -> Result<Response<SetTimingResponse>, Status> {
-        let caller = self.0.admit(&request, Verb::MembersWrite, "timing")?;
+        let caller = self.0.admit(&request, Permission::MembersWrite, "timing")?;
         let SetTimingRequest { request, timing } = request.into_inner();
-        let timing = timing_in(timing.unwrap_or_default())?;
+        let timing = timing_from_proto(timing.unwrap_or_default())?;
         let reply = self.0.set_timing(caller, request, timing).await?;
         Ok(Response::new(SetTimingResponse {
             stamp: Some(self.0.stamp_at(reply.revision())),
-            least_ttl_ms: timing.least_ttl_ms(FENCE_BUDGET_MS),
+            least_ttl_ms: timing.min_ttl_ms(FENCE_BUDGET_MS),
         }))
     }
 
@@ -243,9 +243,17 @@ impl ClusterService for ClusterHandler {
         &self,
         request: Request<BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
-        let caller = self.0.admit(&request, Verb::Backup, "cluster")?;
+        let caller = self.0.admit(&request, Permission::Backup, "cluster")?;
         // Recorded first: the backup then holds its own record.
-        self.0.record(&caller.principal, Verb::Backup, "cluster", "asked for", "done".into()).await;
+        self.0
+            .audit_action(
+                &caller.principal,
+                Permission::Backup,
+                "cluster",
+                "asked for",
+                "done".into(),
+            )
+            .await;
         self.0.reads.linearizable(caller.until).await?;
         let context = self.0.clone();
         let encoded = regent_tasks::spawn_blocking(move || {

@@ -2,42 +2,46 @@
 
 use std::sync::Arc;
 
-use regent_core::authz::Verb;
-use regent_core::calendar::utc;
-use regent_core::command::Command;
-use regent_core::cutover::{Depth, Goal};
+use regent_core::authz::Permission;
+use regent_core::calendar::format_utc;
+use regent_core::command::StateCommand;
+use regent_core::cutover::{CutoverGoal, CutoverMode};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::reason::Reason;
 use regent_core::state::cutover::CutoverChange;
 use regent_rpc::convert::common::service_name;
-use regent_rpc::convert::cutovers::{choices_in, cutover_out, goal_in};
+use regent_rpc::convert::cutovers::{cutover_to_proto, goal_from_proto, restore_source_from_proto};
 use regent_rpc::convert::status;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::cutover_service_server::CutoverService;
 use tonic::{Request, Response, Status};
 
-use super::guard::Caller;
-use super::operation::reason;
+use super::guard::AdmittedCaller;
+use super::operation::parse_reason;
 use crate::context::NodeContext;
 
-type Answer = Result<Response<v1::CutoverResponse>, Status>;
+type CutoverResult = Result<Response<v1::CutoverResponse>, Status>;
 
 /// Serves cutovers.
 pub struct CutoverHandler(pub Arc<NodeContext>);
 
 impl CutoverHandler {
-    fn answer(&self, service: &ServiceName) -> Answer {
+    fn cutover_response(&self, service: &ServiceName) -> CutoverResult {
         let state = self.0.state.read();
         if !state.services().contains_key(service) {
             return Err(status::not_found("service", service.as_str()));
         }
-        let cutover = state.cutovers().get(service).map(|row| cutover_out(row));
+        let cutover = state.cutovers().get(service).map(|row| cutover_to_proto(row));
         Ok(Response::new(v1::CutoverResponse { stamp: Some(self.0.stamp(&state, 0)), cutover }))
     }
 
     /// A cutover replaces the data of a delayed standby too, so that standby has no earlier moment (R7).
-    fn check_delayed(&self, service: &ServiceName, goal: &Goal) -> Result<(), Status> {
-        let Goal::Restore { to: Some(to), delayed: Some(delayed), .. } = goal else {
+    fn check_delayed_restore_target(
+        &self,
+        service: &ServiceName,
+        goal: &CutoverGoal,
+    ) -> Result<(), Status> {
+        let CutoverGoal::Restore { to: Some(to), delayed: Some(delayed), .. } = goal else {
             return Ok(());
         };
         let state = self.0.state.read();
@@ -48,7 +52,7 @@ impl CutoverHandler {
                      {delayed} at {}, so this delayed standby cannot restore to a time before \
                      that",
                     kept.id,
-                    utc(kept.at)
+                    format_utc(kept.at)
                 );
                 Err(status::refused(
                     "invalid",
@@ -61,45 +65,55 @@ impl CutoverHandler {
         }
     }
 
-    async fn change(
+    async fn propose_change(
         &self,
-        caller: Caller,
+        caller: AdmittedCaller,
         id: Option<v1::RequestId>,
         service: ServiceName,
         change: CutoverChange,
-    ) -> Answer {
+    ) -> CutoverResult {
         let until = caller.until;
-        let command = Command::Cutover(service.clone(), Box::new(change));
+        let command = StateCommand::Cutover(service.clone(), Box::new(change));
         let reply = self.0.write(caller, id, &command).await?;
-        self.0.reads.applied(reply.revision().unwrap_or_default(), until).await?;
-        self.answer(&service)
+        self.0.reads.wait_applied(reply.revision().unwrap_or_default(), until).await?;
+        self.cutover_response(&service)
     }
 
-    async fn steer(
+    async fn approve_or_abort(
         &self,
         request: Request<v1::SteerCutoverRequest>,
-        verb: Verb,
+        verb: Permission,
         make: fn(Revision, Reason) -> CutoverChange,
-    ) -> Answer {
+    ) -> CutoverResult {
         let caller = self.0.admit(&request, verb, &request.get_ref().service)?;
         let request = request.into_inner();
-        let change = make(Revision(request.id), reason(&request.reason)?);
-        self.change(caller, request.request, service_name("service", &request.service)?, change)
-            .await
+        let change = make(Revision(request.id), parse_reason(&request.reason)?);
+        self.propose_change(
+            caller,
+            request.request,
+            service_name("service", &request.service)?,
+            change,
+        )
+        .await
     }
 }
 
 #[regent_boxed::boxed]
 impl CutoverService for CutoverHandler {
-    async fn begin_cutover(&self, request: Request<v1::BeginCutoverRequest>) -> Answer {
-        let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().service)?;
+    async fn begin_cutover(&self, request: Request<v1::BeginCutoverRequest>) -> CutoverResult {
+        let caller =
+            self.0.admit(&request, Permission::OperationsRun, &request.get_ref().service)?;
         let request = request.into_inner();
         let service = service_name("service", &request.service)?;
-        let (goal, depth) = goal_in(&service, &request, self.0.clock.wall())?;
+        let (goal, depth) = goal_from_proto(&service, &request, self.0.clock.wall())?;
         // A restore mends an incident, so no freeze holds it back.
-        let freeze =
-            self.0.state.read().freeze_of(&service, self.0.clock.wall()).map(|it| it.to_string());
-        let is_planned = matches!(goal, Goal::Upgrade { .. }) && depth == Depth::Whole;
+        let freeze = self
+            .0
+            .state
+            .read()
+            .active_freeze(&service, self.0.clock.wall())
+            .map(|it| it.to_string());
+        let is_planned = matches!(goal, CutoverGoal::Upgrade { .. }) && depth == CutoverMode::Whole;
         if let Some(freeze) = freeze.filter(|_| is_planned) {
             return Err(status::refused(
                 "frozen",
@@ -107,34 +121,36 @@ impl CutoverService for CutoverHandler {
                 "wait until the freeze ends, or end it now with `regent freeze remove`",
             ));
         }
-        self.check_delayed(&service, &goal)?;
-        let reason = reason(&request.reason)?;
-        let change = match choices_in(&request)? {
+        self.check_delayed_restore_target(&service, &goal)?;
+        let reason = parse_reason(&request.reason)?;
+        let change = match restore_source_from_proto(&request)? {
             (history, Some(backup)) => {
                 CutoverChange::BeginFrom { goal, depth, reason, history, backup }
             }
             (Some(history), None) => CutoverChange::BeginOn { goal, depth, reason, history },
             (None, None) => CutoverChange::Begin { goal, depth, reason },
         };
-        self.change(caller, request.request, service, change).await
+        self.propose_change(caller, request.request, service, change).await
     }
 
-    async fn show_cutover(&self, request: Request<v1::ShowCutoverRequest>) -> Answer {
-        let caller = self.0.admit(&request, Verb::OperationsRead, &request.get_ref().service)?;
+    async fn show_cutover(&self, request: Request<v1::ShowCutoverRequest>) -> CutoverResult {
+        let caller =
+            self.0.admit(&request, Permission::OperationsRead, &request.get_ref().service)?;
         self.0.reads.linearizable(caller.until).await?;
-        self.answer(&service_name("service", &request.get_ref().service)?)
+        self.cutover_response(&service_name("service", &request.get_ref().service)?)
     }
 
-    async fn approve_cutover(&self, request: Request<v1::SteerCutoverRequest>) -> Answer {
-        self.steer(request, Verb::ApprovalsAnswer, |id, reason| CutoverChange::Approve {
-            id,
-            reason,
+    async fn approve_cutover(&self, request: Request<v1::SteerCutoverRequest>) -> CutoverResult {
+        self.approve_or_abort(request, Permission::ApprovalsAnswer, |id, reason| {
+            CutoverChange::Approve { id, reason }
         })
         .await
     }
 
-    async fn abort_cutover(&self, request: Request<v1::SteerCutoverRequest>) -> Answer {
-        self.steer(request, Verb::OperationsRun, |id, reason| CutoverChange::GiveUp { id, reason })
-            .await
+    async fn abort_cutover(&self, request: Request<v1::SteerCutoverRequest>) -> CutoverResult {
+        self.approve_or_abort(request, Permission::OperationsRun, |id, reason| {
+            CutoverChange::GiveUp { id, reason }
+        })
+        .await
     }
 }

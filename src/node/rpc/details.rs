@@ -12,30 +12,30 @@ use futures::future::{BoxFuture, Either};
 use http::header::USER_AGENT;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::{Body as HttpBody, Frame, SizeHint};
-use regent_rpc::convert::standard;
+use regent_rpc::convert::standard_errors;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::{Binary, MetadataValue};
 use tower::{Layer, Service};
 
-const DETAILS: &str = "grpc-status-details-bin";
+const DETAILS_HEADER: &str = "grpc-status-details-bin";
 
 /// Puts a [`Translator`] in front of the routes.
 #[derive(Clone, Copy, Debug)]
 pub struct DetailsLayer;
 
 impl<S> Layer<S> for DetailsLayer {
-    type Service = Translator<S>;
-    fn layer(&self, inner: S) -> Translator<S> {
-        Translator(inner)
+    type Service = ErrorDetailsTranslator<S>;
+    fn layer(&self, inner: S) -> ErrorDetailsTranslator<S> {
+        ErrorDetailsTranslator(inner)
     }
 }
 
 /// Translates what `S` answers.
 #[derive(Clone, Debug)]
-pub struct Translator<S>(S);
+pub struct ErrorDetailsTranslator<S>(S);
 
-impl<S> Service<Request<Body>> for Translator<S>
+impl<S> Service<Request<Body>> for ErrorDetailsTranslator<S>
 where
     S: Service<Request<Body>, Response = Response<Body>>,
     S::Future: Send + 'static,
@@ -50,7 +50,7 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let agent = request.headers().get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
-        let translates = standard::wants_standard(agent);
+        let translates = standard_errors::wants_standard(agent);
         let answer = self.0.call(request);
         if !translates {
             return Either::Left(answer);
@@ -58,7 +58,7 @@ where
         let translated = answer.map(|answer| {
             let mut answer = answer?;
             translate(answer.headers_mut());
-            Ok(answer.map(|body| Body::new(Translated(body))))
+            Ok(answer.map(|body| Body::new(TranslatedBody(body))))
         });
         Either::Right(translated.boxed())
     }
@@ -66,25 +66,27 @@ where
 
 /// Replaces the details of a status, if there are any.
 fn translate(headers: &mut HeaderMap) {
-    if !headers.contains_key(DETAILS) {
+    if !headers.contains_key(DETAILS_HEADER) {
         return;
     }
-    let details = Status::from_header_map(headers).as_ref().and_then(standard::details);
+    let details = Status::from_header_map(headers)
+        .as_ref()
+        .and_then(standard_errors::encode_standard_details);
     let value = details.and_then(|details| {
         let encoded = MetadataValue::<Binary>::from_bytes(&details);
         HeaderValue::from_bytes(encoded.as_encoded_bytes()).ok()
     });
     match value {
-        Some(value) => headers.insert(DETAILS, value),
+        Some(value) => headers.insert(DETAILS_HEADER, value),
         // Better none than some that end the call with another code.
-        None => headers.remove(DETAILS),
+        None => headers.remove(DETAILS_HEADER),
     };
 }
 
 /// The body of an answer, whose last frame may hold a status.
-struct Translated(Body);
+struct TranslatedBody(Body);
 
-impl HttpBody for Translated {
+impl HttpBody for TranslatedBody {
     type Data = Bytes;
     type Error = Status;
 

@@ -2,29 +2,29 @@
 
 use std::sync::Arc;
 
-use regent_core::authz::{Principal, Verb};
+use regent_core::authz::{Permission, Principal};
 use regent_core::decide::doctor::{Baselines, Doctor};
-use regent_core::decide::roles::View;
+use regent_core::decide::roles::LeaderView;
 use regent_core::id::ServiceName;
-use regent_rpc::convert::doctor::finding_out;
+use regent_rpc::convert::doctor::finding_to_proto;
 use regent_rpc::convert::status;
 use regent_rpc::pb::v1;
 use tonic::{Request, Status};
 
-use super::operation::{OperationHandler, one_or_all};
+use super::operation::{OperationHandler, parse_service_filter};
 use crate::context::NodeContext;
 
 /// The services of one page. Each takes a forecast for each of its instances, zones and regions.
-const SERVICES_AT_ONCE: usize = 50;
+const SERVICES_PER_PAGE: usize = 50;
 
 /// What a node keeps between two calls.
 #[derive(Default)]
-pub struct Memory {
+pub struct DoctorState {
     /// Lock it after the state and the facts.
     pub(crate) baselines: parking_lot::Mutex<Baselines>,
-    pub(super) next_failovers: super::next_failover::Recent,
+    pub(super) next_failovers: super::next_failover::ForecastCache,
     /// Each page copies the state, so one is computed at a time.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    page_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl OperationHandler {
@@ -33,14 +33,14 @@ impl OperationHandler {
         request: Request<v1::ListFindingsRequest>,
     ) -> Result<v1::ListFindingsResponse, Status> {
         let caller =
-            self.0.admit_list(&request, Verb::OperationsRead, &request.get_ref().service)?;
+            self.0.admit_list(&request, Permission::OperationsRead, &request.get_ref().service)?;
         let (request, context) = (request.into_inner(), self.0.clone());
-        let service = one_or_all(&request.service)?;
-        let turn = context.doctor.turn.clone().lock_owned().await;
+        let service = parse_service_filter(&request.service)?;
+        let turn = context.doctor.page_lock.clone().lock_owned().await;
         let (term, by) = (self.leading_term(caller.until).await?, caller.principal.clone());
         let answer = regent_tasks::spawn_blocking(move || {
             let _turn = turn;
-            examine(&context, term, &by, service.as_ref(), &request.after)
+            compute_findings_page(&context, term, &by, service.as_ref(), &request.after)
         });
         answer.await.map_err(|_| {
             Status::internal("the checks failed with an internal error; see the coordinator's log")
@@ -48,7 +48,7 @@ impl OperationHandler {
     }
 }
 
-fn examine(
+fn compute_findings_page(
     context: &NodeContext,
     term: u64,
     by: &Principal,
@@ -68,25 +68,27 @@ fn examine(
     if let Some(name) = service.filter(|name| !state.services().contains_key(*name)) {
         return Err(status::not_found("service", name.as_str()));
     }
-    let view = View { state: &state, facts: &facts, term: Some(term), skew, now, wall };
-    let reach = state.reach(by);
+    let view = LeaderView { state: &state, facts: &facts, term: Some(term), skew, now, wall };
+    let reach = state.access_scope(by);
     let rows = state.services().iter().filter(|(name, _)| {
-        name.as_str() > after && service.is_none_or(|one| one == *name) && reach.sees(name)
+        name.as_str() > after
+            && service.is_none_or(|one| one == *name)
+            && reach.covers_service(name)
     });
     let rows = rows.map(|(_, row)| row.as_ref());
     let mut summaries: Vec<_> =
-        context.summaries.lock().of(&view, rows).take(SERVICES_AT_ONCE + 1).collect();
-    let more = summaries.len() > SERVICES_AT_ONCE;
-    summaries.truncate(SERVICES_AT_ONCE);
+        context.summaries.lock().summarize_all(&view, rows).take(SERVICES_PER_PAGE + 1).collect();
+    let more = summaries.len() > SERVICES_PER_PAGE;
+    summaries.truncate(SERVICES_PER_PAGE);
     let hooks = &context.config.hooks;
-    let hook_ms = (!hooks.fence.is_empty()).then_some(hooks.timeout_ms);
-    let doctor = Doctor { view: &view, baselines: &baselines, voters: &voters, hook_ms };
+    let hook_timeout_ms = (!hooks.fence.is_empty()).then_some(hooks.timeout_ms);
+    let doctor = Doctor { view: &view, baselines: &baselines, voters: &voters, hook_timeout_ms };
     let found = doctor.examine(&summaries);
-    let current = voters.iter().filter(|it| it.leads || it.is_current);
+    let current = voters.iter().filter(|it| it.is_leader || it.is_current);
     Ok(v1::ListFindingsResponse {
         stamp: Some(context.stamp(&state, 0)),
         services: summaries.iter().map(|it| it.service.to_string()).collect(),
-        findings: found.iter().map(|(name, it)| finding_out(name.as_str(), it)).collect(),
+        findings: found.iter().map(|(name, it)| finding_to_proto(name.as_str(), it)).collect(),
         more,
         current_voters: current.map(|it| it.node.0).collect(),
     })

@@ -2,16 +2,18 @@
 
 use std::sync::Arc;
 
-use regent_core::authz::Verb;
-use regent_core::calendar::{DAY_MS, Span};
-use regent_core::command::{ClusterCommand, Command, DrillCommand};
+use regent_core::authz::Permission;
+use regent_core::calendar::{DAY_MS, TimeSpan};
+use regent_core::command::{ClusterCommand, DrillCommand, StateCommand};
 use regent_core::decide::drills;
 use regent_core::id::{Nonce, Revision};
-use regent_core::state::bindings::Resource;
+use regent_core::state::bindings::AccessTarget;
 use regent_core::time::WallMs;
-use regent_rpc::convert::common::{positive, service_name};
-use regent_rpc::convert::drills::{drill_out, measured_in, plan_in, recovery_out, tier_in};
-use regent_rpc::convert::{Invalid, status};
+use regent_rpc::convert::common::{require_positive, service_name};
+use regent_rpc::convert::drills::{
+    drill_to_proto, plan_from_proto, probe_figures_from_proto, recovery_to_proto, tier_from_proto,
+};
+use regent_rpc::convert::{InvalidField, status};
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::drill_service_server::DrillService;
 use regent_rpc::pb::v1::preview_role_change_request::Change;
@@ -19,13 +21,13 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::forecasts::{check_shutdown, preview, services, simulate};
-use super::operation::{OperationHandler, reason};
+use super::forecasts::{check_shutdown, preview, select_services, simulate};
+use super::operation::{OperationHandler, parse_reason};
 use super::page::page;
 use crate::context::NodeContext;
 use crate::error_status::RETRY_AFTER;
 
-type Answer<T> = Result<Response<T>, Status>;
+type DrillResult<T> = Result<Response<T>, Status>;
 
 /// Serves drills.
 pub struct DrillHandler {
@@ -40,14 +42,14 @@ impl DrillHandler {
         Self { context, simulation: Arc::default() }
     }
 
-    async fn show(&self, id: Revision, until: Instant) -> Answer<v1::DrillResponse> {
+    async fn drill_response(&self, id: Revision, until: Instant) -> DrillResult<v1::DrillResponse> {
         self.context.reads.linearizable(until).await?;
         let state = self.context.state.read();
         let row =
             state.drills().get(&id).ok_or_else(|| status::not_found("drill", &id.to_string()))?;
         Ok(Response::new(v1::DrillResponse {
             stamp: Some(self.context.stamp(&state, 0)),
-            drill: Some(drill_out(id, row)),
+            drill: Some(drill_to_proto(id, row)),
         }))
     }
 }
@@ -57,23 +59,23 @@ impl DrillService for DrillHandler {
     async fn preview_role_change(
         &self,
         request: Request<v1::PreviewRoleChangeRequest>,
-    ) -> Answer<v1::PreviewRoleChangeResponse> {
+    ) -> DrillResult<v1::PreviewRoleChangeResponse> {
         let service = match &request.get_ref().change {
             Some(Change::Switchover(it)) => it.service.as_str(),
             Some(Change::Failover(it)) => it.service.as_str(),
             None => "",
         };
-        let caller = self.context.admit(&request, Verb::OperationsRead, service)?;
+        let caller = self.context.admit(&request, Permission::OperationsRead, service)?;
         let (service, context) = (service_name("service", service)?, self.context.clone());
-        if !context.leadership.is_here() {
-            return Err(status::not_leader(context.leadership.now(), RETRY_AFTER));
+        if !context.leadership.is_leader() {
+            return Err(status::not_leader(context.leadership.current_leader(), RETRY_AFTER));
         }
         let operations = OperationHandler(context.clone());
         let command = match &request.get_ref().change {
             Some(Change::Switchover(it)) => operations.switchover_command(it, caller.until).await?,
             Some(Change::Failover(it)) => operations.failover_command(it, caller.until).await?.0,
             None => {
-                return Err(Invalid::new(
+                return Err(InvalidField::new(
                     "change",
                     "it is not set, or has a value that this release does not know",
                     "specify a switchover or a failover",
@@ -99,11 +101,11 @@ impl DrillService for DrillHandler {
     async fn simulate(
         &self,
         request: Request<v1::SimulateRequest>,
-    ) -> Answer<v1::SimulateResponse> {
+    ) -> DrillResult<v1::SimulateResponse> {
         let caller =
-            self.context.admit(&request, Verb::OperationsRead, &request.get_ref().service)?;
-        if !self.context.leadership.is_here() {
-            return Err(status::not_leader(self.context.leadership.now(), RETRY_AFTER));
+            self.context.admit(&request, Permission::OperationsRead, &request.get_ref().service)?;
+        if !self.context.leadership.is_leader() {
+            return Err(status::not_leader(self.context.leadership.current_leader(), RETRY_AFTER));
         }
         let (turn, context) = (self.simulation.clone().lock_owned().await, self.context.clone());
         self.context.reads.linearizable(caller.until).await?;
@@ -124,11 +126,11 @@ impl DrillService for DrillHandler {
     async fn check_shutdown(
         &self,
         request: Request<v1::CheckShutdownRequest>,
-    ) -> Answer<v1::CheckShutdownResponse> {
+    ) -> DrillResult<v1::CheckShutdownResponse> {
         let caller =
-            self.context.admit(&request, Verb::OperationsRead, &request.get_ref().service)?;
-        if !self.context.leadership.is_here() {
-            return Err(status::not_leader(self.context.leadership.now(), RETRY_AFTER));
+            self.context.admit(&request, Permission::OperationsRead, &request.get_ref().service)?;
+        if !self.context.leadership.is_leader() {
+            return Err(status::not_leader(self.context.leadership.current_leader(), RETRY_AFTER));
         }
         let (turn, context) = (self.simulation.clone().lock_owned().await, self.context.clone());
         self.context.reads.linearizable(caller.until).await?;
@@ -149,97 +151,103 @@ impl DrillService for DrillHandler {
     async fn begin_drill(
         &self,
         request: Request<v1::BeginDrillRequest>,
-    ) -> Answer<v1::DrillResponse> {
+    ) -> DrillResult<v1::DrillResponse> {
         // This one right covers each step, and the way home.
-        let caller = self.context.admit_role(&request, Verb::OperationsRun, "drills")?;
+        let caller = self.context.admit_role(&request, Permission::OperationsRun, "drills")?;
         let (request, until) = (request.into_inner(), caller.until);
-        let plan = Box::new(plan_in(&request.plan.unwrap_or_default(), self.context.clock.wall())?);
-        let command = Command::Drill(DrillCommand::Begin {
+        let plan = Box::new(plan_from_proto(
+            &request.plan.unwrap_or_default(),
+            self.context.clock.wall(),
+        )?);
+        let command = StateCommand::Drill(DrillCommand::Begin {
             plan,
-            probe: Nonce(positive("probe", request.probe)?),
+            probe: Nonce(require_positive("probe", request.probe)?),
             waits: request.waits,
         });
         let reply = self.context.write(caller, request.request, &command).await?;
-        self.show(reply.revision().unwrap_or_default(), until).await
+        self.drill_response(reply.revision().unwrap_or_default(), until).await
     }
 
     async fn measure_drill(
         &self,
         request: Request<v1::MeasureDrillRequest>,
-    ) -> Answer<v1::DrillResponse> {
-        let caller = self.context.admit_role(&request, Verb::OperationsRun, "drills")?;
+    ) -> DrillResult<v1::DrillResponse> {
+        let caller = self.context.admit_role(&request, Permission::OperationsRun, "drills")?;
         let (request, until) = (request.into_inner(), caller.until);
-        let (id, measured) =
-            (Revision(request.id), Box::new(measured_in(request.measured.unwrap_or_default())));
+        let (id, measured) = (
+            Revision(request.id),
+            Box::new(probe_figures_from_proto(request.measured.unwrap_or_default())),
+        );
         self.context
             .write(
                 caller,
                 None,
-                &Command::Drill(DrillCommand::Measure {
+                &StateCommand::Drill(DrillCommand::Measure {
                     id,
                     probe: Nonce(request.probe),
                     measured,
                 }),
             )
             .await?;
-        self.show(id, until).await
+        self.drill_response(id, until).await
     }
 
     async fn abort_drill(
         &self,
         request: Request<v1::AbortDrillRequest>,
-    ) -> Answer<v1::DrillResponse> {
-        let caller = self.context.admit_role(&request, Verb::OperationsRun, "drills")?;
+    ) -> DrillResult<v1::DrillResponse> {
+        let caller = self.context.admit_role(&request, Permission::OperationsRun, "drills")?;
         let (request, until) = (request.into_inner(), caller.until);
-        let (id, reason) = (Revision(request.id), reason(&request.reason)?);
+        let (id, reason) = (Revision(request.id), parse_reason(&request.reason)?);
         self.context
             .write(
                 caller,
                 request.request,
-                &Command::Drill(DrillCommand::Abort { id, stays: request.stays, reason }),
+                &StateCommand::Drill(DrillCommand::Abort { id, stays: request.stays, reason }),
             )
             .await?;
-        self.show(id, until).await
+        self.drill_response(id, until).await
     }
 
     async fn show_drill(
         &self,
         request: Request<v1::ShowDrillRequest>,
-    ) -> Answer<v1::DrillResponse> {
-        let caller = self.context.admit_role(&request, Verb::OperationsRead, "drills")?;
+    ) -> DrillResult<v1::DrillResponse> {
+        let caller = self.context.admit_role(&request, Permission::OperationsRead, "drills")?;
         let (id, explains) = (Revision(request.get_ref().id), request.get_ref().explains);
         // Only the leader has the reports of the agents.
-        if explains && !self.context.leadership.is_here() {
-            return Err(status::not_leader(self.context.leadership.now(), RETRY_AFTER));
+        if explains && !self.context.leadership.is_leader() {
+            return Err(status::not_leader(self.context.leadership.current_leader(), RETRY_AFTER));
         }
-        let mut answer = self.show(id, caller.until).await?;
+        let mut answer = self.drill_response(id, caller.until).await?;
         if let Some(drill) = answer.get_mut().drill.as_mut().filter(|_| explains) {
             let term = self.context.leadership.status().term;
             let why = self.context.with_view(term, |view| drills::waiting_for(view, id));
             drill.waiting_for = why.map(|why| why.to_string()).unwrap_or_default();
         }
         let plan = answer.get_ref().drill.as_ref().and_then(|drill| drill.plan.as_ref());
-        let service = Resource::Service(plan.map_or("", |plan| &plan.service));
-        self.context.within_binding(&caller.principal, Verb::OperationsRead, service)?;
+        let service = AccessTarget::Service(plan.map_or("", |plan| &plan.service));
+        self.context.check_binding(&caller.principal, Permission::OperationsRead, service)?;
         Ok(answer)
     }
 
     async fn list_drills(
         &self,
         request: Request<v1::ListDrillsRequest>,
-    ) -> Answer<v1::ListDrillsResponse> {
+    ) -> DrillResult<v1::ListDrillsResponse> {
         let name = &request.get_ref().service;
-        let caller = self.context.admit_list(&request, Verb::OperationsRead, name)?;
+        let caller = self.context.admit_list(&request, Permission::OperationsRead, name)?;
         self.context.reads.linearizable(caller.until).await?;
         let state = self.context.state.read();
-        let reach = state.reach(&caller.principal);
+        let reach = state.access_scope(&caller.principal);
         let rows = state
             .drills()
             .iter()
-            .filter(|(_, row)| reach.sees(&row.plan.service))
+            .filter(|(_, row)| reach.covers_service(&row.plan.service))
             .filter(|(_, row)| name.is_empty() || row.plan.service.as_str() == name);
-        let drills =
-            rows.map(|(id, row)| v1::Drill { taken: Vec::new(), ..drill_out(*id, row) }).collect();
+        let drills = rows
+            .map(|(id, row)| v1::Drill { taken: Vec::new(), ..drill_to_proto(*id, row) })
+            .collect();
         Ok(Response::new(v1::ListDrillsResponse {
             stamp: Some(self.context.stamp(&state, 0)),
             drills,
@@ -249,20 +257,20 @@ impl DrillService for DrillHandler {
     async fn set_targets(
         &self,
         request: Request<v1::SetTargetsRequest>,
-    ) -> Answer<v1::SetTargetsResponse> {
-        let caller = self.context.admit_cluster(&request, Verb::ServicesWrite, "targets")?;
+    ) -> DrillResult<v1::SetTargetsResponse> {
+        let caller = self.context.admit_cluster(&request, Permission::ServicesWrite, "targets")?;
         let request = request.into_inner();
-        let (tier, targets) = tier_in(
+        let (tier, targets) = tier_from_proto(
             request
                 .targets
-                .ok_or_else(|| Invalid::new("targets", "it is not set", "specify a tier"))?,
+                .ok_or_else(|| InvalidField::new("targets", "it is not set", "specify a tier"))?,
         );
         let reply = self
             .context
             .write(
                 caller,
                 request.request,
-                &Command::Cluster(ClusterCommand::SetTargets { tier, targets }),
+                &StateCommand::Cluster(ClusterCommand::SetTargets { tier, targets }),
             )
             .await?;
         Ok(Response::new(v1::SetTargetsResponse {
@@ -273,22 +281,28 @@ impl DrillService for DrillHandler {
     async fn show_recovery(
         &self,
         request: Request<v1::ShowRecoveryRequest>,
-    ) -> Answer<v1::ShowRecoveryResponse> {
-        let caller =
-            self.context.admit_list(&request, Verb::OperationsRead, &request.get_ref().service)?;
+    ) -> DrillResult<v1::ShowRecoveryResponse> {
+        let caller = self.context.admit_list(
+            &request,
+            Permission::OperationsRead,
+            &request.get_ref().service,
+        )?;
         let (request, until) = (request.into_inner(), self.context.clock.wall());
-        let period = Span {
-            from: WallMs(until.0.saturating_sub(positive("days", request.days.into())? * DAY_MS)),
+        let period = TimeSpan {
+            from: WallMs(
+                until.0.saturating_sub(require_positive("days", request.days.into())? * DAY_MS),
+            ),
             until,
         };
         self.context.reads.linearizable(caller.until).await?;
         let state = self.context.state.read();
-        let reach = state.reach(&caller.principal);
-        let specs = services(&state, &request.service)?
-            .into_iter()
-            .filter(|spec| spec.name.as_str() > request.after.as_str() && reach.sees(&spec.name));
-        let (services, more) =
-            page(specs.map(|spec| recovery_out(spec, &state.recovery_of(spec, period))));
+        let reach = state.access_scope(&caller.principal);
+        let specs = select_services(&state, &request.service)?.into_iter().filter(|spec| {
+            spec.name.as_str() > request.after.as_str() && reach.covers_service(&spec.name)
+        });
+        let (services, more) = page(
+            specs.map(|spec| recovery_to_proto(spec, &state.availability_summary(spec, period))),
+        );
         Ok(Response::new(v1::ShowRecoveryResponse {
             stamp: Some(self.context.stamp(&state, 0)),
             services,

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use regent_core::authz::Verb;
-use regent_core::command::{Command, SessionCommand};
-use regent_core::limits::RHO_PPM;
+use regent_core::authz::Permission;
+use regent_core::command::{SessionCommand, StateCommand};
+use regent_core::limits::MAX_CLOCK_DRIFT_PPM;
 use regent_core::reply::Reply;
-use regent_core::state::bindings::Resource;
+use regent_core::state::bindings::AccessTarget;
 use regent_core::state::election::Election;
-use regent_rpc::convert::common::{election_name, epoch_out, freshness};
+use regent_rpc::convert::common::{election_name, epoch_to_proto, freshness_from_proto};
 use regent_rpc::convert::{election as convert, status};
 use regent_rpc::pb::v1::election_service_server::ElectionService;
 use regent_rpc::pb::v1::{
@@ -40,10 +40,10 @@ impl ElectionService for ElectionHandler {
         &self,
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionResponse>, Status> {
-        let caller = self.0.admit(&request, Verb::Sessions, "session")?;
+        let caller = self.0.admit(&request, Permission::Sessions, "session")?;
         let request = request.into_inner();
-        let command = convert::open_session(&request)?;
-        let Command::Session(SessionCommand::Open {
+        let command = convert::parse_open_session(&request)?;
+        let StateCommand::Session(SessionCommand::Open {
             ttl_ms,
             renew_interval_ms,
             fence_budget_ms,
@@ -58,7 +58,7 @@ impl ElectionService for ElectionHandler {
         let until = caller.until;
         let reply = self.0.write(caller, request.request, &command).await?;
         let Reply::SessionOpened { session, revision } = reply else {
-            return Err(odd(&reply));
+            return Err(unexpected_reply(&reply));
         };
         Ok(Response::new(OpenSessionResponse {
             stamp: Some(self.0.stamp_applied(revision, until).await?),
@@ -66,7 +66,7 @@ impl ElectionService for ElectionHandler {
             ttl_ms,
             renew_interval_ms,
             fence_budget_ms,
-            rho_ppm: RHO_PPM,
+            rho_ppm: MAX_CLOCK_DRIFT_PPM,
         }))
     }
 
@@ -74,9 +74,9 @@ impl ElectionService for ElectionHandler {
         &self,
         request: Request<CloseSessionRequest>,
     ) -> Result<Response<CloseSessionResponse>, Status> {
-        let caller = self.0.admit(&request, Verb::Sessions, "session")?;
+        let caller = self.0.admit(&request, Permission::Sessions, "session")?;
         let request = request.into_inner();
-        let command = convert::close_session(&request)?;
+        let command = convert::parse_close_session(&request)?;
         let reply = self.0.write(caller, request.request, &command).await?;
         Ok(Response::new(CloseSessionResponse { stamp: Some(self.0.stamp_at(reply.revision())) }))
     }
@@ -85,8 +85,8 @@ impl ElectionService for ElectionHandler {
         &self,
         request: Request<Streaming<KeepAliveRequest>>,
     ) -> Result<Response<Self::KeepAliveStream>, Status> {
-        let caller = self.0.authorize(&request, Verb::Sessions, "session")?;
-        let stream = self.0.keeper.handle_stream(caller, request.into_inner());
+        let caller = self.0.authorize(&request, Permission::Sessions, "session")?;
+        let stream = self.0.renewer.handle_stream(caller, request.into_inner());
         Ok(Response::new(stream.boxed()))
     }
 
@@ -95,14 +95,14 @@ impl ElectionService for ElectionHandler {
         request: Request<CampaignRequest>,
     ) -> Result<Response<CampaignResponse>, Status> {
         let resource = &request.get_ref().election;
-        let caller = self.0.admit(&request, Verb::ElectionsLead, resource)?;
+        let caller = self.0.admit(&request, Permission::ElectionsLead, resource)?;
         let request = request.into_inner();
-        let command = convert::campaign(&request)?;
+        let command = convert::parse_campaign(&request)?;
         let reply = self.0.write(caller, request.request, &command).await?;
         let (epoch, ahead) = match reply {
-            Reply::Granted { epoch, .. } => (Some(epoch_out(epoch)), 0),
+            Reply::Granted { epoch, .. } => (Some(epoch_to_proto(epoch)), 0),
             Reply::Queued { ahead, .. } => (None, ahead),
-            _ => return Err(odd(&reply)),
+            _ => return Err(unexpected_reply(&reply)),
         };
         let stamp = Some(self.0.stamp_at(reply.revision()));
         Ok(Response::new(CampaignResponse { stamp, epoch, ahead }))
@@ -113,9 +113,9 @@ impl ElectionService for ElectionHandler {
         request: Request<ResignRequest>,
     ) -> Result<Response<ResignResponse>, Status> {
         let resource = &request.get_ref().election;
-        let caller = self.0.admit(&request, Verb::ElectionsLead, resource)?;
+        let caller = self.0.admit(&request, Permission::ElectionsLead, resource)?;
         let request = request.into_inner();
-        let command = convert::resign(&request)?;
+        let command = convert::parse_resign(&request)?;
         let reply = self.0.write(caller, request.request, &command).await?;
         Ok(Response::new(ResignResponse { stamp: Some(self.0.stamp_at(reply.revision())) }))
     }
@@ -125,9 +125,9 @@ impl ElectionService for ElectionHandler {
         request: Request<ProclaimRequest>,
     ) -> Result<Response<ProclaimResponse>, Status> {
         let resource = &request.get_ref().election;
-        let caller = self.0.admit(&request, Verb::ElectionsLead, resource)?;
+        let caller = self.0.admit(&request, Permission::ElectionsLead, resource)?;
         let request = request.into_inner();
-        let command = convert::proclaim(&request)?;
+        let command = convert::parse_proclaim(&request)?;
         let reply = self.0.write(caller, request.request, &command).await?;
         Ok(Response::new(ProclaimResponse { stamp: Some(self.0.stamp_at(reply.revision())) }))
     }
@@ -137,10 +137,11 @@ impl ElectionService for ElectionHandler {
         request: Request<LeaderRequest>,
     ) -> Result<Response<LeaderResponse>, Status> {
         let resource = &request.get_ref().election;
-        let caller = self.0.admit(&request, Verb::ElectionsRead, resource)?;
+        let caller = self.0.admit(&request, Permission::ElectionsRead, resource)?;
         let request = request.into_inner();
         let name = election_name("election", &request.election)?;
-        let age_ms = self.0.reads.fresh(freshness(request.read), caller.until).await?;
+        let age_ms =
+            self.0.reads.wait_fresh(freshness_from_proto(request.read), caller.until).await?;
         let state = self.0.state.read();
         let Some(row) = state.elections().get(&name) else {
             return Err(status::not_found("election", name.as_str()));
@@ -155,17 +156,17 @@ impl ElectionService for ElectionHandler {
         request: Request<ListElectionsRequest>,
     ) -> Result<Response<ListElectionsResponse>, Status> {
         let resource = &request.get_ref().prefix;
-        let caller = self.0.admit_role(&request, Verb::ElectionsRead, resource)?;
+        let caller = self.0.admit_role(&request, Permission::ElectionsRead, resource)?;
         let ListElectionsRequest { prefix, read, after } = request.into_inner();
-        let age_ms = self.0.reads.fresh(freshness(read), caller.until).await?;
+        let age_ms = self.0.reads.wait_fresh(freshness_from_proto(read), caller.until).await?;
         let state = self.0.state.read();
         let view = |(name, row): (_, &Election)| {
             let live = row.holder.as_ref().is_some_and(|h| self.0.clocks.believed_live(h.session));
             election_view(&state, name, row, live)
         };
         let (reach, named) =
-            (state.reach(&caller.principal), state.elections_named(&prefix, &after));
-        let own = named.filter(|(name, _)| reach.covers(Resource::Election(name.as_str())));
+            (state.access_scope(&caller.principal), state.elections_with_prefix(&prefix, &after));
+        let own = named.filter(|(name, _)| reach.covers(AccessTarget::Election(name.as_str())));
         let (elections, more) = page(own.map(view));
         let stamp = Some(self.0.stamp(&state, age_ms));
         Ok(Response::new(ListElectionsResponse { stamp, elections, more }))
@@ -185,9 +186,9 @@ impl ElectionService for ElectionHandler {
         request: Request<PutElectionRequest>,
     ) -> Result<Response<PutElectionResponse>, Status> {
         let resource = &request.get_ref().election;
-        let caller = self.0.admit(&request, Verb::ElectionsWrite, resource)?;
+        let caller = self.0.admit(&request, Permission::ElectionsWrite, resource)?;
         let request = request.into_inner();
-        let command = convert::put_election(&request)?;
+        let command = convert::parse_put_election(&request)?;
         let reply = self.0.write(caller, request.request, &command).await?;
         Ok(Response::new(PutElectionResponse { stamp: Some(self.0.stamp_at(reply.revision())) }))
     }
@@ -197,16 +198,16 @@ impl ElectionService for ElectionHandler {
         request: Request<DeleteElectionRequest>,
     ) -> Result<Response<DeleteElectionResponse>, Status> {
         let resource = &request.get_ref().election;
-        let caller = self.0.admit(&request, Verb::ElectionsWrite, resource)?;
+        let caller = self.0.admit(&request, Permission::ElectionsWrite, resource)?;
         let request = request.into_inner();
-        let command = convert::delete_election(&request)?;
+        let command = convert::parse_delete_election(&request)?;
         let reply = self.0.write(caller, request.request, &command).await?;
         Ok(Response::new(DeleteElectionResponse { stamp: Some(self.0.stamp_at(reply.revision())) }))
     }
 }
 
 /// A reply that does not belong to its command: a bug of ours, never the caller's.
-pub fn odd(reply: &Reply) -> Status {
+pub fn unexpected_reply(reply: &Reply) -> Status {
     let whole = format!("{reply:?}");
     let kind = whole.split([' ', '(']).next().unwrap_or_default();
     tracing::error!(

@@ -4,33 +4,35 @@
 use std::collections::BTreeSet;
 
 use regent_core::authz::Principal;
-use regent_core::command::Command;
-use regent_core::decide::forecast::{Event, Fate, Forecaster, Host, may_shut_down};
-use regent_core::decide::roles::View;
+use regent_core::command::StateCommand;
+use regent_core::decide::forecast::{
+    ForecastEvent, Forecaster, HostSelector, RoleOutcome, may_shut_down,
+};
+use regent_core::decide::roles::LeaderView;
 use regent_core::decide::voters::Voter;
 use regent_core::id::{Locality, ServiceName};
 use regent_core::spec::ServiceSpec;
-use regent_core::state::State;
-use regent_rpc::convert::drills::{events_in, forecast_out, stop_verdict_out};
-use regent_rpc::convert::{Invalid, status};
+use regent_core::state::ReplicatedState;
+use regent_rpc::convert::drills::{events_from_proto, forecast_to_proto, stop_verdict_to_proto};
+use regent_rpc::convert::{InvalidField, status};
 use regent_rpc::pb::v1;
 use tonic::Status;
 
 use crate::context::NodeContext;
 
 /// Services of one call of `Simulate`. Each takes up to some milliseconds.
-const FORECASTS_AT_ONCE: usize = 100;
+const FORECASTS_PER_PAGE: usize = 100;
 /// An answer lists at most this many hosts, services or instances beside its verdicts.
-const MAX_NAMED: usize = 10;
+const MAX_LISTED_NAMES: usize = 10;
 
 impl NodeContext {
     /// Calls `predict` with copies of the state and of the agents' reports, and with the voters.
-    fn with_copies<T>(&self, predict: impl FnOnce(&View<'_>, &[Voter]) -> T) -> T {
+    fn with_state_copy<T>(&self, predict: impl FnOnce(&LeaderView<'_>, &[Voter]) -> T) -> T {
         let (voters, state) = (self.placed_voters(), self.state.read().clone());
         // The clock is read first, or a slow copy would make the reports look old.
         let (skew, now, wall) = (self.comparison.skew(), self.clock.now(), self.clock.wall());
         let facts = self.observations.facts().clone();
-        predict(&View { state: &state, facts: &facts, term: None, skew, now, wall }, &voters)
+        predict(&LeaderView { state: &state, facts: &facts, term: None, skew, now, wall }, &voters)
     }
 
     /// The timeout of the fence hook, if there is one.
@@ -41,7 +43,10 @@ impl NodeContext {
 }
 
 /// The service of this name, or all for an empty one.
-pub(super) fn services<'s>(state: &'s State, name: &str) -> Result<Vec<&'s ServiceSpec>, Status> {
+pub(super) fn select_services<'s>(
+    state: &'s ReplicatedState,
+    name: &str,
+) -> Result<Vec<&'s ServiceSpec>, Status> {
     match state.services().get(name) {
         Some(row) => Ok(vec![&row.spec]),
         None if name.is_empty() => Ok(state.services().values().map(|row| &row.spec).collect()),
@@ -53,26 +58,27 @@ pub(super) fn simulate(
     context: &NodeContext,
     request: &v1::SimulateRequest,
 ) -> Result<v1::SimulateResponse, Status> {
-    let named = events_in(request)?;
-    context.with_copies(|view, voters| {
-        let specs = services(view.state, &request.service)?;
-        let hits =
-            |event: &Event, spec: &ServiceSpec| spec.instances.iter().any(|one| event.hits(one));
+    let named = events_from_proto(request)?;
+    context.with_state_copy(|view, voters| {
+        let specs = select_services(view.state, &request.service)?;
+        let hits = |event: &ForecastEvent, spec: &ServiceSpec| {
+            spec.instances.iter().any(|one| event.affects(one))
+        };
         let mut events = Vec::new();
         for (event, name) in named {
-            let has_voter = voters.iter().any(|it| event.stops_coordinator(&it.place));
+            let has_voter = voters.iter().any(|it| event.stops_coordinator(&it.locality));
             if !has_voter && !specs.iter().any(|spec| hits(&event, spec)) {
                 let what = format!("no instance matches {name}");
-                return Err(Invalid::new("faults", what, "see `regent services show`").into());
+                return Err(InvalidField::new("faults", what, "see `regent services show`").into());
             }
             // The request means the whole host of an instance, with the coordinators and other services on
             // it.
-            let Event::Kill(instance) = &event else {
+            let ForecastEvent::Kill(instance) = &event else {
                 events.push(event);
                 continue;
             };
             for one in specs.iter().filter_map(|spec| spec.instance(instance)) {
-                let event = Event::HostDown(Host::of(one));
+                let event = ForecastEvent::HostDown(HostSelector::of_instance(one));
                 if !events.contains(&event) {
                     events.push(event);
                 }
@@ -84,9 +90,10 @@ pub(super) fn simulate(
             spec.name.as_str() > request.after.as_str()
                 && (!nodes_keep_majority || events.iter().any(|event| hits(event, spec)))
         });
-        let page = hit.by_ref().take(FORECASTS_AT_ONCE);
-        let forecasts =
-            page.map(|spec| forecast_out(&spec.name, forecaster.of(&spec.name))).collect();
+        let page = hit.by_ref().take(FORECASTS_PER_PAGE);
+        let forecasts = page
+            .map(|spec| forecast_to_proto(&spec.name, forecaster.predict(&spec.name)))
+            .collect();
         let (stamp, more) = (Some(context.stamp(view.state, 0)), hit.next().is_some());
         Ok(v1::SimulateResponse { stamp, nodes_keep_majority, forecasts, more })
     })
@@ -95,22 +102,22 @@ pub(super) fn simulate(
 pub(super) fn preview(
     context: &NodeContext,
     service: &ServiceName,
-    (by, command): (Principal, Command),
+    (by, command): (Principal, StateCommand),
 ) -> v1::PreviewRoleChangeResponse {
-    context.with_copies(|view, voters| {
+    context.with_state_copy(|view, voters| {
         let forecaster = Forecaster::new(view, &[], voters, context.fence_hook_ms());
-        let forecast = forecaster.of_request(service, by, command);
+        let forecast = forecaster.predict_request(service, by, command);
         // The goal of a role change is a new primary that accepts writes.
-        let is_in_vain = match forecast.fate {
-            Fate::Stays | Fate::Stuck => true,
-            Fate::Changes => !forecast.takes_writes(),
-            Fate::Asks => false,
+        let is_in_vain = match forecast.role_outcome {
+            RoleOutcome::Stays | RoleOutcome::Stuck => true,
+            RoleOutcome::Changes => !forecast.takes_writes(),
+            RoleOutcome::Asks => false,
         };
-        let missed = forecast.miss.as_ref().map(ToString::to_string);
+        let missed = forecast.missed_goal.as_ref().map(ToString::to_string);
         v1::PreviewRoleChangeResponse {
             stamp: Some(context.stamp(view.state, 0)),
             missed: missed.or_else(|| is_in_vain.then(|| forecast.to_string())).unwrap_or_default(),
-            forecast: Some(forecast_out(service, forecast)),
+            forecast: Some(forecast_to_proto(service, forecast)),
         }
     })
 }
@@ -121,13 +128,14 @@ pub(super) fn check_shutdown(
     request: &v1::CheckShutdownRequest,
 ) -> Result<v1::CheckShutdownResponse, Status> {
     let members = context.leadership.status().members;
-    context.with_copies(|view, voters| {
-        let (all, checked) = (services(view.state, "")?, services(view.state, &request.service)?);
+    context.with_state_copy(|view, voters| {
+        let (all, checked) =
+            (select_services(view.state, "")?, select_services(view.state, &request.service)?);
         let (host, name) = match (&request.host, &checked[..]) {
             (None, [spec]) if !request.service.is_empty() => {
                 let one = spec.instances.iter().find(|one| one.name.as_str() == request.instance);
                 let one = one.ok_or_else(|| status::not_found("instance", &request.instance))?;
-                (Host::of(one), one.locality.host.clone())
+                (HostSelector::of_instance(one), one.locality.host.clone())
             }
             (Some(v1::Locality { region, zone, host }), _) if request.service.is_empty() => {
                 let place =
@@ -136,7 +144,7 @@ pub(super) fn check_shutdown(
                 (known_host(place, &all, &coordinators)?, host.clone())
             }
             _ => {
-                return Err(Invalid::new(
+                return Err(InvalidField::new(
                     "host",
                     "specify either a host or an instance",
                     "not both",
@@ -145,18 +153,21 @@ pub(super) fn check_shutdown(
             }
         };
         let verdicts = may_shut_down(view, &host, voters, checked.iter().copied());
-        let reach = view.state.reach(caller);
+        let reach = view.state.access_scope(caller);
         let others = all.iter().filter(|spec| {
             !checked.iter().any(|it| it.name == spec.name)
-                && reach.sees(&spec.name)
-                && spec.instances.iter().any(|one| host.runs(one))
+                && reach.covers_service(&spec.name)
+                && spec.instances.iter().any(|one| host.runs_instance(one))
         });
         Ok(v1::CheckShutdownResponse {
             stamp: Some(context.stamp(view.state, 0)),
-            verdicts: verdicts.iter().map(stop_verdict_out).collect(),
+            verdicts: verdicts.iter().map(stop_verdict_to_proto).collect(),
             host: name,
-            unchecked_services: others.take(MAX_NAMED).map(|spec| spec.name.to_string()).collect(),
-            unplaced: unplaced(&host, voters, &checked).take(MAX_NAMED).collect(),
+            unchecked_services: others
+                .take(MAX_LISTED_NAMES)
+                .map(|spec| spec.name.to_string())
+                .collect(),
+            unplaced: possibly_on_host(&host, voters, &checked).take(MAX_LISTED_NAMES).collect(),
         })
     })
 }
@@ -166,33 +177,42 @@ fn known_host(
     place: Locality,
     specs: &[&ServiceSpec],
     coordinators: &[&Locality],
-) -> Result<Host, Status> {
-    let (host, instances) = (Host::at(place), || specs.iter().flat_map(|spec| &spec.instances));
-    if instances().any(|one| host.runs(one)) || coordinators.iter().any(|at| host.is_at(at)) {
+) -> Result<HostSelector, Status> {
+    let (host, instances) =
+        (HostSelector::from_locality(place), || specs.iter().flat_map(|spec| &spec.instances));
+    if instances().any(|one| host.runs_instance(one))
+        || coordinators.iter().any(|at| host.is_at(at))
+    {
         return Ok(host);
     }
     let places = instances().map(|one| &one.locality).chain(coordinators.iter().copied());
     let names = BTreeSet::from_iter(places.map(|at| at.host.as_str()).filter(|it| !it.is_empty()));
-    let hint = match Vec::from_iter(names.into_iter().take(MAX_NAMED)).join(", ") {
+    let hint = match Vec::from_iter(names.into_iter().take(MAX_LISTED_NAMES)).join(", ") {
         none if none.is_empty() => {
             "declare locality.host for each instance and coordinator".to_owned()
         }
         some => format!("use a host name that is declared in locality.host, such as {some}"),
     };
-    Err(Invalid::new("host", format!("no instance or coordinator is declared on {host}"), hint)
-        .into())
+    Err(InvalidField::new(
+        "host",
+        format!("no instance or coordinator is declared on {host}"),
+        hint,
+    )
+    .into())
 }
 
 /// The voters and instances that may be on the host, although no declaration says so.
-fn unplaced<'a>(
-    host: &'a Host,
+fn possibly_on_host<'a>(
+    host: &'a HostSelector,
     voters: &'a [Voter],
     specs: &'a [&ServiceSpec],
 ) -> impl Iterator<Item = String> + 'a {
-    let voters = voters.iter().filter(|it| host.may_be_at(&it.place));
+    let voters = voters.iter().filter(|it| host.may_be_at(&it.locality));
     let instances = specs.iter().flat_map(move |spec| {
-        let unknown =
-            spec.instances.iter().filter(|one| host.may_be_at(&one.locality) && !host.runs(one));
+        let unknown = spec
+            .instances
+            .iter()
+            .filter(|one| host.may_be_at(&one.locality) && !host.runs_instance(one));
         unknown.map(|one| format!("{}/{}", spec.name, one.name))
     });
     voters.map(|it| format!("coordinator {}", it.node)).chain(instances)

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::stream::BoxStream;
-use regent_core::command::Entry;
+use regent_core::command::CommandEntry;
 use regent_core::id::NodeId;
 use regent_core::limits::MAX_ENTRY_BYTES;
 use regent_rpc::pb::v1::answer::Outcome;
@@ -14,35 +14,35 @@ use tokio::time::Instant;
 use tonic::{Status, Streaming};
 use tracing::Instrument as _;
 
-use super::guard::{MAX_DEADLINE, went_back};
+use super::guard::{MAX_DEADLINE, disk_rollback_status};
 use super::mux;
-use crate::admission::Pass;
+use crate::admission::PeerStreamPermit;
 use crate::context::NodeContext;
 use crate::telemetry::request::{RequestId, forwarded_span};
 
 /// Entries of one follower that are under way at most.
-const MAX_UNDER_WAY: usize = 8_192;
+const MAX_PENDING_PROPOSALS: usize = 8_192;
 
 /// Proposes what `from` sends; the answers end when it stops sending and all is answered.
 pub fn serve(
     context: &Arc<NodeContext>,
-    mut from: Pass,
+    mut from: PeerStreamPermit,
     calls: Streaming<CallBatch>,
 ) -> BoxStream<'static, Result<AnswerBatch, Status>> {
     let (context, node) = (context.clone(), from.node());
     let judge = move || {
-        from.still_good().map_err(|why| {
+        from.revalidate().map_err(|why| {
             tracing::warn!(
                 from = %from.node(),
                 why,
                 "another coordinator's process is no longer accepted as part of the cluster; \
                  closing its stream of forwarded requests"
             );
-            went_back(why)
+            disk_rollback_status(why)
         })
     };
-    mux::serve(calls, MAX_UNDER_WAY, judge, move |call| {
-        let id = RequestId::given(&call.request_id);
+    mux::serve(calls, MAX_PENDING_PROPOSALS, judge, move |call| {
+        let id = RequestId::from_message_field(&call.request_id);
         let span = forwarded_span(&id, node);
         propose(context.clone(), node, call).instrument(span).boxed()
     })
@@ -52,7 +52,7 @@ async fn propose(context: Arc<NodeContext>, from: NodeId, call: Call) -> Answer 
     let Call { id, ttl_ms, request: entry, .. } = call;
     let ttl = Duration::from_millis(ttl_ms.into()).min(MAX_DEADLINE);
     // The sender has checked it; a damaged one must not get into the log all the same.
-    let outcome = if entry.len() > MAX_ENTRY_BYTES || Entry::decode(&entry).is_err() {
+    let outcome = if entry.len() > MAX_ENTRY_BYTES || CommandEntry::decode(&entry).is_err() {
         tracing::error!(
             %from,
             bytes = entry.len(),
@@ -63,7 +63,7 @@ async fn propose(context: Arc<NodeContext>, from: NodeId, call: Call) -> Answer 
             String::new(),
         )
     } else {
-        match context.proposer.as_leader(entry, Instant::now() + ttl).await {
+        match context.proposer.propose_as_leader(entry, Instant::now() + ttl).await {
             Ok(reply) => Outcome::Response(reply.to_forwarded().into()),
             Err(status) => {
                 tracing::debug!(

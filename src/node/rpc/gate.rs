@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use parking_lot::Mutex;
-use regent_core::authz::{Role, Verb, allows};
+use regent_core::authz::{AccessRole, Permission, allows};
 use regent_rpc::convert::status;
 use regent_rpc::tls::PeerIdentity;
 use tokio::time::Sleep;
@@ -24,51 +24,51 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use super::guard::Needs;
-use super::rights::verb_of;
+use super::guard::RequiredPermission;
+use super::permissions::required_permission;
 use crate::context::NodeContext;
 use crate::error_status::RETRY_AFTER;
 
 /// Flag and length in front of each message of gRPC.
-const HEAD_BYTES: usize = 5;
+const MESSAGE_PREFIX_BYTES: usize = 5;
 /// Messages up to this size are not counted: a stream of HTTP/2 has buffers of about that size anyway.
-const SMALL: usize = 4 * 1024;
+const SMALL_MESSAGE_BYTES: usize = 4 * 1024;
 /// How long a caller without the right may take for the little that is read of its request.
-const REFUSED_WITHIN: Duration = Duration::from_secs(1);
+const UNAUTHORIZED_READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Largest requests that one connection, and one certificate, may have under way.
-const PER_CONNECTION: usize = 4;
-const PER_CERTIFICATE: usize = 16;
+const MAX_LARGE_REQUESTS_PER_CONNECTION: usize = 4;
+const MAX_LARGE_REQUESTS_PER_CERTIFICATE: usize = 16;
 
 /// Puts a [`Gate`] in front of the routes.
 #[derive(Clone)]
-pub struct GateLayer {
+pub struct BodyLimitLayer {
     context: Arc<NodeContext>,
-    held: Arc<Held>,
+    budget: Arc<RequestMemoryBudget>,
 }
 
-impl GateLayer {
+impl BodyLimitLayer {
     /// For all connections of one port.
     pub fn new(context: Arc<NodeContext>) -> Self {
-        let held = Held::new(context.config.limits.max_request_bytes as usize);
-        Self { context, held: Arc::new(held) }
+        let held = RequestMemoryBudget::new(context.config.limits.max_request_bytes as usize);
+        Self { context, budget: Arc::new(held) }
     }
 }
 
-impl<S> Layer<S> for GateLayer {
-    type Service = Gate<S>;
-    fn layer(&self, inner: S) -> Gate<S> {
-        Gate { inner, layer: self.clone() }
+impl<S> Layer<S> for BodyLimitLayer {
+    type Service = BodyLimitService<S>;
+    fn layer(&self, inner: S) -> BodyLimitService<S> {
+        BodyLimitService { inner, layer: self.clone() }
     }
 }
 
 /// Bounds the bodies of requests on their way to `S`.
 #[derive(Clone)]
-pub struct Gate<S> {
+pub struct BodyLimitService<S> {
     inner: S,
-    layer: GateLayer,
+    layer: BodyLimitLayer,
 }
 
-impl<S: Service<http::Request<Body>>> Service<http::Request<Body>> for Gate<S> {
+impl<S: Service<http::Request<Body>>> Service<http::Request<Body>> for BodyLimitService<S> {
     type Response = S::Response;
     type Error = S::Error;
     type Future = S::Future;
@@ -78,42 +78,46 @@ impl<S: Service<http::Request<Body>>> Service<http::Request<Body>> for Gate<S> {
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> S::Future {
-        let verb = verb_of(request.uri().path());
+        let verb = required_permission(request.uri().path());
         if let Some(verb) = verb.filter(|_| cfg!(debug_assertions)) {
-            request.extensions_mut().insert(Needs(verb));
+            request.extensions_mut().insert(RequiredPermission(verb));
         }
         let peer = request.extensions().get::<PeerIdentity>();
         let role = peer.and_then(|peer| peer.principal.as_ref().ok()).map(|known| known.role);
         // Entries and snapshots are large, and a node is trusted with more than memory.
-        if role == Some(Role::Node) {
+        if role == Some(AccessRole::Node) {
             return self.inner.call(request);
         }
         let refused = verb.filter(|verb| !role.is_some_and(|role| allows(role, *verb)));
-        let refused = refused.map(|verb| Refused {
+        let refused = refused.map(|verb| UnauthorizedRequest {
             context: self.layer.context.clone(),
             peer: peer.cloned(),
             verb,
-            left: SMALL,
-            until: Box::pin(tokio::time::sleep(REFUSED_WITHIN)),
+            remaining_bytes: SMALL_MESSAGE_BYTES,
+            until: Box::pin(tokio::time::sleep(UNAUTHORIZED_READ_TIMEOUT)),
         });
-        let share = peer.map(|peer| Share::of(&self.layer.held, peer));
-        self.inner.call(
-            request
-                .map(|inner| Body::new(Bounded { inner, refused, share, meter: Meter::default() })),
-        )
+        let reservation = peer.map(|peer| MemoryReservation::of(&self.layer.budget, peer));
+        self.inner.call(request.map(|inner| {
+            Body::new(LimitedRequestBody {
+                inner,
+                refused,
+                reservation,
+                meter: MessageFramer::default(),
+            })
+        }))
     }
 }
 
 /// A caller without the right: what is still read of its request.
-struct Refused {
+struct UnauthorizedRequest {
     context: Arc<NodeContext>,
     peer: Option<PeerIdentity>,
-    verb: Verb,
-    left: usize,
+    verb: Permission,
+    remaining_bytes: usize,
     until: Pin<Box<Sleep>>,
 }
 
-impl Refused {
+impl UnauthorizedRequest {
     /// Records the attempt, whose resource stays unknown, and says no.
     fn refuse(&self) -> Status {
         let mut request = tonic::Request::new(());
@@ -128,15 +132,15 @@ impl Refused {
 }
 
 /// The body of a request, which ends with an error where it would hold too much.
-struct Bounded {
+struct LimitedRequestBody {
     inner: Body,
-    refused: Option<Refused>,
+    refused: Option<UnauthorizedRequest>,
     /// A request without an identity has none: it is refused.
-    share: Option<Share>,
-    meter: Meter,
+    reservation: Option<MemoryReservation>,
+    meter: MessageFramer,
 }
 
-impl HttpBody for Bounded {
+impl HttpBody for LimitedRequestBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -153,15 +157,15 @@ impl HttpBody for Bounded {
         }
         let Some(frame) = ready!(polled).transpose()? else { return Poll::Ready(None) };
         if let Some(data) = frame.data_ref() {
-            let Self { refused, share, meter, .. } = &mut *self;
+            let Self { refused, reservation, meter, .. } = &mut *self;
             if let Some(refused) = refused {
-                match refused.left.checked_sub(data.len()) {
-                    Some(left) => refused.left = left,
+                match refused.remaining_bytes.checked_sub(data.len()) {
+                    Some(left) => refused.remaining_bytes = left,
                     None => return Poll::Ready(Some(Err(refused.refuse()))),
                 }
             }
-            if let Some(share) = share {
-                meter.read(data, |message| share.hold(message))?;
+            if let Some(reservation) = reservation {
+                meter.read(data, |message| reservation.reserve(message))?;
             }
         }
         Poll::Ready(Some(Ok(frame)))
@@ -178,15 +182,15 @@ impl HttpBody for Bounded {
 
 /// Finds the messages in the bytes of a body.
 #[derive(Default)]
-struct Meter {
-    head: [u8; HEAD_BYTES],
+struct MessageFramer {
+    head: [u8; MESSAGE_PREFIX_BYTES],
     /// Bytes of the head that have come.
-    seen: usize,
+    prefix_bytes_read: usize,
     /// Bytes of the message that have not.
-    missing: usize,
+    remaining_bytes: usize,
 }
 
-impl Meter {
+impl MessageFramer {
     /// Reads on; calls `begins` with the length of each message that begins.
     fn read(
         &mut self,
@@ -194,17 +198,19 @@ impl Meter {
         mut begins: impl FnMut(usize) -> Result<(), Status>,
     ) -> Result<(), Status> {
         while !data.is_empty() {
-            let skipped = self.missing.min(data.len());
-            self.missing -= skipped;
+            let skipped = self.remaining_bytes.min(data.len());
+            self.remaining_bytes -= skipped;
             data = &data[skipped..];
-            let of_head = (HEAD_BYTES - self.seen).min(data.len());
-            self.head[self.seen..self.seen + of_head].copy_from_slice(&data[..of_head]);
-            self.seen += of_head;
+            let of_head = (MESSAGE_PREFIX_BYTES - self.prefix_bytes_read).min(data.len());
+            self.head[self.prefix_bytes_read..self.prefix_bytes_read + of_head]
+                .copy_from_slice(&data[..of_head]);
+            self.prefix_bytes_read += of_head;
             data = &data[of_head..];
-            if self.seen == HEAD_BYTES {
+            if self.prefix_bytes_read == MESSAGE_PREFIX_BYTES {
                 let [_, length @ ..] = self.head;
-                (self.seen, self.missing) = (0, u32::from_be_bytes(length) as usize);
-                begins(self.missing)?;
+                (self.prefix_bytes_read, self.remaining_bytes) =
+                    (0, u32::from_be_bytes(length) as usize);
+                begins(self.remaining_bytes)?;
             }
         }
         Ok(())
@@ -212,76 +218,78 @@ impl Meter {
 }
 
 /// What messages under way hold, by connection and by certificate.
-struct Held {
-    largest: usize,
-    counts: Mutex<Counts>,
+struct RequestMemoryBudget {
+    max_request_bytes: usize,
+    counts: Mutex<ReservedBytes>,
 }
 
 #[derive(Default)]
-struct Counts {
-    of_connection: HashMap<SocketAddr, usize>,
-    of_certificate: HashMap<Arc<str>, usize>,
+struct ReservedBytes {
+    by_connection: HashMap<SocketAddr, usize>,
+    by_certificate: HashMap<Arc<str>, usize>,
 }
 
-impl Held {
-    fn new(largest: usize) -> Self {
-        Self { largest, counts: Mutex::default() }
+impl RequestMemoryBudget {
+    fn new(max_request_bytes: usize) -> Self {
+        Self { max_request_bytes, counts: Mutex::default() }
     }
 }
 
 /// One request's part of it.
-struct Share {
-    held: Arc<Held>,
+struct MemoryReservation {
+    budget: Arc<RequestMemoryBudget>,
     connection: SocketAddr,
     certificate: Arc<str>,
-    counted: usize,
+    reserved_bytes: usize,
 }
 
-impl Share {
-    fn of(held: &Arc<Held>, peer: &PeerIdentity) -> Self {
+impl MemoryReservation {
+    fn of(held: &Arc<RequestMemoryBudget>, peer: &PeerIdentity) -> Self {
         let (connection, certificate) = (peer.addr, peer.spiffe.clone());
-        Self { held: held.clone(), connection, certificate, counted: 0 }
+        Self { budget: held.clone(), connection, certificate, reserved_bytes: 0 }
     }
 
     /// The next message begins, so the one before has been taken.
-    fn hold(&mut self, message: usize) -> Result<(), Status> {
+    fn reserve(&mut self, message: usize) -> Result<(), Status> {
         self.release();
         // tonic refuses a message above the limit before it reads any of it.
-        if message <= SMALL || message > self.held.largest {
+        if message <= SMALL_MESSAGE_BYTES || message > self.budget.max_request_bytes {
             return Ok(());
         }
-        let mut counts = self.held.counts.lock();
-        let of_connection = counts.of_connection.get(&self.connection).copied().unwrap_or(0);
-        let of_certificate = counts.of_certificate.get(&self.certificate).copied().unwrap_or(0);
-        if of_connection + message > PER_CONNECTION * self.held.largest
-            || of_certificate + message > PER_CERTIFICATE * self.held.largest
+        let mut counts = self.budget.counts.lock();
+        let of_connection = counts.by_connection.get(&self.connection).copied().unwrap_or(0);
+        let of_certificate = counts.by_certificate.get(&self.certificate).copied().unwrap_or(0);
+        if of_connection + message
+            > MAX_LARGE_REQUESTS_PER_CONNECTION * self.budget.max_request_bytes
+            || of_certificate + message
+                > MAX_LARGE_REQUESTS_PER_CERTIFICATE * self.budget.max_request_bytes
         {
             let text = "this coordinator is busy: too many large requests are still being received";
             return Err(status::overloaded(text, RETRY_AFTER));
         }
-        *counts.of_connection.entry(self.connection).or_default() += message;
-        *counts.of_certificate.entry(self.certificate.clone()).or_default() += message;
-        self.counted = message;
+        *counts.by_connection.entry(self.connection).or_default() += message;
+        *counts.by_certificate.entry(self.certificate.clone()).or_default() += message;
+        self.reserved_bytes = message;
         Ok(())
     }
 
     fn release(&mut self) {
-        if self.counted > 0 {
-            let mut counts = self.held.counts.lock();
-            give_back(&mut counts.of_connection, &self.connection, self.counted);
-            give_back(&mut counts.of_certificate, &self.certificate, self.counted);
-            self.counted = 0;
+        if self.reserved_bytes > 0 {
+            let mut counts = self.budget.counts.lock();
+            release_bytes(&mut counts.by_connection, &self.connection, self.reserved_bytes);
+            release_bytes(&mut counts.by_certificate, &self.certificate, self.reserved_bytes);
+            self.reserved_bytes = 0;
         }
     }
 }
 
-impl Drop for Share {
+impl Drop for MemoryReservation {
     fn drop(&mut self) {
         self.release();
     }
 }
 
-fn give_back<K: Hash + Eq>(counts: &mut HashMap<K, usize>, key: &K, bytes: usize) {
+fn release_bytes<K: Hash + Eq>(counts: &mut HashMap<K, usize>, key: &K, bytes: usize) {
     if let Some(count) = counts.get_mut(key) {
         *count -= bytes;
         if *count == 0 {
@@ -306,7 +314,7 @@ mod tests {
         let lengths = [0, 3, 70_000, 1, 0, 12];
         let bytes: Vec<u8> = lengths.into_iter().flat_map(message).collect();
         for chunk in [1, 2, 5, 7, 4_096, 1 << 20] {
-            let (mut meter, mut found) = (Meter::default(), Vec::new());
+            let (mut meter, mut found) = (MessageFramer::default(), Vec::new());
             for data in bytes.chunks(chunk) {
                 let begun = meter.read(data, |length| {
                     found.push(length);
@@ -321,28 +329,32 @@ mod tests {
     #[test]
     fn a_connection_and_a_certificate_hold_so_much_and_get_it_back() {
         const LARGE: usize = 1 << 20;
-        let held = Arc::new(Held::new(LARGE));
-        let share = |port: u16| Share {
-            held: held.clone(),
+        let held = Arc::new(RequestMemoryBudget::new(LARGE));
+        let share = |port: u16| MemoryReservation {
+            budget: held.clone(),
             connection: ([10, 0, 0, 1], port).into(),
             certificate: "spiffe://here/operator/ann".into(),
-            counted: 0,
+            reserved_bytes: 0,
         };
         let mut all = Vec::new();
         for port in 1..=4 {
-            for nth in 0..=PER_CONNECTION {
+            for nth in 0..=MAX_LARGE_REQUESTS_PER_CONNECTION {
                 let mut one = share(port);
-                assert_eq!(one.hold(LARGE).is_ok(), nth < PER_CONNECTION, "{port} {nth}");
+                assert_eq!(
+                    one.reserve(LARGE).is_ok(),
+                    nth < MAX_LARGE_REQUESTS_PER_CONNECTION,
+                    "{port} {nth}"
+                );
                 all.push(one);
             }
         }
         let mut more = share(5);
-        assert!(more.hold(LARGE).is_err(), "the certificate has its share");
-        assert!(more.hold(SMALL).is_ok() && more.hold(LARGE + 1).is_ok());
+        assert!(more.reserve(LARGE).is_err(), "the certificate has its share");
+        assert!(more.reserve(SMALL_MESSAGE_BYTES).is_ok() && more.reserve(LARGE + 1).is_ok());
         all.truncate(1);
-        assert!(more.hold(LARGE).is_ok());
+        assert!(more.reserve(LARGE).is_ok());
         drop((more, all));
         let counts = held.counts.lock();
-        assert!(counts.of_connection.is_empty() && counts.of_certificate.is_empty());
+        assert!(counts.by_connection.is_empty() && counts.by_certificate.is_empty());
     }
 }

@@ -9,20 +9,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use regent_core::authz::{Principal, Role, Verb, allows};
+use regent_core::authz::{AccessRole, Permission, Principal, allows};
 use regent_core::id::NodeId;
 use regent_core::reply::Rejection;
-use regent_core::state::bindings::Resource;
+use regent_core::state::bindings::AccessTarget;
 use regent_rpc::convert::status::{self, rule};
 use regent_rpc::tls::PeerIdentity;
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Status};
 
-use crate::admission::Pass;
+use crate::admission::PeerStreamPermit;
 use crate::context::NodeContext;
 use crate::error_status::RETRY_AFTER;
-use crate::http::metrics::Refused;
+use crate::http::metrics::RefusalLabels;
 
 /// Deadline of a request that names none.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
@@ -31,21 +31,21 @@ pub const MAX_DEADLINE: Duration = Duration::from_secs(60);
 
 /// By when a call that came inside a stream must be answered.
 #[derive(Clone, Copy, Debug)]
-pub struct Until(pub Instant);
+pub struct CallDeadline(pub Instant);
 
 /// The right that the method needs, as the gate in front of all services knows it; in debug builds alone.
 #[derive(Clone, Copy, Debug)]
-pub struct Needs(pub Verb);
+pub struct RequiredPermission(pub Permission);
 
 /// A request without its message, so that the checks are compiled once for all RPCs.
-pub trait Head {
+pub trait RequestHead {
     /// As [`Request::metadata`].
     fn metadata(&self) -> &MetadataMap;
     /// As [`Request::extensions`].
     fn extensions(&self) -> &Extensions;
 }
 
-impl<T> Head for Request<T> {
+impl<T> RequestHead for Request<T> {
     fn metadata(&self) -> &MetadataMap {
         self.metadata()
     }
@@ -57,35 +57,35 @@ impl<T> Head for Request<T> {
 
 /// The caller of a request, and its deadline. Holds a place among the requests under way.
 #[derive(Debug)]
-pub struct Caller {
+pub struct AdmittedCaller {
     /// The identity in the caller's certificate.
     pub principal: Principal,
     /// When the answer must be there.
     pub until: Instant,
-    _place: Place,
+    _slot: RequestSlot,
 }
 
 /// Requests under way on one node.
 #[derive(Debug)]
-pub struct Inflight {
+pub struct InflightRequests {
     count: AtomicUsize,
-    most: usize,
+    limit: usize,
 }
 
 /// The place of one request; it is free again when this is dropped.
 #[derive(Debug)]
-struct Place(Arc<Inflight>);
+struct RequestSlot(Arc<InflightRequests>);
 
-impl Drop for Place {
+impl Drop for RequestSlot {
     fn drop(&mut self) {
         self.0.count.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
-impl Inflight {
+impl InflightRequests {
     /// Room for `most` requests.
-    pub fn new(most: usize) -> Self {
-        Self { count: AtomicUsize::new(0), most }
+    pub fn new(limit: usize) -> Self {
+        Self { count: AtomicUsize::new(0), limit }
     }
 
     /// Requests under way.
@@ -93,10 +93,10 @@ impl Inflight {
         self.count.load(Ordering::Acquire)
     }
 
-    fn enter(self: &Arc<Self>) -> Option<Place> {
+    fn try_acquire(self: &Arc<Self>) -> Option<RequestSlot> {
         let before = self.count.fetch_add(1, Ordering::AcqRel);
-        let place = Place(self.clone());
-        (before < self.most).then_some(place)
+        let place = RequestSlot(self.clone());
+        (before < self.limit).then_some(place)
     }
 }
 
@@ -105,12 +105,18 @@ impl NodeContext {
     ///
     /// # Errors
     /// As [`Self::admit_role`], and PERMISSION_DENIED outside the caller's binding.
-    pub fn admit(&self, request: &dyn Head, verb: Verb, resource: &str) -> Result<Caller, Status> {
+    pub fn admit(
+        &self,
+        request: &dyn RequestHead,
+        verb: Permission,
+        resource: &str,
+    ) -> Result<AdmittedCaller, Status> {
         let caller = self.admit_role(request, verb, resource)?;
         // These writes must not wait for the state's lock, and `apply` checks the binding of each command.
-        if let Some(resource) = Resource::of(verb, resource).filter(|_| verb != Verb::ElectionsLead)
+        if let Some(resource) = AccessTarget::for_permission(verb, resource)
+            .filter(|_| verb != Permission::ElectionsLead)
         {
-            self.within_binding(&caller.principal, verb, resource)?;
+            self.check_binding(&caller.principal, verb, resource)?;
         }
         Ok(caller)
     }
@@ -119,7 +125,12 @@ impl NodeContext {
     ///
     /// # Errors
     /// As [`Self::admit`].
-    pub fn admit_list(&self, request: &dyn Head, verb: Verb, name: &str) -> Result<Caller, Status> {
+    pub fn admit_list(
+        &self,
+        request: &dyn RequestHead,
+        verb: Permission,
+        name: &str,
+    ) -> Result<AdmittedCaller, Status> {
         if name.is_empty() {
             self.admit_role(request, verb, name)
         } else {
@@ -133,12 +144,12 @@ impl NodeContext {
     /// As [`Self::admit`].
     pub fn admit_cluster(
         &self,
-        request: &dyn Head,
-        verb: Verb,
+        request: &dyn RequestHead,
+        verb: Permission,
         label: &str,
-    ) -> Result<Caller, Status> {
+    ) -> Result<AdmittedCaller, Status> {
         let caller = self.admit_role(request, verb, label)?;
-        self.within_binding(&caller.principal, verb, Resource::All)?;
+        self.check_binding(&caller.principal, verb, AccessTarget::All)?;
         Ok(caller)
     }
 
@@ -146,24 +157,30 @@ impl NodeContext {
     ///
     /// # Errors
     /// PERMISSION_DENIED.
-    pub fn within_binding(
+    pub fn check_binding(
         &self,
         by: &Principal,
-        verb: Verb,
-        resource: Resource<'_>,
+        verb: Permission,
+        resource: AccessTarget<'_>,
     ) -> Result<(), Status> {
-        let checked = self.state.read().reach(by).check(resource);
+        let checked = self.state.read().access_scope(by).check(resource);
         let name = match resource {
-            Resource::All => "cluster",
-            Resource::Service(name) | Resource::Election(name) => name,
+            AccessTarget::All => "cluster",
+            AccessTarget::Service(name) | AccessTarget::Election(name) => name,
         };
-        checked.map_err(|why| self.not_bound(by, verb, name, &why))
+        checked.map_err(|why| self.refuse_outside_binding(by, verb, name, &why))
     }
 
     /// Records a refusal by a binding, and returns its answer.
-    pub fn not_bound(&self, by: &Principal, verb: Verb, resource: &str, why: &Rejection) -> Status {
+    pub fn refuse_outside_binding(
+        &self,
+        by: &Principal,
+        verb: Permission,
+        resource: &str,
+        why: &Rejection,
+    ) -> Status {
         self.refusals.note(&by.to_string(), verb, resource, "outside its binding");
-        let labels = Refused { role: by.role.as_str(), verb: verb.as_str() };
+        let labels = RefusalLabels { role: by.role.as_str(), verb: verb.as_str() };
         self.metrics.authz_refusals.get_or_create(&labels).inc();
         status::rejected(why)
     }
@@ -176,10 +193,10 @@ impl NodeContext {
     /// RESOURCE_EXHAUSTED when too much is under way, UNAVAILABLE when the node is stopping.
     pub fn admit_role(
         &self,
-        request: &dyn Head,
-        verb: Verb,
+        request: &dyn RequestHead,
+        verb: Permission,
         resource: &str,
-    ) -> Result<Caller, Status> {
+    ) -> Result<AdmittedCaller, Status> {
         let principal = self.authorize(request, verb, resource)?;
         if self.is_stopping() {
             return Err(status::unavailable(
@@ -190,19 +207,19 @@ impl NodeContext {
         }
         // A quarantined node's state may lack what was acknowledged, and no leader takes its
         // proposals.
-        if let Some(why) = self.admission.quarantine() {
+        if let Some(why) = self.admission.quarantine_reason() {
             let why = format!("this coordinator is quarantined: {why}");
             return Err(status::unavailable(rule::NOT_READY, why, RETRY_AFTER));
         }
         let place = self
             .inflight
-            .enter()
+            .try_acquire()
             .ok_or_else(|| status::overloaded("too many requests are in progress", RETRY_AFTER))?;
         let until = match request.extensions().get() {
-            Some(Until(until)) => *until,
+            Some(CallDeadline(until)) => *until,
             None => Instant::now() + deadline(request.metadata()),
         };
-        Ok(Caller { principal, until, _place: place })
+        Ok(AdmittedCaller { principal, until, _slot: place })
     }
 
     /// The principal that calls, if it may do `verb`.
@@ -211,12 +228,12 @@ impl NodeContext {
     /// UNAUTHENTICATED or PERMISSION_DENIED; recorded.
     pub fn authorize(
         &self,
-        request: &dyn Head,
-        verb: Verb,
+        request: &dyn RequestHead,
+        verb: Permission,
         resource: &str,
     ) -> Result<Principal, Status> {
         debug_assert!(
-            request.extensions().get::<Needs>().is_none_or(|needs| needs.0 == verb),
+            request.extensions().get::<RequiredPermission>().is_none_or(|needs| needs.0 == verb),
             "internal error: the access check and the handler require different permissions: \
              {verb} for {resource:?}"
         );
@@ -233,10 +250,10 @@ impl NodeContext {
         };
         if !allows(principal.role, verb) {
             self.refusals.note(&principal.to_string(), verb, resource, "not allowed");
-            let labels = Refused { role: principal.role.as_str(), verb: verb.as_str() };
+            let labels = RefusalLabels { role: principal.role.as_str(), verb: verb.as_str() };
             self.metrics.authz_refusals.get_or_create(&labels).inc();
             // Calls among nodes do not pass the place where clients' refusals are logged.
-            if verb == Verb::Internal {
+            if verb == Permission::Internal {
                 tracing::warn!(who = %principal, "refused a call that only coordinators may make");
             }
             return Err(status::not_allowed(format!("{principal} may not {verb}")));
@@ -249,23 +266,23 @@ impl NodeContext {
     /// # Errors
     /// UNAUTHENTICATED without an identity, PERMISSION_DENIED for a caller that is no node,
     /// FAILED_PRECONDITION for a node that [`crate::admission`] refuses.
-    pub fn authorize_node(&self, request: &dyn Head) -> Result<Pass, Status> {
-        let principal = self.authorize(request, Verb::Internal, "raft")?;
+    pub fn authorize_node(&self, request: &dyn RequestHead) -> Result<PeerStreamPermit, Status> {
+        let principal = self.authorize(request, Permission::Internal, "raft")?;
         let node = principal
             .name
             .parse()
             .ok()
-            .filter(|_| principal.role == Role::Node)
+            .filter(|_| principal.role == AccessRole::Node)
             .map(NodeId)
             .ok_or_else(|| {
                 status::not_allowed(format!("{principal} does not contain a coordinator id"))
             })?;
-        self.admission.pass(node, request.metadata()).map_err(went_back)
+        self.admission.admit_stream(node, request.metadata()).map_err(disk_rollback_status)
     }
 }
 
 /// The refusal of a node's start that may not speak for the node (any more).
-pub fn went_back(why: String) -> Status {
+pub fn disk_rollback_status(why: String) -> Status {
     status::refused(
         "disk_went_back",
         why,
@@ -278,13 +295,13 @@ pub fn deadline(metadata: &MetadataMap) -> Duration {
     metadata
         .get("grpc-timeout")
         .and_then(|value| value.to_str().ok())
-        .and_then(timeout)
+        .and_then(parse_grpc_timeout)
         .unwrap_or(DEFAULT_DEADLINE)
         .min(MAX_DEADLINE)
 }
 
 /// Reads a `grpc-timeout`: up to 8 digits and a unit.
-fn timeout(text: &str) -> Option<Duration> {
+fn parse_grpc_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > 8 {
         return None;
@@ -326,12 +343,12 @@ mod tests {
 
     #[test]
     fn no_more_requests_than_the_limit_are_let_in_and_places_come_back() {
-        let inflight = Arc::new(Inflight::new(2));
-        let one = inflight.enter();
-        let two = inflight.enter();
+        let inflight = Arc::new(InflightRequests::new(2));
+        let one = inflight.try_acquire();
+        let two = inflight.try_acquire();
         assert!(one.is_some() && two.is_some());
-        assert!(inflight.enter().is_none());
+        assert!(inflight.try_acquire().is_none());
         drop(one);
-        assert!(inflight.enter().is_some());
+        assert!(inflight.try_acquire().is_some());
     }
 }

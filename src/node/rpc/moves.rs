@@ -3,88 +3,94 @@
 use std::sync::Arc;
 
 use futures::StreamExt as _;
-use regent_core::authz::Verb;
-use regent_core::command::{Command, MoveCommand, RoleCommand};
-use regent_core::decide::moves::plan::{self, Known};
-use regent_core::decide::moves::{Progress, begun, is_covered, is_fence_named};
-use regent_core::decide::summary::end_of_move;
+use regent_core::authz::Permission;
+use regent_core::command::{MoveCommand, RoleCommand, StateCommand};
+use regent_core::decide::moves::plan::{self, MovePlanInput};
+use regent_core::decide::moves::{
+    MoveProgress, check_fence_waiver, check_loss_ceiling, started_operations,
+};
+use regent_core::decide::summary::move_outcome;
 use regent_core::id::{Revision, ServiceName};
-use regent_core::state::State;
-use regent_core::state::moves::{Move, MoveKind, Steer, Wish};
-use regent_core::state::role::plan::failover_of;
-use regent_core::state::role::question::Say;
+use regent_core::state::ReplicatedState;
+use regent_core::state::moves::{MoveControl, MoveKind, MoveRequest, MoveRow};
+use regent_core::state::role::announcement::announced_failover;
+use regent_core::state::role::approval_request::VoteChoice;
 use regent_rpc::convert::common::service_name;
-use regent_rpc::convert::moves::{move_out, step_out, steps_out, wish_in, wish_out};
+use regent_rpc::convert::moves::{
+    move_request_from_proto, move_request_to_proto, move_to_proto, step_to_proto, steps_to_proto,
+};
 use regent_rpc::convert::status;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::move_service_server::MoveService;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::operation::{past_freeze, reason};
+use super::operation::{check_freeze, parse_reason};
 use crate::context::NodeContext;
 use crate::error_status::RETRY_AFTER;
 
 /// Votes of one call that are proposed at the same time.
-const VOTES_AT_ONCE: usize = 64;
+const MAX_CONCURRENT_VOTES: usize = 64;
 
-type Answer<T> = Result<Response<T>, Status>;
+type MoveResult<T> = Result<Response<T>, Status>;
 /// The open question of a service, or why one yes for all does not cover it.
-type Covered = (ServiceName, Result<Revision, String>);
+type BulkApprovalItem = (ServiceName, Result<Revision, String>);
 
 /// Serves moves.
 pub struct MoveHandler(pub Arc<NodeContext>);
 
-fn find(state: &State, id: u64) -> Result<&Move, Status> {
+fn find_move(state: &ReplicatedState, id: u64) -> Result<&MoveRow, Status> {
     let row = state.moves().get(&Revision(id));
     row.map(|row| &**row).ok_or_else(|| status::not_found("move", &id.to_string()))
 }
 
 impl MoveHandler {
-    fn known<'s>(&self, state: &'s State) -> Vec<Known<'s>> {
-        Known::all(state, |service, one, row| {
+    fn planning_inputs<'s>(&self, state: &'s ReplicatedState) -> Vec<MovePlanInput<'s>> {
+        MovePlanInput::all(state, |service, one, row| {
             // The leader finds a primary silent before its session ends.
             let role = state.roles().get(service);
-            let asked = role.and_then(|role| failover_of(state, service, role));
+            let asked = role.and_then(|role| announced_failover(state, service, role));
             role.is_some_and(|role| self.0.clocks.has_agent(role, row.session))
                 && asked.is_none_or(|(_, it)| it.from.as_ref() != Some(one))
         })
     }
 
     /// Only a forced move can override a freeze.
-    fn past_freezes(&self, wish: &Wish, overrides: bool) -> Result<String, Status> {
+    fn check_freezes(&self, wish: &MoveRequest, overrides: bool) -> Result<String, Status> {
         let (state, now) = (self.0.state.read(), self.0.clock.wall());
-        let steps = plan::steps(wish, &self.known(&state));
-        match steps.iter().find_map(|step| state.freeze_of(&step.service, now)) {
+        let steps = plan::remaining_steps(wish, &self.planning_inputs(&state));
+        match steps.iter().find_map(|step| state.active_freeze(&step.service, now)) {
             Some(freeze) if wish.kind != MoveKind::Forced => Err(status::refused(
                 "frozen",
                 format!("{freeze} is in effect"),
                 "wait until the freeze ends, or end it now with `regent freeze remove`",
             )),
-            freeze => past_freeze(freeze, overrides, &wish.reason),
+            freeze => check_freeze(freeze, overrides, &wish.reason),
         }
     }
 
-    async fn show(&self, id: u64, until: Instant) -> Answer<v1::MoveResponse> {
+    async fn move_response(&self, id: u64, until: Instant) -> MoveResult<v1::MoveResponse> {
         self.0.reads.linearizable(until).await?;
         // Only the leader has the agents' reports, which the forecast needs.
-        if !self.0.leadership.is_here() {
-            return Err(status::not_leader(self.0.leadership.now(), RETRY_AFTER));
+        if !self.0.leadership.is_leader() {
+            return Err(status::not_leader(self.0.leadership.current_leader(), RETRY_AFTER));
         }
         let (voters, term) = (self.0.placed_voters(), self.0.leadership.status().term);
         let left = self.0.with_view(term, |view| {
-            let wish = &find(view.state, id)?.wish;
+            let wish = &find_move(view.state, id)?.wish;
             Ok::<_, Status>(match wish.kind {
                 MoveKind::Failback => Vec::new(),
-                MoveKind::Planned | MoveKind::Forced => plan::left(&wish.area, view, &voters),
+                MoveKind::Planned | MoveKind::Forced => {
+                    plan::area_dependencies(&wish.area, view, &voters)
+                }
             })
         })?;
         let state = self.0.state.read();
-        let (row, known) = (find(&state, id)?, self.known(&state));
+        let (row, known) = (find_move(&state, id)?, self.planning_inputs(&state));
         let shown = v1::Move {
-            steps: steps_out(&state, row, &known),
+            steps: steps_to_proto(&state, row, &known),
             left,
-            ..head_of(&state, Revision(id), row)
+            ..move_summary(&state, Revision(id), row)
         };
         Ok(Response::new(v1::MoveResponse {
             stamp: Some(self.0.stamp(&state, 0)),
@@ -92,144 +98,167 @@ impl MoveHandler {
         }))
     }
 
-    fn questions(&self, request: &v1::ApproveMoveRequest) -> Result<Vec<Covered>, Status> {
+    fn open_approval_requests(
+        &self,
+        request: &v1::ApproveMoveRequest,
+    ) -> Result<Vec<BulkApprovalItem>, Status> {
         let state = self.0.state.read();
-        let open =
-            begun(&state, find(&state, request.id)?).filter_map(|(name, operation, progress)| {
+        let open = started_operations(&state, find_move(&state, request.id)?).filter_map(
+            |(name, operation, progress)| {
                 let asked = operation.approval.as_ref()?;
-                let lacks_proof =
-                    progress == Progress::Running && operation.to.is_none() && !asked.without_out;
+                let lacks_proof = progress == MoveProgress::Running
+                    && operation.to.is_none()
+                    && !asked.without_out;
                 let tier = state.services().get(name)?.spec.policy.placement.tier;
-                let covered = is_covered(&request.max_loss_ms, tier, asked.loss)
-                    .and_then(|()| is_fence_named(asked, request.unproven_fence))
+                let covered = check_loss_ceiling(&request.max_loss_ms, tier, asked.loss)
+                    .and_then(|()| check_fence_waiver(asked, request.unproven_fence))
                     .map(|()| asked.id)
                     .map_err(|why| why.to_string());
-                (progress == Progress::Asking || lacks_proof && request.unproven_fence)
+                (progress == MoveProgress::Asking || lacks_proof && request.unproven_fence)
                     .then(|| (name.clone(), covered))
-            });
+            },
+        );
         Ok(open.collect())
     }
 }
 
 #[regent_boxed::boxed]
 impl MoveService for MoveHandler {
-    async fn plan_move(&self, request: Request<v1::PlanMoveRequest>) -> Answer<v1::MoveResponse> {
-        let caller = self.0.admit_cluster(&request, Verb::OperationsRead, "moves")?;
-        let wish = wish_in(request.into_inner().wish)?;
+    async fn plan_move(
+        &self,
+        request: Request<v1::PlanMoveRequest>,
+    ) -> MoveResult<v1::MoveResponse> {
+        let caller = self.0.admit_cluster(&request, Permission::OperationsRead, "moves")?;
+        let wish = move_request_from_proto(request.into_inner().wish)?;
         self.0.reads.linearizable(caller.until).await?;
         let state = self.0.state.read();
         let places =
             state.services().values().flat_map(|row| &row.spec.instances).map(|one| &one.locality);
-        wish.check(places).map_err(|why| status::rejected(&why))?;
-        let asked = |step: &plan::Step| {
+        wish.validate(places).map_err(|why| status::rejected(&why))?;
+        let asked = |step: &plan::MoveStep| {
             let id = state.roles().get(&step.service)?.operation.filter(|_| step.forced)?;
             let row = state.operations().get(&(step.service.clone(), id))?;
             row.approval
                 .as_ref()
                 .filter(|_| row.is_announced_failover())
-                .map(regent_rpc::convert::operation::approval_out)
+                .map(regent_rpc::convert::operation::approval_to_proto)
         };
-        let mut steps = plan::canary_first(&wish, plan::steps(&wish, &self.known(&state)));
+        let mut steps =
+            plan::canary_first(&wish, plan::remaining_steps(&wish, &self.planning_inputs(&state)));
         for step in steps.iter_mut().filter(|_| wish.kind != MoveKind::Forced) {
-            if let Some(freeze) = state.freeze_of(&step.service, self.0.clock.wall()) {
+            if let Some(freeze) = state.active_freeze(&step.service, self.0.clock.wall()) {
                 step.to = Err(format!("{freeze} is in effect").into());
             }
         }
         let steps = steps
             .iter()
-            .map(|step| v1::MoveStep { approval: asked(step), ..step_out(step) })
+            .map(|step| v1::MoveStep { approval: asked(step), ..step_to_proto(step) })
             .collect();
-        let planned = v1::Move { wish: Some(wish_out(&wish)), steps, ..v1::Move::default() };
+        let planned =
+            v1::Move { wish: Some(move_request_to_proto(&wish)), steps, ..v1::Move::default() };
         Ok(Response::new(v1::MoveResponse {
             stamp: Some(self.0.stamp(&state, 0)),
             state: Some(planned),
         }))
     }
 
-    async fn begin_move(&self, request: Request<v1::BeginMoveRequest>) -> Answer<v1::MoveResponse> {
-        let caller = self.0.admit_cluster(&request, Verb::OperationsRun, "moves")?;
+    async fn begin_move(
+        &self,
+        request: Request<v1::BeginMoveRequest>,
+    ) -> MoveResult<v1::MoveResponse> {
+        let caller = self.0.admit_cluster(&request, Permission::OperationsRun, "moves")?;
         let (request, until) = (request.into_inner(), caller.until);
-        let mut wish = Box::new(wish_in(request.wish)?);
-        reason(&wish.reason)?;
+        let mut wish = Box::new(move_request_from_proto(request.wish)?);
+        parse_reason(&wish.reason)?;
         self.0.reads.linearizable(until).await?;
-        wish.reason = self.past_freezes(&wish, request.override_freeze)?;
+        wish.reason = self.check_freezes(&wish, request.override_freeze)?;
         let reply = self
             .0
-            .write(caller, request.request, &Command::Move(MoveCommand::Begin { wish }))
+            .write(caller, request.request, &StateCommand::Move(MoveCommand::Begin { wish }))
             .await?;
-        self.show(reply.revision().unwrap_or_default().0, until).await
+        self.move_response(reply.revision().unwrap_or_default().0, until).await
     }
 
-    async fn show_move(&self, request: Request<v1::ShowMoveRequest>) -> Answer<v1::MoveResponse> {
-        let caller = self.0.admit_cluster(&request, Verb::OperationsRead, "moves")?;
-        self.show(request.get_ref().id, caller.until).await
+    async fn show_move(
+        &self,
+        request: Request<v1::ShowMoveRequest>,
+    ) -> MoveResult<v1::MoveResponse> {
+        let caller = self.0.admit_cluster(&request, Permission::OperationsRead, "moves")?;
+        self.move_response(request.get_ref().id, caller.until).await
     }
 
     async fn list_moves(
         &self,
         request: Request<v1::ListMovesRequest>,
-    ) -> Answer<v1::ListMovesResponse> {
-        let caller = self.0.admit_role(&request, Verb::OperationsRead, "moves")?;
+    ) -> MoveResult<v1::ListMovesResponse> {
+        let caller = self.0.admit_role(&request, Permission::OperationsRead, "moves")?;
         self.0.reads.linearizable(caller.until).await?;
         let state = self.0.state.read();
-        let moves = state.moves().iter().map(|(id, row)| head_of(&state, *id, row)).collect();
+        let moves = state.moves().iter().map(|(id, row)| move_summary(&state, *id, row)).collect();
         Ok(Response::new(v1::ListMovesResponse { stamp: Some(self.0.stamp(&state, 0)), moves }))
     }
 
-    async fn abort_move(&self, request: Request<v1::AbortMoveRequest>) -> Answer<v1::MoveResponse> {
-        let caller = self.0.admit_cluster(&request, Verb::OperationsRun, "moves")?;
+    async fn abort_move(
+        &self,
+        request: Request<v1::AbortMoveRequest>,
+    ) -> MoveResult<v1::MoveResponse> {
+        let caller = self.0.admit_cluster(&request, Permission::OperationsRun, "moves")?;
         let (request, until) = (request.into_inner(), caller.until);
-        let (id, reason) = (Revision(request.id), reason(&request.reason)?);
+        let (id, reason) = (Revision(request.id), parse_reason(&request.reason)?);
         self.0
             .write(
                 caller,
                 request.request,
-                &Command::Move(MoveCommand::Steer { id, steer: Steer::Abort, reason }),
+                &StateCommand::Move(MoveCommand::Steer { id, steer: MoveControl::Abort, reason }),
             )
             .await?;
-        self.show(id.0, until).await
+        self.move_response(id.0, until).await
     }
 
     async fn skip_service(
         &self,
         request: Request<v1::SkipServiceRequest>,
-    ) -> Answer<v1::MoveResponse> {
-        let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().service)?;
+    ) -> MoveResult<v1::MoveResponse> {
+        let caller =
+            self.0.admit(&request, Permission::OperationsRun, &request.get_ref().service)?;
         let (request, until) = (request.into_inner(), caller.until);
-        let (id, reason) = (Revision(request.id), reason(&request.reason)?);
-        let steer = Steer::Skip(service_name("service", &request.service)?);
+        let (id, reason) = (Revision(request.id), parse_reason(&request.reason)?);
+        let steer = MoveControl::Skip(service_name("service", &request.service)?);
         self.0
             .write(
                 caller,
                 request.request,
-                &Command::Move(MoveCommand::Steer { id, steer, reason }),
+                &StateCommand::Move(MoveCommand::Steer { id, steer, reason }),
             )
             .await?;
-        self.show(id.0, until).await
+        self.move_response(id.0, until).await
     }
 
     async fn approve_move(
         &self,
         request: Request<v1::ApproveMoveRequest>,
-    ) -> Answer<v1::ApproveMoveResponse> {
-        let caller = self.0.admit_cluster(&request, Verb::ApprovalsAnswer, "moves")?;
+    ) -> MoveResult<v1::ApproveMoveResponse> {
+        let caller = self.0.admit_cluster(&request, Permission::ApprovalsAnswer, "moves")?;
         let request = request.into_inner();
-        let (reason, by, until) = (&reason(&request.reason)?, &caller.principal, caller.until);
-        let say = if request.unproven_fence { Say::YesUnproven } else { Say::Yes };
+        let (reason, by, until) =
+            (&parse_reason(&request.reason)?, &caller.principal, caller.until);
+        let say = if request.unproven_fence { VoteChoice::YesUnproven } else { VoteChoice::Yes };
         self.0.reads.linearizable(until).await?;
-        let votes = self.questions(&request)?.into_iter().map(|(service, covered)| async move {
-            let name = service.to_string();
-            let command = match covered {
-                Ok(approval) => Command::Role(
-                    service,
-                    RoleCommand::CastVote { approval, say, reason: reason.clone() },
-                ),
-                Err(why) => return (name, Some(why)),
-            };
-            let cast = self.0.propose_accepted(by.clone(), None, &command, until).await;
-            (name, cast.err().map(|status| status.message().to_owned()))
-        });
-        let mut votes = futures::stream::iter(votes).buffered(VOTES_AT_ONCE);
+        let votes = self.open_approval_requests(&request)?.into_iter().map(
+            |(service, covered)| async move {
+                let name = service.to_string();
+                let command = match covered {
+                    Ok(approval) => StateCommand::Role(
+                        service,
+                        RoleCommand::CastVote { approval, say, reason: reason.clone() },
+                    ),
+                    Err(why) => return (name, Some(why)),
+                };
+                let cast = self.0.propose_accepted(by.clone(), None, &command, until).await;
+                (name, cast.err().map(|status| status.message().to_owned()))
+            },
+        );
+        let mut votes = futures::stream::iter(votes).buffered(MAX_CONCURRENT_VOTES);
         let mut answer = v1::ApproveMoveResponse::default();
         while let Some((service, refused)) = votes.next().await {
             match refused {
@@ -242,7 +271,7 @@ impl MoveService for MoveHandler {
 }
 
 /// A move without its steps, and with its own outcome.
-fn head_of(state: &State, id: Revision, row: &Move) -> v1::Move {
-    let end = end_of_move(state, id).map(ToString::to_string).unwrap_or_default();
-    v1::Move { end, ..move_out(id, row) }
+fn move_summary(state: &ReplicatedState, id: Revision, row: &MoveRow) -> v1::Move {
+    let end = move_outcome(state, id).map(ToString::to_string).unwrap_or_default();
+    v1::Move { end, ..move_to_proto(id, row) }
 }

@@ -23,61 +23,69 @@ const MAX_ANSWERS: usize = 512;
 const MAX_ANSWER_BATCH_BYTES: usize = 128 * 1024;
 
 /// What becomes a call's answer.
-pub type Work = BoxFuture<'static, Answer>;
+pub type CallFuture = BoxFuture<'static, Answer>;
 
 /// Serves a stream: `act` begins the work of one call, `judge` may end the stream before a message
 /// is looked at. At most `most` calls are under way or answered and unread, give or take one message;
 /// the rest waits in the connection's window.
 pub fn serve<S, J, A>(
     calls: S,
-    most: usize,
-    judge: J,
-    act: A,
+    max_pending: usize,
+    authorize: J,
+    start_call: A,
 ) -> BoxStream<'static, Result<AnswerBatch, Status>>
 where
     S: Stream<Item = Result<CallBatch, Status>> + Send + Unpin + 'static,
     J: FnMut() -> Result<(), Status> + Send + 'static,
-    A: Fn(Call) -> Work + Send + 'static,
+    A: Fn(Call) -> CallFuture + Send + 'static,
 {
     // One more for a status that ends the stream.
-    let (finished, answers) = mpsc::channel(most + MAX_BATCH + 1);
+    let (finished, answers) = mpsc::channel(max_pending + MAX_BATCH + 1);
     let read = Arc::new(Notify::new());
-    let under_way = FuturesUnordered::new();
-    let serving = Serving { calls, most, judge, act, under_way, finished, read: read.clone() };
+    let running = FuturesUnordered::new();
+    let serving = MuxServerTask {
+        calls,
+        max_pending,
+        authorize,
+        start_call,
+        running,
+        finished,
+        read: read.clone(),
+    };
     regent_tasks::spawn(serving.run());
-    Answers { answers, read, last: None }.boxed()
+    ResponseBatchStream { answers, read, final_status: None }.boxed()
 }
 
-type Finished = Result<Answer, Status>;
+type QueuedResponse = Result<Answer, Status>;
 
 /// The task of one stream.
-struct Serving<S, J, A> {
+struct MuxServerTask<S, J, A> {
     calls: S,
-    most: usize,
-    judge: J,
-    act: A,
-    under_way: FuturesUnordered<Work>,
-    finished: mpsc::Sender<Finished>,
+    max_pending: usize,
+    authorize: J,
+    start_call: A,
+    running: FuturesUnordered<CallFuture>,
+    finished: mpsc::Sender<QueuedResponse>,
     /// Told when the client has taken answers.
     read: Arc<Notify>,
 }
 
-impl<S, J, A> Serving<S, J, A>
+impl<S, J, A> MuxServerTask<S, J, A>
 where
     S: Stream<Item = Result<CallBatch, Status>> + Unpin,
     J: FnMut() -> Result<(), Status>,
-    A: Fn(Call) -> Work,
+    A: Fn(Call) -> CallFuture,
 {
     async fn run(mut self) {
         let mut open = true;
-        while open || !self.under_way.is_empty() {
+        while open || !self.running.is_empty() {
             let unread = self.finished.max_capacity() - self.finished.capacity();
-            let room = self.under_way.len() + unread < self.most;
+            let has_capacity = self.running.len() + unread < self.max_pending;
             tokio::select! {
-                Some(answer) = self.under_way.next() => self.finish(answer),
-                batch = self.calls.next(), if open && room => match batch {
+                Some(answer) = self.running.next() => self.queue_responses(answer),
+                batch = self.calls.next(), if open && has_capacity => match batch {
                     Some(Ok(batch)) => {
-                        if let Err(status) = self.begin(batch) {
+                        if let Err(status) = self.start_batch(batch) {
                             // The queue is full only if the client reads nothing. Then it would not
                             // read this either.
                             let _ = self.finished.try_send(Err(status));
@@ -88,26 +96,26 @@ where
                     Some(Err(_)) => return,
                     None => open = false,
                 },
-                () = self.read.notified(), if open && !room => {}
+                () = self.read.notified(), if open && !has_capacity => {}
                 () = self.finished.closed() => return,
             }
         }
     }
 
-    fn begin(&mut self, batch: CallBatch) -> Result<(), Status> {
-        (self.judge)()?;
+    fn start_batch(&mut self, batch: CallBatch) -> Result<(), Status> {
+        (self.authorize)()?;
         if batch.calls.len() > MAX_BATCH {
             return Err(Status::invalid_argument(format!(
                 "a message may contain at most {MAX_BATCH} calls, but this one has {}",
                 batch.calls.len()
             )));
         }
-        self.under_way.extend(batch.calls.into_iter().map(&self.act));
+        self.running.extend(batch.calls.into_iter().map(&self.start_call));
         Ok(())
     }
 
     /// Hands over an answer and whatever else is ready.
-    fn finish(&mut self, first: Answer) {
+    fn queue_responses(&mut self, first: Answer) {
         let mut next = Some(first);
         while let Some(answer) = next {
             let kept = self.finished.try_send(Ok(answer));
@@ -115,31 +123,34 @@ where
                 !matches!(kept, Err(mpsc::error::TrySendError::Full(_))),
                 "there is room for all that may be under way"
             );
-            next = self.under_way.next().now_or_never().flatten();
+            next = self.running.next().now_or_never().flatten();
         }
     }
 }
 
 /// What the client reads.
-struct Answers {
-    answers: mpsc::Receiver<Finished>,
+struct ResponseBatchStream {
+    answers: mpsc::Receiver<QueuedResponse>,
     read: Arc<Notify>,
     /// The status that ends the stream, once the answers before it are read.
-    last: Option<Status>,
+    final_status: Option<Status>,
 }
 
-impl Stream for Answers {
+impl Stream for ResponseBatchStream {
     type Item = Result<AnswerBatch, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let (mut answers, mut bytes, mut ended) = (Vec::new(), 0, false);
-        while self.last.is_none() && answers.len() < MAX_ANSWERS && bytes < MAX_ANSWER_BATCH_BYTES {
+        while self.final_status.is_none()
+            && answers.len() < MAX_ANSWERS
+            && bytes < MAX_ANSWER_BATCH_BYTES
+        {
             match self.answers.poll_recv(cx) {
                 Poll::Ready(Some(Ok(answer))) => {
                     bytes += size(&answer);
                     answers.push(answer);
                 }
-                Poll::Ready(Some(Err(status))) => self.last = Some(status),
+                Poll::Ready(Some(Err(status))) => self.final_status = Some(status),
                 Poll::Ready(None) => {
                     ended = true;
                     break;
@@ -151,7 +162,7 @@ impl Stream for Answers {
             self.read.notify_one();
             return Poll::Ready(Some(Ok(AnswerBatch { answers })));
         }
-        match self.last.take() {
+        match self.final_status.take() {
             Some(status) => Poll::Ready(Some(Err(status))),
             None if ended => Poll::Ready(None),
             None => Poll::Pending,
@@ -204,7 +215,7 @@ mod tests {
     }
 
     /// Answers wait for permits of `gate`.
-    fn gated(gate: &Arc<Semaphore>) -> impl Fn(Call) -> Work + Send + Unpin + 'static {
+    fn gated(gate: &Arc<Semaphore>) -> impl Fn(Call) -> CallFuture + Send + Unpin + 'static {
         let gate = gate.clone();
         move |call| {
             let gate = gate.clone();
@@ -276,8 +287,8 @@ mod tests {
     #[tokio::test]
     async fn a_stream_that_is_judged_bad_or_sends_too_much_ends_with_the_reason() {
         let gate = Arc::new(Semaphore::new(10));
-        let judge = || Err(Status::permission_denied("gone"));
-        let mut bad = serve(stream::iter([batch(0..1)]), 10, judge, gated(&gate));
+        let authorize = || Err(Status::permission_denied("gone"));
+        let mut bad = serve(stream::iter([batch(0..1)]), 10, authorize, gated(&gate));
         let said = bad.next().await.expect("a status").expect_err("refused");
         assert_eq!(said.code(), tonic::Code::PermissionDenied);
         assert!(bad.next().await.is_none());

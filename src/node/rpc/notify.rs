@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::join_all;
-use regent_core::authz::Verb;
+use regent_core::authz::Permission;
 use regent_core::state::version::ALERTS_LEVEL;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::notify_service_server::NotifyService;
@@ -24,11 +24,11 @@ impl NotifyService for NotifyHandler {
         &self,
         request: Request<v1::ListReceiversRequest>,
     ) -> Result<Response<v1::ListReceiversResponse>, Status> {
-        self.0.authorize(&request, Verb::StatusRead, "receivers")?;
-        let facts = self.0.own_facts();
+        self.0.authorize(&request, Permission::StatusRead, "receivers")?;
+        let facts = self.0.local_notify_info();
         Ok(Response::new(v1::ListReceiversResponse {
             receivers: facts.receivers,
-            expiring: facts.expiring,
+            expiring: facts.expiring_certificates,
         }))
     }
 
@@ -36,10 +36,10 @@ impl NotifyService for NotifyHandler {
         &self,
         request: Request<v1::ListAlertsRequest>,
     ) -> Result<Response<v1::ListAlertsResponse>, Status> {
-        let caller = self.0.admit_cluster(&request, Verb::OperationsRead, "alerts")?;
+        let caller = self.0.admit_cluster(&request, Permission::OperationsRead, "alerts")?;
         OperationHandler(self.0.clone()).leading_term(caller.until).await?;
         let (own, problems) =
-            (self.0.own_facts().receivers, self.0.delivery_problems.lock().clone());
+            (self.0.local_notify_info().receivers, self.0.delivery_problems.lock().clone());
         let state = self.0.state.read();
         let alerts = state.alerts().values().rev().take(MAX_LISTED).map(|it| v1::OpenAlert {
             id: it.last.alert.clone(),
@@ -84,10 +84,10 @@ impl NotifyService for NotifyHandler {
         &self,
         request: Request<v1::TestReceiversRequest>,
     ) -> Result<Response<v1::TestReceiversResponse>, Status> {
-        let caller = self.0.admit_cluster(&request, Verb::OperationsRun, "receivers")?;
-        let (wanted, by) = (&request.get_ref().receiver, &caller.principal);
+        let caller = self.0.admit_cluster(&request, Permission::OperationsRun, "receivers")?;
+        let (requested, by) = (&request.get_ref().receiver, &caller.principal);
         let all = self.0.config.notify.receivers.iter();
-        let chosen = Vec::from_iter(all.filter(|it| wanted.is_empty() || it.name == *wanted));
+        let chosen = Vec::from_iter(all.filter(|it| requested.is_empty() || it.name == *requested));
         tracing::info!(%by, "sending a test notification to the receivers, as requested");
         let tests = Vec::from_iter(chosen.iter().map(|it| self.0.test_receiver(it, by)));
         let problems = join_all(tests).await.into_iter().map(|it| it.err().unwrap_or_default());

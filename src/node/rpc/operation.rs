@@ -5,25 +5,27 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use regent_core::authz::Verb;
-use regent_core::command::{Command, RoleCommand, ServiceCommand, WorkCommand};
+use regent_core::authz::Permission;
+use regent_core::command::{MaintenanceCommand, RoleCommand, ServiceCommand, StateCommand};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::reason::Reason;
 use regent_core::reply::Reply;
 use regent_core::role::outside::TakeoverStep;
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 use regent_core::state::approvals::ApprovalRequest;
-use regent_core::state::bindings::Reach;
-use regent_core::state::role::aftermath::Closed;
+use regent_core::state::bindings::AccessScope;
+use regent_core::state::role::aftermath::ResolvedAftermath;
 use regent_core::state::role::row::ServiceRole;
-use regent_core::state::windows::Freeze;
-use regent_rpc::convert::common::{freshness, instance_name, service_name, text};
-use regent_rpc::convert::operation::{instance_view, operation_out, role_out, said_out};
-use regent_rpc::convert::records::request_out;
-use regent_rpc::convert::summary::summary_out;
-use regent_rpc::convert::topology::life_text;
-use regent_rpc::convert::upkeep::kind_in;
-use regent_rpc::convert::{Invalid, status};
+use regent_core::state::windows::ActiveFreeze;
+use regent_rpc::convert::common::{freshness_from_proto, instance_name, parse_text, service_name};
+use regent_rpc::convert::maintenance::work_kind_from_proto;
+use regent_rpc::convert::operation::{
+    instance_view, last_renewal_to_proto, operation_to_proto, role_to_proto,
+};
+use regent_rpc::convert::records::approval_request_to_proto;
+use regent_rpc::convert::summary::summary_to_proto;
+use regent_rpc::convert::topology::lifecycle_name;
+use regent_rpc::convert::{InvalidField, status};
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::operation_service_server::OperationService;
 use tokio::time::Instant;
@@ -31,7 +33,7 @@ use tonic::{Request, Response, Status};
 
 use super::page::page;
 use super::records;
-use crate::agents::service_rows::Rows;
+use crate::agents::service_rows::InstructionRows;
 use crate::context::NodeContext;
 use crate::error_status::RETRY_AFTER;
 
@@ -39,24 +41,24 @@ use crate::error_status::RETRY_AFTER;
 pub struct OperationHandler(pub Arc<NodeContext>);
 
 /// Why a person wants it; an audit record without a reason is worth little.
-pub(super) fn reason(given: &str) -> Result<Reason, Status> {
-    let given = text("reason", given)?;
+pub(super) fn parse_reason(given: &str) -> Result<Reason, Status> {
+    let given = parse_text("reason", given)?;
     if given.trim().is_empty() {
         let fix = "give a reason; it is recorded in the audit log";
-        return Err(Invalid::new("reason", "it is empty or missing", fix).into());
+        return Err(InvalidField::new("reason", "it is empty or missing", fix).into());
     }
     Ok(given.into())
 }
 
 /// The reason of a person's role change. A freeze refuses the change, or the reason names it as overridden.
-pub(super) fn past_freeze(
-    freeze: Option<Freeze<'_>>,
+pub(super) fn check_freeze(
+    freeze: Option<ActiveFreeze<'_>>,
     overrides: bool,
     reason: &str,
 ) -> Result<String, Status> {
     match freeze {
         None => Ok(reason.to_owned()),
-        Some(Freeze(id, _)) if overrides => Ok(format!("{reason} (overriding freeze {id})")),
+        Some(ActiveFreeze(id, _)) if overrides => Ok(format!("{reason} (overriding freeze {id})")),
         Some(freeze) => Err(status::refused(
             "frozen",
             format!("{freeze} is in effect"),
@@ -66,7 +68,7 @@ pub(super) fn past_freeze(
 }
 
 /// The service named, or all.
-pub(super) fn one_or_all(service: &str) -> Result<Option<ServiceName>, Status> {
+pub(super) fn parse_service_filter(service: &str) -> Result<Option<ServiceName>, Status> {
     match service {
         "" => Ok(None),
         one => Ok(Some(service_name("service", one)?)),
@@ -75,7 +77,7 @@ pub(super) fn one_or_all(service: &str) -> Result<Option<ServiceName>, Status> {
 
 impl OperationHandler {
     /// The role of a service, as everything acknowledged before left it.
-    pub(super) async fn role(
+    pub(super) async fn read_role(
         &self,
         service: &ServiceName,
         until: Instant,
@@ -94,25 +96,30 @@ impl OperationHandler {
 
     /// Only the leader has the reports of agents. The read proves that this node still leads.
     pub(super) async fn leading_term(&self, until: Instant) -> Result<u64, Status> {
-        if self.0.leadership.is_here() {
+        if self.0.leadership.is_leader() {
             self.0.reads.linearizable(until).await?;
         }
-        match self.0.leadership.is_here() {
+        match self.0.leadership.is_leader() {
             true => Ok(self.0.leadership.status().term),
-            false => Err(status::not_leader(self.0.leadership.now(), RETRY_AFTER)),
+            false => Err(status::not_leader(self.0.leadership.current_leader(), RETRY_AFTER)),
         }
     }
 
-    fn view(&self, state: &State, service: &ServiceName, role: &ServiceRole) -> v1::Role {
+    fn role_view(
+        &self,
+        state: &ReplicatedState,
+        service: &ServiceName,
+        role: &ServiceRole,
+    ) -> v1::Role {
         let newest = role.operation.and_then(|id| state.operations().get(&(service.clone(), id)));
         let live = |session| self.0.clocks.has_agent(role, session);
-        role_out(service, role, newest.map(AsRef::as_ref), live)
+        role_to_proto(service, role, newest.map(AsRef::as_ref), live)
     }
 
     /// The rows of operations after `after` that `wanted` wants, in their order.
-    fn operations(
-        state: &State,
-        reach: Reach<'_>,
+    fn operations_page(
+        state: &ReplicatedState,
+        reach: AccessScope<'_>,
         service: Option<&ServiceName>,
         after: Option<(ServiceName, Revision)>,
     ) -> (Vec<v1::Operation>, bool) {
@@ -123,8 +130,8 @@ impl OperationHandler {
         };
         let rows = state.operations().range((from, Bound::Unbounded));
         let rows = rows.take_while(|((of, _), _)| service.is_none_or(|one| one == of));
-        let rows = rows.filter(|((of, _), _)| reach.sees(of));
-        page(rows.map(|((of, id), row)| operation_out(of, *id, row)))
+        let rows = rows.filter(|((of, _), _)| reach.covers_service(of));
+        page(rows.map(|((of, id), row)| operation_to_proto(of, *id, row)))
     }
 
     async fn set_pause<T>(
@@ -133,29 +140,29 @@ impl OperationHandler {
         (id, service, why): (Option<v1::RequestId>, &str, &str),
         paused: bool,
     ) -> Result<v1::Stamp, Status> {
-        let caller = self.0.admit(request, Verb::OperationsRun, service)?;
-        let (service, reason) = (service_name("service", service)?, reason(why)?);
-        let command = Command::Role(service, RoleCommand::SetPause { paused, reason });
+        let caller = self.0.admit(request, Permission::OperationsRun, service)?;
+        let (service, reason) = (service_name("service", service)?, parse_reason(why)?);
+        let command = StateCommand::Role(service, RoleCommand::SetPause { paused, reason });
         let reply = self.0.write(caller, id, &command).await?;
         Ok(self.0.stamp_at(reply.revision()))
     }
 
     /// A message of a watch.
-    fn watched(
+    fn watch_response(
         context: &NodeContext,
         service: &ServiceName,
-        rows: &Rows,
+        rows: &InstructionRows,
     ) -> v1::WatchOperationsResponse {
-        use regent_rpc::convert::common::stamp_out;
+        use regent_rpc::convert::common::stamp_to_proto;
         let newest = rows.operation.as_ref();
         let role = rows.role.as_ref().map(|role| {
             let live = |session| context.clocks.has_agent(role, session);
-            role_out(service, role, newest.map(|(_, row)| row.as_ref()), live)
+            role_to_proto(service, role, newest.map(|(_, row)| row.as_ref()), live)
         });
         v1::WatchOperationsResponse {
-            stamp: Some(stamp_out(rows.at.0, rows.at.1, context.node, 0)),
+            stamp: Some(stamp_to_proto(rows.read_at.0, rows.read_at.1, context.node, 0)),
             role,
-            operation: newest.map(|(id, row)| operation_out(service, *id, row)),
+            operation: newest.map(|(id, row)| operation_to_proto(service, *id, row)),
         }
     }
 }
@@ -168,7 +175,8 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::SwitchoverRequest>,
     ) -> Result<Response<v1::SwitchoverResponse>, Status> {
-        let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().service)?;
+        let caller =
+            self.0.admit(&request, Permission::OperationsRun, &request.get_ref().service)?;
         let request = request.into_inner();
         let command = self.switchover_command(&request, caller.until).await?;
         let reply = self.0.write(caller, request.request, &command).await?;
@@ -182,7 +190,8 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::FailoverRequest>,
     ) -> Result<Response<v1::FailoverResponse>, Status> {
-        let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().service)?;
+        let caller =
+            self.0.admit(&request, Permission::OperationsRun, &request.get_ref().service)?;
         let request = request.into_inner();
         let (command, operation) = self.failover_command(&request, caller.until).await?;
         if let Some(why) = self.failover_refusal(&command).await {
@@ -204,19 +213,20 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::BeginWorkRequest>,
     ) -> Result<Response<v1::BeginWorkResponse>, Status> {
-        let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().service)?;
+        let caller =
+            self.0.admit(&request, Permission::OperationsRun, &request.get_ref().service)?;
         let request = request.into_inner();
         let (service, reason) =
-            (service_name("service", &request.service)?, reason(&request.reason)?);
+            (service_name("service", &request.service)?, parse_reason(&request.reason)?);
         let instances = request.instances.iter();
         let instances =
             instances.map(|name| instance_name("instances", name)).collect::<Result<_, _>>()?;
-        let kind = kind_in(request.kind, request.in_place, request.discard)?;
+        let kind = work_kind_from_proto(request.kind, request.in_place, request.discard)?;
         let begin = match request.force {
-            true => WorkCommand::Force { kind, instances, reason },
-            false => WorkCommand::Begin { kind, instances, reason },
+            true => MaintenanceCommand::Force { kind, instances, reason },
+            false => MaintenanceCommand::Begin { kind, instances, reason },
         };
-        let command = Command::Work(service, begin);
+        let command = StateCommand::Work(service, begin);
         let reply = self.0.write(caller, request.request, &command).await?;
         let work = reply.revision().map_or(0, |revision| revision.0);
         let stamp = Some(self.0.stamp_at(reply.revision()));
@@ -227,12 +237,15 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::EndWorkRequest>,
     ) -> Result<Response<v1::EndWorkResponse>, Status> {
-        let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().service)?;
+        let caller =
+            self.0.admit(&request, Permission::OperationsRun, &request.get_ref().service)?;
         let request = request.into_inner();
         let (service, reason) =
-            (service_name("service", &request.service)?, reason(&request.reason)?);
-        let command =
-            Command::Work(service, WorkCommand::End { work: Revision(request.work), reason });
+            (service_name("service", &request.service)?, parse_reason(&request.reason)?);
+        let command = StateCommand::Work(
+            service,
+            MaintenanceCommand::End { work: Revision(request.work), reason },
+        );
         let reply = self.0.write(caller, request.request, &command).await?;
         Ok(Response::new(v1::EndWorkResponse { stamp: Some(self.0.stamp_at(reply.revision())) }))
     }
@@ -241,11 +254,12 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::AbortOperationRequest>,
     ) -> Result<Response<v1::AbortOperationResponse>, Status> {
-        let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().service)?;
+        let caller =
+            self.0.admit(&request, Permission::OperationsRun, &request.get_ref().service)?;
         let request = request.into_inner();
         let command = self.abort_command(&request, caller.until).await?;
         let reply = self.0.write(caller, request.request, &command).await?;
-        records::has_aborted(&command, &reply, request.operation)?;
+        records::check_abort_reply(&command, &reply, request.operation)?;
         let stamp = Some(self.0.stamp_at(reply.revision()));
         Ok(Response::new(v1::AbortOperationResponse { stamp }))
     }
@@ -255,22 +269,23 @@ impl OperationService for OperationHandler {
         request: Request<v1::ListOperationsRequest>,
     ) -> Result<Response<v1::ListOperationsResponse>, Status> {
         let caller =
-            self.0.admit_list(&request, Verb::OperationsRead, &request.get_ref().service)?;
+            self.0.admit_list(&request, Permission::OperationsRead, &request.get_ref().service)?;
         let request = request.into_inner();
-        let service = one_or_all(&request.service)?;
-        let after = match one_or_all(&request.after_service)? {
+        let service = parse_service_filter(&request.service)?;
+        let after = match parse_service_filter(&request.after_service)? {
             None => None,
             Some(at) => Some((at, Revision(request.after))),
         };
-        let age_ms = self.0.reads.fresh(freshness(request.read), caller.until).await?;
+        let age_ms =
+            self.0.reads.wait_fresh(freshness_from_proto(request.read), caller.until).await?;
         let state = self.0.state.read();
-        let reach = state.reach(&caller.principal);
+        let reach = state.access_scope(&caller.principal);
         let (operations, more) = if request.all_kinds {
             let after =
                 after.map_or((None, Revision(request.after)), |(name, id)| (Some(name), id));
             records::list(&state, reach, service.as_ref(), after, request.open_since.map(Revision))
         } else {
-            Self::operations(&state, reach, service.as_ref(), after)
+            Self::operations_page(&state, reach, service.as_ref(), after)
         };
         let stamp = Some(self.0.stamp(&state, age_ms));
         Ok(Response::new(v1::ListOperationsResponse { stamp, operations, more }))
@@ -280,10 +295,12 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::ShowOperationRequest>,
     ) -> Result<Response<v1::ShowOperationResponse>, Status> {
-        let caller = self.0.admit(&request, Verb::OperationsRead, &request.get_ref().service)?;
+        let caller =
+            self.0.admit(&request, Permission::OperationsRead, &request.get_ref().service)?;
         let request = request.into_inner();
-        let service = records::service_or_move(&request.service, request.operation)?;
-        let age_ms = self.0.reads.fresh(freshness(request.read), caller.until).await?;
+        let service = records::parse_optional_service(&request.service, request.operation)?;
+        let age_ms =
+            self.0.reads.wait_fresh(freshness_from_proto(request.read), caller.until).await?;
         let state = self.0.state.read();
         let operation = records::show(&state, service, request.operation, request.all_kinds)?;
         let (stamp, operation) = (Some(self.0.stamp(&state, age_ms)), Some(operation));
@@ -294,7 +311,8 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::WatchOperationsRequest>,
     ) -> Result<Response<Self::WatchOperationsStream>, Status> {
-        let caller = self.0.admit(&request, Verb::OperationsRead, &request.get_ref().service)?;
+        let caller =
+            self.0.admit(&request, Permission::OperationsRead, &request.get_ref().service)?;
         let service = service_name("service", &request.get_ref().service)?;
         // A new watch must show at least what was acknowledged before it began (S11).
         self.0.reads.linearizable(caller.until).await?;
@@ -303,7 +321,7 @@ impl OperationService for OperationHandler {
             if !state.services().contains_key(&service) {
                 return Err(status::not_found("service", service.as_str()));
             }
-            self.0.service_rows.follow(&state, &service)?
+            self.0.service_rows.subscribe(&state, &service)?
         };
         rows.mark_changed();
         let begun = (self.0.clone(), service, rows);
@@ -311,7 +329,7 @@ impl OperationService for OperationHandler {
             if rows.changed().await.is_err() {
                 return None;
             }
-            let message = Self::watched(&context, &service, &rows.borrow_and_update());
+            let message = Self::watch_response(&context, &service, &rows.borrow_and_update());
             Some((Ok(message), (context, service, rows)))
         });
         Ok(Response::new(changes.boxed()))
@@ -322,18 +340,19 @@ impl OperationService for OperationHandler {
         request: Request<v1::ListRolesRequest>,
     ) -> Result<Response<v1::ListRolesResponse>, Status> {
         let caller =
-            self.0.admit_list(&request, Verb::OperationsRead, &request.get_ref().service)?;
+            self.0.admit_list(&request, Permission::OperationsRead, &request.get_ref().service)?;
         let request = request.into_inner();
-        let service = one_or_all(&request.service)?;
-        let age_ms = self.0.reads.fresh(freshness(request.read), caller.until).await?;
+        let service = parse_service_filter(&request.service)?;
+        let age_ms =
+            self.0.reads.wait_fresh(freshness_from_proto(request.read), caller.until).await?;
         let state = self.0.state.read();
         let above = (Bound::Excluded(request.after.as_str()), Bound::Unbounded);
         let rows = state.roles().range::<str, _>(above);
-        let reach = state.reach(&caller.principal);
+        let reach = state.access_scope(&caller.principal);
         let rows = rows.filter(|(name, _)| {
-            service.as_ref().is_none_or(|one| one == *name) && reach.sees(name)
+            service.as_ref().is_none_or(|one| one == *name) && reach.covers_service(name)
         });
-        let (roles, more) = page(rows.map(|(name, role)| self.view(&state, name, role)));
+        let (roles, more) = page(rows.map(|(name, role)| self.role_view(&state, name, role)));
         let stamp = Some(self.0.stamp(&state, age_ms));
         Ok(Response::new(v1::ListRolesResponse { stamp, roles, more }))
     }
@@ -343,22 +362,22 @@ impl OperationService for OperationHandler {
         request: Request<v1::ListHealthRequest>,
     ) -> Result<Response<v1::ListHealthResponse>, Status> {
         let caller =
-            self.0.admit_list(&request, Verb::OperationsRead, &request.get_ref().service)?;
+            self.0.admit_list(&request, Permission::OperationsRead, &request.get_ref().service)?;
         let request = request.into_inner();
-        let service = one_or_all(&request.service)?;
+        let service = parse_service_filter(&request.service)?;
         let term = self.leading_term(caller.until).await?;
         let mut answer = self.0.with_view(term, |view| {
-            let (all, reach) = (view.state.services(), view.state.reach(&caller.principal));
+            let (all, reach) = (view.state.services(), view.state.access_scope(&caller.principal));
             if let Some(name) = service.as_ref().filter(|name| !all.contains_key(*name)) {
                 return Err(status::not_found("service", name.as_str()));
             }
             let above = (Bound::Excluded(request.after.as_str()), Bound::Unbounded);
             let rows = all.range::<str, _>(above).filter(|(name, _)| {
-                service.as_ref().is_none_or(|one| one == *name) && reach.sees(name)
+                service.as_ref().is_none_or(|one| one == *name) && reach.covers_service(name)
             });
             let summaries = self.0.summaries.lock();
-            let found = summaries.of(view, rows.map(|(_, row)| row.as_ref()));
-            let (services, more) = page(found.map(|it| summary_out(&it, view.wall)));
+            let found = summaries.summarize_all(view, rows.map(|(_, row)| row.as_ref()));
+            let (services, more) = page(found.map(|it| summary_to_proto(&it, view.wall)));
             let stamp = Some(self.0.stamp(view.state, 0));
             Ok(v1::ListHealthResponse { stamp, services, more })
         })?;
@@ -379,13 +398,14 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::ExplainRequest>,
     ) -> Result<Response<v1::ExplainResponse>, Status> {
-        let caller = self.0.admit(&request, Verb::OperationsRead, &request.get_ref().service)?;
+        let caller =
+            self.0.admit(&request, Permission::OperationsRead, &request.get_ref().service)?;
         let service = service_name("service", &request.get_ref().service)?;
         let term = self.leading_term(caller.until).await?;
         let health = self.0.with_view(term, |view| {
             let row = view.state.services().get(&service).map(AsRef::as_ref);
-            let summary = self.0.summaries.lock().of(view, row.into_iter()).next();
-            summary.map(|it| summary_out(&it, view.wall))
+            let summary = self.0.summaries.lock().summarize_all(view, row.into_iter()).next();
+            summary.map(|it| summary_to_proto(&it, view.wall))
         });
         let state = self.0.state.read();
         let Some(row) = state.services().get(&service) else {
@@ -396,30 +416,28 @@ impl OperationService for OperationHandler {
         let live = |session| role.is_some_and(|role| self.0.clocks.has_agent(role, session));
         let instances = row.spec.instances.iter().map(|declared| {
             let row = role.and_then(|role| role.instances.get(&declared.name));
-            instance_view(declared, row, facts.of(&service, &declared.name), now, live)
+            instance_view(declared, row, facts.latest_report(&service, &declared.name), now, live)
         });
         let instances = instances.collect();
         let newest = role.and_then(|role| role.operation);
         let operation = newest.and_then(|id| {
             let row = state.operations().get(&(service.clone(), id))?;
-            Some(operation_out(&service, id, row))
+            Some(operation_to_proto(&service, id, row))
         });
-        let report = self.0.reports.of(&service).into_iter().map(|said| v1::ReportLine {
-            at_ms: said.at.0,
-            acted: said.line.acted,
-            text: said.line.text,
+        let report = self.0.role_reports.lines_for(&service).into_iter().map(|said| {
+            v1::ReportLine { at_ms: said.at.0, acted: said.line.acted, text: said.line.text }
         });
         Ok(Response::new(v1::ExplainResponse {
             stamp: Some(self.0.stamp(&state, 0)),
-            role: role.map(|role| self.view(&state, &service, role)),
+            role: role.map(|role| self.role_view(&state, &service, role)),
             operation,
             instances,
             report: report.collect(),
             health,
             fence_hook: !self.0.config.hooks.fence.is_empty(),
-            outside: regent_rpc::convert::records::outside_out(&state, &service),
-            life: life_text(row.life).to_owned(),
-            said: state.holders().get(&service).and_then(|row| said_out(row)),
+            outside: regent_rpc::convert::records::external_takeover_to_proto(&state, &service),
+            life: lifecycle_name(row.life).to_owned(),
+            said: state.holders().get(&service).and_then(|row| last_renewal_to_proto(row)),
         }))
     }
 
@@ -427,12 +445,14 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::TakeOverSourceRequest>,
     ) -> Result<Response<v1::TakeOverSourceResponse>, Status> {
-        let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().service)?;
+        let caller =
+            self.0.admit(&request, Permission::OperationsRun, &request.get_ref().service)?;
         let request = request.into_inner();
-        let (service, why) = (service_name("service", &request.service)?, reason(&request.reason)?);
+        let (service, why) =
+            (service_name("service", &request.service)?, parse_reason(&request.reason)?);
         let step =
             if request.prepare { TakeoverStep::Prepare(why) } else { TakeoverStep::Begin(why) };
-        let command = Command::Role(service, RoleCommand::TakeOver { step: Box::new(step) });
+        let command = StateCommand::Role(service, RoleCommand::TakeOver { step: Box::new(step) });
         let reply = self.0.write(caller, request.request, &command).await?;
         Ok(Response::new(v1::TakeOverSourceResponse {
             stamp: Some(self.0.stamp_at(reply.revision())),
@@ -461,14 +481,18 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::AcknowledgeFailoverRequest>,
     ) -> Result<Response<v1::AcknowledgeFailoverResponse>, Status> {
-        let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().service)?;
+        let caller =
+            self.0.admit(&request, Permission::OperationsRun, &request.get_ref().service)?;
         let request = request.into_inner();
         let command = ServiceCommand::Acknowledge {
             operation: Some(Revision(request.operation)).filter(|id| id.0 > 0),
-            closed: Closed { fence: request.primary_is_gone, loss: !request.primary_is_gone },
-            reason: reason(&request.reason)?,
+            closed: ResolvedAftermath {
+                fence: request.primary_is_gone,
+                loss: !request.primary_is_gone,
+            },
+            reason: parse_reason(&request.reason)?,
         };
-        let command = Command::Service(service_name("service", &request.service)?, command);
+        let command = StateCommand::Service(service_name("service", &request.service)?, command);
         let reply = self.0.write(caller, request.request, &command).await?;
         let (stamp, changed) =
             (Some(self.0.stamp_at(reply.revision())), matches!(reply, Reply::Done { .. }));
@@ -480,19 +504,24 @@ impl OperationService for OperationHandler {
         request: Request<v1::ListApprovalsRequest>,
     ) -> Result<Response<v1::ListApprovalsResponse>, Status> {
         let caller =
-            self.0.admit_list(&request, Verb::OperationsRead, &request.get_ref().service)?;
+            self.0.admit_list(&request, Permission::OperationsRead, &request.get_ref().service)?;
         let request = request.into_inner();
-        let service = one_or_all(&request.service)?;
-        let age_ms = self.0.reads.fresh(freshness(request.read), caller.until).await?;
+        let service = parse_service_filter(&request.service)?;
+        let age_ms =
+            self.0.reads.wait_fresh(freshness_from_proto(request.read), caller.until).await?;
         let state = self.0.state.read();
-        let reach = state.reach(&caller.principal);
-        let is_wanted = |it: &ApprovalRequest<'_>| {
+        let reach = state.access_scope(&caller.principal);
+        let is_requested = |it: &ApprovalRequest<'_>| {
             service.as_ref().is_none_or(|one| one == it.service)
-                && reach.sees(it.service)
+                && reach.covers_service(it.service)
                 && (request.all || it.is_open)
         };
-        let (operations, more) =
-            page(state.approval_requests().filter(is_wanted).map(|it| request_out(&state, &it)));
+        let (operations, more) = page(
+            state
+                .approval_requests()
+                .filter(is_requested)
+                .map(|it| approval_request_to_proto(&state, &it)),
+        );
         let stamp = Some(self.0.stamp(&state, age_ms));
         Ok(Response::new(v1::ListApprovalsResponse { stamp, operations, more }))
     }
@@ -501,20 +530,20 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::AnswerApprovalRequest>,
     ) -> Result<Response<v1::AnswerApprovalResponse>, Status> {
-        self.answer(request).await.map(Response::new)
+        self.handle_answer_approval(request).await.map(Response::new)
     }
 
     async fn withdraw_approval(
         &self,
         request: Request<v1::WithdrawApprovalRequest>,
     ) -> Result<Response<v1::AnswerApprovalResponse>, Status> {
-        self.withdraw(request).await.map(Response::new)
+        self.handle_withdraw_approval(request).await.map(Response::new)
     }
 
     async fn allow_policy(
         &self,
         request: Request<v1::AllowPolicyRequest>,
     ) -> Result<Response<v1::AllowPolicyResponse>, Status> {
-        self.allow(request).await.map(Response::new)
+        self.handle_allow_policy(request).await.map(Response::new)
     }
 }

@@ -4,15 +4,15 @@
 use prost::Message;
 
 /// Rows of a page at most.
-const ROWS: usize = 1_000;
+const MAX_PAGE_ROWS: usize = 1_000;
 /// A page ends at this many bytes, too.
-const BYTES: usize = 4 * 1024 * 1024;
+const MAX_PAGE_BYTES: usize = 4 * 1024 * 1024;
 
 /// The first rows, and whether there are more.
 pub fn page<T: Message>(rows: impl Iterator<Item = T>) -> (Vec<T>, bool) {
     let (mut page, mut bytes) = (Vec::new(), 0);
     for row in rows {
-        if page.len() == ROWS || bytes >= BYTES {
+        if page.len() == MAX_PAGE_ROWS || bytes >= MAX_PAGE_BYTES {
             return (page, true);
         }
         bytes += row.encoded_len();
@@ -33,9 +33,9 @@ mod tests {
             (page.len(), more)
         };
         assert_eq!(made(0, 1), (0, false));
-        assert_eq!(made(ROWS, 1), (ROWS, false));
-        assert_eq!(made(ROWS + 1, 1), (ROWS, true));
-        assert_eq!(made(3, BYTES), (1, true));
-        assert_eq!(made(1, BYTES), (1, false));
+        assert_eq!(made(MAX_PAGE_ROWS, 1), (MAX_PAGE_ROWS, false));
+        assert_eq!(made(MAX_PAGE_ROWS + 1, 1), (MAX_PAGE_ROWS, true));
+        assert_eq!(made(3, MAX_PAGE_BYTES), (1, true));
+        assert_eq!(made(1, MAX_PAGE_BYTES), (1, false));
     }
 }

@@ -4,18 +4,18 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use regent_core::command::{FullRenewal, PlacedReports, Renewal};
+use regent_core::command::{IndexedReports, Renewal, RenewalWithReport};
 use regent_core::id::{NodeId, Nonce, Revision};
 use regent_core::limits::MAX_RENEWALS_PER_ENTRY;
 use regent_core::state::version::FEATURE_LEVEL;
 use regent_core::time::Micros;
-use regent_raft::held::Held;
-use regent_rpc::convert::Invalid;
+use regent_raft::durable_position::DurablePosition;
+use regent_rpc::convert::InvalidField;
 use regent_rpc::convert::common::{instance_name, service_name};
-use regent_rpc::convert::observe::observation_in;
+use regent_rpc::convert::maintenance::settings_from_proto;
+use regent_rpc::convert::observe::observation_from_proto;
 use regent_rpc::convert::status::{self, rule};
-use regent_rpc::convert::upkeep::settings_in;
-use regent_rpc::convert::verify::keys_out;
+use regent_rpc::convert::verify::keys_to_proto;
 use regent_rpc::pb::raft::peer_service_server::PeerService;
 use regent_rpc::pb::raft::{
     AgentFact, AuditRecordsRequest, AuditRecordsResponse, CheckFailoverRequest,
@@ -27,31 +27,31 @@ use regent_rpc::pb::raft::{
 use regent_rpc::pb::v1::{AnswerBatch, CallBatch, VerifyKeys};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::ended::StreamOf;
 use super::forwarded;
 use super::guard::deadline;
-use crate::admission::OtherLife;
+use super::peer_exit::PeerStreamGuard;
+use crate::admission::IncarnationMismatch;
 use crate::agents::checks;
-use crate::agents::observations::Fact;
-use crate::agents::relay::MAX_FACTS;
+use crate::agents::observations::RelayedReport;
+use crate::agents::relay::MAX_BATCH_REPORTS;
 use crate::announced;
 use crate::context::NodeContext;
 use crate::error_status;
-use crate::routes::{holds, spread};
+use crate::routes::{fitness_stream, holds};
 use crate::sessions::RenewError;
-use crate::start::{Start, held_from_metadata};
+use crate::start::{CoordinatorStart, disk_state_from_metadata};
 
 /// Serves the other nodes.
 pub struct PeerHandler(pub Arc<NodeContext>);
 
 /// A fact of the wire.
-fn fact_in(fact: AgentFact) -> Result<Fact, Invalid> {
-    Ok(Fact {
+fn report_from_proto(fact: AgentFact) -> Result<RelayedReport, InvalidField> {
+    Ok(RelayedReport {
         service: service_name("service", &fact.service)?,
         instance: instance_name("instance", &fact.instance)?,
         stream: fact.stream,
         age: Micros(fact.age_us),
-        observation: fact.observation.map(observation_in).transpose()?,
+        observation: fact.observation.map(observation_from_proto).transpose()?,
         lost: fact.lost,
     })
 }
@@ -63,10 +63,11 @@ impl PeerService for PeerHandler {
         request: Request<HelloRequest>,
     ) -> Result<Response<HelloResponse>, Status> {
         // Not `authorize_node`: the judgement is the answer, not an error.
-        let principal = self.0.authorize(&request, regent_core::authz::Verb::Internal, "hello")?;
+        let principal =
+            self.0.authorize(&request, regent_core::authz::Permission::Internal, "hello")?;
         let from = NodeId(request.get_ref().node);
-        let other_life = self.0.admission.judge_life(from, request.metadata());
-        let held = held_from_metadata(request.metadata());
+        let other_life = self.0.admission.validate_incarnation(from, request.metadata());
+        let held = disk_state_from_metadata(request.metadata());
         let hello = request.into_inner();
         let (mut not_yet, mut disk_went_back) = (String::new(), false);
         let refused = if principal.name != hello.node.to_string() {
@@ -75,15 +76,16 @@ impl PeerService for PeerHandler {
             format!("this is cluster {:?}, not {:?}", self.0.config.cluster, hello.cluster)
         } else if let Err(other) = other_life {
             match other {
-                OtherLife::Other { .. } => other.to_string(),
-                OtherLife::Unknown { .. } => {
+                IncarnationMismatch::Other { .. } => other.to_string(),
+                IncarnationMismatch::Unknown { .. } => {
                     not_yet = other.to_string();
                     String::new()
                 }
             }
         } else {
-            let start = Start { disk: hello.disk, boot: hello.boot, nonce: Nonce(hello.nonce) };
-            let objection = self.0.admission.judge(NodeId(hello.node), start, held).err();
+            let start =
+                CoordinatorStart { disk: hello.disk, boot: hello.boot, nonce: Nonce(hello.nonce) };
+            let objection = self.0.admission.validate_start(NodeId(hello.node), start, held).err();
             disk_went_back = objection.is_some();
             objection.unwrap_or_default()
         };
@@ -95,8 +97,8 @@ impl PeerService for PeerHandler {
                  gives the reason"
             );
         }
-        let recorded = self.0.admission.recorded(NodeId(hello.node));
-        let life = self.0.admission.life();
+        let recorded = self.0.admission.recorded_start(NodeId(hello.node));
+        let life = self.0.admission.incarnation();
         Ok(Response::new(HelloResponse {
             node: self.0.node.0,
             refused,
@@ -105,7 +107,9 @@ impl PeerService for PeerHandler {
             not_yet,
             life_counter: life.counter,
             life_id: life.id,
-            announced: Some(announced::out(&announced::of(&self.0.config))),
+            announced: Some(announced::member_to_proto(&announced::member_from_config(
+                &self.0.config,
+            ))),
             disk_went_back,
         }))
     }
@@ -126,13 +130,17 @@ impl PeerService for PeerHandler {
     ) -> Result<Response<ReadIndexResponse>, Status> {
         self.0.authorize_node(&request)?;
         let left = deadline(request.metadata());
-        let index = self.0.consensus.read_index(left).await.map_err(error_status::consensus)?;
+        let index =
+            self.0.consensus.read_index(left).await.map_err(error_status::from_consensus_error)?;
         let NodeContext { consensus, observations, clock, .. } = &*self.0;
         let confirmed = match request.get_ref().wants_holds {
-            true => holds::confirm(consensus, observations, clock.as_ref(), index).await,
+            true => {
+                holds::confirm_failsafe_primaries(consensus, observations, clock.as_ref(), index)
+                    .await
+            }
             false => Vec::new(),
         };
-        let holds = confirmed.into_iter().map(holds::hold_out).collect();
+        let holds = confirmed.into_iter().map(holds::confirmation_to_proto).collect();
         Ok(Response::new(ReadIndexResponse { index: index.0, holds }))
     }
 
@@ -141,26 +149,29 @@ impl PeerService for PeerHandler {
         request: Request<RenewRequest>,
     ) -> Result<Response<RenewResponse>, Status> {
         self.0.authorize_node(&request)?;
-        if !self.0.leadership.is_here() {
-            return Err(status::not_leader(self.0.leadership.now(), error_status::RETRY_AFTER));
+        if !self.0.leadership.is_leader() {
+            return Err(status::not_leader(
+                self.0.leadership.current_leader(),
+                error_status::RETRY_AFTER,
+            ));
         }
         let left = deadline(request.metadata());
         let unreadable = |_| Status::invalid_argument("the lease renewals cannot be decoded");
         let sent = request.get_ref();
         let renewals: Vec<Renewal> = postcard::from_bytes(&sent.renewals).map_err(unreadable)?;
-        let reports: PlacedReports = match sent.reports.is_empty() {
-            true => PlacedReports::new(),
+        let reports: IndexedReports = match sent.reports.is_empty() {
+            true => IndexedReports::new(),
             false => postcard::from_bytes(&sent.reports).map_err(unreadable)?,
         };
         if renewals.len() > MAX_RENEWALS_PER_ENTRY {
             return Err(Status::invalid_argument("too many lease renewals in one call"));
         }
-        let mut batch = FullRenewal::join(renewals, reports);
+        let mut batch = RenewalWithReport::join(renewals, reports);
         if !sent.promises.is_empty() {
             let promises = postcard::from_bytes(&sent.promises).map_err(unreadable)?;
-            FullRenewal::add_promises(&mut batch, promises);
+            RenewalWithReport::add_promises(&mut batch, promises);
         }
-        match self.0.merger.submit(batch, left).await {
+        match self.0.renewal_merger.submit(batch, left).await {
             Ok(outcomes) => {
                 let outcomes = postcard::to_stdvec(&outcomes).expect("outcomes are plain numbers");
                 let revision = self.0.state.read().revision().0;
@@ -175,7 +186,7 @@ impl PeerService for PeerHandler {
 
     async fn wake(&self, request: Request<WakeRequest>) -> Result<Response<WakeResponse>, Status> {
         self.0.authorize_node(&request)?;
-        self.0.relay.call(&request.into_inner().services);
+        self.0.observation_relay.wake_idle_agents(&request.into_inner().services);
         Ok(Response::new(WakeResponse {}))
     }
 
@@ -185,11 +196,11 @@ impl PeerService for PeerHandler {
     ) -> Result<Response<ObserveFactsResponse>, Status> {
         let from = self.0.authorize_node(&request)?.node();
         let facts = request.into_inner().facts;
-        if facts.len() > MAX_FACTS {
+        if facts.len() > MAX_BATCH_REPORTS {
             return Err(Status::invalid_argument("too many agent reports in one call"));
         }
-        let told = facts.into_iter().filter_map(|fact| match fact_in(fact) {
-            Ok(told) => Some(told),
+        let relayed = facts.into_iter().filter_map(|fact| match report_from_proto(fact) {
+            Ok(relayed) => Some(relayed),
             // Of a newer agent, perhaps; the others must not suffer for it.
             Err(invalid) => {
                 tracing::debug!(
@@ -200,10 +211,10 @@ impl PeerService for PeerHandler {
                 None
             }
         });
-        if self.0.take_facts(from, told.collect()) {
+        if self.0.accept_reports(from, relayed.collect()) {
             Ok(Response::new(ObserveFactsResponse {}))
         } else {
-            Err(status::not_leader(self.0.leadership.now(), error_status::RETRY_AFTER))
+            Err(status::not_leader(self.0.leadership.current_leader(), error_status::RETRY_AFTER))
         }
     }
 
@@ -214,7 +225,8 @@ impl PeerService for PeerHandler {
         request: Request<FitnessRequest>,
     ) -> Result<Response<Self::FitnessStream>, Status> {
         let sender = self.0.authorize_node(&request)?;
-        let (rows, stream) = (spread::serve(&self.0)?, StreamOf::new(&self.0, sender.node()));
+        let (rows, stream) =
+            (fitness_stream::serve(&self.0)?, PeerStreamGuard::new(&self.0, sender.node()));
         Ok(Response::new(Box::pin(rows.inspect(move |_| _ = &stream))))
     }
 
@@ -224,7 +236,7 @@ impl PeerService for PeerHandler {
     ) -> Result<Response<RoutersResponse>, Status> {
         self.0.authorize_node(&request)?;
         let service = service_name("service", &request.get_ref().service)?;
-        let routers = self.0.routers.of(&service, self.0.node.0);
+        let routers = self.0.routers.list_for_service(&service, self.0.node.0);
         Ok(Response::new(RoutersResponse { routers }))
     }
 
@@ -236,7 +248,7 @@ impl PeerService for PeerHandler {
         let CheckFailoverRequest { service, to } = request.get_ref();
         let service = service_name("service", service)?;
         let to = (!to.is_empty()).then(|| instance_name("to", to)).transpose()?;
-        let refusal = self.0.why_failover_is_pointless(&service, to.as_ref()).unwrap_or_default();
+        let refusal = self.0.pointless_failover_reason(&service, to.as_ref()).unwrap_or_default();
         Ok(Response::new(CheckFailoverResponse { refusal }))
     }
 
@@ -247,9 +259,9 @@ impl PeerService for PeerHandler {
         self.0.authorize_node(&request)?;
         let request = request.into_inner();
         let service = service_name("service", &request.service)?;
-        let settings = settings_in(request.settings.unwrap_or_default())?;
-        let checked = self.0.settings_checks.ask(&service, &settings).await;
-        Ok(Response::new(checks::response(checked)))
+        let settings = settings_from_proto(request.settings.unwrap_or_default())?;
+        let checked = self.0.settings_checks.check_local_agents(&service, &settings).await;
+        Ok(Response::new(checks::results_to_proto(checked)))
     }
 
     async fn keys(&self, request: Request<KeysRequest>) -> Result<Response<VerifyKeys>, Status> {
@@ -257,7 +269,7 @@ impl PeerService for PeerHandler {
         let KeysRequest { service, instance, id } = request.into_inner();
         let agent = (service_name("service", &service)?, instance_name("instance", &instance)?);
         let keys = self.0.settings_checks.keys(&agent, Revision(id)).await;
-        Ok(Response::new(keys_out(Revision(id), &keys.unwrap_or_default())))
+        Ok(Response::new(keys_to_proto(Revision(id), &keys.unwrap_or_default())))
     }
 
     async fn audit_records(
@@ -275,8 +287,8 @@ impl PeerService for PeerHandler {
         let from = self.0.authorize_node(&request)?;
         let ask = request.get_ref();
         let leader = NodeId(ask.held_leader);
-        let held = Held { term: ask.held_term, leader, last: Revision(ask.held_last) };
-        self.0.admission.heard_promise(from.node(), held);
+        let held = DurablePosition { term: ask.held_term, leader, last: Revision(ask.held_last) };
+        self.0.admission.record_acknowledged(from.node(), held);
         self.0.compare_answer(request.get_ref()).map(Response::new)
     }
 }

@@ -13,10 +13,10 @@ use regent_rpc::pb::v1::answer::Outcome;
 use regent_rpc::pb::v1::{Answer, AnswerBatch, Call, CallBatch};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::ended::StreamOf;
-use super::guard::went_back;
+use super::guard::disk_rollback_status;
 use super::mux;
-use crate::admission::Pass;
+use super::peer_exit::PeerStreamGuard;
+use crate::admission::PeerStreamPermit;
 use crate::context::NodeContext;
 use crate::error_status::RETRY_AFTER;
 
@@ -32,19 +32,19 @@ pub struct RaftHandler(pub Arc<NodeContext>);
 
 impl RaftHandler {
     /// An answer that shows which start of this node gave it.
-    fn signed<T>(&self, message: T) -> Response<T> {
+    fn identified_response<T>(&self, message: T) -> Response<T> {
         let mut response = Response::new(message);
-        self.0.peers.sign(response.metadata_mut());
+        self.0.peers.add_identity_headers(response.metadata_mut());
         response
     }
 
     /// Names the call's sender in the log of a refusal.
-    fn sender<T>(&self, request: &Request<T>) -> Result<Pass, Status> {
+    fn authorize_sender<T>(&self, request: &Request<T>) -> Result<PeerStreamPermit, Status> {
         self.0.authorize_node(request)
     }
 }
 
-fn failed(error: TransportError) -> Status {
+fn unavailable_status(error: TransportError) -> Status {
     status::unavailable(rule::NOT_READY, error.0, RETRY_AFTER)
 }
 
@@ -54,30 +54,30 @@ impl RaftService for RaftHandler {
     type StreamAppendStream = BoxStream<'static, Result<RaftAnswer, Status>>;
 
     async fn call(&self, request: Request<RaftCall>) -> Result<Response<RaftAnswer>, Status> {
-        self.sender(&request)?;
+        self.authorize_sender(&request)?;
         let RaftCall { kind, body } = request.into_inner();
         let kind = RpcKind::from_wire(kind)
             .ok_or_else(|| Status::unimplemented(format!("unknown Raft call {kind}")))?;
-        let body = self.0.consensus.handle(kind, body).await.map_err(failed)?;
-        Ok(self.signed(RaftAnswer { body }))
+        let body = self.0.consensus.handle(kind, body).await.map_err(unavailable_status)?;
+        Ok(self.identified_response(RaftAnswer { body }))
     }
 
     async fn heartbeat(
         &self,
         request: Request<Streaming<CallBatch>>,
     ) -> Result<Response<Self::HeartbeatStream>, Status> {
-        let mut sender = self.sender(&request)?;
-        let stream = StreamOf::new(&self.0, sender.node());
+        let mut sender = self.authorize_sender(&request)?;
+        let stream = PeerStreamGuard::new(&self.0, sender.node());
         let judge = move || {
             let _lives = &stream;
-            sender.still_good().map_err(|why| {
+            sender.revalidate().map_err(|why| {
                 tracing::warn!(
                     from = %sender.node(),
                     why,
                     "another coordinator's process is no longer accepted as part of the cluster; \
                      closing its heartbeat stream"
                 );
-                went_back(why)
+                disk_rollback_status(why)
             })
         };
         let context = self.0.clone();
@@ -87,25 +87,25 @@ impl RaftService for RaftHandler {
                 let answer = context.consensus.handle(RpcKind::Append, call.request).await;
                 let outcome = match answer {
                     Ok(body) => Outcome::Response(body),
-                    Err(error) => mux::failure(&failed(error), String::new()),
+                    Err(error) => mux::failure(&unavailable_status(error), String::new()),
                 };
                 Answer { id: call.id, outcome: Some(outcome) }
             };
             work.boxed()
         };
         let answers = mux::serve(request.into_inner(), MAX_HEARTBEATS, judge, act);
-        Ok(self.signed(answers))
+        Ok(self.identified_response(answers))
     }
 
     async fn stream_append(
         &self,
         request: Request<Streaming<RaftAnswer>>,
     ) -> Result<Response<Self::StreamAppendStream>, Status> {
-        let sender = self.sender(&request)?;
+        let sender = self.authorize_sender(&request)?;
         // A broken stream ends here; the sender opens a new one and goes on where it must. So does
         // one of a start that may not speak for its node any more, and that one gets no new one.
         let input = request.into_inner().scan(sender, |sender, message| {
-            std::future::ready(match sender.still_good() {
+            std::future::ready(match sender.revalidate() {
                 Ok(()) => message.ok().map(|message| message.body),
                 Err(why) => {
                     tracing::warn!(
@@ -121,16 +121,16 @@ impl RaftService for RaftHandler {
         let answers = self.0.consensus.handle_append_stream(input.boxed());
         let answers = answers.map(|answer| match answer {
             Ok(body) => Ok(RaftAnswer { body }),
-            Err(error) => Err(failed(error)),
+            Err(error) => Err(unavailable_status(error)),
         });
-        Ok(self.signed(answers.boxed()))
+        Ok(self.identified_response(answers.boxed()))
     }
 
     async fn install_snapshot(
         &self,
         request: Request<Streaming<SnapshotChunk>>,
     ) -> Result<Response<RaftAnswer>, Status> {
-        let mut sender = self.sender(&request)?;
+        let mut sender = self.authorize_sender(&request)?;
         let from = sender.node();
         let mut chunks = request.into_inner();
         let Some(first) = chunks.message().await? else {
@@ -145,10 +145,11 @@ impl RaftService for RaftHandler {
             }
             data.extend_from_slice(&chunk.data);
         }
-        sender.still_good().map_err(went_back)?;
+        sender.revalidate().map_err(disk_rollback_status)?;
         tracing::info!(%from, bytes = data.len(), "installing a Raft snapshot");
         let head: Bytes = first.head;
-        let body = self.0.consensus.handle_snapshot(head, data).await.map_err(failed)?;
-        Ok(self.signed(RaftAnswer { body }))
+        let body =
+            self.0.consensus.handle_snapshot(head, data).await.map_err(unavailable_status)?;
+        Ok(self.identified_response(RaftAnswer { body }))
     }
 }

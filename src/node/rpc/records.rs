@@ -2,67 +2,74 @@
 
 use std::ops::Bound;
 
-use regent_core::command::{Command, RoleCommand};
+use regent_core::command::{RoleCommand, StateCommand};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::reply::{Rejection, Reply};
-use regent_core::state::State;
-use regent_core::state::bindings::Reach;
-use regent_core::state::operations::{Family, OperationRecord, RecordKey, keys_of};
-use regent_core::state::role::plan;
+use regent_core::state::ReplicatedState;
+use regent_core::state::bindings::AccessScope;
+use regent_core::state::operations::{
+    OperationFamily, OperationRecord, RecordKey, record_key_range,
+};
+use regent_core::state::role::announcement;
 use regent_core::state::version::OPERATIONS_LEVEL;
 use regent_rpc::convert::common::service_name;
-use regent_rpc::convert::records::record_out;
+use regent_rpc::convert::records::record_to_proto;
 use regent_rpc::convert::status;
 use regent_rpc::pb::v1;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::operation::{OperationHandler, reason};
+use super::operation::{OperationHandler, parse_reason};
 use super::page::page;
 
 /// A move has no service, so an id is enough for it.
-pub(super) fn service_or_move(service: &str, id: u64) -> Result<Option<ServiceName>, Status> {
+pub(super) fn parse_optional_service(
+    service: &str,
+    id: u64,
+) -> Result<Option<ServiceName>, Status> {
     Ok(if service.is_empty() && id > 0 { None } else { Some(service_name("service", service)?) })
 }
 
 /// One page of the records after the key `after`.
 pub(super) fn list(
-    state: &State,
-    reach: Reach<'_>,
+    state: &ReplicatedState,
+    reach: AccessScope<'_>,
     service: Option<&ServiceName>,
     after: RecordKey,
     open_since: Option<Revision>,
 ) -> (Vec<v1::Operation>, bool) {
     let all = state.all_operations();
-    let from = after.max(keys_of(service).start().clone());
+    let from = after.max(record_key_range(service).start().clone());
     // Below feature level 18 few rows know the revision of their end.
-    let is_wanted = |record: &OperationRecord| {
-        let has_ended_since = |since| record.changed() > since || record.changed() == Revision(0);
+    let is_requested = |record: &OperationRecord| {
+        let has_ended_since =
+            |since| record.stage_revision() > since || record.stage_revision() == Revision(0);
         record.end.is_none() || open_since.is_none_or(has_ended_since)
     };
     let rows = all.range((Bound::Excluded(from), Bound::Unbounded));
     let rows = rows.take_while(|((of, _), _)| service.is_none() || of.as_ref() == service);
     page(
         rows.filter(|((of, _), record)| {
-            is_wanted(record) && of.as_ref().is_none_or(|name| reach.sees(name))
+            is_requested(record) && of.as_ref().is_none_or(|name| reach.covers_service(name))
         })
-        .map(|(key, record)| record_out(state, key, record)),
+        .map(|(key, record)| record_to_proto(state, key, record)),
     )
 }
 
 /// The operation with this id. 0: the newest one.
 pub(super) fn show(
-    state: &State,
+    state: &ReplicatedState,
     service: Option<ServiceName>,
     id: u64,
     all_kinds: bool,
 ) -> Result<v1::Operation, Status> {
     let all = state.all_operations();
-    let found = all.range(keys_of(service.as_ref())).rev().find(|((_, own), record)| match id {
-        0 => all_kinds || record.family == Family::RoleChange,
-        id => own.0 == id,
-    });
-    found.map(|(key, record)| record_out(state, key, record)).ok_or_else(|| {
+    let found =
+        all.range(record_key_range(service.as_ref())).rev().find(|((_, own), record)| match id {
+            0 => all_kinds || record.family == OperationFamily::RoleChange,
+            id => own.0 == id,
+        });
+    found.map(|(key, record)| record_to_proto(state, key, record)).ok_or_else(|| {
         let parts = [service.map(|name| name.to_string()), (id > 0).then(|| id.to_string())];
         status::not_found("operation", &parts.into_iter().flatten().collect::<Vec<_>>().join(" "))
     })
@@ -73,15 +80,17 @@ impl OperationHandler {
         &self,
         request: &v1::AbortOperationRequest,
         until: Instant,
-    ) -> Result<Command, Status> {
-        let (service, reason) =
-            (service_or_move(&request.service, request.operation)?, reason(&request.reason)?);
+    ) -> Result<StateCommand, Status> {
+        let (service, reason) = (
+            parse_optional_service(&request.service, request.operation)?,
+            parse_reason(&request.reason)?,
+        );
         let key = (service.clone(), Revision(request.operation));
         self.0.reads.linearizable(until).await?;
         let record = self.0.state.read().all_operations().get(&key).cloned();
-        if let Some(record) = record.filter(|record| record.family != Family::RoleChange) {
+        if let Some(record) = record.filter(|record| record.family != OperationFamily::RoleChange) {
             let state = self.0.state.read();
-            may_abort(&state, key.1, &record)?;
+            check_abortable(&state, key.1, &record)?;
             return state.abort_command(key, record.family, reason).ok_or_else(|| {
                 let hint = "an approver can run `regent deny` or `regent approvals withdraw`";
                 status::refused(
@@ -93,10 +102,12 @@ impl OperationHandler {
         }
         let service = service
             .ok_or_else(|| status::not_found("operation", &request.operation.to_string()))?;
-        let role = self.role(&service, until).await?;
+        let role = self.read_role(&service, until).await?;
         let open = role.fence.as_ref().map(|open| (open.operation, open.fence));
-        let open = open
-            .or_else(|| plan::unfenced(&self.0.state.read(), &service, &role).map(|id| (id, id)));
+        let open = open.or_else(|| {
+            announcement::announced_operation_id(&self.0.state.read(), &service, &role)
+                .map(|id| (id, id))
+        });
         let Some((_, fence)) = open.filter(|(id, _)| [0, id.0].contains(&request.operation)) else {
             let why =
                 format!("no such failover or switchover of {:?} is in progress", service.as_str());
@@ -104,16 +115,20 @@ impl OperationHandler {
                         only another switchover or failover can change it back";
             return Err(status::refused("fence_not_open", why, hint));
         };
-        Ok(Command::Role(service, RoleCommand::CloseFence { fence, reason }))
+        Ok(StateCommand::Role(service, RoleCommand::CloseFence { fence, reason }))
     }
 }
 
 /// Some handlers take a late abort without a word. An operator must hear that nothing was aborted.
-fn may_abort(state: &State, id: Revision, record: &OperationRecord) -> Result<(), Status> {
-    if record.family == Family::HandOver && state.level() < OPERATIONS_LEVEL {
+fn check_abortable(
+    state: &ReplicatedState,
+    id: Revision,
+    record: &OperationRecord,
+) -> Result<(), Status> {
+    if record.family == OperationFamily::HandOver && state.feature_level() < OPERATIONS_LEVEL {
         return Err(status::rejected(&Rejection::FeatureLevel {
             need: OPERATIONS_LEVEL,
-            have: state.level(),
+            have: state.feature_level(),
         }));
     }
     if record.end.is_some() {
@@ -131,9 +146,13 @@ fn may_abort(state: &State, id: Revision, record: &OperationRecord) -> Result<()
 }
 
 /// A drill that counts its rows, and a hand-over that is assigned, answer an abort with `Unchanged`.
-pub(super) fn has_aborted(command: &Command, reply: &Reply, id: u64) -> Result<(), Status> {
+pub(super) fn check_abort_reply(
+    command: &StateCommand,
+    reply: &Reply,
+    id: u64,
+) -> Result<(), Status> {
     match (command, reply) {
-        (Command::Drill(_) | Command::Pair(..), Reply::Unchanged { .. }) => {
+        (StateCommand::Drill(_) | StateCommand::Pair(..), Reply::Unchanged { .. }) => {
             let why = format!("operation {id} has progressed too far to be aborted");
             Err(status::refused("too_late", why, "see `regent operations show`"))
         }

@@ -2,70 +2,84 @@
 
 use std::time::Duration;
 
-use regent_core::command::{Command, RoleCommand};
-use regent_core::decide::pointless;
-use regent_core::decide::roles::{View, in_region};
+use regent_core::command::{RoleCommand, StateCommand};
+use regent_core::decide::futile_failover;
+use regent_core::decide::roles::{LeaderView, choose_in_region};
 use regent_core::id::{Epoch, InstanceName, Revision, ServiceName};
 use regent_core::role::FenceKind;
-use regent_core::state::role::plan;
+use regent_core::state::role::announcement;
 use regent_core::state::role::row::ServiceRole;
-use regent_core::state::version::{ANNEX_LEVEL, EVIDENCE_LEVEL, PREPARE_LEVEL};
-use regent_rpc::convert::common::{epoch_in, instance_name, service_name};
+use regent_core::state::version::{
+    EVIDENCE_LEVEL, PREPARED_SWITCHOVER_LEVEL, SERVICE_EXTRAS_LEVEL,
+};
+use regent_rpc::convert::common::{epoch_from_proto, instance_name, service_name};
 use regent_rpc::convert::status;
 use regent_rpc::pb::raft::CheckFailoverRequest;
 use regent_rpc::pb::v1;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::operation::{OperationHandler, past_freeze, reason};
+use super::operation::{OperationHandler, check_freeze, parse_reason};
 use crate::context::NodeContext;
 
 /// The verdict of a failover that a person asked for.
-const OPERATOR: &str = "operator";
+const MANUAL_VERDICT: &str = "operator";
 /// A failover waits this long for the leader's check, and then starts without it.
-const CHECK_WITHIN: Duration = Duration::from_secs(1);
+const LEADER_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl NodeContext {
     /// Why an operator's failover would only kill a healthy primary. Only the leader has the reports for
     /// that, so any other coordinator answers `None`.
-    pub(super) fn why_failover_is_pointless(
+    pub(super) fn pointless_failover_reason(
         &self,
         service: &ServiceName,
         to: Option<&InstanceName>,
     ) -> Option<String> {
         let (skew, wall, state) = (self.comparison.skew(), self.clock.wall(), self.state.read());
         let facts = self.observations.facts();
-        let view =
-            View { state: &state, facts: &facts, term: None, skew, now: self.clock.now(), wall };
-        pointless::failover(&view, service, to).map(|why| why.to_string())
+        let view = LeaderView {
+            state: &state,
+            facts: &facts,
+            term: None,
+            skew,
+            now: self.clock.now(),
+            wall,
+        };
+        futile_failover::failover_refusal(&view, service, to).map(|why| why.to_string())
     }
 }
 
 impl OperationHandler {
     /// Why the failover that `command` starts must be refused. Without an answer of the leader it is not,
     /// because an emergency command must not depend on this check. A leader of release 0.3.0 gives none.
-    pub(super) async fn failover_refusal(&self, command: &Command) -> Option<String> {
+    pub(super) async fn failover_refusal(&self, command: &StateCommand) -> Option<String> {
         let (service, to) = match command {
-            Command::Role(_, RoleCommand::OpenFence { kind, .. }) if kind.is_planned() => {
+            StateCommand::Role(_, RoleCommand::OpenFence { kind, .. }) if kind.is_planned() => {
                 return None;
             }
-            Command::Role(service, RoleCommand::OpenFence { kind, .. }) => (service, kind.wanted()),
-            Command::Role(service, RoleCommand::PlanFailover { to, .. }) => (service, Some(to)),
-            Command::Role(service, RoleCommand::PlanToRegion { kind, .. })
+            StateCommand::Role(service, RoleCommand::OpenFence { kind, .. }) => {
+                (service, kind.requested_candidate())
+            }
+            StateCommand::Role(service, RoleCommand::PlanFailover { to, .. }) => {
+                (service, Some(to))
+            }
+            StateCommand::Role(service, RoleCommand::PlanToRegion { kind, .. })
                 if !kind.is_planned() =>
             {
-                (service, kind.wanted())
+                (service, kind.requested_candidate())
             }
             _ => return None,
         };
-        if self.0.leadership.is_here() {
-            return self.0.why_failover_is_pointless(service, to);
+        if self.0.leadership.is_leader() {
+            return self.0.pointless_failover_reason(service, to);
         }
-        let leader = self.0.leadership.now()?;
+        let leader = self.0.leadership.current_leader()?;
         let mut client = self.0.peers.peer(leader.node, &leader.address).ok()?;
         let (service, to) = (service.to_string(), to.map(ToString::to_string).unwrap_or_default());
-        let request = self.0.peers.request(CheckFailoverRequest { service, to }, CHECK_WITHIN);
-        let answer = tokio::time::timeout(CHECK_WITHIN, client.check_failover(request)).await;
+        let request =
+            self.0.peers.request(CheckFailoverRequest { service, to }, LEADER_CHECK_TIMEOUT);
+        let answer =
+            tokio::time::timeout(LEADER_CHECK_TIMEOUT, client.check_failover(request)).await;
         Some(answer.ok()?.ok()?.into_inner().refusal).filter(|why| !why.is_empty())
     }
 
@@ -73,15 +87,16 @@ impl OperationHandler {
         &self,
         request: &v1::SwitchoverRequest,
         until: Instant,
-    ) -> Result<Command, Status> {
+    ) -> Result<StateCommand, Status> {
         let (service, reason) =
-            (service_name("service", &request.service)?, reason(&request.reason)?);
-        let role = self.role(&service, until).await?;
-        let reason = self.past_freeze(&service, request.override_freeze, &reason.to_string())?;
-        let to = self.wanted(&service, &role, &request.to, &request.to_region)?;
-        let seen = Self::seen(&role, request.seen);
-        let command = if self.0.state.read().cluster().feature_level < PREPARE_LEVEL {
-            Command::Role(
+            (service_name("service", &request.service)?, parse_reason(&request.reason)?);
+        let role = self.read_role(&service, until).await?;
+        let reason =
+            self.check_freeze_window(&service, request.override_freeze, &reason.to_string())?;
+        let to = self.resolve_target(&service, &role, &request.to, &request.to_region)?;
+        let seen = Self::expected_epoch(&role, request.seen);
+        let command = if self.0.state.read().cluster().feature_level < PREPARED_SWITCHOVER_LEVEL {
+            StateCommand::Role(
                 service,
                 RoleCommand::OpenFence {
                     kind: FenceKind::Switchover { to },
@@ -90,9 +105,12 @@ impl OperationHandler {
                 },
             )
         } else {
-            Command::Role(service, RoleCommand::PlanSwitchover { to, seen, reason: reason.into() })
+            StateCommand::Role(
+                service,
+                RoleCommand::PlanSwitchover { to, seen, reason: reason.into() },
+            )
         };
-        Ok(self.with_region(command, &request.to, &request.to_region))
+        Ok(self.with_target_region(command, &request.to, &request.to_region))
     }
 
     /// With the command comes the operation that it takes over.
@@ -100,63 +118,79 @@ impl OperationHandler {
         &self,
         request: &v1::FailoverRequest,
         until: Instant,
-    ) -> Result<(Command, Option<Revision>), Status> {
+    ) -> Result<(StateCommand, Option<Revision>), Status> {
         let (service, reason) =
-            (service_name("service", &request.service)?, reason(&request.reason)?);
-        let role = self.role(&service, until).await?;
-        let reason = self.past_freeze(&service, request.override_freeze, &reason.to_string())?;
-        let to = self.wanted(&service, &role, &request.to, &request.to_region)?;
-        let verdict = OPERATOR.to_owned();
+            (service_name("service", &request.service)?, parse_reason(&request.reason)?);
+        let role = self.read_role(&service, until).await?;
+        let reason =
+            self.check_freeze_window(&service, request.override_freeze, &reason.to_string())?;
+        let to = self.resolve_target(&service, &role, &request.to, &request.to_region)?;
+        let verdict = MANUAL_VERDICT.to_owned();
         // B3b: the candidate's agent cannot report yet, and the request may join an open fence.
         if self.0.state.read().is_down_to_last_copy(&service) {
             let (kind, seen) =
-                (FenceKind::Failover { verdict, to }, Self::seen(&role, request.seen));
+                (FenceKind::Failover { verdict, to }, Self::expected_epoch(&role, request.seen));
             let open = RoleCommand::OpenFence { kind, seen, reason: reason.into() };
-            return Ok((Command::Role(service, open), role.fence.as_ref().map(|it| it.operation)));
+            return Ok((
+                StateCommand::Role(service, open),
+                role.fence.as_ref().map(|it| it.operation),
+            ));
         }
         let redirects = self.0.state.read().may_redirect(&service, to.as_ref());
         if !redirects {
-            self.fits_open_fence(&service, &role, to.as_ref())?;
+            self.check_running_role_change(&service, &role, to.as_ref())?;
         }
         if let Some(to) = &to {
-            self.can_be_wished_for(&role, to)?;
+            self.check_target_connected(&role, to)?;
         }
         if redirects {
             let (kind, seen) =
-                (FenceKind::Failover { verdict, to }, Self::seen(&role, request.seen));
+                (FenceKind::Failover { verdict, to }, Self::expected_epoch(&role, request.seen));
             let open = RoleCommand::OpenFence { kind, seen, reason: reason.into() };
-            return Ok((Command::Role(service, open), role.fence.as_ref().map(|it| it.operation)));
+            return Ok((
+                StateCommand::Role(service, open),
+                role.fence.as_ref().map(|it| it.operation),
+            ));
         }
         if let Some(open) = role.fence.as_ref().filter(|fence| fence.kind.is_planned()) {
-            let command = Command::Role(
+            let command = StateCommand::Role(
                 service,
                 RoleCommand::TakeOverFence { fence: open.fence, verdict, reason: reason.into() },
             );
             return Ok((command, Some(open.operation)));
         }
-        let seen = Self::seen(&role, request.seen);
-        let command =
-            plan::failover(&self.0.state.read(), service, (verdict, to), seen, reason.into());
-        Ok((self.with_region(command, &request.to, &request.to_region), None))
+        let seen = Self::expected_epoch(&role, request.seen);
+        let command = announcement::failover_command(
+            &self.0.state.read(),
+            service,
+            (verdict, to),
+            seen,
+            reason.into(),
+        );
+        Ok((self.with_target_region(command, &request.to, &request.to_region), None))
     }
 
-    fn past_freeze(
+    fn check_freeze_window(
         &self,
         service: &ServiceName,
         overrides: bool,
         reason: &str,
     ) -> Result<String, Status> {
-        past_freeze(self.0.state.read().freeze_of(service, self.0.clock.wall()), overrides, reason)
+        check_freeze(
+            self.0.state.read().active_freeze(service, self.0.clock.wall()),
+            overrides,
+            reason,
+        )
     }
 
     /// Tells the log that the goal is a region, and not the instance that was chosen there.
-    fn with_region(&self, command: Command, to: &str, region: &str) -> Command {
+    fn with_target_region(&self, command: StateCommand, to: &str, region: &str) -> StateCommand {
         let level = self.0.state.read().cluster().feature_level;
         let (is_for_region, region) = (to.is_empty() && !region.is_empty(), region.to_owned());
         match command {
-            _ if !is_for_region || level < ANNEX_LEVEL => command,
-            Command::Role(service, RoleCommand::PlanSwitchover { to, seen, reason }) => {
-                Command::Role(
+            _ if !is_for_region || level < SERVICE_EXTRAS_LEVEL => command,
+            StateCommand::Role(service, RoleCommand::PlanSwitchover { to, seen, reason }) => {
+                StateCommand::Role(
                     service,
                     RoleCommand::PlanToRegion {
                         kind: FenceKind::Switchover { to },
@@ -166,9 +200,15 @@ impl OperationHandler {
                     },
                 )
             }
-            Command::Role(service, RoleCommand::PlanFailover { to, verdict, seen, reason }) => {
+            StateCommand::Role(
+                service,
+                RoleCommand::PlanFailover { to, verdict, seen, reason },
+            ) => {
                 let kind = FenceKind::Failover { verdict, to: Some(to) };
-                Command::Role(service, RoleCommand::PlanToRegion { kind, region, seen, reason })
+                StateCommand::Role(
+                    service,
+                    RoleCommand::PlanToRegion { kind, region, seen, reason },
+                )
             }
             other => other,
         }
@@ -176,7 +216,7 @@ impl OperationHandler {
 
     /// Refuses a failover that cannot change the open role change. The hint must name a command that works:
     /// a failover cannot be aborted once its primary has stopped.
-    fn fits_open_fence(
+    fn check_running_role_change(
         &self,
         service: &ServiceName,
         role: &ServiceRole,
@@ -186,7 +226,7 @@ impl OperationHandler {
         let (id, state) = (open.operation, self.0.state.read());
         let asked =
             state.operations().get(&(service.clone(), id)).and_then(|it| it.approval.as_ref());
-        let other = to.filter(|to| open.kind.wanted() != Some(*to));
+        let other = to.filter(|to| open.kind.requested_candidate() != Some(*to));
         let (why, hint) = match (open.kind.is_planned(), asked, other) {
             (true, _, Some(to)) => (
                 format!("operation {id} is in progress, and its target is not {to}"),
@@ -199,7 +239,7 @@ impl OperationHandler {
                      promoting {candidate}"
                 );
                 let would_replace = asked.is_denied() || to.is_some_and(|to| to != candidate);
-                if would_replace && state.level() < EVIDENCE_LEVEL {
+                if would_replace && state.feature_level() < EVIDENCE_LEVEL {
                     why +=
                         ", and that request cannot be replaced until all coordinators are upgraded";
                 } else if would_replace {
@@ -220,7 +260,7 @@ impl OperationHandler {
     }
 
     /// The log judges what a candidate of a failover must be, but cannot know whether its agent is connected.
-    fn can_be_wished_for(&self, role: &ServiceRole, to: &InstanceName) -> Result<(), Status> {
+    fn check_target_connected(&self, role: &ServiceRole, to: &InstanceName) -> Result<(), Status> {
         // The log refuses an instance in quarantine, and says why.
         let row = role.instances.get(to).filter(|row| row.quarantined.is_none());
         if row.is_some_and(|row| !self.0.clocks.has_agent(role, row.session)) {
@@ -240,7 +280,7 @@ impl OperationHandler {
     }
 
     /// The instance that a request means, by its name or by its region.
-    fn wanted(
+    fn resolve_target(
         &self,
         service: &ServiceName,
         role: &ServiceRole,
@@ -261,7 +301,7 @@ impl OperationHandler {
             let row = role.instances.get(name).filter(|row| row.quarantined.is_none());
             row.is_some_and(|row| self.0.clocks.has_agent(role, row.session))
         };
-        match in_region(&row.spec, region, role.holder.as_ref(), live) {
+        match choose_in_region(&row.spec, region, role.holder.as_ref(), live) {
             Ok(found) => Ok(Some(found)),
             Err(why) => {
                 let hint = "see `regent explain` and policy.primary_regions";
@@ -271,7 +311,7 @@ impl OperationHandler {
     }
 
     /// What a person's role change is refused or begun with: the epoch that must be in force.
-    fn seen(role: &ServiceRole, given: Option<v1::Epoch>) -> Epoch {
-        given.map_or(role.epoch, epoch_in)
+    fn expected_epoch(role: &ServiceRole, given: Option<v1::Epoch>) -> Epoch {
+        given.map_or(role.epoch, epoch_from_proto)
     }
 }

@@ -2,26 +2,26 @@
 
 use std::sync::Arc;
 
-use regent_core::authz::Verb;
-use regent_core::command::{Command, VerifyCommand};
+use regent_core::authz::Permission;
+use regent_core::command::{StateCommand, VerifyCommand};
 use regent_core::id::ServiceName;
 use regent_rpc::convert::common::service_name;
 use regent_rpc::convert::status;
-use regent_rpc::convert::verify::{Keys, effort_in, verification_out};
+use regent_rpc::convert::verify::{DifferingRowKeys, effort_from_proto, verification_to_proto};
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::verify_service_server::VerifyService;
 use tonic::{Request, Response, Status};
 
-use super::operation::reason;
+use super::operation::parse_reason;
 use crate::context::NodeContext;
 
-type Answer = Result<Response<v1::VerificationResponse>, Status>;
+type VerificationResult = Result<Response<v1::VerificationResponse>, Status>;
 
 /// Serves verifications.
 pub struct VerifyHandler(pub Arc<NodeContext>);
 
 impl VerifyHandler {
-    async fn answer(&self, subject: &ServiceName, with_keys: bool) -> Answer {
+    async fn build_response(&self, subject: &ServiceName, with_keys: bool) -> VerificationResult {
         let (stamp, row) = {
             let state = self.0.state.read();
             if !state.services().contains_key(subject) && !state.pairs().contains_key(subject) {
@@ -30,42 +30,56 @@ impl VerifyHandler {
             (Some(self.0.stamp(&state, 0)), state.verifications().get(subject).cloned())
         };
         let keys = match row.as_ref().filter(|row| with_keys && !row.known.is_empty()) {
-            Some(row) => self.0.keys_of(&(row.site.clone(), row.runner.clone()), row.id).await,
-            None => Keys::new(),
+            Some(row) => {
+                self.0.verification_keys(&(row.site.clone(), row.runner.clone()), row.id).await
+            }
+            None => DifferingRowKeys::new(),
         };
-        let verification = row.map(|row| verification_out(subject, &row, keys));
+        let verification = row.map(|row| verification_to_proto(subject, &row, keys));
         Ok(Response::new(v1::VerificationResponse { stamp, verification }))
     }
 
-    async fn show(&self, request: Request<v1::ShowVerificationRequest>, verb: Verb) -> Answer {
+    async fn show(
+        &self,
+        request: Request<v1::ShowVerificationRequest>,
+        verb: Permission,
+    ) -> VerificationResult {
         let caller = self.0.admit(&request, verb, &request.get_ref().service)?;
         self.0.reads.linearizable(caller.until).await?;
         let subject = service_name("service", &request.get_ref().service)?;
-        self.answer(&subject, verb == Verb::OperationsRun).await
+        self.build_response(&subject, verb == Permission::OperationsRun).await
     }
 }
 
 #[regent_boxed::boxed]
 impl VerifyService for VerifyHandler {
-    async fn begin_verification(&self, request: Request<v1::BeginVerificationRequest>) -> Answer {
-        let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().service)?;
+    async fn begin_verification(
+        &self,
+        request: Request<v1::BeginVerificationRequest>,
+    ) -> VerificationResult {
+        let caller =
+            self.0.admit(&request, Permission::OperationsRun, &request.get_ref().service)?;
         let (request, until) = (request.into_inner(), caller.until);
         let subject = service_name("service", &request.service)?;
-        let (effort, reason) = (effort_in(request.effort), reason(&request.reason)?);
-        let command = Command::Verify(subject.clone(), VerifyCommand::Begin { effort, reason });
+        let (effort, reason) = (effort_from_proto(request.effort), parse_reason(&request.reason)?);
+        let command =
+            StateCommand::Verify(subject.clone(), VerifyCommand::Begin { effort, reason });
         let reply = self.0.write(caller, request.request, &command).await?;
-        self.0.reads.applied(reply.revision().unwrap_or_default(), until).await?;
-        self.answer(&subject, false).await
+        self.0.reads.wait_applied(reply.revision().unwrap_or_default(), until).await?;
+        self.build_response(&subject, false).await
     }
 
-    async fn show_verification(&self, request: Request<v1::ShowVerificationRequest>) -> Answer {
-        self.show(request, Verb::OperationsRead).await
+    async fn show_verification(
+        &self,
+        request: Request<v1::ShowVerificationRequest>,
+    ) -> VerificationResult {
+        self.show(request, Permission::OperationsRead).await
     }
 
     async fn show_verification_keys(
         &self,
         request: Request<v1::ShowVerificationRequest>,
-    ) -> Answer {
-        self.show(request, Verb::OperationsRun).await
+    ) -> VerificationResult {
+        self.show(request, Permission::OperationsRun).await
     }
 }

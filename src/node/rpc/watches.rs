@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use regent_core::authz::Verb;
+use regent_core::authz::Permission;
 use regent_rpc::pb::v1::{ObserveRequest, WatchServicesRequest};
 use tonic::{Request, Status};
 
@@ -17,22 +17,22 @@ use crate::watch::serve::WatchCall;
 pub struct ObserveCall(pub Arc<NodeContext>);
 
 impl WatchCall for ObserveCall {
-    type Ask = ObserveRequest;
-    type Stream = WatchStream;
+    type RequestMessage = ObserveRequest;
+    type EncodedStream = WatchStream;
 
     fn watch(
         &self,
-        ask: Request<ObserveRequest>,
+        request: Request<ObserveRequest>,
     ) -> BoxFuture<'static, Result<WatchStream, Status>> {
         let context = self.0.clone();
         async move {
-            let ObserveRequest { election, prefix, all, .. } = ask.get_ref();
+            let ObserveRequest { election, prefix, all, .. } = request.get_ref();
             // The hub refuses a request that sets more than one of the three.
             let resource = if *all { String::new() } else { format!("{prefix}{election}") };
-            let caller = context.admit(&ask, Verb::ElectionsRead, &resource)?;
+            let caller = context.admit(&request, Permission::ElectionsRead, &resource)?;
             // A new watch must show at least what was acknowledged before it began (S11).
             context.reads.linearizable(caller.until).await?;
-            context.hub.observe(&context.state, ask.get_ref())
+            context.watch_hub.observe(&context.state, request.get_ref())
         }
         .boxed()
     }
@@ -42,19 +42,19 @@ impl WatchCall for ObserveCall {
 pub struct WatchServicesCall(pub Arc<NodeContext>);
 
 impl WatchCall for WatchServicesCall {
-    type Ask = WatchServicesRequest;
-    type Stream = WatchStream;
+    type RequestMessage = WatchServicesRequest;
+    type EncodedStream = WatchStream;
 
     fn watch(
         &self,
-        ask: Request<WatchServicesRequest>,
+        request: Request<WatchServicesRequest>,
     ) -> BoxFuture<'static, Result<WatchStream, Status>> {
         let context = self.0.clone();
         async move {
-            let resource = ask.get_ref().name.clone();
-            let caller = context.admit(&ask, Verb::ServicesRead, &resource)?;
+            let resource = request.get_ref().name.clone();
+            let caller = context.admit(&request, Permission::ServicesRead, &resource)?;
             context.reads.linearizable(caller.until).await?;
-            context.hub.watch_services(&context.state, ask.get_ref())
+            context.watch_hub.watch_services(&context.state, request.get_ref())
         }
         .boxed()
     }

@@ -8,64 +8,65 @@ use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use regent_core::command::FullRenewal;
+use regent_core::command::RenewalWithReport;
 use regent_core::limits::MAX_RENEWALS_PER_ENTRY;
 use regent_core::reply::RenewalOutcome;
 use tokio::sync::{Semaphore, oneshot};
 
-use super::tick::{Tick, Urgency};
-use super::{RenewError, fate_of_older, merge_sorted};
-use crate::duties::Duties;
+use super::tick::{BatchTimer, RenewalUrgency};
+use super::{RenewError, dedup_renewals, superseded_outcome};
+use crate::background_tasks::BackgroundTasks;
 use crate::http::metrics::Metrics;
 
 /// Renewals waiting to be merged: ten full entries. Beyond that the log does not keep up, and
 /// refusing lets the nodes merge what they hold.
 const MAX_WAITING: usize = 10 * MAX_RENEWALS_PER_ENTRY;
 /// Entries under way at once.
-const MAX_ENTRIES_UNDER_WAY: usize = 16;
+const MAX_ENTRIES_IN_FLIGHT: usize = 16;
 
 /// Proposes entries of renewals on this node.
 pub trait EntryProposer: Send + Sync + 'static {
     /// One outcome per renewal, in order, once the entry is applied.
     fn propose_renewals(
         &self,
-        renewals: Vec<FullRenewal>,
+        renewals: Vec<RenewalWithReport>,
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Vec<RenewalOutcome>, RenewError>>;
 }
 
-type Outcomes = Result<Vec<RenewalOutcome>, RenewError>;
+type BatchOutcomes = Result<Vec<RenewalOutcome>, RenewError>;
 
-struct Waiting {
-    renewals: Vec<FullRenewal>,
-    until: Instant,
-    answer: oneshot::Sender<Outcomes>,
+struct WaitingBatch {
+    renewals: Vec<RenewalWithReport>,
+    deadline: Instant,
+    reply_sender: oneshot::Sender<BatchOutcomes>,
 }
 
 /// Merges batches; clone it freely.
 #[derive(Clone)]
-pub struct Merger {
-    shared: Arc<Shared>,
+pub struct RenewalMerger {
+    shared: Arc<MergerState>,
 }
 
-struct Shared {
+struct MergerState {
     proposer: Arc<dyn EntryProposer>,
     window: Duration,
     metrics: Arc<Metrics>,
-    queue: Mutex<(Vec<Waiting>, usize)>,
-    tick: Arc<Tick>,
+    queue: Mutex<(Vec<WaitingBatch>, usize)>,
+    tick: Arc<BatchTimer>,
 }
 
-impl Merger {
+impl RenewalMerger {
     /// Starts the loop on the current tokio runtime; `window` as [`super::half_tick`] says.
     pub fn start(
         window: Duration,
         proposer: Arc<dyn EntryProposer>,
         metrics: Arc<Metrics>,
-        duties: &Duties,
+        duties: &BackgroundTasks,
     ) -> Self {
         let queue = Mutex::default();
-        let shared = Arc::new(Shared { proposer, window, metrics, queue, tick: Arc::default() });
+        let shared =
+            Arc::new(MergerState { proposer, window, metrics, queue, tick: Arc::default() });
         duties.spawn("merged renewals", run(Arc::downgrade(&shared)));
         Self { shared }
     }
@@ -75,12 +76,16 @@ impl Merger {
     /// # Errors
     /// [`RenewError::NotProposed`] when too much waits or `deadline` passed before it was proposed,
     /// and whatever the proposer says.
-    pub async fn submit(&self, renewals: Vec<FullRenewal>, deadline: Duration) -> Outcomes {
+    pub async fn submit(
+        &self,
+        renewals: Vec<RenewalWithReport>,
+        deadline: Duration,
+    ) -> BatchOutcomes {
         if renewals.is_empty() {
             return Ok(Vec::new());
         }
-        let (answer, answered) = oneshot::channel();
-        let urgency = self.shared.tick.urgency(&renewals, Urgency::Usual);
+        let (reply_sender, answered) = oneshot::channel();
+        let urgency = self.shared.tick.urgency(&renewals, RenewalUrgency::Usual);
         {
             let mut queue = self.shared.queue.lock();
             if queue.1 + renewals.len() > MAX_WAITING {
@@ -90,19 +95,23 @@ impl Merger {
                 )));
             }
             queue.1 += renewals.len();
-            queue.0.push(Waiting { renewals, until: Instant::now() + deadline, answer });
+            queue.0.push(WaitingBatch {
+                renewals,
+                deadline: Instant::now() + deadline,
+                reply_sender,
+            });
         }
-        self.shared.tick.queued(urgency);
+        self.shared.tick.notify_queued(urgency);
         let gone =
             || Err(RenewError::Unknown("the task that batches lease renewals has stopped".into()));
         answered.await.unwrap_or_else(|_| gone())
     }
 }
 
-async fn run(merger: Weak<Shared>) {
-    let under_way = Arc::new(Semaphore::new(MAX_ENTRIES_UNDER_WAY));
+async fn run(merger: Weak<MergerState>) {
+    let under_way = Arc::new(Semaphore::new(MAX_ENTRIES_IN_FLIGHT));
     while let Some((tick, window)) = merger.upgrade().map(|it| (it.tick.clone(), it.window)) {
-        tick.due(window, || window).await;
+        tick.wait_until_due(window, || window).await;
         let Ok(permit) = under_way.clone().acquire_owned().await else { return };
         let Some(shared) = merger.upgrade() else { return };
         let waiting = {
@@ -118,53 +127,53 @@ async fn run(merger: Weak<Shared>) {
 }
 
 /// Where a renewal came from: which place of which batch.
-type Place = (usize, usize);
+type BatchPosition = (usize, usize);
 
 /// One renewal to be committed.
-struct Merged {
-    renewal: FullRenewal,
-    of: Place,
+struct MergedRenewal {
+    renewal: RenewalWithReport,
+    origin: BatchPosition,
     /// Where the renewals came from that it stands for.
-    older: Vec<Place>,
+    superseded: Vec<BatchPosition>,
 }
 
-impl Drop for Shared {
+impl Drop for MergerState {
     /// Wakes the loop, which then ends.
     fn drop(&mut self) {
-        self.tick.queued(Urgency::AtOnce);
+        self.tick.notify_queued(RenewalUrgency::AtOnce);
     }
 }
 
-impl Shared {
-    async fn commit(&self, waiting: Vec<Waiting>) {
+impl MergerState {
+    async fn commit(&self, waiting: Vec<WaitingBatch>) {
         let now = Instant::now();
-        let (waiting, late): (Vec<_>, Vec<_>) = waiting.into_iter().partition(|w| w.until > now);
+        let (waiting, late): (Vec<_>, Vec<_>) = waiting.into_iter().partition(|w| w.deadline > now);
         for late in late {
             // Too old to extend anything (C5): not worth a place in the log.
-            let _ = late.answer.send(Err(RenewError::NotProposed(
+            let _ = late.reply_sender.send(Err(RenewError::NotProposed(
                 "the lease renewal waited too long in the queue, so it was not submitted".into(),
             )));
         }
-        let Some(until) = waiting.iter().map(|w| w.until).min() else { return };
+        let Some(until) = waiting.iter().map(|w| w.deadline).min() else { return };
         let mut outcomes: Vec<Vec<RenewalOutcome>> = Vec::with_capacity(waiting.len());
         let mut all = Vec::with_capacity(waiting.iter().map(|w| w.renewals.len()).sum());
         for (batch, w) in waiting.iter().enumerate() {
             outcomes.push(vec![RenewalOutcome::SessionGone; w.renewals.len()]);
             let renewals = w.renewals.iter().enumerate();
-            all.extend(renewals.map(|(place, renewal)| Merged {
+            all.extend(renewals.map(|(place, renewal)| MergedRenewal {
                 renewal: renewal.clone(),
-                of: (batch, place),
-                older: Vec::new(),
+                origin: (batch, place),
+                superseded: Vec::new(),
             }));
         }
-        let merged = merge_sorted(
+        let merged = dedup_renewals(
             all,
             |merged| &merged.renewal.renewal,
-            |older, kept| kept.older.push(older.of),
+            |superseded, kept| kept.superseded.push(superseded.origin),
         );
         let entries = merged.chunks(MAX_RENEWALS_PER_ENTRY).map(|chunk| {
             self.metrics.renewals_per_entry.observe(chunk.len());
-            let renewals: Vec<FullRenewal> =
+            let renewals: Vec<RenewalWithReport> =
                 chunk.iter().map(|merged| merged.renewal.clone()).collect();
             self.proposer.propose_renewals(renewals, until.saturating_duration_since(now))
         });
@@ -179,17 +188,17 @@ impl Shared {
                 ))),
                 Err(error) => Err(error),
             };
-            for (at, Merged { of, older, .. }) in chunk.iter().enumerate() {
+            for (at, MergedRenewal { origin, superseded, .. }) in chunk.iter().enumerate() {
                 match &answer {
                     Ok(got) => {
-                        outcomes[of.0][of.1] = got[at];
-                        for (batch, place) in older {
-                            outcomes[*batch][*place] = fate_of_older(got[at]);
+                        outcomes[origin.0][origin.1] = got[at];
+                        for (batch, place) in superseded {
+                            outcomes[*batch][*place] = superseded_outcome(got[at]);
                         }
                     }
                     Err(error) => {
-                        for (batch, _) in std::iter::once(of).chain(older) {
-                            worst(&mut failed[*batch], error);
+                        for (batch, _) in std::iter::once(origin).chain(superseded) {
+                            keep_worst_error(&mut failed[*batch], error);
                         }
                     }
                 }
@@ -197,13 +206,13 @@ impl Shared {
         }
         for ((w, outcomes), failed) in waiting.into_iter().zip(outcomes).zip(failed) {
             // The other side may have given up. Then it does not need the outcomes.
-            let _ = w.answer.send(failed.map_or(Ok(outcomes), Err));
+            let _ = w.reply_sender.send(failed.map_or(Ok(outcomes), Err));
         }
     }
 }
 
 /// A batch that was spread over entries of which one failed is as uncertain as its worst part.
-fn worst(have: &mut Option<RenewError>, new: &RenewError) {
+fn keep_worst_error(have: &mut Option<RenewError>, new: &RenewError) {
     if !matches!(have, Some(RenewError::Unknown(_))) {
         *have = Some(new.clone());
     }

@@ -12,7 +12,7 @@
 //! "extended" before the renewal is committed (C4), or extend a session by a renewal that waited
 //! too long (C5). Nothing here may tick while there are no renewals.
 
-pub mod keeper;
+pub mod collector;
 pub mod merger;
 mod stream;
 #[cfg(test)]
@@ -22,11 +22,11 @@ mod tick;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use regent_core::command::{FullRenewal, Renewal};
+use regent_core::command::{Renewal, RenewalWithReport};
 use regent_core::reply::RenewalOutcome;
 
-pub use keeper::{Keeper, KeeperConfig, KeeperParts};
-pub use merger::{EntryProposer, Merger};
+pub use collector::{CollectorConfig, CollectorDependencies, RenewalCollector};
+pub use merger::{EntryProposer, RenewalMerger};
 pub use stream::KeepAliveStream;
 
 /// Why a batch of renewals has no outcomes.
@@ -48,7 +48,7 @@ pub trait RenewalSink: Send + Sync + 'static {
     /// back by `deadline`, after which the renewals are too old to extend anything (C5).
     fn renew_batch(
         &self,
-        renewals: Vec<FullRenewal>,
+        renewals: Vec<RenewalWithReport>,
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Vec<RenewalOutcome>, RenewError>>;
 }
@@ -68,7 +68,7 @@ pub fn half_tick(commit_tick_ms: u64) -> Duration {
 ///
 /// Renewals of different nonces are all kept: a stale start with a high number must not push out
 /// the living one; `apply` tells them apart.
-fn merge_sorted<T>(
+fn dedup_renewals<T>(
     mut items: Vec<T>,
     renewal: impl Fn(&T) -> &Renewal,
     mut supersede: impl FnMut(&mut T, &mut T),
@@ -90,7 +90,7 @@ fn merge_sorted<T>(
 
 /// What a committed entry said of a renewal, for the older ones that it stood for: a holder takes
 /// [`RenewalOutcome::NumberStale`] as proof that the number it names was applied.
-fn fate_of_older(newest: RenewalOutcome) -> RenewalOutcome {
+fn superseded_outcome(newest: RenewalOutcome) -> RenewalOutcome {
     match newest {
         RenewalOutcome::Extended { number, .. } => RenewalOutcome::NumberStale { have: number },
         other => other,

@@ -12,98 +12,99 @@ use std::task::{Context, Poll};
 use futures::Stream;
 use futures::task::AtomicWaker;
 use parking_lot::{Mutex, MutexGuard};
-use regent_core::authz::{Principal, Role};
+use regent_core::authz::{AccessRole, Principal};
 use regent_core::command::Renewal;
 use regent_core::id::{RenewalNumber, SessionId};
-use regent_core::lease::gate::{Gate, Verdict};
-use regent_core::lease::holder::Answer;
+use regent_core::lease::gate::{RenewalGate, RenewalGateVerdict};
+use regent_core::lease::holder::RenewalReply;
 use regent_core::reply::RenewalOutcome;
-use regent_core::state::session::Session;
-use regent_core::time::Reading;
-use regent_rpc::convert::election::{renewals, renewed_out};
+use regent_core::state::session::SessionRow;
+use regent_core::time::ClockReading;
+use regent_rpc::convert::election::{renewal_response_to_proto, renewals_from_proto};
 use regent_rpc::pb::v1;
 
-use super::keeper::Shared;
-use super::tick::Urgency;
-use crate::http::metrics::Kind;
+use super::collector::CollectorState;
+use super::tick::RenewalUrgency;
+use crate::http::metrics::KindLabel;
 
 /// Unanswered renewals of one stream: two ticks of a client with 100,000 sessions, and then some.
 const MAX_PENDING: usize = 50_000;
 /// Renewals in one answer: about 60 KiB.
-const MAX_ANSWERS: usize = 4_096;
+const MAX_REPLIES_PER_MESSAGE: usize = 4_096;
 /// Messages read before others get their turn.
-const MAX_READS: usize = 32;
+const MAX_READS_PER_POLL: usize = 32;
 
 /// One answer, still small.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Answered {
+pub(super) struct QueuedRenewalReply {
     pub session: SessionId,
     pub number: RenewalNumber,
-    pub answer: Answer,
+    pub answer: RenewalReply,
 }
 
-impl Answered {
-    pub(super) fn new(renewal: &Renewal, answer: Answer) -> Self {
+impl QueuedRenewalReply {
+    pub(super) fn new(renewal: &Renewal, answer: RenewalReply) -> Self {
         Self { session: renewal.session, number: renewal.number, answer }
     }
 
     pub(super) fn outcome(renewal: &Renewal, outcome: RenewalOutcome) -> Self {
-        Self::new(renewal, Answer::Outcome(outcome))
+        Self::new(renewal, RenewalReply::Outcome(outcome))
     }
 
     /// For the metric's label.
-    fn kind(&self) -> usize {
+    fn label_index(&self) -> usize {
         match self.answer {
-            Answer::Outcome(RenewalOutcome::Extended { .. }) => 0,
-            Answer::Outcome(RenewalOutcome::SessionGone) => 1,
-            Answer::Outcome(RenewalOutcome::NonceStale) => 2,
-            Answer::Outcome(RenewalOutcome::NumberStale { .. }) => 3,
-            Answer::Resend => 4,
+            RenewalReply::Outcome(RenewalOutcome::Extended { .. }) => 0,
+            RenewalReply::Outcome(RenewalOutcome::SessionGone) => 1,
+            RenewalReply::Outcome(RenewalOutcome::NonceStale) => 2,
+            RenewalReply::Outcome(RenewalOutcome::NumberStale { .. }) => 3,
+            RenewalReply::Resend => 4,
         }
     }
 }
 
-const KINDS: [&str; 5] = ["extended", "session_gone", "nonce_stale", "number_stale", "resend"];
+const REPLY_LABELS: [&str; 5] =
+    ["extended", "session_gone", "nonce_stale", "number_stale", "resend"];
 
 /// What the keeper and a stream share.
-pub(super) struct Cell {
+pub(super) struct KeepAliveMailbox {
     owner: Principal,
-    inner: Mutex<Inner>,
+    inner: Mutex<KeepAliveMailboxState>,
     waker: AtomicWaker,
 }
 
 #[derive(Default)]
-struct Inner {
-    answers: Vec<Answered>,
+struct KeepAliveMailboxState {
+    answers: Vec<QueuedRenewalReply>,
     pending: usize,
     /// The newest question for this node's clock; 0: none is open.
     probe: u64,
     /// The client is to be told that this node misses another one.
-    warns: bool,
+    warning_pending: bool,
     closed: bool,
-    gates: HashMap<SessionId, Gate>,
+    gates: HashMap<SessionId, RenewalGate>,
 }
 
 /// The gates of a stream, locked.
-pub(super) struct Gates<'a>(MutexGuard<'a, Inner>);
+pub(super) struct RenewalGatesGuard<'a>(MutexGuard<'a, KeepAliveMailboxState>);
 
-impl Gates<'_> {
+impl RenewalGatesGuard<'_> {
     /// C5's judgement. Only sessions that exist and belong to this stream's client get here, so a
     /// client cannot make the table grow beyond its sessions.
-    pub(super) fn judge(
+    pub(super) fn check_renewal(
         &mut self,
         renewal: &Renewal,
-        row: &Session,
-        received: Reading,
-        now: Reading,
-    ) -> Verdict {
-        let new = || Gate::new(row.ttl_ms, row.renew_interval_ms);
+        row: &SessionRow,
+        received: ClockReading,
+        now: ClockReading,
+    ) -> RenewalGateVerdict {
+        let new = || RenewalGate::new(row.ttl_ms, row.renew_interval_ms);
         let gate = self.0.gates.entry(renewal.session).or_insert_with(new);
-        gate.judge(renewal.acked, received, now)
+        gate.check_renewal(renewal.acked, received, now)
     }
 }
 
-impl Cell {
+impl KeepAliveMailbox {
     fn new(owner: Principal) -> Self {
         Self { owner, inner: Mutex::default(), waker: AtomicWaker::new() }
     }
@@ -112,17 +113,17 @@ impl Cell {
         &self.owner
     }
 
-    pub(super) fn gates(&self) -> Gates<'_> {
-        Gates(self.inner.lock())
+    pub(super) fn lock_gates(&self) -> RenewalGatesGuard<'_> {
+        RenewalGatesGuard(self.inner.lock())
     }
 
-    pub(super) fn warn(&self) {
-        self.inner.lock().warns = true;
+    pub(super) fn queue_warning(&self) {
+        self.inner.lock().warning_pending = true;
         self.waker.wake();
     }
 
     /// Hands answers to the stream, which sends them when it is polled.
-    pub(super) fn answer(&self, answers: Vec<Answered>) {
+    pub(super) fn queue_replies(&self, answers: Vec<QueuedRenewalReply>) {
         {
             let mut inner = self.inner.lock();
             if inner.closed {
@@ -140,86 +141,87 @@ impl Cell {
 
 /// The response stream of `ElectionService.KeepAlive`.
 pub struct KeepAliveStream<S> {
-    keeper: Arc<Shared>,
-    cell: Arc<Cell>,
+    collector: Arc<CollectorState>,
+    mailbox: Arc<KeepAliveMailbox>,
     incoming: S,
     ended: bool,
 }
 
 impl<S> KeepAliveStream<S> {
-    pub(super) fn new(keeper: Arc<Shared>, owner: Principal, incoming: S) -> Self {
-        let cell = Arc::new(Cell::new(owner));
-        if cell.owner.role == Role::Agent {
-            keeper.note_agent(&cell);
+    pub(super) fn new(collector: Arc<CollectorState>, owner: Principal, incoming: S) -> Self {
+        let mailbox = Arc::new(KeepAliveMailbox::new(owner));
+        if mailbox.owner.role == AccessRole::Agent {
+            collector.register_agent_stream(&mailbox);
         }
-        Self { keeper, cell, incoming, ended: false }
+        Self { collector, mailbox, incoming, ended: false }
     }
 
     /// Takes up to [`MAX_ANSWERS`] answers; only now do they count as sent (C5).
-    fn take_answers(&self) -> Option<v1::KeepAliveResponse> {
-        let mut inner = self.cell.inner.lock();
-        let (probe, warns) = (std::mem::take(&mut inner.probe), std::mem::take(&mut inner.warns));
+    fn next_response(&self) -> Option<v1::KeepAliveResponse> {
+        let mut inner = self.mailbox.inner.lock();
+        let (probe, warns) =
+            (std::mem::take(&mut inner.probe), std::mem::take(&mut inner.warning_pending));
         if inner.answers.is_empty() && probe == 0 && !warns {
             return None;
         }
-        let now = self.keeper.now();
-        let most = inner.answers.len().min(MAX_ANSWERS);
+        let now = self.collector.now();
+        let most = inner.answers.len().min(MAX_REPLIES_PER_MESSAGE);
         let rest = inner.answers.split_off(most);
         let sent = std::mem::replace(&mut inner.answers, rest);
         inner.pending = inner.pending.saturating_sub(sent.len());
         let mut renewed = Vec::with_capacity(sent.len());
         for answer in &sent {
-            inner.note_sent(answer, now);
-            renewed.push(renewed_out(answer.session, answer.number, answer.answer));
+            inner.record_reply_sent(answer, now);
+            renewed.push(renewal_response_to_proto(answer.session, answer.number, answer.answer));
         }
         drop(inner);
-        self.count(&sent);
-        let clock = (probe != 0).then(|| self.keeper.clock(probe));
+        self.record_reply_metrics(&sent);
+        let clock = (probe != 0).then(|| self.collector.clock_probe_reply(probe));
         Some(v1::KeepAliveResponse { renewed, clock, warns })
     }
 
-    fn count(&self, sent: &[Answered]) {
-        let metrics = self.keeper.metrics();
+    fn record_reply_metrics(&self, sent: &[QueuedRenewalReply]) {
+        let metrics = self.collector.metrics();
         metrics.renewals_waiting.dec_by(i64::try_from(sent.len()).unwrap_or(i64::MAX));
-        let mut counts = [0_u64; KINDS.len()];
+        let mut counts = [0_u64; REPLY_LABELS.len()];
         for answer in sent {
-            counts[answer.kind()] += 1;
+            counts[answer.label_index()] += 1;
         }
-        for (kind, count) in KINDS.into_iter().zip(counts).filter(|(_, count)| *count > 0) {
-            metrics.renewals.get_or_create(&Kind { kind }).inc_by(count);
+        for (kind, count) in REPLY_LABELS.into_iter().zip(counts).filter(|(_, count)| *count > 0) {
+            metrics.renewals.get_or_create(&KindLabel { kind }).inc_by(count);
         }
     }
 
     /// Takes one message.
-    fn take_message(&self, message: &v1::KeepAliveRequest) -> Result<(), tonic::Status> {
-        let renewals = renewals(message)?;
+    fn handle_request(&self, message: &v1::KeepAliveRequest) -> Result<(), tonic::Status> {
+        let renewals = renewals_from_proto(message)?;
         if message.probe != 0 {
-            self.cell.inner.lock().probe = message.probe;
+            self.mailbox.inner.lock().probe = message.probe;
         }
         if !renewals.is_empty() {
-            self.cell.inner.lock().pending += renewals.len();
+            self.mailbox.inner.lock().pending += renewals.len();
             let may_wait = message.renewals.iter().all(|renewal| renewal.may_wait);
-            let asked = if may_wait { Urgency::MayWait } else { Urgency::Usual };
-            self.keeper.take(&self.cell, renewals, asked);
+            let asked = if may_wait { RenewalUrgency::MayWait } else { RenewalUrgency::Usual };
+            self.collector.enqueue(&self.mailbox, renewals, asked);
         }
         Ok(())
     }
 }
 
-impl Inner {
-    fn note_sent(&mut self, answered: &Answered, now: Reading) {
+impl KeepAliveMailboxState {
+    fn record_reply_sent(&mut self, answered: &QueuedRenewalReply, now: ClockReading) {
         match answered.answer {
-            Answer::Outcome(RenewalOutcome::SessionGone) => {
+            RenewalReply::Outcome(RenewalOutcome::SessionGone) => {
                 self.gates.remove(&answered.session);
             }
-            Answer::Outcome(RenewalOutcome::Extended { number, .. }) => {
+            RenewalReply::Outcome(RenewalOutcome::Extended { number, .. }) => {
                 if let Some(gate) = self.gates.get_mut(&answered.session) {
-                    gate.ack_sent(number, now);
+                    gate.record_ack_sent(number, now);
                 }
             }
-            Answer::Outcome(_) | Answer::Resend => {
+            RenewalReply::Outcome(_) | RenewalReply::Resend => {
                 if let Some(gate) = self.gates.get_mut(&answered.session) {
-                    gate.resend_sent(now);
+                    gate.record_resend_sent(now);
                 }
             }
         }
@@ -234,17 +236,17 @@ where
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         // Before anything is looked at, so that an answer that comes meanwhile wakes this task.
-        self.cell.waker.register(cx.waker());
+        self.mailbox.waker.register(cx.waker());
         let mut reads = 0;
-        while !self.ended && self.cell.inner.lock().pending < MAX_PENDING {
-            if reads == MAX_READS {
+        while !self.ended && self.mailbox.inner.lock().pending < MAX_PENDING {
+            if reads == MAX_READS_PER_POLL {
                 cx.waker().wake_by_ref();
                 break;
             }
             reads += 1;
             match Pin::new(&mut self.incoming).poll_next(cx) {
                 Poll::Ready(Some(Ok(message))) => {
-                    if let Err(invalid) = self.take_message(&message) {
+                    if let Err(invalid) = self.handle_request(&message) {
                         self.ended = true;
                         return Poll::Ready(Some(Err(invalid)));
                     }
@@ -255,10 +257,10 @@ where
                 Poll::Pending => break,
             }
         }
-        if let Some(response) = self.take_answers() {
+        if let Some(response) = self.next_response() {
             return Poll::Ready(Some(Ok(response)));
         }
-        if self.ended && self.cell.inner.lock().pending == 0 {
+        if self.ended && self.mailbox.inner.lock().pending == 0 {
             return Poll::Ready(None);
         }
         Poll::Pending
@@ -268,13 +270,13 @@ where
 impl<S> Drop for KeepAliveStream<S> {
     fn drop(&mut self) {
         let lost = {
-            let mut inner = self.cell.inner.lock();
+            let mut inner = self.mailbox.inner.lock();
             inner.closed = true;
             inner.answers = Vec::new();
             inner.gates = HashMap::new();
             std::mem::take(&mut inner.pending)
         };
-        let metrics = self.keeper.metrics();
+        let metrics = self.collector.metrics();
         metrics.renewals_waiting.dec_by(i64::try_from(lost).unwrap_or(i64::MAX));
         metrics.keepalive_streams.dec();
     }
@@ -282,25 +284,27 @@ impl<S> Drop for KeepAliveStream<S> {
 
 #[cfg(test)]
 mod tests {
-    use regent_core::agent::calm::{PRIMARY_REST, RENEWAL_LATE, RENEWAL_WAITS};
+    use regent_core::agent::idle_polling::{
+        PRIMARY_IDLE_INTERVAL, RENEWAL_BATCH_DELAY, RENEWAL_LATE_AFTER,
+    };
 
     use super::*;
 
     /// The gate forgets after two intervals of silence, so only the usual pace is sure to close it (C5).
     #[test]
     fn a_resting_primary_that_hears_nothing_is_held_back_once_it_renews_at_the_usual_pace() {
-        let (mut gate, heard) = (Gate::new(3_000, 300), RenewalNumber(1));
-        gate.ack_sent(heard, Reading::at_us(0));
-        let seldom = PRIMARY_REST.0 + RENEWAL_WAITS.0;
-        let usual = (1..20).map(|count| RENEWAL_LATE.0 + count * 300_000);
+        let (mut gate, heard) = (RenewalGate::new(3_000, 300), RenewalNumber(1));
+        gate.record_ack_sent(heard, ClockReading::at_us(0));
+        let seldom = PRIMARY_IDLE_INTERVAL.0 + RENEWAL_BATCH_DELAY.0;
+        let usual = (1..20).map(|count| RENEWAL_LATE_AFTER.0 + count * 300_000);
         let mut passed = Vec::new();
         for (number, us) in (2..).zip(std::iter::once(seldom).chain(usual)) {
-            let now = Reading::at_us(us);
-            if gate.judge(heard, now, now) == Verdict::Pass {
-                gate.ack_sent(RenewalNumber(number), now);
+            let now = ClockReading::at_us(us);
+            if gate.check_renewal(heard, now, now) == RenewalGateVerdict::Pass {
+                gate.record_ack_sent(RenewalNumber(number), now);
                 passed.push(number);
             } else {
-                gate.resend_sent(now);
+                gate.record_resend_sent(now);
             }
         }
         assert_eq!(passed, [2, 3]);

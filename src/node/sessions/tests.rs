@@ -7,12 +7,14 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use parking_lot::{Mutex, RwLock};
-use regent_core::authz::{Principal, Role};
-use regent_core::command::{ClusterCommand, Command, Entry, FullRenewal, Renewal, SessionCommand};
+use regent_core::authz::{AccessRole, Principal};
+use regent_core::command::{
+    ClusterCommand, CommandEntry, Renewal, RenewalWithReport, SessionCommand, StateCommand,
+};
 use regent_core::id::{Incarnation, Nonce, RenewalNumber, Revision, SessionId};
 use regent_core::reply::{RenewalOutcome, Reply};
-use regent_core::state::State;
-use regent_core::time::{Reading, WallMs};
+use regent_core::state::ReplicatedState;
+use regent_core::time::{ClockReading, WallMs};
 use regent_core::timing::Timing;
 use regent_rpc::clock::Clock;
 use regent_rpc::pb::v1;
@@ -21,15 +23,15 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::*;
-use crate::duties::Duties;
+use crate::background_tasks::BackgroundTasks;
 use crate::http::metrics::Metrics;
 
 /// A clock that stands where it is put.
 struct Hand(Mutex<u64>);
 
 impl Clock for Hand {
-    fn now(&self) -> Reading {
-        Reading::at_us(*self.0.lock())
+    fn now(&self) -> ClockReading {
+        ClockReading::at_us(*self.0.lock())
     }
     fn wall(&self) -> WallMs {
         WallMs(0)
@@ -44,27 +46,30 @@ impl Hand {
 
 /// Commits to a local state; can hold answers back, or be without a leader.
 struct Leader {
-    state: Arc<RwLock<State>>,
-    batches: Mutex<Vec<Vec<FullRenewal>>>,
+    state: Arc<RwLock<ReplicatedState>>,
+    batches: Mutex<Vec<Vec<RenewalWithReport>>>,
     refuse: Mutex<Option<RenewError>>,
     /// A permit per commit, so that a test decides when one is done.
     gate: tokio::sync::Semaphore,
 }
 
-fn commit(state: &RwLock<State>, by: &Principal, command: &Command) -> Reply {
+fn commit(state: &RwLock<ReplicatedState>, by: &Principal, command: &StateCommand) -> Reply {
     let mut state = state.write();
     let revision = state.revision().next();
-    state.apply(revision, &Entry::new(WallMs(0), by.clone(), None, command).encode()).reply
+    state.apply(revision, &CommandEntry::new(WallMs(0), by.clone(), None, command).encode()).reply
 }
 
 impl Leader {
-    async fn commit(&self, renewals: Vec<FullRenewal>) -> Result<Vec<RenewalOutcome>, RenewError> {
+    async fn commit(
+        &self,
+        renewals: Vec<RenewalWithReport>,
+    ) -> Result<Vec<RenewalOutcome>, RenewError> {
         if let Some(error) = self.refuse.lock().clone() {
             return Err(error);
         }
         self.gate.acquire().await.unwrap().forget();
         self.batches.lock().push(renewals.clone());
-        match commit(&self.state, &Principal::cluster(), &Command::renew(&renewals, 3)) {
+        match commit(&self.state, &Principal::cluster(), &StateCommand::renew(&renewals, 3)) {
             Reply::Renewed { outcomes, .. } => Ok(outcomes),
             other => Err(RenewError::Unknown(format!("{other:?}"))),
         }
@@ -76,7 +81,7 @@ struct ToLeader(Arc<Leader>);
 impl RenewalSink for ToLeader {
     fn renew_batch(
         &self,
-        renewals: Vec<FullRenewal>,
+        renewals: Vec<RenewalWithReport>,
         _: Duration,
     ) -> BoxFuture<'static, Result<Vec<RenewalOutcome>, RenewError>> {
         let leader = self.0.clone();
@@ -87,7 +92,7 @@ impl RenewalSink for ToLeader {
 impl EntryProposer for ToLeader {
     fn propose_renewals(
         &self,
-        renewals: Vec<FullRenewal>,
+        renewals: Vec<RenewalWithReport>,
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Vec<RenewalOutcome>, RenewError>> {
         self.renew_batch(renewals, deadline)
@@ -95,24 +100,24 @@ impl EntryProposer for ToLeader {
 }
 
 struct World {
-    state: Arc<RwLock<State>>,
+    state: Arc<RwLock<ReplicatedState>>,
     leader: Arc<Leader>,
     clock: Arc<Hand>,
-    keeper: Keeper,
+    keeper: RenewalCollector,
     refused: Arc<Mutex<Vec<(Principal, SessionId)>>>,
     metrics: Arc<Metrics>,
 }
 
 fn alice() -> Principal {
-    Principal::new(Role::Client, "alice")
+    Principal::new(AccessRole::Client, "alice")
 }
 
 impl World {
     fn new() -> Self {
-        let state = Arc::new(RwLock::new(State::default()));
+        let state = Arc::new(RwLock::new(ReplicatedState::default()));
         let incarnation = Incarnation { counter: 1, id: 1 };
         let timing = Timing::LAN;
-        let boot = Command::Cluster(ClusterCommand::Bootstrap {
+        let boot = StateCommand::Cluster(ClusterCommand::Bootstrap {
             incarnation,
             cluster: "t".into(),
             timing,
@@ -128,24 +133,28 @@ impl World {
         let refused: Arc<Mutex<Vec<(Principal, SessionId)>>> = Arc::default();
         let noted = refused.clone();
         let metrics = Arc::new(Metrics::new());
-        let parts = KeeperParts {
+        let parts = CollectorDependencies {
             state: state.clone(),
             sink: Arc::new(ToLeader(leader.clone())),
             clock: clock.clone(),
-            refused: Arc::new(move |who, session| noted.lock().push((who.clone(), session))),
-            face: Arc::new(|| v1::NodeClock { node: 2, nonce: 9, ..v1::NodeClock::default() }),
+            on_refused: Arc::new(move |who, session| noted.lock().push((who.clone(), session))),
+            clock_reply_template: Arc::new(|| v1::NodeClock {
+                node: 2,
+                nonce: 9,
+                ..v1::NodeClock::default()
+            }),
             metrics: metrics.clone(),
         };
-        let keeper = Keeper::start(
-            KeeperConfig { window: Duration::from_millis(2) },
+        let keeper = RenewalCollector::start(
+            CollectorConfig { window: Duration::from_millis(2) },
             parts,
-            &Duties::default(),
+            &BackgroundTasks::default(),
         );
         Self { state, leader, clock, keeper, refused, metrics }
     }
 
     fn open(&self) -> SessionId {
-        let command = Command::Session(SessionCommand::Open {
+        let command = StateCommand::Session(SessionCommand::Open {
             ttl_ms: 10_000,
             renew_interval_ms: 500,
             fence_budget_ms: 250,
@@ -158,12 +167,12 @@ impl World {
         }
     }
 
-    fn merger(&self, window_ms: u64) -> Merger {
-        Merger::start(
+    fn merger(&self, window_ms: u64) -> RenewalMerger {
+        RenewalMerger::start(
             Duration::from_millis(window_ms),
             Arc::new(ToLeader(self.leader.clone())),
             self.metrics.clone(),
-            &Duties::default(),
+            &BackgroundTasks::default(),
         )
     }
 
@@ -282,7 +291,7 @@ async fn a_stale_start_with_a_high_number_does_not_push_out_the_living_one() {
 async fn a_session_of_somebody_else_is_not_renewed_and_the_attempt_is_noted() {
     let world = World::new();
     let session = world.open();
-    let eve = Principal::new(Role::Client, "eve");
+    let eve = Principal::new(AccessRole::Client, "eve");
     let mut client = world.connect(eve.clone());
     client.send(vec![renewal(session, 1, 0)]);
     assert_eq!(client.answers(1).await, [(session.0, 1, Outcome::SessionGone)]);
@@ -389,7 +398,7 @@ async fn invented_sessions_do_not_get_into_the_log() {
     commit(
         &world.state,
         &alice(),
-        &Command::Session(SessionCommand::Close { session: closed, nonce: Nonce(5) }),
+        &StateCommand::Session(SessionCommand::Close { session: closed, nonce: Nonce(5) }),
     );
     let mut client = world.connect(alice());
     // An id this node has passed without seeing a session: it is gone, no leader need be asked.
@@ -472,7 +481,7 @@ async fn the_leader_merges_what_several_nodes_send_into_one_entry() {
     assert_eq!(world.leader.batches.lock().len(), 1);
 }
 
-fn core_renewal(session: SessionId, number: u64) -> FullRenewal {
+fn core_renewal(session: SessionId, number: u64) -> RenewalWithReport {
     let renewal = Renewal {
         session,
         nonce: Nonce(5),
@@ -503,7 +512,7 @@ async fn the_leader_answers_each_place_of_each_batch_when_two_nodes_renew_one_se
 async fn a_batch_too_large_for_one_entry_is_split_and_answered_whole() {
     let world = World::new();
     let merger = world.merger(1);
-    let many: Vec<FullRenewal> =
+    let many: Vec<RenewalWithReport> =
         (1..=25_000).map(|id| core_renewal(SessionId(1_000_000 + id), 1)).collect();
     let outcomes = merger.submit(many, Duration::from_secs(10)).await.unwrap();
     assert_eq!(outcomes.len(), 25_000);

@@ -10,15 +10,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use regent_core::agent::calm::RENEWAL_WAITS;
-use regent_core::command::FullRenewal;
+use regent_core::agent::idle_polling::RENEWAL_BATCH_DELAY;
+use regent_core::command::RenewalWithReport;
 use regent_core::time::WallMs;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 /// How soon a renewal must leave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Urgency {
+pub(super) enum RenewalUrgency {
     MayWait,
     Usual,
     AtOnce,
@@ -26,35 +26,39 @@ pub(super) enum Urgency {
 
 /// Times the batches of one queue. It has no timer while the queue is empty.
 #[derive(Debug, Default)]
-pub(super) struct Tick {
+pub(super) struct BatchTimer {
     /// The highest grant that any renewal has named here.
-    named: AtomicU64,
+    highest_grant: AtomicU64,
     arrived: Notify,
     usual: Notify,
     at_once: Notify,
 }
 
-impl Tick {
+impl BatchTimer {
     /// The urgency of `renewals`, whose client has asked for `asked`.
-    pub fn urgency(&self, renewals: &[FullRenewal], asked: Urgency) -> Urgency {
+    pub fn urgency(
+        &self,
+        renewals: &[RenewalWithReport],
+        requested: RenewalUrgency,
+    ) -> RenewalUrgency {
         let newest = renewals.iter().map(|full| full.renewal.known_grant.0).max().unwrap_or(0);
-        let is_new = self.named.fetch_max(newest, Ordering::Relaxed) < newest;
-        if is_new { Urgency::AtOnce } else { asked }
+        let is_new = self.highest_grant.fetch_max(newest, Ordering::Relaxed) < newest;
+        if is_new { RenewalUrgency::AtOnce } else { requested }
     }
 
     /// Renewals have been put into the queue.
-    pub fn queued(&self, urgency: Urgency) {
-        if urgency >= Urgency::AtOnce {
+    pub fn notify_queued(&self, urgency: RenewalUrgency) {
+        if urgency >= RenewalUrgency::AtOnce {
             self.at_once.notify_one();
         }
-        if urgency >= Urgency::Usual {
+        if urgency >= RenewalUrgency::Usual {
             self.usual.notify_one();
         }
         self.arrived.notify_one();
     }
 
     /// Returns when the caller must take the whole queue. `longest` is asked when the first renewal is there.
-    pub async fn due(&self, window: Duration, longest: impl FnOnce() -> Duration) {
+    pub async fn wait_until_due(&self, window: Duration, longest: impl FnOnce() -> Duration) {
         self.arrived.notified().await;
         let usual = async {
             self.usual.notified().await;
@@ -71,8 +75,8 @@ impl Tick {
 /// The time until the next instant at which all nodes send the renewals that may wait. Their batches then
 /// meet in the merger's `window`, and become one entry. A wrong wall clock only costs entries: this wait and
 /// that window always stay within [`RENEWAL_WAITS`], or within one commit tick if that is longer.
-pub(super) fn until_common(now: WallMs, window: Duration) -> Duration {
-    let period = Duration::from_micros(RENEWAL_WAITS.0).saturating_sub(window).max(window);
+pub(super) fn until_aligned_send(now: WallMs, window: Duration) -> Duration {
+    let period = Duration::from_micros(RENEWAL_BATCH_DELAY.0).saturating_sub(window).max(window);
     let period_ms = u64::try_from(period.as_millis()).unwrap_or(u64::MAX).max(1);
     Duration::from_millis(period_ms - now.0 % period_ms)
 }
@@ -87,22 +91,22 @@ mod tests {
     #[test]
     fn all_nodes_send_at_the_same_instant_and_leave_the_merger_its_window() {
         for now in 900..990 {
-            assert_eq!(MS(now) + until_common(WallMs(now), MS(10)), MS(990));
+            assert_eq!(MS(now) + until_aligned_send(WallMs(now), MS(10)), MS(990));
         }
     }
 
     #[tokio::test]
     async fn a_usual_renewal_ends_the_wait_of_its_own_batch_and_of_no_later_one() {
-        let tick = Tick::default();
+        let tick = BatchTimer::default();
         for _ in 0..2 {
-            tick.queued(Urgency::MayWait);
-            let mut due = std::pin::pin!(tick.due(MS(1), || HOUR));
+            tick.notify_queued(RenewalUrgency::MayWait);
+            let mut due = std::pin::pin!(tick.wait_until_due(MS(1), || HOUR));
             assert!(timeout(MS(30), &mut due).await.is_err());
-            tick.queued(Urgency::Usual);
-            tick.queued(Urgency::Usual);
+            tick.notify_queued(RenewalUrgency::Usual);
+            tick.notify_queued(RenewalUrgency::Usual);
             assert!(timeout(MS(60_000), due).await.is_ok());
         }
-        tick.queued(Urgency::MayWait);
-        assert!(timeout(MS(60_000), tick.due(HOUR, || MS(1))).await.is_ok());
+        tick.notify_queued(RenewalUrgency::MayWait);
+        assert!(timeout(MS(60_000), tick.wait_until_due(HOUR, || MS(1))).await.is_ok());
     }
 }

@@ -12,7 +12,7 @@ use tracing_subscriber::filter::Targets;
 pub const LOG_ENV: &str = "REGENT_LOG";
 
 /// Crates that say nothing useful below `warn` to an operator, unless named in the directives.
-const QUIET: [&str; 6] = ["h2", "hyper", "hyper_util", "rustls", "tower", "openraft"];
+const NOISY_CRATES: [&str; 6] = ["h2", "hyper", "hyper_util", "rustls", "tower", "openraft"];
 
 /// A directive cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -32,7 +32,7 @@ pub struct FilterError {
 pub fn parse(directives: &str) -> Result<Targets, FilterError> {
     let mut default = LevelFilter::INFO;
     let mut targets = Targets::new();
-    for quiet in QUIET {
+    for quiet in NOISY_CRATES {
         targets = targets.with_target(quiet, LevelFilter::WARN);
     }
     // Raft's heartbeat reports an unreachable node once.
@@ -43,13 +43,13 @@ pub fn parse(directives: &str) -> Result<Targets, FilterError> {
     for directive in directives.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let wrong = || FilterError { directive: directive.to_owned() };
         match directive.split_once('=') {
-            None => default = level(directive).ok_or_else(wrong)?,
+            None => default = parse_level(directive).ok_or_else(wrong)?,
             Some((target, name)) => {
                 let target = target.trim();
                 if target.is_empty() || target.contains(char::is_whitespace) {
                     return Err(wrong());
                 }
-                let level = level(name.trim()).ok_or_else(wrong)?;
+                let level = parse_level(name.trim()).ok_or_else(wrong)?;
                 targets = targets.with_target(target, level);
             }
         }
@@ -57,7 +57,7 @@ pub fn parse(directives: &str) -> Result<Targets, FilterError> {
     Ok(targets.with_default(default))
 }
 
-fn level(name: &str) -> Option<LevelFilter> {
+fn parse_level(name: &str) -> Option<LevelFilter> {
     // `LevelFilter` also takes numbers as levels, but an operator means something else by a number.
     if name.chars().any(|c| c.is_ascii_digit()) {
         return None;

@@ -13,11 +13,11 @@ use std::time::Duration;
 use tracing_subscriber::fmt::MakeWriter;
 
 /// Some megabytes at most.
-const MAX_QUEUED: usize = 8_192;
+const MAX_QUEUED_LINES: usize = 8_192;
 /// How long the end of the process waits for the last lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-enum Entry {
+enum LogQueueItem {
     Line(Vec<u8>),
     /// Answered when everything before it is written.
     Flush(SyncSender<()>),
@@ -25,15 +25,15 @@ enum Entry {
 
 /// The way in.
 #[derive(Clone, Debug)]
-pub(super) struct Lines {
-    queue: SyncSender<Entry>,
+pub(super) struct QueuedLogWriter {
+    queue: SyncSender<LogQueueItem>,
     dropped: Arc<AtomicU64>,
 }
 
-impl Lines {
+impl QueuedLogWriter {
     /// Writes to `to` from now on.
     pub(super) fn new(to: impl Write + Send + 'static) -> io::Result<Self> {
-        let (queue, entries) = sync_channel(MAX_QUEUED);
+        let (queue, entries) = sync_channel(MAX_QUEUED_LINES);
         let dropped = Arc::new(AtomicU64::new(0));
         let lines = Self { queue, dropped: Arc::clone(&dropped) };
         let work = move || write_forever(&entries, &dropped, to);
@@ -42,12 +42,12 @@ impl Lines {
     }
 }
 
-fn write_forever(entries: &Receiver<Entry>, dropped: &AtomicU64, mut to: impl Write) {
+fn write_forever(entries: &Receiver<LogQueueItem>, dropped: &AtomicU64, mut to: impl Write) {
     while let Ok(entry) = entries.recv() {
         // A log that cannot be written is no reason to stop.
         match entry {
-            Entry::Line(line) => drop(to.write_all(&line)),
-            Entry::Flush(done) => drop(done.send(())),
+            LogQueueItem::Line(line) => drop(to.write_all(&line)),
+            LogQueueItem::Flush(done) => drop(done.send(())),
         }
         let lost = dropped.swap(0, Ordering::Relaxed);
         if lost > 0 {
@@ -59,9 +59,9 @@ fn write_forever(entries: &Receiver<Entry>, dropped: &AtomicU64, mut to: impl Wr
     }
 }
 
-impl Write for Lines {
+impl Write for QueuedLogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        if self.queue.try_send(Entry::Line(line.to_vec())).is_err() {
+        if self.queue.try_send(LogQueueItem::Line(line.to_vec())).is_err() {
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }
         Ok(line.len())
@@ -72,7 +72,7 @@ impl Write for Lines {
     }
 }
 
-impl<'a> MakeWriter<'a> for Lines {
+impl<'a> MakeWriter<'a> for QueuedLogWriter {
     type Writer = Self;
 
     fn make_writer(&'a self) -> Self {
@@ -82,12 +82,12 @@ impl<'a> MakeWriter<'a> for Lines {
 
 /// Waits for the last lines when it is dropped.
 #[derive(Debug)]
-pub(super) struct LastLines(pub(super) Lines);
+pub(super) struct LogFlushGuard(pub(super) QueuedLogWriter);
 
-impl Drop for LastLines {
+impl Drop for LogFlushGuard {
     fn drop(&mut self) {
         let (done, written) = sync_channel(1);
-        if self.0.queue.try_send(Entry::Flush(done)).is_ok() {
+        if self.0.queue.try_send(LogQueueItem::Flush(done)).is_ok() {
             let _ = written.recv_timeout(FLUSH_TIMEOUT);
         }
     }
@@ -117,15 +117,15 @@ mod tests {
     #[test]
     fn whoever_logs_never_waits_and_what_is_dropped_is_counted() {
         let ((go, gate), (tell, written)) = (channel(), channel());
-        let mut lines = Lines::new(Slow(gate, tell)).unwrap();
-        for at in 0..MAX_QUEUED + 100 {
+        let mut lines = QueuedLogWriter::new(Slow(gate, tell)).unwrap();
+        for at in 0..MAX_QUEUED_LINES + 100 {
             lines.write_all(format!("line {at}\n").as_bytes()).unwrap();
         }
-        for _ in 0..MAX_QUEUED + 100 {
+        for _ in 0..MAX_QUEUED_LINES + 100 {
             go.send(()).unwrap();
         }
         assert_eq!(written.recv().unwrap(), "line 0\n");
-        let said: Vec<_> = written.iter().take(MAX_QUEUED).collect();
+        let said: Vec<_> = written.iter().take(MAX_QUEUED_LINES).collect();
         assert!(said.iter().any(|line| line.contains("dropped")), "{:?}", said.first());
     }
 }

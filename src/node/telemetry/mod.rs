@@ -93,7 +93,7 @@ pub enum TelemetryError {
 #[derive(Debug, Default)]
 pub struct Telemetry {
     provider: Option<SdkTracerProvider>,
-    _lines: Option<lines::LastLines>,
+    _lines: Option<lines::LogFlushGuard>,
 }
 
 impl Telemetry {
@@ -113,40 +113,44 @@ impl Telemetry {
 /// # Errors
 /// [`TelemetryError`] names what is wrong with the configuration.
 pub fn init(config: &TelemetryConfig) -> Result<Telemetry, TelemetryError> {
-    let (targets, said) = filter::from_environment(&config.directives)?;
+    let (targets, env_error) = filter::from_environment(&config.directives)?;
     let terminal = std::io::stderr().is_terminal();
-    let lines = lines::Lines::new(std::io::stderr()).map_err(TelemetryError::Thread)?;
+    let lines = lines::QueuedLogWriter::new(std::io::stderr()).map_err(TelemetryError::Thread)?;
     let format = tracing_subscriber::fmt::layer().with_writer(lines.clone());
     let format = if config.json {
         format.json().flatten_event(true).with_current_span(true).with_span_list(false).boxed()
     } else {
         format.with_ansi(terminal).boxed()
     };
-    let provider = config.otlp_endpoint.as_deref().map(|to| tracer(to, config)).transpose()?;
+    let provider =
+        config.otlp_endpoint.as_deref().map(|to| build_tracer_provider(to, config)).transpose()?;
     let traces = provider.as_ref().map(|provider| {
         let tracer = provider.tracer("regent");
-        tracing_opentelemetry::layer().with_tracer(tracer).with_filter(traced())
+        tracing_opentelemetry::layer().with_tracer(tracer).with_filter(exported_targets())
     });
     tracing_subscriber::registry()
         .with(format.with_filter(targets))
         .with(traces)
         .try_init()
         .map_err(|_| TelemetryError::Already)?;
-    if let Some(problem) = said {
+    if let Some(problem) = env_error {
         tracing::warn!(%problem, "{LOG_ENV} is ignored");
     }
-    Ok(Telemetry { provider, _lines: Some(lines::LastLines(lines)) })
+    Ok(Telemetry { provider, _lines: Some(lines::LogFlushGuard(lines)) })
 }
 
 /// What is exported as traces: Regent's own spans only, those of every call among them. The exporter
 /// speaks gRPC itself, and tracing its calls would feed it for ever.
-fn traced() -> Targets {
+fn exported_targets() -> Targets {
     Targets::new()
         .with_target("regent", Level::INFO)
         .with_target(request::REQUEST_TARGET, Level::DEBUG)
 }
 
-fn tracer(endpoint: &str, config: &TelemetryConfig) -> Result<SdkTracerProvider, TelemetryError> {
+fn build_tracer_provider(
+    endpoint: &str,
+    config: &TelemetryConfig,
+) -> Result<SdkTracerProvider, TelemetryError> {
     if !endpoint.starts_with("http://") {
         return Err(TelemetryError::Endpoint(endpoint.to_owned()));
     }
@@ -182,7 +186,7 @@ mod tests {
 
     #[test]
     fn an_endpoint_that_this_build_cannot_reach_is_refused_and_named() {
-        let refused = tracer("https://collector:4317", &TelemetryConfig::default());
+        let refused = build_tracer_provider("https://collector:4317", &TelemetryConfig::default());
         let text = refused.expect_err("no TLS in the exporter").to_string();
         assert!(text.contains("https://collector:4317"), "{text}");
     }
@@ -190,7 +194,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_collector_that_is_not_there_holds_nothing_up() {
         // Port 9 (discard) of loopback: nothing listens there.
-        let provider = tracer("http://127.0.0.1:9", &TelemetryConfig::default()).expect("builds");
+        let provider = build_tracer_provider("http://127.0.0.1:9", &TelemetryConfig::default())
+            .expect("builds");
         let tracer = provider.tracer("regent");
         let before = std::time::Instant::now();
         for _ in 0..20_000 {

@@ -32,20 +32,20 @@ pub enum RequestId {
 
 impl RequestId {
     /// The caller's id if it is fit for a log line, else a new one.
-    pub fn of(headers: &HeaderMap) -> Self {
-        let sent = headers.get(&REQUEST_ID).filter(|id| is_plain(id.as_bytes()));
-        sent.map_or_else(Self::drawn, |id| Self::Theirs(id.clone()))
+    pub fn from_headers(headers: &HeaderMap) -> Self {
+        let sent = headers.get(&REQUEST_ID).filter(|id| is_safe_to_log(id.as_bytes()));
+        sent.map_or_else(Self::generate, |id| Self::Theirs(id.clone()))
     }
 
     /// The same for an id that came inside a message.
-    pub fn given(id: &str) -> Self {
+    pub fn from_message_field(id: &str) -> Self {
         match HeaderValue::try_from(id) {
-            Ok(id) if is_plain(id.as_bytes()) => Self::Theirs(id),
-            _ => Self::drawn(),
+            Ok(id) if is_safe_to_log(id.as_bytes()) => Self::Theirs(id),
+            _ => Self::generate(),
         }
     }
 
-    fn drawn() -> Self {
+    fn generate() -> Self {
         Self::Ours(rand::random())
     }
 
@@ -59,7 +59,7 @@ impl RequestId {
     }
 }
 
-fn is_plain(id: &[u8]) -> bool {
+fn is_safe_to_log(id: &[u8]) -> bool {
     let plain = |b: &u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
     !id.is_empty() && id.len() <= MAX_ID_BYTES && id.iter().all(plain)
 }
@@ -74,27 +74,27 @@ impl fmt::Display for RequestId {
 }
 
 tokio::task_local! {
-    static CURRENT: RequestId;
+    static CURRENT_REQUEST_ID: RequestId;
 }
 
 /// The id of the call on whose behalf this runs; none where the node acts by itself.
 pub fn current() -> Option<RequestId> {
-    CURRENT.try_with(RequestId::clone).ok()
+    CURRENT_REQUEST_ID.try_with(RequestId::clone).ok()
 }
 
 /// `work` on behalf of the call `id`: [`current`] tells it.
-pub fn on_behalf_of<F: Future>(id: RequestId, work: F) -> impl Future<Output = F::Output> {
-    CURRENT.scope(id, work)
+pub fn with_request_id<F: Future>(id: RequestId, work: F) -> impl Future<Output = F::Output> {
+    CURRENT_REQUEST_ID.scope(id, work)
 }
 
 /// The same for what does not wait.
-pub fn at_once_on_behalf_of<T>(id: &RequestId, work: impl FnOnce() -> T) -> T {
-    CURRENT.sync_scope(id.clone(), work)
+pub fn with_request_id_sync<T>(id: &RequestId, work: impl FnOnce() -> T) -> T {
+    CURRENT_REQUEST_ID.sync_scope(id.clone(), work)
 }
 
 /// How often calls of a service come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pace {
+pub enum CallFrequency {
     /// People and their tools: each call has a span wherever `info` is logged.
     Rare,
     /// Thousands a second: a span only where [`REQUEST_TARGET`] is logged at `debug`, or traced.
@@ -104,10 +104,14 @@ pub enum Pace {
 /// A span for one call, with its method, request id and caller. It is a child of the caller's trace
 /// if the caller sent one (W3C `traceparent`). It costs almost nothing where spans are neither
 /// logged nor traced.
-pub fn span<B>(pace: Pace, id: &RequestId, request: &http::Request<B>) -> tracing::Span {
-    let span = call_span(pace, id, request.uri().path(), request.extensions().get());
+pub fn span<B>(
+    frequency: CallFrequency,
+    id: &RequestId,
+    request: &http::Request<B>,
+) -> tracing::Span {
+    let span = call_span(frequency, id, request.uri().path(), request.extensions().get());
     if !span.is_disabled() && request.headers().contains_key("traceparent") {
-        let parent = TraceContextPropagator::new().extract(&Headers(request.headers()));
+        let parent = TraceContextPropagator::new().extract(&HeaderExtractor(request.headers()));
         // Fails only when no trace layer is set up, and then there is nothing to link.
         let _ = span.set_parent(parent);
     }
@@ -116,17 +120,17 @@ pub fn span<B>(pace: Pace, id: &RequestId, request: &http::Request<B>) -> tracin
 
 /// A span for one call by `peer`, without a parent from the caller's trace.
 pub fn call_span(
-    pace: Pace,
+    frequency: CallFrequency,
     id: &RequestId,
     method: &str,
     peer: Option<&PeerIdentity>,
 ) -> tracing::Span {
-    let caller = || Caller(peer);
-    match pace {
-        Pace::Rare => tracing::info_span!(
+    let caller = || CallerDisplay(peer);
+    match frequency {
+        CallFrequency::Rare => tracing::info_span!(
             target: REQUEST_TARGET, "request", method, %id, caller = %caller()
         ),
-        Pace::Frequent => tracing::debug_span!(
+        CallFrequency::Frequent => tracing::debug_span!(
             target: REQUEST_TARGET, "request", method, %id, caller = %caller()
         ),
     }
@@ -138,9 +142,9 @@ pub fn forwarded_span(id: &RequestId, from: NodeId) -> tracing::Span {
 }
 
 /// The caller, for a log line.
-struct Caller<'a>(Option<&'a PeerIdentity>);
+struct CallerDisplay<'a>(Option<&'a PeerIdentity>);
 
-impl fmt::Display for Caller<'_> {
+impl fmt::Display for CallerDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Some(PeerIdentity { principal: Ok(principal), .. }) => principal.fmt(f),
@@ -150,9 +154,9 @@ impl fmt::Display for Caller<'_> {
     }
 }
 
-struct Headers<'a>(&'a HeaderMap);
+struct HeaderExtractor<'a>(&'a HeaderMap);
 
-impl Extractor for Headers<'_> {
+impl Extractor for HeaderExtractor<'_> {
     fn get(&self, key: &str) -> Option<&str> {
         self.0.get(key)?.to_str().ok()
     }
@@ -168,7 +172,7 @@ mod tests {
     fn id_for(sent: &'static str) -> String {
         let mut headers = HeaderMap::new();
         headers.insert(REQUEST_ID, HeaderValue::from_static(sent));
-        let id = RequestId::of(&headers);
+        let id = RequestId::from_headers(&headers);
         assert_eq!(id.to_header().to_str().expect("plain"), id.to_string());
         id.to_string()
     }
@@ -180,9 +184,9 @@ mod tests {
             tokio::task::yield_now().await;
             current().map(|id| id.to_string())
         };
-        let told = on_behalf_of(RequestId::given("deploy-42"), work).await;
+        let told = with_request_id(RequestId::from_message_field("deploy-42"), work).await;
         assert_eq!(told.as_deref(), Some("deploy-42"));
-        let told = at_once_on_behalf_of(&RequestId::Ours(7), current);
+        let told = with_request_id_sync(&RequestId::Ours(7), current);
         assert_eq!(told.map(|id| id.to_string()).as_deref(), Some("0000000000000007"));
         assert!(current().is_none());
     }

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use regent_core::command::Expect;
 use regent_core::id::{InstanceName, Nonce, SessionId};
-use regent_core::role::observe::{Observation, Run};
-use regent_core::role::{AgentStart, Armed, DirectiveNumber};
+use regent_core::role::observe::{Observation, ServerRunState};
+use regent_core::role::{AgentStart, DirectiveNumber, FencerGuarantee};
 use regent_rpc::client::{AgentStream, Client, Session, SessionOptions, Wanted};
-use regent_rpc::convert::agent::{FromCoordinator, HELLO, Hello};
+use regent_rpc::convert::agent::{AgentHello, FromCoordinator, HELLO_REQUEST_NUMBER};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::convert::status::Refused;
 use regent_rpc::pb::v1;
@@ -18,7 +18,7 @@ use tonic::Code;
 use super::figures::service;
 use super::rig::{PATIENCE, Rig, eventually};
 
-pub(super) fn hello(instance: &str, session: SessionId) -> Hello {
+pub(super) fn hello(instance: &str, session: SessionId) -> AgentHello {
     let start = AgentStart {
         session,
         nonce: Nonce(7),
@@ -26,10 +26,10 @@ pub(super) fn hello(instance: &str, session: SessionId) -> Hello {
         disk: 8,
         seen: DirectiveNumber::default(),
         data: None,
-        fencer: Armed::Armed,
+        fencer: FencerGuarantee::Armed,
         run: Nonce(0),
     };
-    Hello {
+    AgentHello {
         service: "orders".parse().unwrap(),
         instance: instance.parse().unwrap(),
         start,
@@ -48,20 +48,20 @@ async fn refused(client: &Client, instance: &str) -> Code {
 async fn only_the_agent_of_a_declared_instance_attaches_and_only_as_that_one() {
     let rig = Rig::start(1).await;
     let all = [rig.address(1)];
-    rig.client(Role::Operator).apply_service(&service(), Expect::Any, false).await.unwrap();
-    for role in [Role::Operator, Role::Client, Role::Node, Role::Admin] {
-        let name = if role == Role::Node { "9" } else { "orders/a" };
+    rig.client(AccessRole::Operator).apply_service(&service(), Expect::Any, false).await.unwrap();
+    for role in [AccessRole::Operator, AccessRole::Client, AccessRole::Node, AccessRole::Admin] {
+        let name = if role == AccessRole::Node { "9" } else { "orders/a" };
         let client = rig.client_as(role, name, &all);
         assert_eq!(refused(&client, "a").await, Code::PermissionDenied, "{role}");
     }
-    let other = rig.client_as(Role::Agent, "orders/b", &all);
+    let other = rig.client_as(AccessRole::Agent, "orders/b", &all);
     assert_eq!(refused(&other, "a").await, Code::PermissionDenied);
-    let nameless = rig.client_as(Role::Agent, "orders", &all);
+    let nameless = rig.client_as(AccessRole::Agent, "orders", &all);
     assert_eq!(refused(&nameless, "a").await, Code::PermissionDenied);
-    let stranger = rig.client_as(Role::Agent, "orders/x", &all);
+    let stranger = rig.client_as(AccessRole::Agent, "orders/x", &all);
     assert_eq!(refused(&stranger, "x").await, Code::NotFound);
 
-    let agent = rig.client_as(Role::Agent, "orders/a", &all);
+    let agent = rig.client_as(AccessRole::Agent, "orders/a", &all);
     let session = Session::open(&agent, SessionOptions::default()).await.unwrap();
     let lease = session.hold();
     eventually("a renewal is acknowledged", || lease.deadline().is_some()).await;
@@ -70,14 +70,14 @@ async fn only_the_agent_of_a_declared_instance_attaches_and_only_as_that_one() {
     let mut stream = attached.unwrap();
     let first = tokio::time::timeout(PATIENCE, stream.receiver.next()).await.unwrap();
     let first = first.unwrap().expect("the stream is open");
-    assert!(matches!(first, FromCoordinator::Answer(HELLO, _)), "{first:?}");
+    assert!(matches!(first, FromCoordinator::Answer(HELLO_REQUEST_NUMBER, _)), "{first:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_stream_that_says_nothing_that_it_should_is_refused() {
     let rig = Rig::start(1).await;
-    rig.client(Role::Operator).apply_service(&service(), Expect::Any, false).await.unwrap();
-    let agent = rig.client_as(Role::Agent, "orders/a", &[rig.address(1)]);
+    rig.client(AccessRole::Operator).apply_service(&service(), Expect::Any, false).await.unwrap();
+    let agent = rig.client_as(AccessRole::Agent, "orders/a", &[rig.address(1)]);
     let (_, channel) = agent.channels().remove(0);
     let attach = async |messages: Vec<v1::AgentMessage>| {
         let said = futures::stream::iter(messages);
@@ -95,26 +95,36 @@ async fn a_stream_that_says_nothing_that_it_should_is_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn what_an_agent_sees_reaches_the_leader_through_any_node_and_the_next_leader_too() {
     let rig = Rig::start(3).await;
-    rig.client(Role::Operator).apply_service(&service(), Expect::Any, false).await.unwrap();
+    rig.client(AccessRole::Operator).apply_service(&service(), Expect::Any, false).await.unwrap();
     let leader = rig.leader().await;
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     let context = rig.node(follower).context();
     let orders = service().name;
     let attach = |instance: &str| {
         let instance: InstanceName = instance.parse().unwrap();
-        context.relay.attach(context.clock.clone(), &orders, &instance)
+        context.observation_relay.attach(context.clock.clone(), &orders, &instance)
     };
     let (a, stranger) = (attach("a"), attach("x"));
-    stranger.observed(Observation::default());
-    a.observed(Observation { run: Run::Primary, ..Observation::default() });
+    stranger.record_observation(Observation::default());
+    a.record_observation(Observation {
+        run_state: ServerRunState::Primary,
+        ..Observation::default()
+    });
     let name: InstanceName = "a".parse().unwrap();
     let run = |node: u64| {
         let facts = rig.node(node).context().observations.facts();
-        facts.of(&orders, &name).map(|fact| (fact.observation.run, fact.lost.is_some()))
+        facts
+            .latest_report(&orders, &name)
+            .map(|fact| (fact.observation.run_state, fact.disconnected_at.is_some()))
     };
-    eventually("the leader has it", || run(leader) == Some((Run::Primary, false))).await;
-    let facts =
-        rig.node(leader).context().observations.facts().of(&orders, &"x".parse().unwrap()).cloned();
+    eventually("the leader has it", || run(leader) == Some((ServerRunState::Primary, false))).await;
+    let facts = rig
+        .node(leader)
+        .context()
+        .observations
+        .facts()
+        .latest_report(&orders, &"x".parse().unwrap())
+        .cloned();
     assert_eq!(facts, None, "nobody has declared it");
     assert_eq!(run(follower), None, "only a leader has facts");
 
@@ -122,31 +132,36 @@ async fn what_an_agent_sees_reaches_the_leader_through_any_node_and_the_next_lea
     rig.node(leader).context().consensus.transfer_leader(None).await.unwrap();
     let mut next = leader;
     eventually("another leads", || {
-        let led = rig.node(leader).context().leadership.now();
+        let led = rig.node(leader).context().leadership.current_leader();
         next = led.map_or(leader, |led| led.node.0);
         next != leader
     })
     .await;
-    eventually("the next leader has it", || run(next) == Some((Run::Primary, false))).await;
+    eventually("the next leader has it", || run(next) == Some((ServerRunState::Primary, false)))
+        .await;
     eventually("the last leader has forgotten it", || run(leader).is_none()).await;
     drop(a);
-    eventually("it is gone", || run(next) == Some((Run::Primary, true))).await;
-    eventually("that is settled", || context.relay.count() == 1).await;
+    eventually("it is gone", || run(next) == Some((ServerRunState::Primary, true))).await;
+    eventually("that is settled", || context.observation_relay.count() == 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_leader_explains_a_service_and_says_what_stands_against_an_operation() {
     let rig = Rig::start(3).await;
-    let operator = rig.client(Role::Operator);
+    let operator = rig.client(AccessRole::Operator);
     operator.apply_service(&service(), Expect::Any, false).await.unwrap();
     let leader = rig.leader().await;
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     let context = rig.node(leader).context();
     let name = service().name;
-    let attached = context.relay.attach(context.clock.clone(), &name, &"a".parse().unwrap());
-    attached.observed(Observation { run: Run::Standby, ..Observation::default() });
+    let attached =
+        context.observation_relay.attach(context.clock.clone(), &name, &"a".parse().unwrap());
+    attached.record_observation(Observation {
+        run_state: ServerRunState::Standby,
+        ..Observation::default()
+    });
     // Asked at another node, the client is sent to the leader.
-    let client = rig.client_of(Role::Observer, &[rig.address(follower)]);
+    let client = rig.client_of(AccessRole::Observer, &[rig.address(follower)]);
     let mut fact = None;
     let until = tokio::time::Instant::now() + PATIENCE;
     while fact.is_none() && tokio::time::Instant::now() < until {

@@ -4,8 +4,8 @@ use std::fs;
 
 use futures::TryStreamExt as _;
 use futures::future::join_all;
-use regent_core::authz::{Principal, Role, Verb};
-use regent_core::command::{ClusterCommand, Command};
+use regent_core::authz::{AccessRole, Permission, Principal};
+use regent_core::command::{ClusterCommand, StateCommand};
 use regent_core::limits::AUDIT_WINDOW;
 use regent_rpc::pb::v1::ListAuditRequest;
 use tokio::time::Instant;
@@ -16,14 +16,14 @@ use super::rig::{PATIENCE, Rig, eventually};
 pub async fn overfill_the_window(rig: &Rig) {
     let context = rig.node(rig.leader().await).context().clone();
     let act = |nth: usize| {
-        Command::Cluster(ClusterCommand::RecordAct {
-            verb: Verb::MembersWrite,
+        StateCommand::Cluster(ClusterCommand::RecordAct {
+            verb: Permission::MembersWrite,
             resource: nth.to_string(),
             outcome: "done".into(),
             reason: "a test".into(),
         })
     };
-    let acts: Vec<Command> = (0..=AUDIT_WINDOW).map(act).collect();
+    let acts: Vec<StateCommand> = (0..=AUDIT_WINDOW).map(act).collect();
     for together in acts.chunks(500) {
         let until = Instant::now() + PATIENCE;
         let proposed =
@@ -51,7 +51,7 @@ async fn an_export_goes_past_a_node_that_cannot_open_its_history() {
     let ask = ListAuditRequest { from: 1, limit: 3, last: 0 };
     let refused = rig.node(1).context().list_audit(ask).err().expect("it lacks the first record");
     assert_eq!(refused.code(), tonic::Code::Unavailable);
-    let auditor = rig.client_of(Role::Admin, &[rig.address(1), rig.address(2)]);
+    let auditor = rig.client_of(AccessRole::Admin, &[rig.address(1), rig.address(2)]);
     let numbers = auditor.list_audit(ask).await.unwrap().map_ok(|record| record.number);
     assert_eq!(numbers.try_collect::<Vec<_>>().await.unwrap(), [1, 2, 3]);
 }

@@ -2,7 +2,7 @@
 
 use futures::stream;
 use prost::Message as _;
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use regent_rpc::calls::method;
 use regent_rpc::mux::MAX_BATCH;
 use regent_rpc::pb::v1;
@@ -28,7 +28,7 @@ fn open(id: u64, lane: u64) -> v1::Call {
 }
 
 /// Sends one message in `role`; returns the outcomes by the calls' ids.
-async fn ask(rig: &Rig, role: Role, calls: Vec<v1::Call>) -> Result<Vec<Outcome>, Status> {
+async fn ask(rig: &Rig, role: AccessRole, calls: Vec<v1::Call>) -> Result<Vec<Outcome>, Status> {
     let count = calls.len();
     let (_, channel) = rig.client(role).channels().remove(0);
     let batch = stream::iter([v1::CallBatch { calls }]);
@@ -62,7 +62,7 @@ async fn a_carried_call_is_judged_answered_and_counted_as_one_by_itself() {
         named,
         open(4, 1),
     ];
-    let outcomes = ask(&rig, Role::Client, calls).await.unwrap();
+    let outcomes = ask(&rig, AccessRole::Client, calls).await.unwrap();
     let session = |outcome: &Outcome| match outcome {
         Outcome::Response(r) => v1::OpenSessionResponse::decode(r.clone()).unwrap().session,
         Outcome::Failure(failure) => panic!("{failure:?}"),
@@ -81,7 +81,7 @@ async fn a_carried_call_is_judged_answered_and_counted_as_one_by_itself() {
 async fn a_role_without_the_right_is_refused_call_by_call_and_recorded() {
     let rig = Rig::start(1).await;
     let calls = vec![open(0, 1), call(1, method::LEADER, Vec::new())];
-    let outcomes = ask(&rig, Role::Observer, calls).await.unwrap();
+    let outcomes = ask(&rig, AccessRole::Observer, calls).await.unwrap();
     let refused = failure(&outcomes[0]);
     assert_eq!(refused.code, Code::PermissionDenied as i32, "{refused:?}");
     assert_eq!(failure(&outcomes[1]).code, Code::InvalidArgument as i32, "it may ask for leaders");
@@ -97,12 +97,12 @@ async fn a_role_without_the_right_is_refused_call_by_call_and_recorded() {
 async fn a_message_of_too_many_calls_ends_the_stream_and_one_too_large_is_not_read() {
     let rig = Rig::start(1).await;
     let many = (0..=MAX_BATCH as u64).map(|id| open(id, id + 1)).collect();
-    let said = ask(&rig, Role::Client, many).await.unwrap_err();
+    let said = ask(&rig, AccessRole::Client, many).await.unwrap_err();
     assert_eq!(said.code(), Code::InvalidArgument, "{said}");
     assert_eq!(rig.node(1).context().state.read().sessions().len(), 0, "nothing was begun");
     // No call is answered on a stream that is cut off.
     let large = vec![call(0, method::LEADER, vec![0; 256 * 1024])];
-    let (_, channel) = rig.client(Role::Client).channels().remove(0);
+    let (_, channel) = rig.client(AccessRole::Client).channels().remove(0);
     let batch = stream::iter([v1::CallBatch { calls: large }]);
     let mut answers = CallServiceClient::new(channel).calls(batch).await.unwrap().into_inner();
     let ended = tokio::time::timeout(PATIENCE, answers.message()).await.unwrap();

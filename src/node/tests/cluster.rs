@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use regent_core::authz::{Principal, Role};
-use regent_core::command::{ClusterCommand, Command};
+use regent_core::authz::{AccessRole, Principal};
+use regent_core::command::{ClusterCommand, StateCommand};
 use regent_core::id::{ElectionName, NodeId, Nonce, Revision};
 use regent_rpc::client::{CallErrorKind, CampaignOptions, Session, SessionOptions};
 use regent_rpc::convert::common::Freshness;
@@ -23,13 +23,13 @@ async fn a_value_proclaimed_through_any_node_is_read_on_every_node() {
     let rig = Rig::start(3).await;
     let name = election("orders");
     for writer in 1..=3 {
-        let client = rig.client_of(Role::Client, &[rig.address(writer)]);
+        let client = rig.client_of(AccessRole::Client, &[rig.address(writer)]);
         let session = Session::open(&client, SessionOptions::default()).await.unwrap();
         let lease = session.campaign(&name, b"first", CampaignOptions::default()).await.unwrap();
         let value = format!("from {writer}");
         lease.proclaim(value.as_bytes()).await.unwrap();
         for reader in 1..=3 {
-            let client = rig.client_of(Role::Observer, &[rig.address(reader)]);
+            let client = rig.client_of(AccessRole::Observer, &[rig.address(reader)]);
             let read = client.leader(&name, Freshness::Linearizable).await.unwrap();
             let stamp = read.stamp.unwrap();
             assert_eq!((stamp.node, stamp.age_ms), (reader, 0));
@@ -53,7 +53,7 @@ async fn a_session_is_stamped_only_once_its_entry_is_applied_on_the_node_that_an
     let waiting = context.clone();
     let stamped =
         tokio::spawn(async move { waiting.stamp_applied(ahead, Instant::now() + PATIENCE).await });
-    let operator = rig.client(Role::Operator);
+    let operator = rig.client(AccessRole::Operator);
     for name in ["a", "b", "c"] {
         let (place, expect) = Default::default();
         operator.put_election(&election(name), &place, expect).await.unwrap();
@@ -66,7 +66,7 @@ async fn a_session_is_stamped_only_once_its_entry_is_applied_on_the_node_that_an
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn writes_go_on_after_the_leader_was_killed_and_it_comes_back_with_everything() {
     let mut rig = Rig::start(3).await;
-    let operator = rig.client(Role::Operator);
+    let operator = rig.client(AccessRole::Operator);
     operator
         .put_election(&election("before"), &Default::default(), Default::default())
         .await
@@ -79,7 +79,7 @@ async fn writes_go_on_after_the_leader_was_killed_and_it_comes_back_with_everyth
         .unwrap();
     rig.restart(leader).await.unwrap();
     rig.node(leader).ready(PATIENCE).await.unwrap();
-    let observer = rig.client_of(Role::Observer, &[rig.address(leader)]);
+    let observer = rig.client_of(AccessRole::Observer, &[rig.address(leader)]);
     let all = observer.list_elections("", Freshness::Linearizable).await.unwrap();
     let names: Vec<_> = all.elections.iter().map(|e| e.name.as_str()).collect();
     assert_eq!(names, ["before", "meanwhile"]);
@@ -88,7 +88,7 @@ async fn writes_go_on_after_the_leader_was_killed_and_it_comes_back_with_everyth
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn what_a_role_may_not_do_is_refused_and_stands_in_the_audit_chain() {
     let rig = Rig::start(1).await;
-    let observer = rig.client(Role::Observer);
+    let observer = rig.client(AccessRole::Observer);
     for _ in 0..5 {
         let refused = observer
             .put_election(&election("mine"), &Default::default(), Default::default())
@@ -96,7 +96,7 @@ async fn what_a_role_may_not_do_is_refused_and_stands_in_the_audit_chain() {
             .expect_err("an observer writes nothing");
         assert_eq!(refused.kind(), CallErrorKind::NotAllowed);
     }
-    let auditor = rig.client(Role::Auditor);
+    let auditor = rig.client(AccessRole::Auditor);
     let until = tokio::time::Instant::now() + PATIENCE;
     loop {
         let ask = v1::ListAuditRequest::default();
@@ -125,8 +125,8 @@ async fn go_back_in_time(rig: &mut Rig, victim: u64) -> String {
     copy_dir(&image, &dir);
     rig.restart(victim).await.unwrap();
     let admission = rig.node(victim).context().admission.clone();
-    eventually("the quarantine", || admission.quarantine().is_some()).await;
-    admission.quarantine().unwrap()
+    eventually("the quarantine", || admission.quarantine_reason().is_some()).await;
+    admission.quarantine_reason().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -135,12 +135,12 @@ async fn a_node_on_an_old_image_of_its_disk_gets_no_vote() {
     let leader = rig.leader().await;
     let victim = (1..=3).find(|id| *id != leader).unwrap();
     go_back_in_time(&mut rig, victim).await;
-    let observer = rig.client_of(Role::Observer, &[rig.address(victim)]);
+    let observer = rig.client_of(AccessRole::Observer, &[rig.address(victim)]);
     let status = observer.status().await.unwrap();
     assert_eq!(status.node.unwrap().role, "quarantined");
     assert!(rig.node(victim).ready(Duration::ZERO).await.unwrap_err().contains("quarantined"));
     // The two others still have their majority.
-    rig.client(Role::Operator)
+    rig.client(AccessRole::Operator)
         .put_election(&election("after"), &Default::default(), Default::default())
         .await
         .unwrap();
@@ -160,12 +160,12 @@ async fn a_quarantine_outlives_the_process_although_nobody_is_left_who_knows() {
     // Its boot counter rises above what the others have seen of the disk that went back.
     for _ in 0..2 {
         rig.restart(victim).await.unwrap();
-        assert_eq!(rig.node(victim).context().admission.quarantine(), Some(why.clone()));
+        assert_eq!(rig.node(victim).context().admission.quarantine_reason(), Some(why.clone()));
         rig.kill(victim).await;
     }
     rig.restart(victim).await.unwrap();
     rig.restart(1).await.unwrap();
-    let brief = rig.client(Role::Operator).with_timeout(Duration::from_secs(3));
+    let brief = rig.client(AccessRole::Operator).with_timeout(Duration::from_secs(3));
     let lost = brief.put_election(&election("lost"), &Default::default(), Default::default()).await;
     lost.expect_err("a leader was elected by an old disk");
 }
@@ -181,8 +181,8 @@ async fn an_objection_that_is_not_about_the_disk_ends_with_its_cause() {
     rig.restart(3).await.unwrap();
     rig.restart(2).await.unwrap();
     let context = rig.node(2).context().clone();
-    eventually("the objection", || context.admission.quarantine().is_some()).await;
-    let why = context.admission.quarantine().unwrap();
+    eventually("the objection", || context.admission.quarantine_reason().is_some()).await;
+    let why = context.admission.quarantine_reason().unwrap();
     assert!(why.contains("this is cluster \"tset\""), "{why}");
     rig.kill(3).await;
     rig.kill(2).await;
@@ -196,7 +196,7 @@ async fn assert_elects_nobody(rig: &mut Rig, quarantined: u64) {
     let leader = rig.leader().await;
     rig.kill(leader).await;
     let third = (1..=3).find(|id| ![leader, quarantined].contains(id)).unwrap();
-    let brief = rig.client(Role::Operator).with_timeout(Duration::from_secs(3));
+    let brief = rig.client(AccessRole::Operator).with_timeout(Duration::from_secs(3));
     let lost = brief.put_election(&election("lost"), &Default::default(), Default::default()).await;
     lost.expect_err("a leader was elected by an old disk");
     for id in [third, quarantined] {
@@ -214,7 +214,7 @@ async fn an_image_taken_during_the_newest_boot_gets_no_vote_either() {
     let image = dir.with_extension("image");
     copy_dir(&dir, &image);
     // It acknowledges more, and does not start once more before its disk goes back in time.
-    let operator = rig.client(Role::Operator);
+    let operator = rig.client(AccessRole::Operator);
     for name in ["a", "b", "c"] {
         operator
             .put_election(&election(name), &Default::default(), Default::default())
@@ -224,7 +224,7 @@ async fn an_image_taken_during_the_newest_boot_gets_no_vote_either() {
     let last = rig.node(leader).context().state.read().revision();
     let context = rig.node(leader).context().clone();
     eventually("the acknowledgement", || {
-        context.admission.promised(NodeId(victim)).is_some_and(|held| held.last >= last)
+        context.admission.highest_acknowledged(NodeId(victim)).is_some_and(|held| held.last >= last)
     })
     .await;
     rig.kill(victim).await;
@@ -232,8 +232,8 @@ async fn an_image_taken_during_the_newest_boot_gets_no_vote_either() {
     copy_dir(&image, &dir);
     rig.restart(victim).await.unwrap();
     let old = rig.node(victim).context().clone();
-    eventually("the quarantine", || old.admission.quarantine().is_some()).await;
-    let why = old.admission.quarantine().unwrap();
+    eventually("the quarantine", || old.admission.quarantine_reason().is_some()).await;
+    let why = old.admission.quarantine_reason().unwrap();
     assert!(why.contains("had already acknowledged"), "{why}");
     operator
         .put_election(&election("after"), &Default::default(), Default::default())
@@ -245,7 +245,7 @@ async fn an_image_taken_during_the_newest_boot_gets_no_vote_either() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn more_elections_than_fit_a_page_are_listed_page_after_page() {
     let rig = Rig::start(1).await;
-    let operator = rig.client(Role::Operator);
+    let operator = rig.client(AccessRole::Operator);
     let count = 1_003;
     let put = |n| {
         let (operator, name) = (operator.clone(), election(&format!("many/{n:04}")));
@@ -269,10 +269,10 @@ async fn more_elections_than_fit_a_page_are_listed_page_after_page() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_bounded_stale_read_says_how_old_it_is_and_works_without_a_leader() {
     let mut rig = Rig::start(3).await;
-    let operator = rig.client(Role::Operator);
+    let operator = rig.client(AccessRole::Operator);
     operator.put_election(&election("old"), &Default::default(), Default::default()).await.unwrap();
     let survivor = 3;
-    let observer = rig.client_of(Role::Observer, &[rig.address(survivor)]);
+    let observer = rig.client_of(AccessRole::Observer, &[rig.address(survivor)]);
     let fresh = observer.list_elections("", Freshness::Linearizable).await.unwrap();
     assert_eq!(fresh.stamp.unwrap().age_ms, 0);
     rig.kill(1).await;
@@ -301,7 +301,7 @@ async fn a_drained_leader_hands_over_before_it_goes() {
 async fn a_node_of_which_a_lasting_task_panics_stops_with_its_name_and_can_be_started_again() {
     let mut rig = Rig::start(1).await;
     let mut node = rig.nodes[0].take().unwrap();
-    node.context().duties.spawn("injected", async { panic!("a defect") });
+    node.context().background_tasks.spawn("injected", async { panic!("a defect") });
     let why = tokio::time::timeout(PATIENCE, node.failed()).await.expect("the node says why");
     assert_eq!(why, r#"the internal task "injected" panicked: a defect"#);
     node.kill().await;
@@ -317,13 +317,13 @@ async fn a_node_of_which_a_later_start_is_recorded_stops() {
     // As if a copy of its disk had been started elsewhere.
     let start = rig.node(victim).context().peers.start();
     let (node, nonce) = (NodeId(victim), Nonce(start.nonce.0 ^ 1));
-    let later = Command::Cluster(ClusterCommand::RecordBoot {
+    let later = StateCommand::Cluster(ClusterCommand::RecordBoot {
         node,
         disk: start.disk,
         boot: start.boot + 1,
         nonce,
     });
-    let by = Principal::new(Role::Node, victim.to_string());
+    let by = Principal::new(AccessRole::Node, victim.to_string());
     let until = tokio::time::Instant::now() + PATIENCE;
     rig.node(leader).context().propose(by, None, &later, until).await.unwrap();
     let why = rig.failed(victim).await;

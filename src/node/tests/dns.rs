@@ -3,17 +3,19 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use regent_core::command::Expect;
 use regent_core::id::InstanceName;
-use regent_core::role::observe::{Observation, Probe, Receiver, Run};
+use regent_core::role::observe::{
+    LoginProbeResult, Observation, ServerRunState, WalReceiverStatus,
+};
 use regent_core::spec::ServiceSpec;
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
 
 use super::figures::{page, service};
 use super::rig::{PATIENCE, Rig};
-use crate::config::Dns;
+use crate::config::DnsConfig;
 
 const A: u16 = 1;
 const NOERROR: u8 = 0;
@@ -61,7 +63,7 @@ async fn with_dns() -> (Rig, SocketAddr) {
     rig.kill(1).await;
     let (listen, zone) = ("127.0.0.1:0".into(), "db.test".into());
     rig.reconfigure(1, |config| {
-        config.dns = Some(Dns { listen, zone, ttl: "1s".into(), ns: Vec::new() });
+        config.dns = Some(DnsConfig { listen, zone, ttl: "1s".into(), ns: Vec::new() });
     });
     rig.restart(1).await.unwrap();
     let at = rig.node(1).dns_addr().expect("it was told to");
@@ -76,7 +78,7 @@ async fn a_node_answers_dns_once_it_knows_and_hears_of_services_as_they_come_and
     let first = until(at, "primary.orders.db.test", (NXDOMAIN, 0)).await;
     assert_eq!(first, [(SERVFAIL, 0), (NXDOMAIN, 0)]);
 
-    let operator = rig.client(Role::Operator);
+    let operator = rig.client(AccessRole::Operator);
     let dotted = ServiceSpec { name: "a.b".parse().unwrap(), ..service() };
     operator.apply_service(&dotted, Expect::Any, false).await.unwrap();
     operator.apply_service(&service(), Expect::Any, false).await.unwrap();
@@ -88,16 +90,16 @@ async fn a_node_answers_dns_once_it_knows_and_hears_of_services_as_they_come_and
 
     let context = rig.node(1).context().clone();
     let b: InstanceName = "b".parse().unwrap();
-    let attached = context.relay.attach(context.clock.clone(), &service().name, &b);
+    let attached = context.observation_relay.attach(context.clock.clone(), &service().name, &b);
     let well = Observation {
-        run: Run::Standby,
-        receiver: Some(Receiver { from: None, streams: true, silent_ms: 0 }),
-        probe: Probe::Answered(1),
+        run_state: ServerRunState::Standby,
+        receiver: Some(WalReceiverStatus { upstream: None, is_streaming: true, silent_ms: 0 }),
+        probe: LoginProbeResult::Answered(1),
         ..Observation::default()
     };
     let says = tokio::spawn(async move {
         loop {
-            attached.observed(well.clone());
+            attached.record_observation(well.clone());
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });
@@ -118,11 +120,11 @@ async fn a_port_for_dns_that_is_taken_stops_the_start_and_names_it() {
     let listen = taken.local_addr().unwrap().to_string();
     let config = rig.config_of(1);
     let zone = "db.test".into();
-    let dns = Some(Dns { listen: listen.clone(), zone, ttl: "1s".into(), ns: Vec::new() });
+    let dns = Some(DnsConfig { listen: listen.clone(), zone, ttl: "1s".into(), ns: Vec::new() });
     // The killed node may still hold its own ports.
     let free = async || tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let config = crate::config::NodeConfig { dns, ..config };
-    let began = crate::run::Node::start_on(config, free().await, free().await).await;
+    let began = crate::run::RunningCoordinator::start_on(config, free().await, free().await).await;
     let told = began.err().expect("the port is taken").to_string();
     assert!(told.contains(&listen) && told.contains("DNS"), "{told}");
 }

@@ -5,19 +5,20 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use regent_core::command::Expect;
 use regent_core::id::{ElectionName, Locality, NodeId, SessionId};
-use regent_core::role::condition::{Condition, ConditionKind};
+use regent_core::role::condition::{ConditionKind, InstanceCondition};
 use regent_core::role::observe::Observation;
 use regent_core::spec::{
-    Engine, InstanceSpec, Mode, PairSpec, PartitionSpec, Policy, ServiceSpec, TopologyKind,
+    EngineKind, InstanceSpec, PairSpec, PartitionSpec, Policy, ReplicationMode, ServiceSpec,
+    TopologyKind,
 };
 use regent_rpc::client::{AgentStream, CampaignOptions, Client, Session, SessionOptions};
-use regent_rpc::convert::agent::{FromCoordinator, HELLO, Outcome};
+use regent_rpc::convert::agent::{AgentRequestOutcome, FromCoordinator, HELLO_REQUEST_NUMBER};
 use regent_rpc::convert::common::{Freshness, From};
 use regent_rpc::convert::election::ObserveScope;
-use regent_rpc::convert::pairs::pair_spec_out;
+use regent_rpc::convert::pairs::pair_spec_to_proto;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::election_service_client::ElectionServiceClient;
 use regent_rpc::pb::v1::partition_service_client::PartitionServiceClient;
@@ -28,7 +29,7 @@ use tokio::time::Instant;
 
 use super::rig::{PATIENCE, Rig};
 use crate::http::metric_table;
-use crate::run::Node;
+use crate::run::RunningCoordinator;
 
 /// Families that stay at zero while nothing is wrong, or that are zero at most moments; each with
 /// what moves it. A family on this list needs another test that shows that it moves.
@@ -87,7 +88,7 @@ pub(super) async fn page(http: SocketAddr) -> BTreeMap<&'static str, bool> {
 }
 
 /// The families that moved on none of the nodes.
-async fn still(nodes: &[&Node]) -> Vec<&'static str> {
+async fn still(nodes: &[&RunningCoordinator]) -> Vec<&'static str> {
     let mut pages = Vec::new();
     for node in nodes {
         pages.push(page(node.http_addr()).await);
@@ -106,11 +107,11 @@ pub(crate) fn service() -> ServiceSpec {
     ServiceSpec {
         name: "orders".parse().unwrap(),
         description: String::new(),
-        engine: Engine::Postgres,
+        engine: EngineKind::Postgres,
         topology: TopologyKind::ActivePassive,
         instances: vec![instance("a", "z1"), instance("b", "z2"), instance("c", "z3")],
         partitions: Vec::new(),
-        policy: Policy::default_for(Mode::Quorum),
+        policy: Policy::default_for(ReplicationMode::Quorum),
     }
 }
 
@@ -134,10 +135,10 @@ async fn declare_a_pair(operator: &Client) {
         shared: Vec::new(),
         local: Vec::new(),
         partitions: vec![eu],
-        drain_ms: PairSpec::USUAL_DRAIN_MS,
+        drain_ms: PairSpec::DEFAULT_DRAIN_MS,
         routers_ms: 0,
     };
-    let ask = v1::ApplyPairRequest { spec: Some(pair_spec_out(&spec)), ..Default::default() };
+    let ask = v1::ApplyPairRequest { spec: Some(pair_spec_to_proto(&spec)), ..Default::default() };
     let (_, channel) = operator.channels().swap_remove(0);
     PartitionServiceClient::new(channel).apply_pair(ask).await.unwrap();
 }
@@ -160,7 +161,10 @@ async fn accepted(agent: &Client, session: SessionId) -> AgentStream {
         let mut stream = AgentStream::connect(agent, hello, PATIENCE).await.unwrap();
         let answer = tokio::time::timeout(PATIENCE, stream.receiver.next()).await.unwrap();
         match answer {
-            Ok(Some(FromCoordinator::Answer(HELLO, Outcome::Accepted { .. }))) => return stream,
+            Ok(Some(FromCoordinator::Answer(
+                HELLO_REQUEST_NUMBER,
+                AgentRequestOutcome::Accepted { .. },
+            ))) => return stream,
             other => assert!(began.elapsed() < PATIENCE, "{other:?}"),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -172,18 +176,18 @@ async fn every_family_of_a_cluster_in_use_has_moved() {
     let rig = Rig::start(3).await;
     let leader = rig.leader().await;
     let follower = (1..=3).find(|id| *id != leader).unwrap();
-    let nodes: Vec<&Node> = (1..=3).map(|id| rig.node(id)).collect();
+    let nodes: Vec<&RunningCoordinator> = (1..=3).map(|id| rig.node(id)).collect();
     let name = ElectionName::parse("orders").unwrap();
 
-    let operator = rig.client(Role::Operator);
+    let operator = rig.client(AccessRole::Operator);
     operator.put_election(&name, &Locality::default(), Expect::Any).await.unwrap();
     operator.apply_service(&service(), Expect::Any, false).await.unwrap();
 
     // One instance of three reports: the service has no primary, and this standby is behind.
-    let agent = rig.client_as(Role::Agent, "orders/a", &[rig.address(follower)]);
+    let agent = rig.client_as(AccessRole::Agent, "orders/a", &[rig.address(follower)]);
     let of_agent = Session::open(&agent, SessionOptions::default()).await.unwrap();
     let attached = accepted(&agent, of_agent.id()).await;
-    let full = Condition::new(ConditionKind::DiskFull, 0, "");
+    let full = InstanceCondition::new(ConditionKind::DiskFull, 0, "");
     let behind = Observation {
         replay_lag_bytes: 3,
         unreceived_bytes: 4,
@@ -195,25 +199,25 @@ async fn every_family_of_a_cluster_in_use_has_moved() {
     declare_a_pair(&operator).await;
 
     // It is followed, and then says where its agent answers.
-    let router = rig.client_as(Role::Router, "lb", &[rig.address(follower)]);
+    let router = rig.client_as(AccessRole::Router, "lb", &[rig.address(follower)]);
     let ask = v1::WatchRoutesRequest { service: "orders".into(), ..Default::default() };
     let mut routes = RoutingServiceClient::new(router.channels().swap_remove(0).1);
     let mut routes = routes.watch(ask).await.unwrap().into_inner();
     routes.message().await.unwrap();
-    let says = Observation { check: ":8008".into(), ..behind.clone() };
+    let says = Observation { health_check_address: ":8008".into(), ..behind.clone() };
     attached.sender.observe(says.clone()).unwrap();
     let news = async { while routes.message().await.unwrap().unwrap().routes.is_none() {} };
     tokio::time::timeout(PATIENCE, news).await.expect("it is told");
 
     // Through a follower, so that both ends of forwarding take part.
-    let client = rig.client_of(Role::Client, &[rig.address(follower)]);
+    let client = rig.client_of(AccessRole::Client, &[rig.address(follower)]);
     assert_eq!(abandon_a_session(&client, "test-1").await, "test-1");
     let session = Session::open(&client, SessionOptions::default()).await.unwrap();
     let lease = session.campaign(&name, b"first", CampaignOptions::default()).await.unwrap();
     let mut watch = client.observe(ObserveScope::All, From::Snapshot);
     client.leader(&name, Freshness::Linearizable).await.unwrap();
 
-    let observer = rig.client(Role::Observer);
+    let observer = rig.client(AccessRole::Observer);
     let refused = observer.put_election(&name, &Locality::default(), Expect::Any).await;
     refused.expect_err("an observer writes nothing");
 

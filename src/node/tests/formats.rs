@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use regent_core::command::{PlacedPromises, PlacedReports, Renewal};
+use regent_core::command::{IndexedPromises, IndexedReports, Renewal};
 use regent_core::reply::{RenewalOutcome, Reply};
 use regent_formats::Format;
 use serde::Serialize;
@@ -18,7 +18,7 @@ fn body<T: Debug + Serialize + DeserializeOwned>(name: &str) {
 fn what_is_forwarded_is_read_and_written_as_each_release_did() {
     body::<Reply>("forwarded-reply");
     body::<Vec<Renewal>>("forwarded-renewals");
-    body::<PlacedReports>("forwarded-reports");
-    body::<PlacedPromises>("forwarded-promises");
+    body::<IndexedReports>("forwarded-reports");
+    body::<IndexedPromises>("forwarded-promises");
     body::<Vec<RenewalOutcome>>("forwarded-outcomes");
 }

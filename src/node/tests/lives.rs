@@ -3,18 +3,18 @@
 use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
-use regent_core::authz::{Principal, Role};
+use regent_core::authz::{AccessRole, Principal};
 use regent_core::id::{ElectionName, NodeId};
-use regent_core::limits::LEAST_HOLD_MS;
+use regent_core::limits::MIN_INCARNATION_WAIT_MS;
 use regent_rpc::client::{CampaignOptions, Session, SessionOptions};
 use regent_rpc::convert::common::Freshness;
 
 use super::rig::{PATIENCE, Rig, eventually, reserved_address};
-use crate::come_up::Welcome;
 use crate::config::NodeConfig;
 use crate::recover::{RecoverError, RecoverOptions, recover};
 use crate::restore::{RestoreError, RestoreOptions, restore};
-use crate::run::Node;
+use crate::run::RunningCoordinator;
+use crate::startup_admission::HelloVerdict;
 
 /// What the operator says of the ttls in use.
 const HOLD: Duration = Duration::from_secs(2);
@@ -24,18 +24,18 @@ fn election(name: &str) -> ElectionName {
 }
 
 fn admin() -> Principal {
-    Principal::new(Role::Admin, "tester")
+    Principal::new(AccessRole::Admin, "tester")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn two_restores_of_one_backup_are_two_clusters_with_higher_epochs() {
     let rig = Rig::start(1).await;
     let name = election("orders");
-    let client = rig.client(Role::Client);
+    let client = rig.client(AccessRole::Client);
     let session = Session::open(&client, SessionOptions::default()).await.unwrap();
     let held = session.campaign(&name, b"old", CampaignOptions::default()).await.unwrap();
     let old = held.epoch();
-    let chunks = rig.client(Role::Admin).backup().await.unwrap();
+    let chunks = rig.client(AccessRole::Admin).backup().await.unwrap();
     let data: Vec<u8> = chunks.map(|c| c.unwrap().data.to_vec()).collect::<Vec<_>>().await.concat();
     let backup = rig.data_dir(NodeId(0)).with_extension("backup");
     std::fs::write(&backup, data).unwrap();
@@ -57,14 +57,14 @@ async fn two_restores_of_one_backup_are_two_clusters_with_higher_epochs() {
         let dry = restore(&options).await.unwrap();
         assert!(!dry.written && !config.data_dir.exists(), "a dry run writes nothing");
         assert_eq!((dry.sessions, dry.held_elections), (1, 1));
-        assert_eq!((dry.longest_ttl_ms, dry.grants_held_ms), (10_000, LEAST_HOLD_MS));
+        assert_eq!((dry.longest_ttl_ms, dry.grants_held_ms), (10_000, MIN_INCARNATION_WAIT_MS));
         (options.dry_run, options.hold) = (false, Some(HOLD));
         restore(&options).await.unwrap();
         assert!(matches!(restore(&options).await, Err(RestoreError::NotEmpty(_))));
         let started = Instant::now();
-        let node = Node::start(config).await.unwrap();
+        let node = RunningCoordinator::start(config).await.unwrap();
         node.ready(PATIENCE).await.unwrap();
-        let client = rig.client_of(Role::Client, &[grpc]);
+        let client = rig.client_of(AccessRole::Client, &[grpc]);
         let read = client.leader(&name, Freshness::Linearizable).await.unwrap();
         assert!(read.election.unwrap().holder.is_none(), "the old lease is void");
         let session = Session::open(&client, SessionOptions::default()).await.unwrap();
@@ -72,7 +72,7 @@ async fn two_restores_of_one_backup_are_two_clusters_with_higher_epochs() {
         assert!(lease.epoch() > old, "{} is not above {old}", lease.epoch());
         // A holder in the old cluster may believe in its lease for that long (S5).
         assert!(started.elapsed() > HOLD, "granted after {:?}", started.elapsed());
-        assert_eq!(node.context().state.read().grants_held_ms(), 0);
+        assert_eq!(node.context().state.read().grant_delay_ms(), 0);
         lives.push(node.context().state.read().incarnation());
         node.kill().await;
     }
@@ -95,12 +95,12 @@ async fn two_restores_of_one_backup_are_two_clusters_with_higher_epochs() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_recovered_survivor_keeps_everything_and_the_old_majority_cannot_touch_it() {
     let mut rig = Rig::start(3).await;
-    let operator = rig.client(Role::Operator);
+    let operator = rig.client(AccessRole::Operator);
     operator
         .put_election(&election("kept"), &Default::default(), Default::default())
         .await
         .unwrap();
-    let read = rig.client_of(Role::Observer, &[rig.address(1)]);
+    let read = rig.client_of(AccessRole::Observer, &[rig.address(1)]);
     read.list_elections("", Freshness::Linearizable).await.unwrap();
     rig.kill(1).await;
     let mut options = RecoverOptions {
@@ -135,7 +135,7 @@ async fn a_recovered_survivor_keeps_everything_and_the_old_majority_cannot_touch
     assert!(done.written && done.to.counter == dry.from.counter + 1);
     rig.restart(1).await.unwrap();
     rig.node(1).ready(PATIENCE).await.unwrap();
-    let here = rig.client_of(Role::Operator, &[rig.address(1)]);
+    let here = rig.client_of(AccessRole::Operator, &[rig.address(1)]);
     here.get_kept().await;
 
     // The old majority comes back: it must neither elect the survivor nor be heard by it.
@@ -143,7 +143,7 @@ async fn a_recovered_survivor_keeps_everything_and_the_old_majority_cannot_touch
     rig.restart(3).await.unwrap();
     let context = rig.node(2).context().clone();
     eventually("the old majority knows the survivor's refusal", || {
-        context.admission.quarantine().is_some()
+        context.admission.quarantine_reason().is_some()
             || context.leadership.status().leader.is_some_and(|id| id != NodeId(1))
     })
     .await;
@@ -198,5 +198,5 @@ async fn old_nodes_that_are_installed_anew_begin_no_second_cluster_beside_a_surv
     let status = survivor.leadership.status();
     assert_eq!((status.leader, status.members.len()), (Some(NodeId(3)), 1));
     let asked = rig.node(2).context().hello(NodeId(3), &rig.address(3)).await.unwrap();
-    assert!(matches!(asked, Welcome::NotYet(_)), "{asked:?}");
+    assert!(matches!(asked, HelloVerdict::NotYet(_)), "{asked:?}");
 }

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use regent_core::id::NodeId;
 use regent_core::limits::AUDIT_WINDOW;
-use regent_core::state::audit::{Anchor, verify};
+use regent_core::state::audit::{AuditAnchor, verify};
 use regent_rpc::convert::cluster::NewMember;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::election_service_client::ElectionServiceClient;
@@ -14,14 +14,14 @@ use tokio::time::Instant;
 
 use super::audit::overfill_the_window;
 use super::rig::{PATIENCE, Rig, eventually, reserved_address, start_again};
-use crate::come_up::HELLO_TIMEOUT;
 use crate::config::NodeConfig;
 use crate::members::MAX_ADDITIONS;
-use crate::run::Node;
+use crate::run::RunningCoordinator;
+use crate::startup_admission::HELLO_TIMEOUT;
 
 /// Adds a node to the cluster of node 1 and gives it a vote.
-async fn join(rig: &Rig) -> (NodeId, Node) {
-    let admin = rig.client(Role::Admin);
+async fn join(rig: &Rig) -> (NodeId, RunningCoordinator) {
+    let admin = rig.client(AccessRole::Admin);
     let (grpc_at, http_at) = (reserved_address(), reserved_address());
     let grpc = TcpListener::bind(&grpc_at).await.unwrap();
     let http = TcpListener::bind(&http_at).await.unwrap();
@@ -32,7 +32,7 @@ async fn join(rig: &Rig) -> (NodeId, Node) {
 
     rig.issue_node(id);
     let config = NodeConfig { join: true, ..rig.config(id, &grpc_at, &http_at) };
-    let node = Node::start_on(config, grpc, http).await.unwrap();
+    let node = RunningCoordinator::start_on(config, grpc, http).await.unwrap();
     let context = rig.node(1).context().clone();
     eventually("the new node is a learner", || context.leadership.status().members.len() == 2)
         .await;
@@ -47,7 +47,7 @@ async fn join(rig: &Rig) -> (NodeId, Node) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_new_node_is_added_once_it_answers_promoted_and_removed_again() {
     let rig = Rig::start(1).await;
-    let admin = rig.client(Role::Admin);
+    let admin = rig.client(AccessRole::Admin);
     let (id, _node) = join(&rig).await;
     let members = admin.list_members().await.unwrap().members;
     assert!(members.iter().all(|m| m.voter));
@@ -63,13 +63,14 @@ async fn a_cluster_whose_only_node_is_replaced_keeps_the_first_audit_record() {
     let rig = Rig::start(1).await;
     overfill_the_window(&rig).await;
     let (id, node) = join(&rig).await;
-    let admin = rig.client(Role::Admin);
+    let admin = rig.client(AccessRole::Admin);
     assert_eq!(admin.transfer_leader(Some(id)).await.unwrap(), id);
     admin.remove_member(NodeId(1)).await.unwrap();
-    let history = &node.context().history;
+    let history = &node.context().audit_history;
     let told = history.list(1, AUDIT_WINDOW);
     assert_eq!(told.records.len(), AUDIT_WINDOW, "{:?}", history.status());
-    verify(told.records.iter().map(Arc::as_ref), Anchor::default()).expect("from the beginning");
+    verify(told.records.iter().map(Arc::as_ref), AuditAnchor::default())
+        .expect("from the beginning");
 }
 
 /// A node to add that is at `address`.
@@ -85,7 +86,7 @@ fn new_node(address: &str) -> NewMember {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn leases_end_in_time_while_nodes_to_be_added_swallow_what_is_sent_to_them() {
     let rig = Rig::start(1).await;
-    let admin = rig.client(Role::Admin);
+    let admin = rig.client(AccessRole::Admin);
     // The kernel takes connections, and no process ever reads them.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = silent.local_addr().unwrap().to_string();
@@ -96,7 +97,7 @@ async fn leases_end_in_time_while_nodes_to_be_added_swallow_what_is_sent_to_them
     let dialled = tokio::time::timeout(PATIENCE, silent.accept()).await;
     held.push(dialled.expect("the leader asks whether they are there").unwrap());
 
-    let (_, channel) = rig.client(Role::Client).channels().swap_remove(0);
+    let (_, channel) = rig.client(AccessRole::Client).channels().swap_remove(0);
     let ask = v1::OpenSessionRequest { ttl_ms: 2_000, nonce: 7, ..Default::default() };
     ElectionServiceClient::new(channel).open_session(ask).await.unwrap();
     let begun = Instant::now();
@@ -111,9 +112,14 @@ async fn leases_end_in_time_while_nodes_to_be_added_swallow_what_is_sent_to_them
 async fn a_leader_that_was_deposed_forgets_the_additions_it_promised() {
     let rig = Rig::start(3).await;
     let old = rig.leader().await;
-    let admin = rig.client(Role::Admin);
+    let admin = rig.client(AccessRole::Admin);
     let at = |port: u16| new_node(&format!("127.0.0.1:{port}"));
-    let id = rig.client_of(Role::Admin, &[rig.address(old)]).add_member(&at(1)).await.unwrap().node;
+    let id = rig
+        .client_of(AccessRole::Admin, &[rig.address(old)])
+        .add_member(&at(1))
+        .await
+        .unwrap()
+        .node;
     let context = rig.node(old).context().clone();
     let waits = || context.additions.waiting().iter().any(|(node, _)| *node == id);
     assert!(waits());
@@ -124,8 +130,8 @@ async fn a_leader_that_was_deposed_forgets_the_additions_it_promised() {
     // However short it was: a promise of another term is none.
     admin.transfer_leader(Some(NodeId(old))).await.unwrap();
     assert_eq!(rig.leader().await, old);
-    let member = crate::members::Additions::default();
-    member.promise(id, Default::default(), 7);
+    let member = crate::members::PendingAdditions::default();
+    member.register(id, Default::default(), 7);
     assert_eq!(member.due(7).len(), 1);
     assert!(member.due(9).is_empty() && member.waiting().is_empty());
 }
@@ -134,7 +140,7 @@ async fn a_leader_that_was_deposed_forgets_the_additions_it_promised() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn each_transfer_of_the_leadership_reaches_the_audit_log() {
     let rig = Rig::start(3).await;
-    let (mut leader, admin) = (rig.leader().await, rig.client(Role::Admin));
+    let (mut leader, admin) = (rig.leader().await, rig.client(AccessRole::Admin));
     let count = || {
         let state = rig.node(1).context().state.read();
         state.audit().records().filter(|it| it.what == "members.write").count()
@@ -153,11 +159,11 @@ async fn a_node_that_answers_with_an_objection_is_not_added() {
     let grpc = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let http = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = grpc.local_addr().unwrap().to_string();
-    let id = rig.client(Role::Admin).add_member(&new_node(&at)).await.unwrap().node;
+    let id = rig.client(AccessRole::Admin).add_member(&new_node(&at)).await.unwrap().node;
     rig.issue_node(id);
     let config = rig.config(id, &at, &http.local_addr().unwrap().to_string());
     let config = NodeConfig { join: true, cluster: "another".into(), ..config };
-    let stranger = Node::start_on(config, grpc, http).await.unwrap();
+    let stranger = RunningCoordinator::start_on(config, grpc, http).await.unwrap();
     let context = rig.node(1).context().clone();
     let objects = |why: &str| why.contains("another");
     eventually("the objection is known", || {
@@ -176,12 +182,12 @@ async fn what_a_new_node_says_of_itself_is_taken_over_or_refused_and_never_ignor
     let at = grpc.local_addr().unwrap().to_string();
     let mut new = new_node(&at);
     new.locality.zone = "d".into();
-    let id = rig.client(Role::Admin).add_member(&new).await.unwrap().node;
+    let id = rig.client(AccessRole::Admin).add_member(&new).await.unwrap().node;
     rig.issue_node(id);
     let config = rig.config(id, &at, &http.local_addr().unwrap().to_string());
     let mut config = NodeConfig { join: true, label: "fourth".into(), ..config };
     config.locality.zone = "e".into();
-    let node = Node::start_on(config.clone(), grpc, http).await.unwrap();
+    let node = RunningCoordinator::start_on(config.clone(), grpc, http).await.unwrap();
     let context = rig.node(1).context().clone();
     eventually("the contradiction is known", || {
         let waiting = context.additions.waiting();

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use regent_core::authz::{Principal, Role};
-use regent_core::command::{Command, Entry, Expect, SpecCommand};
+use regent_core::authz::{AccessRole, Principal};
+use regent_core::command::{CommandEntry, Expect, SpecCommand, StateCommand};
 use regent_core::id::ElectionName;
 use regent_core::reply::{Rejection, Reply};
 use regent_core::time::WallMs;
@@ -46,7 +46,7 @@ async fn shown(rig: &Rig, moved: bool) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_corrupted_entry_in_the_log_stops_one_service_on_all_nodes_until_it_is_released() {
     let rig = Rig::start(3).await;
-    let operator = rig.client(Role::Operator);
+    let operator = rig.client(AccessRole::Operator);
     let mut other = service();
     other.name = "bills".parse().unwrap();
     for spec in [&service(), &other] {
@@ -55,13 +55,13 @@ async fn a_corrupted_entry_in_the_log_stops_one_service_on_all_nodes_until_it_is
     shown(&rig, false).await;
 
     // Half a command in a readable envelope: what a defect of a future version would look like.
-    let by = Principal::new(Role::Operator, "eve");
-    let put = Command::Spec(SpecCommand::Put {
+    let by = Principal::new(AccessRole::Operator, "eve");
+    let put = StateCommand::Spec(SpecCommand::Put {
         spec: Box::new(service()),
         expect: Expect::Any,
         settings: None,
     });
-    let mut entry = Entry::new(WallMs(5), by, None, &put);
+    let mut entry = CommandEntry::new(WallMs(5), by, None, &put);
     entry.body.truncate(entry.body.len() / 2);
     let leader = rig.node(rig.leader().await).context().clone();
     let reply = leader.consensus.propose(entry.encode().into(), PATIENCE).await.unwrap();
@@ -70,7 +70,7 @@ async fn a_corrupted_entry_in_the_log_stops_one_service_on_all_nodes_until_it_is
     let all = hashes(&rig).await;
     assert!(all.iter().all(|hash| *hash == all[0]), "S9: {all:?}");
     for id in 1..=3 {
-        let asked = rig.client_of(Role::Observer, &[rig.address(id)]);
+        let asked = rig.client_of(AccessRole::Observer, &[rig.address(id)]);
         let seen = asked.list_services(Freshness::Linearizable).await.unwrap().services;
         let stands = |name: &str| {
             let row = seen.iter().find(|row| row.spec.as_ref().is_some_and(|s| s.name == name));

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use regent_core::id::NodeId;
 use regent_rpc::client::{Client, ClientOptions};
 use regent_rpc::pki;
@@ -12,8 +12,11 @@ use regent_test_support::ReservedPort;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
-use crate::config::{InitialMember, Limits, Listen, Log, NodeConfig, Otlp, Place, Profile};
-use crate::run::{Node, RunError};
+use crate::config::{
+    InitialMember, LimitsConfig, ListenConfig, LocalityConfig, LogConfig, NodeConfig, Otlp,
+    TimingProfile,
+};
+use crate::run::{RunError, RunningCoordinator};
 use crate::testing::TempDir;
 
 /// Anything that has not happened by then never will.
@@ -29,7 +32,7 @@ pub fn reserved_address() -> String {
 pub struct Rig {
     dir: TempDir,
     configs: Vec<NodeConfig>,
-    pub nodes: Vec<Option<Node>>,
+    pub nodes: Vec<Option<RunningCoordinator>>,
 }
 
 impl Rig {
@@ -40,7 +43,7 @@ impl Rig {
         pki::init(&pki_dir, "test", 30, false).unwrap();
         let mut ports = Vec::new();
         for id in 1..=count {
-            issue(&pki_dir, Role::Node, &id.to_string());
+            issue(&pki_dir, AccessRole::Node, &id.to_string());
             let grpc = TcpListener::bind(reserved_address()).await.unwrap();
             let http = TcpListener::bind(reserved_address()).await.unwrap();
             ports.push((grpc, http));
@@ -52,7 +55,7 @@ impl Rig {
                 id: NodeId(id),
                 address: grpc.local_addr().unwrap().to_string(),
                 http_address: http.local_addr().unwrap().to_string(),
-                locality: Place { zone: format!("z{id}"), ..Place::default() },
+                locality: LocalityConfig { zone: format!("z{id}"), ..LocalityConfig::default() },
                 label: format!("n{id}"),
             })
             .collect();
@@ -65,7 +68,7 @@ impl Rig {
             rig.configs.push(config);
         }
         for (config, (grpc, http)) in rig.configs.clone().into_iter().zip(ports) {
-            let node = Node::start_on(config, grpc, http).await.unwrap();
+            let node = RunningCoordinator::start_on(config, grpc, http).await.unwrap();
             rig.nodes.push(Some(node));
         }
         for node in rig.nodes.iter().flatten() {
@@ -81,7 +84,7 @@ impl Rig {
             node_id: id,
             cluster: "test".into(),
             data_dir: self.data_dir(id),
-            listen: Listen {
+            listen: ListenConfig {
                 grpc: grpc.into(),
                 http: http.into(),
                 http_plaintext: true,
@@ -89,29 +92,29 @@ impl Rig {
             },
             volume_id: None,
             advertise: Default::default(),
-            locality: Place::default(),
+            locality: LocalityConfig::default(),
             label: String::new(),
-            tls: crate::config::Tls {
+            tls: crate::config::TlsConfig {
                 cert: pki.join(format!("node-{id}.crt")),
                 key: pki.join(format!("node-{id}.key")),
                 ca: pki.join("bundle.crt"),
                 trust_domain: "test".into(),
                 revoked: None,
             },
-            profile: Profile::Lan,
+            profile: TimingProfile::Lan,
             timing: None,
             join: false,
             initial_members: Vec::new(),
             audit: Default::default(),
-            limits: Limits::default(),
-            log: Log::default(),
+            limits: LimitsConfig::default(),
+            log: LogConfig::default(),
             otlp: Otlp::default(),
             dns: None,
             sentinel: None,
             coordinators_survive: None,
             leader_regions: Vec::new(),
             hooks: crate::config::Hooks::default(),
-            notify: crate::config::Notify::default(),
+            notify: crate::config::NotifyConfig::default(),
         }
     }
 
@@ -122,16 +125,16 @@ impl Rig {
 
     /// Issues a certificate for a new node.
     pub fn issue_node(&self, id: NodeId) {
-        issue(&self.dir.path().join("pki"), Role::Node, &id.to_string());
+        issue(&self.dir.path().join("pki"), AccessRole::Node, &id.to_string());
     }
 
     /// A client in `role` that speaks to the nodes at `endpoints` only.
-    pub fn client_of(&self, role: Role, endpoints: &[String]) -> Client {
+    pub fn client_of(&self, role: AccessRole, endpoints: &[String]) -> Client {
         self.client_as(role, "tester", endpoints)
     }
 
     /// The same with a name of its own.
-    pub fn client_as(&self, role: Role, name: &str, endpoints: &[String]) -> Client {
+    pub fn client_as(&self, role: AccessRole, name: &str, endpoints: &[String]) -> Client {
         let pki = self.dir.path().join("pki");
         let stem = format!("{role}-{}", name.replace('/', "+"));
         let cert = pki.join(format!("{stem}.crt"));
@@ -151,7 +154,7 @@ impl Rig {
     }
 
     /// A client in `role` of the whole cluster.
-    pub fn client(&self, role: Role) -> Client {
+    pub fn client(&self, role: AccessRole) -> Client {
         let all: Vec<String> = self.configs.iter().map(|c| c.listen.grpc.clone()).collect();
         self.client_of(role, &all)
     }
@@ -181,7 +184,7 @@ impl Rig {
     }
 
     /// The running node `id`.
-    pub fn node(&self, id: u64) -> &Node {
+    pub fn node(&self, id: u64) -> &RunningCoordinator {
         self.nodes[id as usize - 1].as_ref().expect("it runs")
     }
 
@@ -227,11 +230,11 @@ impl Rig {
 ///
 /// # Errors
 /// As [`Node::start`].
-pub async fn start_again(config: &NodeConfig) -> Result<Node, RunError> {
+pub async fn start_again(config: &NodeConfig) -> Result<RunningCoordinator, RunError> {
     let until = Instant::now() + PATIENCE;
     loop {
         // Connections of the process before may still hold the port.
-        match Node::start(config.clone()).await {
+        match RunningCoordinator::start(config.clone()).await {
             Err(RunError::Listen { .. }) if Instant::now() < until => {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
@@ -240,9 +243,10 @@ pub async fn start_again(config: &NodeConfig) -> Result<Node, RunError> {
     }
 }
 
-fn issue(dir: &std::path::Path, role: Role, name: &str) {
+fn issue(dir: &std::path::Path, role: AccessRole, name: &str) {
     let names = vec!["127.0.0.1".to_owned()];
-    let request = pki::Request { names, days: 7, ..pki::Request::new(role, name) };
+    let request =
+        pki::CertificateRequest { names, days: 7, ..pki::CertificateRequest::new(role, name) };
     pki::issue(dir, &request).unwrap();
 }
 

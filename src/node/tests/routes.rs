@@ -1,9 +1,11 @@
 //! Routes through whole nodes.
 
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use regent_core::command::Expect;
 use regent_core::id::InstanceName;
-use regent_core::role::observe::{Observation, Probe, Receiver, Run};
+use regent_core::role::observe::{
+    LoginProbeResult, Observation, ServerRunState, WalReceiverStatus,
+};
 use regent_core::spec::ServiceSpec;
 use regent_rpc::client::Client;
 use regent_rpc::pb::v1;
@@ -25,10 +27,10 @@ fn watch(router: &str) -> v1::WatchRoutesRequest {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn every_node_knows_which_standbys_take_reads_and_who_follows_where() {
     let rig = Rig::start(3).await;
-    rig.client(Role::Operator).apply_service(&service(), Expect::Any, false).await.unwrap();
+    rig.client(AccessRole::Operator).apply_service(&service(), Expect::Any, false).await.unwrap();
     let leader = rig.leader().await;
     let [near, far] = [0, 1].map(|n| (leader + n) % 3 + 1);
-    let router = rig.client_as(Role::Router, "lb", &[rig.address(near)]);
+    let router = rig.client_as(AccessRole::Router, "lb", &[rig.address(near)]);
     eventually("the service is there", || {
         rig.node(near).context().state.read().services().contains_key("orders")
     })
@@ -41,17 +43,17 @@ async fn every_node_knows_which_standbys_take_reads_and_who_follows_where() {
     // Standby b says over a third node that it is well.
     let context = rig.node(far).context().clone();
     let b: InstanceName = "b".parse().unwrap();
-    let attached = context.relay.attach(context.clock.clone(), &service().name, &b);
+    let attached = context.observation_relay.attach(context.clock.clone(), &service().name, &b);
     let well = Observation {
-        run: Run::Standby,
-        receiver: Some(Receiver { from: None, streams: true, silent_ms: 0 }),
-        probe: Probe::Answered(1),
-        check: ":8008".into(),
+        run_state: ServerRunState::Standby,
+        receiver: Some(WalReceiverStatus { upstream: None, is_streaming: true, silent_ms: 0 }),
+        probe: LoginProbeResult::Answered(1),
+        health_check_address: ":8008".into(),
         ..Observation::default()
     };
     let says = tokio::spawn(async move {
         loop {
-            attached.observed(well.clone());
+            attached.record_observation(well.clone());
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
     });
@@ -84,7 +86,7 @@ async fn every_node_knows_which_standbys_take_reads_and_who_follows_where() {
     let future = v1::AckRoutesRequest { revision: u64::MAX, ..applied };
     let refused = routing(&router).ack(future).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument);
-    let observer = rig.client_as(Role::Observer, "eve", &[rig.address(far)]);
+    let observer = rig.client_as(AccessRole::Observer, "eve", &[rig.address(far)]);
     let ask = v1::ListRoutersRequest { service: "orders".into() };
     let listed = routing(&observer).list_routers(ask.clone()).await.unwrap().into_inner();
     let [one] = &listed.routers[..] else { panic!("{listed:?}") };
@@ -92,16 +94,17 @@ async fn every_node_knows_which_standbys_take_reads_and_who_follows_where() {
     assert_eq!((one.revision, one.epoch), (first.revision, Some(epoch)));
     assert!(listed.silent_nodes.is_empty());
     drop(stream);
-    let gone = || rig.node(near).context().routers.of(&service().name, near).is_empty();
+    let gone =
+        || rig.node(near).context().routers.list_for_service(&service().name, near).is_empty();
     eventually("it is forgotten", gone).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn routes_are_for_those_who_may_read_services_and_of_services_that_are_there() {
     let rig = Rig::start(1).await;
-    let stranger = routing(&rig.client(Role::Client)).watch(watch("")).await.unwrap_err();
+    let stranger = routing(&rig.client(AccessRole::Client)).watch(watch("")).await.unwrap_err();
     assert_eq!(stranger.code(), Code::PermissionDenied);
-    let mut router = routing(&rig.client(Role::Router));
+    let mut router = routing(&rig.client(AccessRole::Router));
     assert_eq!(router.watch(watch("")).await.unwrap_err().code(), Code::NotFound);
     let none = v1::ResolveRequest { service: "nothing".into(), client: None };
     assert_eq!(router.resolve(none).await.unwrap_err().code(), Code::NotFound);
@@ -114,11 +117,11 @@ async fn routes_are_for_those_who_may_read_services_and_of_services_that_are_the
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn those_who_ask_for_routers_hold_up_no_entry() {
     let rig = Rig::start(1).await;
-    let operator = rig.client(Role::Operator);
+    let operator = rig.client(AccessRole::Operator);
     operator.apply_service(&service(), Expect::Any, false).await.unwrap();
     let asks: Vec<_> = (0..3)
         .map(|_| {
-            let mut routing = routing(&rig.client(Role::Observer));
+            let mut routing = routing(&rig.client(AccessRole::Observer));
             tokio::spawn(async move {
                 loop {
                     let ask = v1::ListRoutersRequest { service: "orders".into() };

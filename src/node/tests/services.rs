@@ -1,9 +1,9 @@
 //! What the topology service answers.
 
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use regent_core::command::Expect;
 use regent_core::id::{Epoch, InstanceName, PartitionName, Revision};
-use regent_core::spec::{Mode, Policy, ServiceSpec, TopologyKind};
+use regent_core::spec::{Policy, ReplicationMode, ServiceSpec, TopologyKind};
 
 use super::rig::Rig;
 
@@ -12,7 +12,7 @@ fn carts() -> ServiceSpec {
         name: "carts".parse().unwrap(),
         topology: TopologyKind::ActiveActive,
         partitions: vec!["p1".parse().unwrap()],
-        policy: Policy::default_for(Mode::Lease),
+        policy: Policy::default_for(ReplicationMode::Lease),
         ..super::figures::service()
     }
 }
@@ -20,7 +20,7 @@ fn carts() -> ServiceSpec {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn an_assigned_partition_is_answered_with_the_epoch_that_the_next_assignment_names() {
     let rig = Rig::start(1).await;
-    let operator = rig.client(Role::Operator);
+    let operator = rig.client(AccessRole::Operator);
     let spec = carts();
     operator.apply_service(&spec, Expect::Any, false).await.unwrap();
     let partition: PartitionName = "p1".parse().unwrap();

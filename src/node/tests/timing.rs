@@ -2,20 +2,20 @@
 
 use std::time::Instant;
 
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use regent_core::timing::Timing;
 use regent_rpc::client::Client;
-use regent_rpc::convert::cluster::timing_out;
+use regent_rpc::convert::cluster::timing_to_proto;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
 use tonic::{Code, Status};
 
 use super::rig::{PATIENCE, Rig};
-use crate::config::Profile;
+use crate::config::TimingProfile;
 
 async fn set(client: &Client, timing: Timing) -> Result<u64, Status> {
     let (_, channel) = client.channels().swap_remove(0);
-    let ask = v1::SetTimingRequest { timing: Some(timing_out(&timing)), ..Default::default() };
+    let ask = v1::SetTimingRequest { timing: Some(timing_to_proto(&timing)), ..Default::default() };
     let answer = ClusterServiceClient::new(channel).set_timing(ask).await?;
     Ok(answer.into_inner().least_ttl_ms)
 }
@@ -26,7 +26,7 @@ async fn a_node_that_is_slower_than_the_cluster_promised_stops_until_the_promise
     let leader = rig.leader().await;
     let slow = (1..=3).find(|id| *id != leader).unwrap();
     rig.kill(slow).await;
-    rig.reconfigure(slow, |config| config.profile = Profile::Wan);
+    rig.reconfigure(slow, |config| config.profile = TimingProfile::Wan);
     rig.restart(slow).await.unwrap();
     let why = rig.failed(slow).await;
     for part in ["election_max_ms", "1000 ms", "300 ms", "set-timing"] {
@@ -34,9 +34,9 @@ async fn a_node_that_is_slower_than_the_cluster_promised_stops_until_the_promise
     }
 
     let here = |role| rig.client_of(role, &[rig.address(leader)]);
-    let denied = set(&here(Role::Operator), Timing::WAN).await.expect_err("admins only");
+    let denied = set(&here(AccessRole::Operator), Timing::WAN).await.expect_err("admins only");
     assert_eq!(denied.code(), Code::PermissionDenied);
-    let admin = here(Role::Admin);
+    let admin = here(AccessRole::Admin);
     let before = admin.status().await.unwrap().least_ttl_ms;
     let after = set(&admin, Timing::WAN).await.unwrap();
     assert!(after > before, "{after} is not above {before}");
@@ -61,7 +61,7 @@ async fn a_node_that_is_slower_than_the_cluster_promised_stops_until_the_promise
         }
         assert!(Instant::now() < by, "{refused}");
     }
-    rig.reconfigure(slow, |config| config.profile = Profile::Lan);
+    rig.reconfigure(slow, |config| config.profile = TimingProfile::Lan);
     rig.restart(slow).await.unwrap();
     rig.node(slow).ready(PATIENCE).await.unwrap();
     assert_eq!(set(&admin, Timing::LAN).await.unwrap(), before);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame};
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::{Service as _, ServiceExt as _};
@@ -31,7 +31,7 @@ impl HttpBody for Unfinished {
 }
 
 /// Announces a message of `length` bytes, sends `sent` of them, and waits for an answer.
-async fn apply_service(rig: &Rig, role: Role, length: u32, sent: usize) -> Option<Status> {
+async fn apply_service(rig: &Rig, role: AccessRole, length: u32, sent: usize) -> Option<Status> {
     let mut bytes = vec![0];
     bytes.extend(length.to_be_bytes());
     bytes.resize(5 + sent, 0);
@@ -50,7 +50,8 @@ async fn apply_service(rig: &Rig, role: Role, length: u32, sent: usize) -> Optio
 async fn a_caller_without_the_right_is_refused_before_its_request_is_there() {
     let rig = Rig::start(1).await;
     for sent in [0, 100, 300_000] {
-        let status = apply_service(&rig, Role::Router, 1_000_000, sent).await.expect("an answer");
+        let status =
+            apply_service(&rig, AccessRole::Router, 1_000_000, sent).await.expect("an answer");
         assert_eq!(status.code(), Code::PermissionDenied, "{sent}: {status}");
     }
     let context = rig.node(1).context().clone();
@@ -65,12 +66,12 @@ async fn a_caller_without_the_right_is_refused_before_its_request_is_there() {
 async fn unfinished_requests_of_one_certificate_hold_a_bounded_memory() {
     let rig = Rig::start(1).await;
     let rig = &rig;
-    let many = (0..60).map(|_| apply_service(rig, Role::Operator, 1_900_000, 1_000));
+    let many = (0..60).map(|_| apply_service(rig, AccessRole::Operator, 1_900_000, 1_000));
     let answers = futures::future::join_all(many).await;
     let (refused, waiting): (Vec<_>, Vec<_>) = answers.into_iter().partition(Option::is_some);
     assert!(refused.iter().flatten().all(|status| status.code() == Code::ResourceExhausted));
     // 16 requests of the largest size; each has a connection of its own.
     assert_eq!(waiting.len(), 17, "{} refused", refused.len());
-    let operator = rig.client(Role::Operator).with_timeout(PATIENCE);
+    let operator = rig.client(AccessRole::Operator).with_timeout(PATIENCE);
     operator.list_members().await.expect("small requests go on");
 }

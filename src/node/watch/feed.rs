@@ -6,33 +6,33 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use regent_core::effect::{Applied, Change};
+use regent_core::effect::{AppliedEntry, RowChange};
 use regent_core::id::{Incarnation, Revision, ServiceName};
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 
-use super::change::{Event, Row};
-use super::mailbox::Ending;
+use super::change::{ChangedRow, WatchEvent};
+use super::mailbox::WatchEndReason;
 
 /// Everything that one entry changed and that can be watched.
 #[derive(Debug)]
-pub(super) struct Group {
+pub(super) struct EntryChanges {
     pub revision: Revision,
-    pub events: Vec<Arc<Event>>,
-    weight: usize,
+    pub events: Vec<Arc<WatchEvent>>,
+    estimated_bytes: usize,
 }
 
 /// What the pump has to do.
 #[derive(Debug)]
-pub(super) enum Work {
+pub(super) enum DispatchWork {
     /// Hand these out.
-    Deliver(Arc<Group>),
+    Deliver(Arc<EntryChanges>),
     /// End every watch of an earlier generation: what came between cannot be told.
-    End(Ending, u64),
+    End(WatchEndReason, u64),
 }
 
 /// Why a watch cannot go on where it wants to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Unresumable {
+pub(super) enum ResumeError {
     /// Another life of the cluster.
     Incarnation,
     /// The ring begins after it.
@@ -43,17 +43,17 @@ pub(super) enum Unresumable {
 
 /// The ring and what the pump has not seen yet.
 #[derive(Debug, Default)]
-pub(super) struct Feed {
+pub(super) struct ChangeFeed {
     incarnation: Incarnation,
     applied: Revision,
     /// Rises whenever the watches of before cannot go on.
     generation: u64,
     /// Everything after this revision is in the ring.
-    floor: Revision,
-    ring: VecDeque<Arc<Group>>,
+    oldest_resumable: Revision,
+    ring: VecDeque<Arc<EntryChanges>>,
     ring_events: usize,
     ring_bytes: usize,
-    pending: Vec<Work>,
+    pending: Vec<DispatchWork>,
     pending_events: usize,
 }
 
@@ -64,82 +64,96 @@ pub(super) struct RingBounds {
     pub bytes: usize,
 }
 
-impl Feed {
+impl ChangeFeed {
     /// The state was replaced as a whole: what lies between is not known.
-    pub(super) fn reset(&mut self, state: &State) {
-        self.end(state.incarnation(), state.revision(), Ending::Compacted);
+    pub(super) fn reset(&mut self, state: &ReplicatedState) {
+        self.start_new_generation(state.incarnation(), state.revision(), WatchEndReason::Compacted);
     }
 
-    fn end(&mut self, incarnation: Incarnation, revision: Revision, why: Ending) {
+    fn start_new_generation(
+        &mut self,
+        incarnation: Incarnation,
+        revision: Revision,
+        why: WatchEndReason,
+    ) {
         self.incarnation = incarnation;
         self.applied = revision;
-        self.floor = revision;
+        self.oldest_resumable = revision;
         self.ring.clear();
         self.ring_events = 0;
         self.ring_bytes = 0;
         self.pending.clear();
         self.pending_events = 0;
         self.generation += 1;
-        self.pending.push(Work::End(why, self.generation));
+        self.pending.push(DispatchWork::End(why, self.generation));
     }
 
     /// Takes what an entry did; returns whether the pump has something to do.
-    pub(super) fn publish(&mut self, state: &State, applied: &Applied, bounds: RingBounds) -> bool {
+    pub(super) fn publish(
+        &mut self,
+        state: &ReplicatedState,
+        applied: &AppliedEntry,
+        bounds: RingBounds,
+    ) -> bool {
         self.applied = applied.revision;
         // Set by the first entry of a cluster's life, when there is nothing to be void yet.
         self.incarnation = state.incarnation();
         if applied.changes.is_empty() {
             return false;
         }
-        if applied.changes.contains(&Change::Incarnation) {
-            self.end(state.incarnation(), applied.revision, Ending::Incarnation);
+        if applied.changes.contains(&RowChange::Incarnation) {
+            self.start_new_generation(
+                state.incarnation(),
+                applied.revision,
+                WatchEndReason::Incarnation,
+            );
             return true;
         }
-        let events = events_of(state, applied);
+        let events = build_events(state, applied);
         if events.is_empty() {
             return false;
         }
-        let weight = events.iter().map(|event| event.weight()).sum();
-        let group = Arc::new(Group { revision: applied.revision, events, weight });
+        let estimated_bytes = events.iter().map(|event| event.estimated_bytes()).sum();
+        let group = Arc::new(EntryChanges { revision: applied.revision, events, estimated_bytes });
         self.ring_events += group.events.len();
-        self.ring_bytes += weight;
+        self.ring_bytes += estimated_bytes;
         self.pending_events += group.events.len();
         self.ring.push_back(group.clone());
-        self.pending.push(Work::Deliver(group));
+        self.pending.push(DispatchWork::Deliver(group));
         while self.ring_events > bounds.events || self.ring_bytes > bounds.bytes {
             let Some(gone) = self.ring.pop_front() else { break };
             self.ring_events -= gone.events.len();
-            self.ring_bytes -= gone.weight;
-            self.floor = gone.revision;
+            self.ring_bytes -= gone.estimated_bytes;
+            self.oldest_resumable = gone.revision;
         }
         if self.pending_events > bounds.events {
             // The pump was not run for as long as it takes to fill the ring: what waits for it must
             // not grow without bound, so the watchers begin anew.
-            self.end(self.incarnation, self.applied, Ending::Compacted);
+            self.start_new_generation(self.incarnation, self.applied, WatchEndReason::Compacted);
         }
         true
     }
 
     /// What waits, and the revision up to which that is everything.
-    pub(super) fn take(&mut self) -> (Vec<Work>, Incarnation, Revision) {
+    pub(super) fn take_pending(&mut self) -> (Vec<DispatchWork>, Incarnation, Revision) {
         self.pending_events = 0;
         (std::mem::take(&mut self.pending), self.incarnation, self.applied)
     }
 
     /// Everything after `revision`, and the revision up to which that is everything.
-    pub(super) fn after(
+    pub(super) fn changes_after(
         &self,
         incarnation: Incarnation,
         revision: Revision,
-    ) -> Result<(Vec<Arc<Group>>, Revision), Unresumable> {
+    ) -> Result<(Vec<Arc<EntryChanges>>, Revision), ResumeError> {
         if incarnation != self.incarnation {
-            return Err(Unresumable::Incarnation);
+            return Err(ResumeError::Incarnation);
         }
-        if revision < self.floor {
-            return Err(Unresumable::Compacted { oldest: self.floor });
+        if revision < self.oldest_resumable {
+            return Err(ResumeError::Compacted { oldest: self.oldest_resumable });
         }
         if revision > self.applied {
-            return Err(Unresumable::Ahead { applied: self.applied });
+            return Err(ResumeError::Ahead { applied: self.applied });
         }
         let first = self.ring.partition_point(|group| group.revision <= revision);
         Ok((self.ring.range(first..).cloned().collect(), self.applied))
@@ -156,40 +170,40 @@ impl Feed {
 }
 
 /// One event per row; a service and its partitions are one row to a watcher.
-fn events_of(state: &State, applied: &Applied) -> Vec<Arc<Event>> {
+fn build_events(state: &ReplicatedState, applied: &AppliedEntry) -> Vec<Arc<WatchEvent>> {
     let revision = applied.revision;
-    let mut events: Vec<Arc<Event>> = Vec::with_capacity(applied.changes.len());
+    let mut events: Vec<Arc<WatchEvent>> = Vec::with_capacity(applied.changes.len());
     let mut services: Vec<&ServiceName> = Vec::new();
     for change in &applied.changes {
         match change {
-            Change::Election(name, row) => {
+            RowChange::Election(name, row) => {
                 let row = match row {
-                    Some(row) => Row::election(state, name, row.clone()),
-                    None => Row::Election(None),
+                    Some(row) => ChangedRow::election(state, name, row.clone()),
+                    None => ChangedRow::Election(None),
                 };
-                events.push(Arc::new(Event::new(name.as_str().into(), revision, row)));
+                events.push(Arc::new(WatchEvent::new(name.as_str().into(), revision, row)));
             }
-            Change::Service(name, _) | Change::Partition(name, _, _) => {
+            RowChange::Service(name, _) | RowChange::Partition(name, _, _) => {
                 if services.contains(&name) {
                     continue;
                 }
                 services.push(name);
                 let row = match state.services().get(name) {
-                    Some(row) => Row::service(state, name, row.clone()),
-                    None => Row::Service(None),
+                    Some(row) => ChangedRow::service(state, name, row.clone()),
+                    None => ChangedRow::Service(None),
                 };
-                events.push(Arc::new(Event::new(name.as_str().into(), revision, row)));
+                events.push(Arc::new(WatchEvent::new(name.as_str().into(), revision, row)));
             }
-            Change::Role(..)
-            | Change::Operation(..)
-            | Change::Upkeep(..)
-            | Change::Annex(..)
-            | Change::Drill(..)
-            | Change::Pair(..)
-            | Change::Cutover(..)
-            | Change::Verifications(..)
-            | Change::Cluster
-            | Change::Incarnation => {}
+            RowChange::Role(..)
+            | RowChange::Operation(..)
+            | RowChange::Maintenance(..)
+            | RowChange::Extras(..)
+            | RowChange::Drill(..)
+            | RowChange::Pair(..)
+            | RowChange::Cutover(..)
+            | RowChange::Verifications(..)
+            | RowChange::Cluster
+            | RowChange::Incarnation => {}
         }
     }
     events

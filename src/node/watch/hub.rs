@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use regent_core::effect::Applied;
+use regent_core::effect::AppliedEntry;
 use regent_core::id::{Incarnation, NodeId, Revision};
 use regent_core::limits::MAX_ELECTIONS;
-use regent_core::state::State;
-use regent_rpc::convert::common::{From, service_name, stamp_out, watch_from};
+use regent_core::state::ReplicatedState;
+use regent_rpc::convert::common::{From, parse_watch_start, service_name, stamp_to_proto};
 use regent_rpc::convert::election::ObserveScope;
 use regent_rpc::convert::status;
 use regent_rpc::pb::v1;
@@ -23,21 +23,21 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::belief::{Beliefs, Flip};
-use super::change::{Shown, mark};
-use super::feed::{Feed, Group, RingBounds, Work};
-use super::head::Unread;
-use super::index::Index;
-use super::mailbox::{Ending, MailboxBounds, Watcher};
+use super::change::{EncodingVariant, encode_marker};
+use super::feed::{ChangeFeed, DispatchWork, EntryChanges, RingBounds};
+use super::index::WatcherIndex;
+use super::initial_messages::UnreadRowLimit;
+use super::liveness::{HolderVisibility, VisibilityChange};
+use super::mailbox::{MailboxBounds, WatchEndReason, Watcher};
 use super::stream::WatchStream;
-use super::{Believes, Filter, Topic};
-use crate::beat;
-use crate::duties::Duties;
-use crate::http::metrics::{Kind, Metrics};
+use super::{LeaseLiveness, WatchFilter, WatchTopic};
+use crate::aligned_sleep;
+use crate::background_tasks::BackgroundTasks;
+use crate::http::metrics::{KindLabel, Metrics};
 
 /// Bounds and paces of a hub, each with its reason.
 #[derive(Clone, Copy, Debug)]
-pub struct HubConfig {
+pub struct WatchHubConfig {
     /// This node, for stamps.
     pub node: NodeId,
     /// Changes kept for resuming: minutes of a busy cluster's elections.
@@ -58,10 +58,10 @@ pub struct HubConfig {
     pub bookmark_interval: Duration,
     /// How often belief in watched holders is looked at again: a tenth of the smallest ttl that
     /// C6 allows, or less.
-    pub belief_interval: Duration,
+    pub liveness_check_interval: Duration,
 }
 
-impl HubConfig {
+impl WatchHubConfig {
     /// The product's figures.
     pub fn for_node(node: NodeId) -> Self {
         Self {
@@ -73,40 +73,40 @@ impl HubConfig {
             max_watchers: 20_000,
             unread_rows: MAX_ELECTIONS + MAX_ELECTIONS / 2,
             bookmark_interval: Duration::from_secs(10),
-            belief_interval: Duration::from_millis(100),
+            liveness_check_interval: Duration::from_millis(100),
         }
     }
 
-    fn mailbox(&self) -> MailboxBounds {
+    fn mailbox_bounds(&self) -> MailboxBounds {
         MailboxBounds { messages: self.mailbox_messages, bytes: self.mailbox_bytes }
     }
 }
 
 /// The watch hub of a node; cheap to clone.
 #[derive(Clone)]
-pub struct Hub {
-    shared: Arc<Shared>,
+pub struct WatchHub {
+    shared: Arc<WatchHubShared>,
 }
 
-pub(super) struct Shared {
-    pub config: HubConfig,
-    pub believes: Arc<dyn Believes>,
+pub(super) struct WatchHubShared {
+    pub config: WatchHubConfig,
+    pub liveness: Arc<dyn LeaseLiveness>,
     metrics: Arc<Metrics>,
-    pub feed: Mutex<Feed>,
-    pub inner: Mutex<Inner>,
+    pub feed: Mutex<ChangeFeed>,
+    pub inner: Mutex<DispatchState>,
     pub wake: Notify,
-    pub unread: Unread,
+    pub unread_limit: UnreadRowLimit,
     next_id: AtomicU64,
 }
 
 /// What the pump shares with watchers that join or leave.
 #[derive(Default)]
-pub(super) struct Inner {
-    index: Index,
-    pub beliefs: Beliefs,
+pub(super) struct DispatchState {
+    index: WatcherIndex,
+    pub visibility: HolderVisibility,
     incarnation: Incarnation,
     /// Everything up to here was handed out.
-    pub position: Revision,
+    pub delivered_revision: Revision,
     /// Watches of earlier generations of the feed were ended.
     pub generation: u64,
     /// Ask for a sweep or bookmarks out of turn.
@@ -115,32 +115,32 @@ pub(super) struct Inner {
     pub closed: bool,
 }
 
-impl Hub {
+impl WatchHub {
     /// Starts the pump on the current tokio runtime. It ends when the last handle and the last
     /// stream are gone.
     pub fn start(
-        config: HubConfig,
-        believes: Arc<dyn Believes>,
+        config: WatchHubConfig,
+        liveness: Arc<dyn LeaseLiveness>,
         metrics: Arc<Metrics>,
-        duties: &Duties,
+        duties: &BackgroundTasks,
     ) -> Self {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(WatchHubShared {
             config,
-            believes,
+            liveness,
             metrics,
             feed: Mutex::default(),
             inner: Mutex::default(),
             wake: Notify::new(),
-            unread: Unread::new(config.unread_rows),
+            unread_limit: UnreadRowLimit::new(config.unread_rows),
             next_id: AtomicU64::new(1),
         });
-        duties.spawn("watches", pump(Arc::downgrade(&shared)));
+        duties.spawn("watches", run_dispatcher(Arc::downgrade(&shared)));
         Self { shared }
     }
 
     /// An entry was applied; `state` is the state after it. Called with the state locked, after the
     /// lease clocks were fed.
-    pub fn publish(&self, state: &State, applied: &Applied) {
+    pub fn publish(&self, state: &ReplicatedState, applied: &AppliedEntry) {
         let config = &self.shared.config;
         let bounds = RingBounds { events: config.ring_events, bytes: config.ring_bytes };
         let (more, bytes) = {
@@ -156,7 +156,7 @@ impl Hub {
     }
 
     /// The whole state was replaced (or read at start): watches of before are ended.
-    pub fn installed(&self, state: &State) {
+    pub fn on_state_replaced(&self, state: &ReplicatedState) {
         self.shared.feed.lock().reset(state);
         self.shared.wake.notify_one();
     }
@@ -169,16 +169,16 @@ impl Hub {
     /// node is behind, RESOURCE_EXHAUSTED for too many watchers.
     pub fn observe(
         &self,
-        state: &RwLock<State>,
+        state: &RwLock<ReplicatedState>,
         request: &v1::ObserveRequest,
     ) -> Result<WatchStream, Status> {
         let filter = match ObserveScope::of(request).map_err(Status::from)? {
-            ObserveScope::One(name) => Filter::One(name.to_string()),
-            ObserveScope::Prefix(prefix) => Filter::Prefix(prefix),
-            ObserveScope::All => Filter::Prefix(String::new()),
+            ObserveScope::One(name) => WatchFilter::One(name.to_string()),
+            ObserveScope::Prefix(prefix) => WatchFilter::Prefix(prefix),
+            ObserveScope::All => WatchFilter::Prefix(String::new()),
         };
-        let from = watch_from("from", request.from).map_err(Status::from)?;
-        self.subscribe(state, Topic::Elections, filter, from)
+        let from = parse_watch_start("from", request.from).map_err(Status::from)?;
+        self.subscribe(state, WatchTopic::Elections, filter, from)
     }
 
     /// `TopologyService.WatchServices`; as [`Hub::observe`].
@@ -187,20 +187,20 @@ impl Hub {
     /// As [`Hub::observe`].
     pub fn watch_services(
         &self,
-        state: &RwLock<State>,
+        state: &RwLock<ReplicatedState>,
         request: &v1::WatchServicesRequest,
     ) -> Result<WatchStream, Status> {
         let filter = if request.name.is_empty() {
-            Filter::Prefix(String::new())
+            WatchFilter::Prefix(String::new())
         } else {
-            Filter::One(service_name("name", &request.name).map_err(Status::from)?.to_string())
+            WatchFilter::One(service_name("name", &request.name).map_err(Status::from)?.to_string())
         };
-        let from = watch_from("from", request.from).map_err(Status::from)?;
-        self.subscribe(state, Topic::Services, filter, from)
+        let from = parse_watch_start("from", request.from).map_err(Status::from)?;
+        self.subscribe(state, WatchTopic::Services, filter, from)
     }
 
     /// Belief may have changed at large (a read index round came back after a silence): look now.
-    pub fn beliefs_changed(&self) {
+    pub fn recheck_liveness(&self) {
         self.shared.inner.lock().sweep_now = true;
         self.shared.wake.notify_one();
     }
@@ -214,7 +214,7 @@ impl Hub {
     /// Ends every watch because the node shuts down, and takes no new ones.
     pub fn close(&self) {
         self.shared.inner.lock().closed = true;
-        self.shared.end_all(Ending::Closing, u64::MAX);
+        self.shared.end_all(WatchEndReason::Closing, u64::MAX);
     }
 
     /// How many watch.
@@ -225,21 +225,21 @@ impl Hub {
     /// Whether no belief has to be looked at again.
     #[cfg(test)]
     pub(super) fn is_belief_idle(&self) -> bool {
-        self.shared.inner.lock().beliefs.is_idle()
+        self.shared.inner.lock().visibility.is_idle()
     }
 
     /// Joins: the watcher is put into the index *first*, so that whatever is published after the
     /// state was read lands in its mailbox; what was published before is dropped there again.
     pub(super) fn subscribe(
         &self,
-        state: &RwLock<State>,
-        topic: Topic,
-        filter: Filter,
+        state: &RwLock<ReplicatedState>,
+        topic: WatchTopic,
+        filter: WatchFilter,
         from: From,
     ) -> Result<WatchStream, Status> {
         let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
         let watcher = Arc::new(Watcher::new(id, topic, filter));
-        self.shared.enter(&watcher)?;
+        self.shared.register_watcher(&watcher)?;
         // From here on dropping the stream takes the watcher out again.
         let stream = WatchStream::new(self.shared.clone(), watcher.clone());
         let joined = match from {
@@ -248,16 +248,16 @@ impl Hub {
                 self.shared.resume(state, &watcher, incarnation, revision)?
             }
         };
-        self.shared.join(&watcher, joined);
+        self.shared.activate_watcher(&watcher, joined);
         Ok(stream)
     }
 }
 
-impl Shared {
-    fn enter(&self, watcher: &Arc<Watcher>) -> Result<(), Status> {
+impl WatchHubShared {
+    fn register_watcher(&self, watcher: &Arc<Watcher>) -> Result<(), Status> {
         let mut inner = self.inner.lock();
         if inner.closed {
-            return Err(Ending::Closing.status());
+            return Err(WatchEndReason::Closing.status());
         }
         if inner.index.count() >= self.config.max_watchers {
             let text = format!(
@@ -269,80 +269,80 @@ impl Shared {
         }
         inner.index.insert(watcher.clone());
         let kind = watcher.topic.as_str();
-        self.metrics.watchers.get_or_create(&Kind { kind }).inc();
+        self.metrics.watchers.get_or_create(&KindLabel { kind }).inc();
         Ok(())
     }
 
     /// Takes a watcher out; harmless if it is out already.
-    pub(super) fn leave(&self, watcher: &Watcher) {
+    pub(super) fn unregister_watcher(&self, watcher: &Watcher) {
         if self.inner.lock().index.remove(watcher) {
             let kind = watcher.topic.as_str();
-            self.metrics.watchers.get_or_create(&Kind { kind }).dec();
+            self.metrics.watchers.get_or_create(&KindLabel { kind }).dec();
         }
     }
 
     /// Ends every watch that began before `generation`.
-    fn end_all(&self, why: Ending, generation: u64) {
+    fn end_all(&self, why: WatchEndReason, generation: u64) {
         let everybody = {
             let mut inner = self.inner.lock();
             inner.generation = generation;
-            inner.beliefs.forget(generation);
-            let closing = why == Ending::Closing;
+            inner.visibility.discard_before(generation);
+            let closing = why == WatchEndReason::Closing;
             inner.index.drain(|watcher| closing || watcher.is_older_than(generation))
         };
         for watcher in everybody {
             watcher.end(why);
             let kind = watcher.topic.as_str();
-            self.metrics.watchers.get_or_create(&Kind { kind }).dec();
-            self.metrics.watchers_cut_off.get_or_create(&Kind { kind: why.as_str() }).inc();
+            self.metrics.watchers.get_or_create(&KindLabel { kind }).dec();
+            self.metrics.watchers_cut_off.get_or_create(&KindLabel { kind: why.as_str() }).inc();
         }
     }
 
     /// One round of the pump; returns when belief must be looked at again.
-    fn round(&self, sweep: bool, bookmark: bool) -> Look {
-        let (work, incarnation, position) = self.feed.lock().take();
+    fn dispatch_round(&self, sweep: bool, bookmark: bool) -> NextLivenessCheck {
+        let (work, incarnation, position) = self.feed.lock().take_pending();
         for work in work {
             match work {
-                Work::Deliver(group) => self.hand_out(&group),
-                Work::End(why, generation) => self.end_all(why, generation),
+                DispatchWork::Deliver(group) => self.deliver_changes(&group),
+                DispatchWork::End(why, generation) => self.end_all(why, generation),
             }
         }
         let mut inner = self.inner.lock();
         inner.incarnation = incarnation;
-        inner.position = position;
+        inner.delivered_revision = position;
         let sweep = std::mem::take(&mut inner.sweep_now) || sweep;
-        let mut flips = inner.beliefs.settle(position);
+        let mut flips = inner.visibility.settle_new_watchers(position);
         if sweep {
-            let Inner { beliefs, index, .. } = &mut *inner;
-            flips.extend(beliefs.sweep(self.believes.as_ref(), |name| {
-                index.seeing(Topic::Elections, name).next().is_some()
+            let DispatchState { visibility, index, .. } = &mut *inner;
+            flips.extend(visibility.sweep(self.liveness.as_ref(), |name| {
+                index.watchers_of(WatchTopic::Elections, name).next().is_some()
             }));
         }
-        let mut cut = Vec::new();
+        let mut slow_watchers = Vec::new();
         for flip in flips {
-            self.tell_belief(&inner, &flip, &mut cut);
+            self.deliver_visibility_change(&inner, &flip, &mut slow_watchers);
         }
-        let asked = std::mem::take(&mut inner.bookmark_now);
-        if asked || bookmark {
-            self.bookmark(&inner, asked, &mut cut);
+        let is_forced = std::mem::take(&mut inner.bookmark_now);
+        if is_forced || bookmark {
+            self.send_bookmarks(&inner, is_forced, &mut slow_watchers);
         }
-        let look = match &inner.beliefs {
-            beliefs if beliefs.is_sweeping() => Look::AtOnce,
-            beliefs if beliefs.is_idle() => Look::Never,
-            _ => Look::Later,
+        let next_check = match &inner.visibility {
+            visibility if visibility.is_sweeping() => NextLivenessCheck::AtOnce,
+            visibility if visibility.is_idle() => NextLivenessCheck::Never,
+            _ => NextLivenessCheck::Later,
         };
         drop(inner);
-        self.cut_off(&cut);
-        look
+        self.remove_slow_watchers(&slow_watchers);
+        next_check
     }
 
-    fn hand_out(&self, group: &Group) {
-        let bounds = self.config.mailbox();
-        let mut cut = Vec::new();
+    fn deliver_changes(&self, group: &EntryChanges) {
+        let bounds = self.config.mailbox_bounds();
+        let mut slow_watchers = Vec::new();
         let mut sent = 0_u64;
         {
             let mut inner = self.inner.lock();
-            let Inner { index, beliefs, generation, .. } = &mut *inner;
+            let DispatchState { index, visibility, generation, .. } = &mut *inner;
             // For each watched prefix the place of its last event in this group.
             let mut last_of: HashMap<&str, usize> = HashMap::new();
             if group.events.len() > 1 {
@@ -354,64 +354,76 @@ impl Shared {
             }
             for (at, event) in group.events.iter().enumerate() {
                 let topic = event.topic();
-                let watched = index.seeing(topic, &event.name).next().is_some();
-                let masked = beliefs.change(event, watched, *generation, self.believes.as_ref());
+                let watched = index.watchers_of(topic, &event.name).next().is_some();
+                let masked =
+                    visibility.record_change(event, watched, *generation, self.liveness.as_ref());
                 if !watched {
                     continue;
                 }
                 let mut give = |watcher: &Arc<Watcher>, bytes: Bytes| {
                     sent += 1;
                     if !watcher.deliver(group.revision, bytes, bounds) {
-                        cut.push(watcher.clone());
+                        slow_watchers.push(watcher.clone());
                     }
                 };
                 for watcher in index.exact(topic, &event.name) {
-                    give(watcher, event.encoded(Shown { masked, more: false }));
+                    give(watcher, event.encoded(EncodingVariant { masked, more_follow: false }));
                 }
                 for (prefix, watchers) in index.prefixes(topic, &event.name) {
-                    let more = last_of.get(prefix).is_some_and(|last| *last > at);
+                    let more_follow = last_of.get(prefix).is_some_and(|last| *last > at);
                     for watcher in watchers.values() {
-                        give(watcher, event.encoded(Shown { masked, more }));
+                        give(watcher, event.encoded(EncodingVariant { masked, more_follow }));
                     }
                 }
             }
         }
         self.metrics.watch_deliveries.inc_by(sent);
-        self.cut_off(&cut);
+        self.remove_slow_watchers(&slow_watchers);
     }
 
-    fn tell_belief(&self, inner: &Inner, flip: &Flip, cut: &mut Vec<Arc<Watcher>>) {
-        let bounds = self.config.mailbox();
-        let bytes = flip.event.encode(inner.position, flip.masked);
+    fn deliver_visibility_change(
+        &self,
+        inner: &DispatchState,
+        flip: &VisibilityChange,
+        slow_watchers: &mut Vec<Arc<Watcher>>,
+    ) {
+        let bounds = self.config.mailbox_bounds();
+        let bytes = flip.event.encode(inner.delivered_revision, flip.masked);
         let mut give = |watcher: &Arc<Watcher>| {
-            if !watcher.deliver_belief(bytes.clone(), bounds) {
-                cut.push(watcher.clone());
+            if !watcher.deliver_visibility_change(bytes.clone(), bounds) {
+                slow_watchers.push(watcher.clone());
             }
         };
-        match &flip.only {
+        match &flip.only_watcher {
             Some(watcher) => give(watcher),
-            None => inner.index.seeing(Topic::Elections, &flip.event.name).for_each(give),
+            None => inner.index.watchers_of(WatchTopic::Elections, &flip.event.name).for_each(give),
         }
     }
 
-    fn bookmark(&self, inner: &Inner, asked: bool, cut: &mut Vec<Arc<Watcher>>) {
-        let age_ms = self.believes.age_ms();
-        let stamp = stamp_out(inner.incarnation, inner.position, self.config.node, age_ms);
-        for topic in Topic::ALL {
-            let bytes = mark(topic, stamp, false);
+    fn send_bookmarks(
+        &self,
+        inner: &DispatchState,
+        is_forced: bool,
+        slow_watchers: &mut Vec<Arc<Watcher>>,
+    ) {
+        let age_ms = self.liveness.age_ms();
+        let stamp =
+            stamp_to_proto(inner.incarnation, inner.delivered_revision, self.config.node, age_ms);
+        for topic in WatchTopic::ALL {
+            let bytes = encode_marker(topic, stamp, false);
             for watcher in inner.index.all(topic) {
-                if !watcher.deliver_bookmark(bytes.clone(), asked) {
-                    cut.push(watcher.clone());
+                if !watcher.deliver_bookmark(bytes.clone(), is_forced) {
+                    slow_watchers.push(watcher.clone());
                 }
             }
         }
     }
 
-    fn cut_off(&self, cut: &[Arc<Watcher>]) {
-        for watcher in cut {
-            self.leave(watcher);
-            let kind = Ending::Slow.as_str();
-            self.metrics.watchers_cut_off.get_or_create(&Kind { kind }).inc();
+    fn remove_slow_watchers(&self, slow_watchers: &[Arc<Watcher>]) {
+        for watcher in slow_watchers {
+            self.unregister_watcher(watcher);
+            let kind = WatchEndReason::Slow.as_str();
+            self.metrics.watchers_cut_off.get_or_create(&KindLabel { kind }).inc();
             tracing::info!(
                 filter = %watcher.filter,
                 "closed a watch stream because its client was reading too slowly"
@@ -422,7 +434,7 @@ impl Shared {
 
 /// When belief must be looked at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Look {
+enum NextLivenessCheck {
     /// A sweep is not finished.
     AtOnce,
     /// After the interval.
@@ -432,34 +444,35 @@ enum Look {
 }
 
 /// The pump: woken by a change, and by its clock while there is belief to look at.
-async fn pump(hub: std::sync::Weak<Shared>) {
+async fn run_dispatcher(hub: std::sync::Weak<WatchHubShared>) {
     let mut next_sweep = Instant::now();
     let mut next_bookmark = None;
-    let mut look = Look::Never;
+    let mut next_check = NextLivenessCheck::Never;
     loop {
         let Some(shared) = hub.upgrade() else { return };
-        let HubConfig { belief_interval, bookmark_interval, .. } = shared.config;
+        let WatchHubConfig { liveness_check_interval, bookmark_interval, .. } = shared.config;
         // At least once a second, to notice that the hub is gone.
         let bookmark_at = *next_bookmark.get_or_insert_with(|| Instant::now() + bookmark_interval);
-        let mut until = bookmark_at.min(Instant::now() + beat::next_in(Duration::from_secs(1)));
-        if look == Look::AtOnce {
+        let mut until = bookmark_at
+            .min(Instant::now() + aligned_sleep::until_next_tick(Duration::from_secs(1)));
+        if next_check == NextLivenessCheck::AtOnce {
             next_sweep = Instant::now();
         }
-        if look != Look::Never {
+        if next_check != NextLivenessCheck::Never {
             until = until.min(next_sweep);
         }
         let _ = tokio::time::timeout_at(until, shared.wake.notified()).await;
         // Rounds that follow each other at once let others in between.
         tokio::task::yield_now().await;
         let now = Instant::now();
-        let sweep = look != Look::Never && now >= next_sweep;
+        let sweep = next_check != NextLivenessCheck::Never && now >= next_sweep;
         let bookmark = now >= bookmark_at;
-        if sweep || look == Look::Never {
-            next_sweep = now + belief_interval;
+        if sweep || next_check == NextLivenessCheck::Never {
+            next_sweep = now + liveness_check_interval;
         }
         if bookmark {
             next_bookmark = None;
         }
-        look = shared.round(sweep, bookmark);
+        next_check = shared.dispatch_round(sweep, bookmark);
     }
 }

@@ -4,39 +4,39 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::mailbox::Watcher;
-use super::{Filter, Topic};
+use super::{WatchFilter, WatchTopic};
 
 /// Watchers of one name or one prefix, by number so that one leaves in O(log n).
 type Watchers = BTreeMap<u64, Arc<Watcher>>;
 
 #[derive(Default)]
-struct OneTopic {
+struct TopicIndex {
     exact: HashMap<Box<str>, Watchers>,
     prefixes: HashMap<Box<str>, Watchers>,
     /// How many prefixes of each length are watched: a name is looked up once per length.
-    lengths: BTreeMap<usize, usize>,
+    prefix_lengths: BTreeMap<usize, usize>,
 }
 
 /// All watchers of a node.
 #[derive(Default)]
-pub(super) struct Index {
-    elections: OneTopic,
-    services: OneTopic,
+pub(super) struct WatcherIndex {
+    elections: TopicIndex,
+    services: TopicIndex,
     count: usize,
 }
 
-impl Index {
-    fn topic(&self, topic: Topic) -> &OneTopic {
+impl WatcherIndex {
+    fn topic(&self, topic: WatchTopic) -> &TopicIndex {
         match topic {
-            Topic::Elections => &self.elections,
-            Topic::Services => &self.services,
+            WatchTopic::Elections => &self.elections,
+            WatchTopic::Services => &self.services,
         }
     }
 
-    fn topic_mut(&mut self, topic: Topic) -> &mut OneTopic {
+    fn topic_mut(&mut self, topic: WatchTopic) -> &mut TopicIndex {
         match topic {
-            Topic::Elections => &mut self.elections,
-            Topic::Services => &mut self.services,
+            WatchTopic::Elections => &mut self.elections,
+            WatchTopic::Services => &mut self.services,
         }
     }
 
@@ -48,11 +48,11 @@ impl Index {
         self.count += 1;
         let topic = self.topic_mut(watcher.topic);
         let watchers = match &watcher.filter {
-            Filter::One(name) => topic.exact.entry(name.as_str().into()).or_default(),
-            Filter::Prefix(prefix) => {
+            WatchFilter::One(name) => topic.exact.entry(name.as_str().into()).or_default(),
+            WatchFilter::Prefix(prefix) => {
                 let watchers = topic.prefixes.entry(prefix.as_str().into()).or_default();
                 if watchers.is_empty() {
-                    *topic.lengths.entry(prefix.len()).or_default() += 1;
+                    *topic.prefix_lengths.entry(prefix.len()).or_default() += 1;
                 }
                 watchers
             }
@@ -64,7 +64,7 @@ impl Index {
     pub(super) fn remove(&mut self, watcher: &Watcher) -> bool {
         let topic = self.topic_mut(watcher.topic);
         let removed = match &watcher.filter {
-            Filter::One(name) => {
+            WatchFilter::One(name) => {
                 let Some(watchers) = topic.exact.get_mut(name.as_str()) else { return false };
                 let removed = watchers.remove(&watcher.id).is_some();
                 if watchers.is_empty() {
@@ -72,15 +72,15 @@ impl Index {
                 }
                 removed
             }
-            Filter::Prefix(prefix) => {
+            WatchFilter::Prefix(prefix) => {
                 let Some(watchers) = topic.prefixes.get_mut(prefix.as_str()) else { return false };
                 let removed = watchers.remove(&watcher.id).is_some();
                 if watchers.is_empty() {
                     topic.prefixes.remove(prefix.as_str());
-                    if let Some(count) = topic.lengths.get_mut(&prefix.len()) {
+                    if let Some(count) = topic.prefix_lengths.get_mut(&prefix.len()) {
                         *count -= 1;
                         if *count == 0 {
-                            topic.lengths.remove(&prefix.len());
+                            topic.prefix_lengths.remove(&prefix.len());
                         }
                     }
                 }
@@ -92,18 +92,22 @@ impl Index {
     }
 
     /// The watchers of exactly `name`.
-    pub(super) fn exact(&self, topic: Topic, name: &str) -> impl Iterator<Item = &Arc<Watcher>> {
+    pub(super) fn exact(
+        &self,
+        topic: WatchTopic,
+        name: &str,
+    ) -> impl Iterator<Item = &Arc<Watcher>> {
         self.topic(topic).exact.get(name).into_iter().flat_map(BTreeMap::values)
     }
 
     /// The watched prefixes of `name`, each with its watchers.
     pub(super) fn prefixes<'a>(
         &'a self,
-        topic: Topic,
+        topic: WatchTopic,
         name: &'a str,
     ) -> impl Iterator<Item = (&'a str, &'a Watchers)> {
         let topic = self.topic(topic);
-        let lengths = topic.lengths.range(..=name.len());
+        let lengths = topic.prefix_lengths.range(..=name.len());
         lengths.filter_map(move |(length, _)| {
             let (prefix, watchers) = topic.prefixes.get_key_value(name.get(..*length)?)?;
             Some((prefix.as_ref(), watchers))
@@ -111,9 +115,9 @@ impl Index {
     }
 
     /// All watchers that see `name`.
-    pub(super) fn seeing<'a>(
+    pub(super) fn watchers_of<'a>(
         &'a self,
-        topic: Topic,
+        topic: WatchTopic,
         name: &'a str,
     ) -> impl Iterator<Item = &'a Arc<Watcher>> {
         let by_prefix = self.prefixes(topic, name).flat_map(|(_, watchers)| watchers.values());
@@ -121,14 +125,14 @@ impl Index {
     }
 
     /// All watchers of `topic`.
-    pub(super) fn all(&self, topic: Topic) -> impl Iterator<Item = &Arc<Watcher>> {
+    pub(super) fn all(&self, topic: WatchTopic) -> impl Iterator<Item = &Arc<Watcher>> {
         let topic = self.topic(topic);
         topic.exact.values().chain(topic.prefixes.values()).flat_map(BTreeMap::values)
     }
 
     /// Takes out the watchers that `which` selects.
     pub(super) fn drain(&mut self, which: impl Fn(&Watcher) -> bool) -> Vec<Arc<Watcher>> {
-        let everybody = Topic::ALL.iter().flat_map(|topic| self.all(*topic));
+        let everybody = WatchTopic::ALL.iter().flat_map(|topic| self.all(*topic));
         let out: Vec<Arc<Watcher>> = everybody.filter(|w| which(w)).cloned().collect();
         for watcher in &out {
             self.remove(watcher);

@@ -11,12 +11,12 @@ use regent_core::id::Revision;
 use regent_rpc::convert::status;
 use tonic::{Code, Status};
 
-use super::head::Head;
-use super::{Filter, Topic};
+use super::initial_messages::InitialMessages;
+use super::{WatchFilter, WatchTopic};
 
 /// Why this node ended a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum WatchEndReason {
     /// It read too slowly; after this revision it can go on.
     Slow,
     /// What lies between cannot be told any more: a snapshot was installed.
@@ -27,7 +27,7 @@ pub enum Ending {
     Closing,
 }
 
-impl Ending {
+impl WatchEndReason {
     pub(super) const fn as_str(self) -> &'static str {
         match self {
             Self::Slow => "slow",
@@ -74,7 +74,7 @@ pub(super) struct MailboxBounds {
 }
 
 /// One message that waits.
-struct Mail {
+struct QueuedMessage {
     /// Entry it stems from; `None`: a belief or a bookmark.
     entry: Option<Revision>,
     bytes: Bytes,
@@ -85,53 +85,53 @@ struct Mail {
 const MAX_UNREAD_BOOKMARKS: u32 = 3;
 
 #[derive(Default)]
-struct Inner {
+struct WatcherMailbox {
     /// What it is served on joining, as far as it has not read it: it comes before the queue.
-    head: Option<Head>,
+    initial_messages: Option<InitialMessages>,
     /// Bookmarks since it last read of the head.
-    unread: u32,
-    queue: VecDeque<Mail>,
+    stalled_intervals: u32,
+    queue: VecDeque<QueuedMessage>,
     bytes: usize,
     /// Up to here the watcher was served otherwise (snapshot, ring). `None`: it is still joining.
-    after: Option<Revision>,
+    start_revision: Option<Revision>,
     /// Belief is told only after the pump has passed `after`.
     settled: bool,
     /// Whether anything but bookmarks was sent since the last bookmark.
-    busy: bool,
-    ended: Option<Ending>,
-    told: bool,
+    sent_since_bookmark: bool,
+    ended: Option<WatchEndReason>,
+    end_reported: bool,
 }
 
 /// A watcher that has not read the state yet: whatever happens before, it will see.
-const JOINING: u64 = u64::MAX;
+const GENERATION_PENDING: u64 = u64::MAX;
 
 /// One watcher.
 pub(super) struct Watcher {
     pub id: u64,
-    pub topic: Topic,
-    pub filter: Filter,
+    pub topic: WatchTopic,
+    pub filter: WatchFilter,
     /// Of the feed when it joined; [`JOINING`] until then.
     generation: AtomicU64,
-    inner: Mutex<Inner>,
+    inner: Mutex<WatcherMailbox>,
     waker: AtomicWaker,
 }
 
 /// What a stream finds in its mailbox.
-pub(super) enum Found {
+pub(super) enum MailboxPoll {
     Message(Bytes),
-    Ended(Ending),
+    Ended(WatchEndReason),
     /// Ended, and the client was told.
     Over,
     Nothing,
 }
 
 impl Watcher {
-    pub(super) fn new(id: u64, topic: Topic, filter: Filter) -> Self {
+    pub(super) fn new(id: u64, topic: WatchTopic, filter: WatchFilter) -> Self {
         Self {
             id,
             topic,
             filter,
-            generation: AtomicU64::new(JOINING),
+            generation: AtomicU64::new(GENERATION_PENDING),
             inner: Mutex::default(),
             waker: AtomicWaker::new(),
         }
@@ -140,26 +140,26 @@ impl Watcher {
     /// A change of entry `revision`. Returns false if that was one too many: cut off.
     pub(super) fn deliver(&self, revision: Revision, bytes: Bytes, bounds: MailboxBounds) -> bool {
         let mut inner = self.inner.lock();
-        if inner.ended.is_some() || inner.after.is_some_and(|after| revision <= after) {
+        if inner.ended.is_some() || inner.start_revision.is_some_and(|after| revision <= after) {
             return true;
         }
-        self.push(&mut inner, Mail { entry: Some(revision), bytes }, bounds)
+        self.push(&mut inner, QueuedMessage { entry: Some(revision), bytes }, bounds)
     }
 
     /// A change of belief, for settled watchers only: they have the row that it refers to.
-    pub(super) fn deliver_belief(&self, bytes: Bytes, bounds: MailboxBounds) -> bool {
+    pub(super) fn deliver_visibility_change(&self, bytes: Bytes, bounds: MailboxBounds) -> bool {
         let mut inner = self.inner.lock();
         if inner.ended.is_some() || !inner.settled {
             return true;
         }
-        self.push(&mut inner, Mail { entry: None, bytes }, bounds)
+        self.push(&mut inner, QueuedMessage { entry: None, bytes }, bounds)
     }
 
     /// What the watcher is to read before its mailbox.
-    pub(super) fn serve(&self, head: Head) {
+    pub(super) fn set_initial_messages(&self, head: InitialMessages) {
         let mut inner = self.inner.lock();
         if inner.ended.is_none() {
-            inner.head = Some(head);
+            inner.initial_messages = Some(head);
         }
     }
 
@@ -167,32 +167,32 @@ impl Watcher {
     /// it does not read what it was served on joining: cut off.
     pub(super) fn deliver_bookmark(&self, bytes: Bytes, even_if_busy: bool) -> bool {
         let mut inner = self.inner.lock();
-        if inner.head.is_some() && !even_if_busy {
-            inner.unread += 1;
-            if inner.unread > MAX_UNREAD_BOOKMARKS {
-                inner.end(Ending::Slow);
+        if inner.initial_messages.is_some() && !even_if_busy {
+            inner.stalled_intervals += 1;
+            if inner.stalled_intervals > MAX_UNREAD_BOOKMARKS {
+                inner.end(WatchEndReason::Slow);
                 self.waker.wake();
                 return false;
             }
         }
-        let wanted = even_if_busy || !inner.busy;
-        inner.busy = false;
+        let is_due = even_if_busy || !inner.sent_since_bookmark;
+        inner.sent_since_bookmark = false;
         // One that waits already says less, and one behind unread changes says nothing new.
-        if inner.ended.is_none() && inner.settled && wanted && inner.queue.is_empty() {
+        if inner.ended.is_none() && inner.settled && is_due && inner.queue.is_empty() {
             let bounds = MailboxBounds { messages: usize::MAX, bytes: usize::MAX };
-            self.push(&mut inner, Mail { entry: None, bytes }, bounds);
-            inner.busy = false;
+            self.push(&mut inner, QueuedMessage { entry: None, bytes }, bounds);
+            inner.sent_since_bookmark = false;
         }
         true
     }
 
-    fn push(&self, inner: &mut Inner, mail: Mail, bounds: MailboxBounds) -> bool {
+    fn push(&self, inner: &mut WatcherMailbox, mail: QueuedMessage, bounds: MailboxBounds) -> bool {
         inner.bytes += mail.bytes.len();
         inner.queue.push_back(mail);
-        inner.busy = true;
+        inner.sent_since_bookmark = true;
         let fits = inner.queue.len() <= bounds.messages && inner.bytes <= bounds.bytes;
         if !fits {
-            inner.end(Ending::Slow);
+            inner.end(WatchEndReason::Slow);
         }
         self.waker.wake();
         fits
@@ -204,11 +204,11 @@ impl Watcher {
     }
 
     /// The watcher has everything up to `after` of `generation`; drops what is doubled.
-    pub(super) fn join(&self, after: Revision, generation: u64) {
+    pub(super) fn start_after(&self, after: Revision, generation: u64) {
         self.generation.store(generation, Ordering::SeqCst);
         let mut inner = self.inner.lock();
-        inner.after = Some(after);
-        let Inner { queue, bytes, .. } = &mut *inner;
+        inner.start_revision = Some(after);
+        let WatcherMailbox { queue, bytes, .. } = &mut *inner;
         queue.retain(|mail| {
             let keep = mail.entry.is_none_or(|revision| revision > after);
             if !keep {
@@ -218,12 +218,12 @@ impl Watcher {
         });
     }
 
-    pub(super) fn settle(&self) {
+    pub(super) fn mark_settled(&self) {
         self.inner.lock().settled = true;
     }
 
     /// Ends the watch; what waits is dropped, for it cannot be complete.
-    pub(super) fn end(&self, why: Ending) {
+    pub(super) fn end(&self, why: WatchEndReason) {
         let mut inner = self.inner.lock();
         if inner.ended.is_none() {
             inner.end(why);
@@ -239,37 +239,37 @@ impl Watcher {
         self.inner.lock().ended.is_some()
     }
 
-    pub(super) fn take(&self) -> Found {
+    pub(super) fn take_next(&self) -> MailboxPoll {
         let mut inner = self.inner.lock();
-        if let Some(head) = &mut inner.head {
+        if let Some(head) = &mut inner.initial_messages {
             let next = head.next();
-            if head.is_read() {
-                inner.head = None;
+            if head.is_exhausted() {
+                inner.initial_messages = None;
             }
             if let Some(bytes) = next {
-                inner.unread = 0;
-                return Found::Message(bytes);
+                inner.stalled_intervals = 0;
+                return MailboxPoll::Message(bytes);
             }
         }
         if let Some(mail) = inner.queue.pop_front() {
             inner.bytes -= mail.bytes.len();
-            return Found::Message(mail.bytes);
+            return MailboxPoll::Message(mail.bytes);
         }
         match inner.ended {
-            None => Found::Nothing,
-            Some(_) if inner.told => Found::Over,
+            None => MailboxPoll::Nothing,
+            Some(_) if inner.end_reported => MailboxPoll::Over,
             Some(why) => {
-                inner.told = true;
-                Found::Ended(why)
+                inner.end_reported = true;
+                MailboxPoll::Ended(why)
             }
         }
     }
 }
 
-impl Inner {
-    fn end(&mut self, why: Ending) {
+impl WatcherMailbox {
+    fn end(&mut self, why: WatchEndReason) {
         self.ended = Some(why);
-        self.head = None;
+        self.initial_messages = None;
         // Those are whole changes in order, so they could still be sent; but a watcher that is cut
         // off for being slow must give its memory back now.
         self.queue = VecDeque::new();

@@ -11,13 +11,13 @@
 //! do not believe live (C3, S8). A holder that stops being believed is sent as a change to "none",
 //! and sent again when it is believed again.
 
-mod belief;
 mod change;
 mod feed;
-mod head;
 mod hub;
 mod index;
+mod initial_messages;
 mod join;
+mod liveness;
 mod mailbox;
 pub mod serve;
 pub mod stream;
@@ -27,20 +27,20 @@ mod tests;
 use regent_core::id::{Epoch, ServiceName, SessionId};
 
 pub use change::{election_view, service_view, service_view_for};
-pub use hub::{Hub, HubConfig};
-pub use mailbox::Ending;
+pub use hub::{WatchHub, WatchHubConfig};
+pub use mailbox::WatchEndReason;
 pub use stream::WatchStream;
 
 /// What the hub must know of this node's clocks; implemented by the owner of `NodeClock`.
 ///
 /// Called without any lock of the hub's that `publish` needs, but with the index of watchers
 /// locked: an implementation takes its own lock, looks, and returns.
-pub trait Believes: Send + Sync + 'static {
+pub trait LeaseLiveness: Send + Sync + 'static {
     /// Whether this node may name `session` as a holder now (C3).
-    fn believed_live(&self, session: SessionId) -> bool;
+    fn is_session_live(&self, session: SessionId) -> bool;
 
     /// Whether this node may name the primary of `epoch` now, because it holds without a lease (K9).
-    fn believes_hold(&self, _service: &ServiceName, _epoch: Epoch) -> bool {
+    fn is_failsafe_confirmed(&self, _service: &ServiceName, _epoch: Epoch) -> bool {
         false
     }
 
@@ -51,14 +51,14 @@ pub trait Believes: Send + Sync + 'static {
 
 /// What is watched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Topic {
+pub enum WatchTopic {
     /// Elections, by `ElectionService.Observe`.
     Elections,
     /// Services, by `TopologyService.WatchServices`.
     Services,
 }
 
-impl Topic {
+impl WatchTopic {
     const ALL: [Self; 2] = [Self::Elections, Self::Services];
 
     /// For a metric's label.
@@ -72,14 +72,14 @@ impl Topic {
 
 /// Which rows of a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Filter {
+pub enum WatchFilter {
     /// The one with this name.
     One(String),
     /// All whose names begin with this; empty: all.
     Prefix(String),
 }
 
-impl std::fmt::Display for Filter {
+impl std::fmt::Display for WatchFilter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::One(name) => f.write_str(name),
@@ -88,8 +88,8 @@ impl std::fmt::Display for Filter {
     }
 }
 
-impl Filter {
-    fn covers(&self, name: &str) -> bool {
+impl WatchFilter {
+    fn matches(&self, name: &str) -> bool {
         match self {
             Self::One(one) => one == name,
             Self::Prefix(prefix) => name.starts_with(prefix.as_str()),

@@ -27,11 +27,14 @@ use tower::Service;
 /// Answers one streaming call: authorizes, brings the state up to date, subscribes.
 pub trait WatchCall: Send + Sync + 'static {
     /// The request's message.
-    type Ask: Message + Default + 'static;
+    type RequestMessage: Message + Default + 'static;
     /// Its encoded answers.
-    type Stream: Stream<Item = Result<Bytes, Status>> + Send + 'static;
+    type EncodedStream: Stream<Item = Result<Bytes, Status>> + Send + 'static;
     /// One call.
-    fn watch(&self, ask: Request<Self::Ask>) -> BoxFuture<'static, Result<Self::Stream, Status>>;
+    fn watch(
+        &self,
+        request: Request<Self::RequestMessage>,
+    ) -> BoxFuture<'static, Result<Self::EncodedStream, Status>>;
 }
 
 /// A gRPC service of which one streaming call is served from encoded messages.
@@ -76,53 +79,53 @@ where
         if request.uri().path() != self.path {
             return Box::pin(self.inner.call(request));
         }
-        let call = Streaming(self.call.clone());
+        let call = WatchCallService(self.call.clone());
         Box::pin(async move {
-            let mut grpc = Grpc::new(SharedCodec::<C::Ask>::default());
+            let mut grpc = Grpc::new(PreencodedCodec::<C::RequestMessage>::default());
             Ok(grpc.server_streaming(call, request).await)
         })
     }
 }
 
-struct Streaming<C>(Arc<C>);
+struct WatchCallService<C>(Arc<C>);
 
-impl<C: WatchCall> ServerStreamingService<C::Ask> for Streaming<C> {
+impl<C: WatchCall> ServerStreamingService<C::RequestMessage> for WatchCallService<C> {
     type Response = Bytes;
-    type ResponseStream = C::Stream;
-    type Future = BoxFuture<'static, Result<Response<C::Stream>, Status>>;
+    type ResponseStream = C::EncodedStream;
+    type Future = BoxFuture<'static, Result<Response<C::EncodedStream>, Status>>;
 
-    fn call(&mut self, request: Request<C::Ask>) -> Self::Future {
+    fn call(&mut self, request: Request<C::RequestMessage>) -> Self::Future {
         let watching = self.0.watch(request);
         Box::pin(async move { watching.await.map(Response::new) })
     }
 }
 
 /// Decodes requests with prost, copies responses as they are.
-struct SharedCodec<Ask>(PhantomData<fn() -> Ask>);
+struct PreencodedCodec<Ask>(PhantomData<fn() -> Ask>);
 
-impl<Ask> Default for SharedCodec<Ask> {
+impl<Ask> Default for PreencodedCodec<Ask> {
     fn default() -> Self {
         Self(PhantomData)
     }
 }
 
-impl<Ask: Message + Default + 'static> Codec for SharedCodec<Ask> {
+impl<Ask: Message + Default + 'static> Codec for PreencodedCodec<Ask> {
     type Encode = Bytes;
     type Decode = Ask;
-    type Encoder = CopyBytes;
-    type Decoder = DecodeAsk<Ask>;
+    type Encoder = PassthroughEncoder;
+    type Decoder = RequestDecoder<Ask>;
 
-    fn encoder(&mut self) -> CopyBytes {
-        CopyBytes
+    fn encoder(&mut self) -> PassthroughEncoder {
+        PassthroughEncoder
     }
-    fn decoder(&mut self) -> DecodeAsk<Ask> {
-        DecodeAsk(PhantomData)
+    fn decoder(&mut self) -> RequestDecoder<Ask> {
+        RequestDecoder(PhantomData)
     }
 }
 
-struct CopyBytes;
+struct PassthroughEncoder;
 
-impl Encoder for CopyBytes {
+impl Encoder for PassthroughEncoder {
     type Item = Bytes;
     type Error = Status;
 
@@ -139,9 +142,9 @@ impl Encoder for CopyBytes {
     }
 }
 
-struct DecodeAsk<Ask>(PhantomData<fn() -> Ask>);
+struct RequestDecoder<Ask>(PhantomData<fn() -> Ask>);
 
-impl<Ask: Message + Default> Decoder for DecodeAsk<Ask> {
+impl<Ask: Message + Default> Decoder for RequestDecoder<Ask> {
     type Item = Ask;
     type Error = Status;
 

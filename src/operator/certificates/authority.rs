@@ -7,13 +7,13 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::Files;
-use super::x509::{self, Pair, Summary};
+use super::CertificateFiles;
+use super::x509::{self, CertificateAndKey, CertificateSummary};
 use crate::error::{Error, Result};
 use crate::object::{secret_data, secret_text};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Step {
+pub enum RotationStep {
     Idle,
     /// The bundle has the next authority too.
     Begin,
@@ -24,8 +24,8 @@ pub enum Step {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Progress {
-    pub step: Step,
+pub struct RotationProgress {
+    pub step: RotationStep,
     /// The start of the step, in seconds since 1970.
     pub since: i64,
     /// `spec.certificates.authority` when the last rotation began.
@@ -34,34 +34,36 @@ pub struct Progress {
 
 #[derive(Clone, PartialEq)]
 pub struct Authority {
-    current: Pair,
+    current: CertificateAndKey,
     /// The next or the previous authority. Otherwise empty.
-    other: Pair,
-    pub progress: Progress,
+    other: CertificateAndKey,
+    pub progress: RotationProgress,
 }
 
 impl Authority {
     /// `in_use` is the bundle of pods whose authority was lost. A rotation replaces it without an outage.
-    pub fn new(fresh: Pair, in_use: Option<String>, number: i64, now: i64) -> Self {
+    pub fn new(fresh: CertificateAndKey, in_use: Option<String>, number: i64, now: i64) -> Self {
         let (current, other, step) = match in_use {
-            Some(cert) => (Pair { cert, key: String::new() }, fresh, Step::Begin),
-            None => (fresh, Pair::default(), Step::Idle),
+            Some(cert) => {
+                (CertificateAndKey { cert, key: String::new() }, fresh, RotationStep::Begin)
+            }
+            None => (fresh, CertificateAndKey::default(), RotationStep::Idle),
         };
-        Self { current, other, progress: Progress { step, since: now, number } }
+        Self { current, other, progress: RotationProgress { step, since: now, number } }
     }
 
     pub fn read(secret: &Value) -> Option<Self> {
         let text = |key| secret_text(secret, key).unwrap_or_default();
-        Summary::read(&text("ca.crt"))?;
+        CertificateSummary::read(&text("ca.crt"))?;
         Some(Self {
-            current: Pair { cert: text("ca.crt"), key: text("ca.key") },
-            other: Pair { cert: text("other.crt"), key: text("other.key") },
+            current: CertificateAndKey { cert: text("ca.crt"), key: text("ca.key") },
+            other: CertificateAndKey { cert: text("other.crt"), key: text("other.key") },
             progress: serde_json::from_str(&text("rotation")).ok()?,
         })
     }
 
     /// The field `data` of its Secret.
-    pub fn data(&self) -> Value {
+    pub fn to_secret_data(&self) -> Value {
         secret_data(&[
             ("ca.crt", &self.current.cert),
             ("ca.key", &self.current.key),
@@ -75,64 +77,69 @@ impl Authority {
         format!("{}{}", self.current.cert, self.other.cert)
     }
 
-    fn is_lost(&self) -> bool {
+    fn is_key_lost(&self) -> bool {
         self.current.key.is_empty()
     }
 
     /// The files that a Secret should have. The present pair stays while it is good.
-    pub fn files(
+    pub fn issue_or_keep(
         &self,
-        present: Option<Files>,
+        present: Option<CertificateFiles>,
         uri: &str,
         names: &[String],
         lifetime: i64,
         now: i64,
-    ) -> Result<Files> {
-        let signer = Summary::read(&self.current.cert).map(|it| it.subject);
-        let is_good = |leaf: Summary| {
+    ) -> Result<CertificateFiles> {
+        let signer = CertificateSummary::read(&self.current.cert).map(|it| it.subject);
+        let is_good = |leaf: CertificateSummary| {
             leaf.covers(uri, names)
-                && !leaf.is_due(now)
+                && !leaf.is_renewal_due(now)
                 && leaf.lifetime == lifetime
-                && (self.is_lost() || Some(leaf.issuer) == signer)
+                && (self.is_key_lost() || Some(leaf.issuer) == signer)
         };
-        if let Some(kept) = present.filter(|it| Summary::read(&it.cert).is_some_and(is_good)) {
-            return Ok(Files { ca: self.bundle(), ..kept });
+        if let Some(kept) =
+            present.filter(|it| CertificateSummary::read(&it.cert).is_some_and(is_good))
+        {
+            return Ok(CertificateFiles { ca: self.bundle(), ..kept });
         }
-        let signer = if self.is_lost() { &self.other } else { &self.current };
-        let Pair { cert, key } =
-            x509::leaf(signer, uri, names, now, lifetime).map_err(Error::other)?;
-        Ok(Files { cert, key, ca: self.bundle() })
+        let signer = if self.is_key_lost() { &self.other } else { &self.current };
+        let CertificateAndKey { cert, key } =
+            x509::issue_leaf(signer, uri, names, now, lifetime).map_err(Error::other)?;
+        Ok(CertificateFiles { cert, key, ca: self.bundle() })
     }
 
     /// `is_loaded`: each process reports the bundle. `pause` is for applications, which report nothing.
     pub fn may_advance(&self, number: i64, is_loaded: bool, pause: i64, now: i64) -> bool {
         match self.progress.step {
-            Step::Idle => {
+            RotationStep::Idle => {
                 // A Coordinator that is created again may have a lower number.
                 number != self.progress.number
-                    || Summary::read(&self.current.cert).is_some_and(|it| it.is_due(now))
+                    || CertificateSummary::read(&self.current.cert)
+                        .is_some_and(|it| it.is_renewal_due(now))
             }
-            Step::Begin | Step::Switch => is_loaded && now >= self.progress.since + pause,
-            Step::Finish => is_loaded,
+            RotationStep::Begin | RotationStep::Switch => {
+                is_loaded && now >= self.progress.since + pause
+            }
+            RotationStep::Finish => is_loaded,
         }
     }
 
     pub fn advance(&mut self, trust_domain: &str, number: i64, now: i64) -> Result<()> {
         self.progress.step = match self.progress.step {
-            Step::Idle => {
-                self.other = x509::authority(trust_domain, now).map_err(Error::other)?;
+            RotationStep::Idle => {
+                self.other = x509::generate_ca(trust_domain, now).map_err(Error::other)?;
                 self.progress.number = number;
-                Step::Begin
+                RotationStep::Begin
             }
-            Step::Begin => {
+            RotationStep::Begin => {
                 std::mem::swap(&mut self.current, &mut self.other);
-                Step::Switch
+                RotationStep::Switch
             }
-            Step::Switch => {
-                self.other = Pair::default();
-                Step::Finish
+            RotationStep::Switch => {
+                self.other = CertificateAndKey::default();
+                RotationStep::Finish
             }
-            Step::Finish => Step::Idle,
+            RotationStep::Finish => RotationStep::Idle,
         };
         self.progress.since = now;
         Ok(())

@@ -8,5 +8,7 @@ mod secrets;
 mod tests;
 mod x509;
 
-pub use rotation::{bundle_metric, maintain};
-pub use secrets::{DIRECTORY, Files, Request, ensure, load, remove, secret_name};
+pub use rotation::{bundle_metric, renew_and_rotate};
+pub use secrets::{
+    CertificateFiles, CertificateRequest, DIRECTORY, ensure, load, remove, secret_name,
+};

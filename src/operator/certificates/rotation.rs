@@ -4,8 +4,10 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::authority::{Authority, Step};
-use super::secrets::{AUTHORITY, Files, LEAF, REQUEST, ensure, seconds};
+use super::authority::{Authority, RotationStep};
+use super::secrets::{
+    AUTHORITY, CertificateFiles, LEAF, REQUEST_ANNOTATION, ensure, parse_seconds,
+};
 use super::x509;
 use crate::api::{Kube, POD, SECRET};
 use crate::coordinator::Coordinator;
@@ -14,12 +16,12 @@ use crate::object::{self, annotation, items, name, text};
 use crate::scrape;
 
 /// The annotation of a pod with the version of its Secret.
-const MOUNTED: &str = "regent.example.org/certificate";
+const SECRET_VERSION_ANNOTATION: &str = "regent.example.org/certificate";
 
 /// The fields `authority` and `rotation` of the status.
 #[derive(Default)]
-pub struct Rotation {
-    pub finished: Option<i64>,
+pub struct RotationStatus {
+    pub completed_number: Option<i64>,
     pub step: Option<String>,
 }
 
@@ -28,15 +30,27 @@ pub fn bundle_metric(sha256: &str) -> String {
     format!("regent_tls_bundle_info{{sha256=\"{sha256}\"}} 1\n")
 }
 
-pub async fn maintain(kube: &Kube, of: &Coordinator, about: &Value) -> Result<Rotation> {
+pub async fn renew_and_rotate(
+    kube: &Kube,
+    of: &Coordinator,
+    about: &Value,
+) -> Result<RotationStatus> {
     if of.spec.issuer_ref.is_some() {
-        return Ok(Rotation::default());
+        return Ok(RotationStatus::default());
     }
-    let secrets = kube.cached(SECRET).await?;
-    let leaves: Vec<_> = secrets.iter().filter(|it| of.has(LEAF, it)).collect();
-    let mut secret = match secrets.iter().find(|it| name(it) == of.named(AUTHORITY)) {
+    let secrets = kube.list_cached(SECRET).await?;
+    let leaves: Vec<_> = secrets.iter().filter(|it| of.is_component(LEAF, it)).collect();
+    let mut secret = match secrets.iter().find(|it| name(it) == of.object_name(AUTHORITY)) {
         Some(secret) => secret.clone(),
-        None => create(kube, of, about, leaves.iter().copied().find_map(Files::read)).await?,
+        None => {
+            create_authority(
+                kube,
+                of,
+                about,
+                leaves.iter().copied().find_map(CertificateFiles::read),
+            )
+            .await?
+        }
     };
     let damaged = || {
         Error::other(format!(
@@ -49,57 +63,61 @@ pub async fn maintain(kube: &Kube, of: &Coordinator, about: &Value) -> Result<Ro
     let pods = renew(kube, of, &leaves).await?;
 
     let behind = match authority.progress.step {
-        Step::Idle => None,
-        _ => first_behind(&pods, &leaves, &authority.bundle()).await,
+        RotationStep::Idle => None,
+        _ => first_without_bundle(&pods, &leaves, &authority.bundle()).await,
     };
-    let (wanted, now) = (&of.spec.certificates, jiff::Timestamp::now().as_second());
+    let (desired, now) = (&of.spec.certificates, jiff::Timestamp::now().as_second());
     if authority.may_advance(
-        wanted.authority,
+        desired.authority,
         behind.is_none(),
-        seconds(&wanted.rotation_pause)?,
+        parse_seconds(&desired.rotation_pause)?,
         now,
     ) {
-        authority.advance(&of.trust_domain(), wanted.authority, now)?;
-        secret["data"] = authority.data();
+        authority.advance(&of.trust_domain(), desired.authority, now)?;
+        secret["data"] = authority.to_secret_data();
         kube.replace(SECRET, secret).await?;
-        kube.event(about, false, "AuthorityRotation", describe(authority.progress.step)).await?;
+        kube.record_event(about, false, "AuthorityRotation", describe(authority.progress.step))
+            .await?;
     }
     let awaited = behind.unwrap_or("certificates.rotationPause");
     Ok(match authority.progress.step {
-        Step::Idle => Rotation { finished: Some(authority.progress.number), step: None },
-        step => Rotation {
-            finished: of.status.as_ref().and_then(|it| it.authority),
+        RotationStep::Idle => {
+            RotationStatus { completed_number: Some(authority.progress.number), step: None }
+        }
+        step => RotationStatus {
+            completed_number: of.status.as_ref().and_then(|it| it.authority),
             step: Some(format!("{}; waiting for {awaited}", describe(step))),
         },
     })
 }
 
-fn describe(step: Step) -> &'static str {
+fn describe(step: RotationStep) -> &'static str {
     match step {
-        Step::Begin => "step 1 of 3: adding the new CA to ca.crt",
-        Step::Switch => "step 2 of 3: reissuing all certificates from the new CA",
-        Step::Finish => "step 3 of 3: removing the old CA from ca.crt",
-        Step::Idle => "the CA rotation is complete",
+        RotationStep::Begin => "step 1 of 3: adding the new CA to ca.crt",
+        RotationStep::Switch => "step 2 of 3: reissuing all certificates from the new CA",
+        RotationStep::Finish => "step 3 of 3: removing the old CA from ca.crt",
+        RotationStep::Idle => "the CA rotation is complete",
     }
 }
 
 /// The Secret has no owner, so that databases and applications still trust a Coordinator that is created
 /// again.
-async fn create(
+async fn create_authority(
     kube: &Kube,
     of: &Coordinator,
     about: &Value,
-    in_use: Option<Files>,
+    in_use: Option<CertificateFiles>,
 ) -> Result<Value> {
     let now = jiff::Timestamp::now().as_second();
-    let fresh = x509::authority(&of.trust_domain(), now).map_err(Error::other)?;
+    let fresh = x509::generate_ca(&of.trust_domain(), now).map_err(Error::other)?;
     let authority =
         Authority::new(fresh, in_use.map(|it| it.ca), of.spec.certificates.authority, now);
-    let metadata = json!({ "name": of.named(AUTHORITY), "labels": of.labels(AUTHORITY) });
-    let secret =
-        kube.create(SECRET, json!({ "metadata": metadata, "data": authority.data() })).await?;
-    if authority.progress.step != Step::Idle {
-        kube.event(
+    let metadata = json!({ "name": of.object_name(AUTHORITY), "labels": of.labels(AUTHORITY) });
+    let secret = kube
+        .create(SECRET, json!({ "metadata": metadata, "data": authority.to_secret_data() }))
+        .await?;
+    if authority.progress.step != RotationStep::Idle {
+        kube.record_event(
             about,
             true,
             "AuthorityLost",
@@ -113,14 +131,14 @@ async fn create(
 /// Returns the running pods that mount one of the Secrets.
 async fn renew(kube: &Kube, of: &Coordinator, leaves: &[&Value]) -> Result<Vec<Value>> {
     for leaf in leaves {
-        if let Ok(request) = serde_json::from_str(annotation(leaf, REQUEST))
+        if let Ok(request) = serde_json::from_str(annotation(leaf, REQUEST_ANNOTATION))
             && let Some(owner) = items(leaf, "/metadata/ownerReferences").first()
         {
             ensure(kube, of, &request, owner).await?;
         }
     }
     let mut running = Vec::new();
-    for pod in kube.cached(POD).await?.iter() {
+    for pod in kube.list_cached(POD).await?.iter() {
         let mounted: Vec<_> =
             items(pod, "/spec/volumes").iter().map(|it| text(it, "/secret/secretName")).collect();
         let Some(leaf) = leaves.iter().find(|it| mounted.contains(&name(it))) else { continue };
@@ -128,28 +146,31 @@ async fn renew(kube: &Kube, of: &Coordinator, leaves: &[&Value]) -> Result<Vec<V
             continue;
         }
         // This is the version from before the renewal above, which the kubelet may not have seen yet.
-        kube.hasten(pod, MOUNTED, leaf).await;
+        kube.refresh_mounted_secret(pod, SECRET_VERSION_ANNOTATION, leaf).await;
         running.push(pod.clone());
     }
     Ok(running)
 }
 
 /// A Secret or a pod that is not known to have the bundle.
-async fn first_behind<'a>(
+async fn first_without_bundle<'a>(
     pods: &'a [Value],
     leaves: &[&'a Value],
     bundle: &str,
 ) -> Option<&'a str> {
-    if let Some(leaf) = leaves.iter().find(|it| Files::read(it).is_none_or(|it| it.ca != bundle)) {
+    if let Some(leaf) =
+        leaves.iter().find(|it| CertificateFiles::read(it).is_none_or(|it| it.ca != bundle))
+    {
         return Some(name(leaf));
     }
     let sha256: String = Sha256::digest(bundle).iter().map(|byte| format!("{byte:02x}")).collect();
     let line = bundle_metric(&sha256);
-    let answers = join_all(pods.iter().map(|pod| reports(pod, &line))).await;
+    let answers = join_all(pods.iter().map(|pod| reports_bundle(pod, &line))).await;
     pods.iter().zip(answers).find(|it| !it.1).map(|it| name(it.0))
 }
 
 /// A pod without a port for metrics is not awaited.
-async fn reports(pod: &Value, line: &str) -> bool {
-    scrape::port(pod).is_none() || scrape::metrics(pod).await.is_some_and(|it| it.contains(line))
+async fn reports_bundle(pod: &Value, line: &str) -> bool {
+    scrape::metrics_port(pod).is_none()
+        || scrape::metrics(pod).await.is_some_and(|it| it.contains(line))
 }

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::authority::Authority;
-use super::x509::{self, Summary};
-use crate::api::{Kind, Kube, SECRET};
+use super::x509::{self, CertificateSummary};
+use crate::api::{Kube, ResourceKind, SECRET};
 use crate::coordinator::Coordinator;
 use crate::error::{Error, Result};
 use crate::object::{self, secret_text};
@@ -22,11 +22,12 @@ pub const LEAF: &str = "certificate";
 pub const AUTHORITY: &str = "authority";
 /// The annotation with the [`Request`]. With it, the certificates of a paused or stalled database are
 /// renewed too.
-pub const REQUEST: &str = "regent.example.org/request";
-const CERTIFICATE: Kind = Kind::new("cert-manager.io/v1", "Certificate", "certificates");
+pub const REQUEST_ANNOTATION: &str = "regent.example.org/request";
+const CERTIFICATE: ResourceKind =
+    ResourceKind::new("cert-manager.io/v1", "Certificate", "certificates");
 
 #[derive(Serialize, Deserialize)]
-pub struct Request {
+pub struct CertificateRequest {
     pub secret: String,
     /// Role and name, such as `agent/orders/orders-1`.
     pub identity: String,
@@ -34,8 +35,8 @@ pub struct Request {
     pub names: Vec<String>,
 }
 
-impl Request {
-    pub fn of(workload: &str, identity: &str) -> Self {
+impl CertificateRequest {
+    pub fn for_workload(workload: &str, identity: &str) -> Self {
         Self { secret: secret_name(workload), identity: identity.to_owned(), names: Vec::new() }
     }
 }
@@ -46,13 +47,13 @@ pub fn secret_name(workload: &str) -> String {
 
 /// The content of a Secret, in PEM.
 #[derive(Clone, PartialEq)]
-pub struct Files {
+pub struct CertificateFiles {
     pub cert: String,
     pub key: String,
     pub ca: String,
 }
 
-impl Files {
+impl CertificateFiles {
     pub fn read(secret: &Value) -> Option<Self> {
         let text = |key| secret_text(secret, key).filter(|it| !it.is_empty());
         Some(Self { cert: text("tls.crt")?, key: text("tls.key")?, ca: text("ca.crt")? })
@@ -73,13 +74,15 @@ pub fn load(directory: &Path) -> Result<Arc<Tls>> {
 pub async fn ensure(
     kube: &Kube,
     of: &Coordinator,
-    request: &Request,
+    request: &CertificateRequest,
     owner: &Value,
-) -> Result<Option<Files>> {
-    let secrets = kube.cached(SECRET).await?;
-    let present =
-        secrets.iter().find(|it| object::name(it) == request.secret).and_then(Files::read);
-    let uri = of.uri(&request.identity);
+) -> Result<Option<CertificateFiles>> {
+    let secrets = kube.list_cached(SECRET).await?;
+    let present = secrets
+        .iter()
+        .find(|it| object::name(it) == request.secret)
+        .and_then(CertificateFiles::read);
+    let uri = of.spiffe_uri(&request.identity);
     let mut metadata =
         json!({ "name": request.secret, "labels": of.labels(LEAF), "ownerReferences": [owner] });
     if of.spec.issuer_ref.is_some() {
@@ -89,19 +92,22 @@ pub async fn ensure(
             _ => error,
         })?;
         return Ok(present.filter(|it| {
-            Summary::read(&it.cert).is_some_and(|it| it.covers(&uri, &request.names))
+            CertificateSummary::read(&it.cert).is_some_and(|it| it.covers(&uri, &request.names))
         }));
     }
-    let authority =
-        secrets.iter().find(|it| object::name(it) == of.named(AUTHORITY)).and_then(Authority::read);
+    let authority = secrets
+        .iter()
+        .find(|it| object::name(it) == of.object_name(AUTHORITY))
+        .and_then(Authority::read);
     let Some(authority) = authority else {
-        let waits = || Error::other(format!("waiting for the Secret {}", of.named(AUTHORITY)));
+        let waits =
+            || Error::other(format!("waiting for the Secret {}", of.object_name(AUTHORITY)));
         return present.map(Some).ok_or_else(waits);
     };
     let (lifetime, now) =
-        (seconds(&of.spec.certificates.lifetime)?, jiff::Timestamp::now().as_second());
-    let files = authority.files(present, &uri, &request.names, lifetime, now)?;
-    metadata["annotations"][REQUEST] = json!(request).to_string().into();
+        (parse_seconds(&of.spec.certificates.lifetime)?, jiff::Timestamp::now().as_second());
+    let files = authority.issue_or_keep(present, &uri, &request.names, lifetime, now)?;
+    metadata["annotations"][REQUEST_ANNOTATION] = json!(request).to_string().into();
     let data = object::secret_data(&files.entries());
     kube.apply(SECRET, json!({ "metadata": metadata, "type": "kubernetes.io/tls", "data": data }))
         .await?;
@@ -109,11 +115,13 @@ pub async fn ensure(
 }
 
 pub async fn remove(kube: &Kube, of: &Coordinator, secret: &str) -> Result<()> {
-    let kinds: &[Kind] =
+    let kinds: &[ResourceKind] =
         if of.spec.issuer_ref.is_some() { &[CERTIFICATE, SECRET] } else { &[SECRET] };
     for &kind in kinds {
-        let all = kube.cached(kind).await?;
-        if let Some(found) = all.iter().find(|it| of.has(LEAF, it) && object::name(it) == secret) {
+        let all = kube.list_cached(kind).await?;
+        if let Some(found) =
+            all.iter().find(|it| of.is_component(LEAF, it) && object::name(it) == secret)
+        {
             kube.delete(kind, found).await?;
         }
     }
@@ -121,8 +129,8 @@ pub async fn remove(kube: &Kube, of: &Coordinator, secret: &str) -> Result<()> {
 }
 
 /// cert-manager renews after two thirds by default.
-pub fn certificate_spec(of: &Coordinator, request: &Request) -> Value {
-    let uri = of.uri(&request.identity);
+pub fn certificate_spec(of: &Coordinator, request: &CertificateRequest) -> Value {
+    let uri = of.spiffe_uri(&request.identity);
     let addresses: Vec<_> =
         request.names.iter().filter(|it| it.parse::<IpAddr>().is_ok()).collect();
     json!({
@@ -139,6 +147,6 @@ pub fn certificate_spec(of: &Coordinator, request: &Request) -> Value {
     })
 }
 
-pub fn seconds(duration: &str) -> Result<i64> {
+pub fn parse_seconds(duration: &str) -> Result<i64> {
     Ok(duration.parse::<jiff::SignedDuration>().map_err(Error::other)?.as_secs())
 }

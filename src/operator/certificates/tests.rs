@@ -3,9 +3,9 @@
 
 use serde_json::json;
 
-use super::authority::{Authority, Step};
-use super::secrets::{certificate_spec, seconds};
-use super::{Files, Request, load, x509};
+use super::authority::{Authority, RotationStep};
+use super::secrets::{certificate_spec, parse_seconds};
+use super::{CertificateFiles, CertificateRequest, load, x509};
 use crate::coordinator::Coordinator;
 
 const URI: &str = "spiffe://regent.shop/node/1";
@@ -15,26 +15,26 @@ fn now() -> i64 {
 }
 
 fn authority(in_use: Option<String>) -> Authority {
-    Authority::new(x509::authority("regent.shop", now()).unwrap(), in_use, 1, now())
+    Authority::new(x509::generate_ca("regent.shop", now()).unwrap(), in_use, 1, now())
 }
 
-fn files(authority: &Authority, present: Option<&Files>) -> Files {
-    authority.files(present.cloned(), URI, &["10.0.0.1".into()], 900, now()).unwrap()
+fn files(authority: &Authority, present: Option<&CertificateFiles>) -> CertificateFiles {
+    authority.issue_or_keep(present.cloned(), URI, &["10.0.0.1".into()], 900, now()).unwrap()
 }
 
-fn trusts(verifier: &Files, peer: &Files) -> bool {
+fn trusts(verifier: &CertificateFiles, peer: &CertificateFiles) -> bool {
     let directory = tempfile::tempdir().unwrap();
-    for (name, text) in (Files { ca: verifier.ca.clone(), ..peer.clone() }).entries() {
+    for (name, text) in (CertificateFiles { ca: verifier.ca.clone(), ..peer.clone() }).entries() {
         std::fs::write(directory.path().join(name), text).unwrap();
     }
     load(directory.path()).unwrap().flaws().is_empty()
 }
 
 /// Runs a rotation from its first step, through the stored form.
-fn rotate(mut authority: Authority, first: &Files) {
+fn rotate(mut authority: Authority, first: &CertificateFiles) {
     let mut before = first.clone();
-    for step in [Step::Begin, Step::Switch, Step::Finish] {
-        authority = Authority::read(&json!({ "data": authority.data() })).unwrap();
+    for step in [RotationStep::Begin, RotationStep::Switch, RotationStep::Finish] {
+        authority = Authority::read(&json!({ "data": authority.to_secret_data() })).unwrap();
         assert_eq!(authority.progress.step, step);
         let after = files(&authority, Some(&before));
         assert!(trusts(&before, &after) && trusts(&after, &before), "{step:?}");
@@ -48,9 +48,10 @@ fn rotate(mut authority: Authority, first: &Files) {
 #[test]
 fn a_certificate_is_issued_again_after_two_thirds_or_for_another_request() {
     let (authority, start) = (authority(None), now());
-    let first = authority.files(None, URI, &[], 900, start).unwrap();
+    let first = authority.issue_or_keep(None, URI, &[], 900, start).unwrap();
     let stays = |uri, names: &[String], lifetime, age| {
-        authority.files(Some(first.clone()), uri, names, lifetime, start + age).unwrap() == first
+        authority.issue_or_keep(Some(first.clone()), uri, names, lifetime, start + age).unwrap()
+            == first
     };
     assert!(stays(URI, &[], 900, 599));
     assert!(!stays(URI, &[], 900, 600));
@@ -77,7 +78,7 @@ fn a_lost_authority_is_replaced_by_a_rotation() {
 fn a_rotation_begins_on_request_or_by_age_and_waits_for_pods_and_the_pause() {
     let (mut authority, start) = (authority(None), now());
     assert!(!authority.may_advance(1, true, 60, start));
-    assert!(authority.may_advance(1, true, 60, start + 7 * seconds("8760h").unwrap()));
+    assert!(authority.may_advance(1, true, 60, start + 7 * parse_seconds("8760h").unwrap()));
     assert!(authority.may_advance(2, true, 60, start));
     authority.advance("regent.shop", 2, start).unwrap();
     assert!(!authority.may_advance(2, true, 60, start + 59));
@@ -89,6 +90,9 @@ fn a_rotation_begins_on_request_or_by_age_and_waits_for_pods_and_the_pause() {
 fn cert_manager_is_asked_for_one_uri_and_for_addresses_as_such() {
     let of = Coordinator::example(json!({ "issuerRef": { "name": "own" } }));
     let names = vec!["regent-1".into(), "10.0.0.1".into()];
-    let spec = certificate_spec(&of, &Request { names, ..Request::of("regent-1", "node/1") });
+    let spec = certificate_spec(
+        &of,
+        &CertificateRequest { names, ..CertificateRequest::for_workload("regent-1", "node/1") },
+    );
     assert_eq!((&spec["uris"], &spec["ipAddresses"]), (&json!([URI]), &json!(["10.0.0.1"])));
 }

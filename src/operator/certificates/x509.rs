@@ -10,18 +10,18 @@ use rcgen::{
 use x509_parser::extensions::GeneralName;
 
 /// A certificate is valid from this long before it is made, because the clocks of workers may be behind.
-const BACKDATE: i64 = 300;
+const BACKDATE_SECONDS: i64 = 300;
 const AUTHORITY_LIFETIME: i64 = regent_rpc::pki::CA_DAYS as i64 * 86_400;
 
 /// A certificate and its key, in PEM.
 #[derive(Clone, Default, PartialEq)]
-pub struct Pair {
+pub struct CertificateAndKey {
     pub cert: String,
     pub key: String,
 }
 
 /// The fields that decide a renewal.
-pub struct Summary {
+pub struct CertificateSummary {
     pub subject: String,
     pub issuer: String,
     /// URIs and DNS names. Each IP address is also a DNS name.
@@ -30,7 +30,7 @@ pub struct Summary {
     pub lifetime: i64,
 }
 
-impl Summary {
+impl CertificateSummary {
     /// Of the first certificate in the text.
     pub fn read(pem: &str) -> Option<Self> {
         let (_, pem) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).ok()?;
@@ -40,7 +40,7 @@ impl Summary {
             GeneralName::URI(name) | GeneralName::DNSName(name) => Some((*name).to_owned()),
             _ => None,
         });
-        let issued_at = cert.validity().not_before.timestamp() + BACKDATE;
+        let issued_at = cert.validity().not_before.timestamp() + BACKDATE_SECONDS;
         Some(Self {
             subject: cert.subject().to_string(),
             issuer: cert.issuer().to_string(),
@@ -50,8 +50,8 @@ impl Summary {
         })
     }
 
-    pub fn is_due(&self, now: i64) -> bool {
-        now >= self.issued_at + self.lifetime * 2 / 3 || now < self.issued_at - BACKDATE
+    pub fn is_renewal_due(&self, now: i64) -> bool {
+        now >= self.issued_at + self.lifetime * 2 / 3 || now < self.issued_at - BACKDATE_SECONDS
     }
 
     pub fn covers(&self, uri: &str, names: &[String]) -> bool {
@@ -59,23 +59,23 @@ impl Summary {
     }
 }
 
-pub fn authority(trust_domain: &str, now: i64) -> Result<Pair, rcgen::Error> {
+pub fn generate_ca(trust_domain: &str, now: i64) -> Result<CertificateAndKey, rcgen::Error> {
     // Two authorities of one bundle need different names, or a verifier may try the wrong one.
     let name = format!("Regent CA {:016x}", rand::random::<u64>());
     let mut params = params(&name, &format!("spiffe://{trust_domain}"), now, AUTHORITY_LIFETIME)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let key = KeyPair::generate()?;
-    Ok(Pair { cert: params.self_signed(&key)?.pem(), key: key.serialize_pem() })
+    Ok(CertificateAndKey { cert: params.self_signed(&key)?.pem(), key: key.serialize_pem() })
 }
 
-pub fn leaf(
-    signer: &Pair,
+pub fn issue_leaf(
+    signer: &CertificateAndKey,
     uri: &str,
     names: &[String],
     now: i64,
     lifetime: i64,
-) -> Result<Pair, rcgen::Error> {
+) -> Result<CertificateAndKey, rcgen::Error> {
     let mut params = params(&common_name(uri), uri, now, lifetime)?;
     for name in names {
         // libpq before 15 compares an IP address with DNS names alone.
@@ -89,7 +89,7 @@ pub fn leaf(
     params.use_authority_key_identifier_extension = true;
     let issuer = Issuer::from_ca_cert_pem(&signer.cert, KeyPair::from_pem(&signer.key)?)?;
     let key = KeyPair::generate()?;
-    Ok(Pair { cert: params.signed_by(&key, &issuer)?.pem(), key: key.serialize_pem() })
+    Ok(CertificateAndKey { cert: params.signed_by(&key, &issuer)?.pem(), key: key.serialize_pem() })
 }
 
 /// The path of the URI, within the 64 characters that X.509 allows.
@@ -109,6 +109,6 @@ fn params(
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
     params.subject_alt_names.push(SanType::URI(uri.try_into()?));
-    (params.not_before, params.not_after) = (at(now - BACKDATE), at(now + lifetime));
+    (params.not_before, params.not_after) = (at(now - BACKDATE_SECONDS), at(now + lifetime));
     Ok(params)
 }

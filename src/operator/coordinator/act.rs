@@ -4,62 +4,71 @@ use std::time::Duration;
 
 use kube::api::{DeleteParams, Preconditions};
 use regent_core::id::NodeId;
-use regent_rpc::convert::common::locality_out;
+use regent_rpc::convert::common::locality_to_proto;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::facts::{ADDRESS, CLAIM_UID, Claim, FOUNDER, Facts, JOINED, NODE_ID, RETIRED, Slot};
-use super::pass::Pass;
-use super::plan::{Flaw, Step};
+use super::facts::{
+    ADDRESS, BOOTSTRAP_ID, CLAIM_UID, ClusterFacts, CoordinatorClaim, CoordinatorSlot, JOINED,
+    NODE_ID, RETIRED,
+};
+use super::pass::CoordinatorPass;
+use super::plan::{RetireReason, SlotStep};
 use super::{gather, manifests};
-use crate::api::{CLAIM, CONFIG_MAP, Kind, POD, SERVICE, STATEFUL_SET};
+use crate::api::{CLAIM, CONFIG_MAP, POD, ResourceKind, SERVICE, STATEFUL_SET};
 use crate::error::{Error, Result};
 use crate::{certificates, object};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Pass<'_> {
-    pub async fn act(&self, facts: &Facts, slot: &Slot, step: Step) -> Result<()> {
+impl CoordinatorPass<'_> {
+    pub async fn execute_step(
+        &self,
+        facts: &ClusterFacts,
+        slot: &CoordinatorSlot,
+        step: SlotStep,
+    ) -> Result<()> {
         let claim = || slot.claim.as_ref().expect("the step is planned for a claim");
         let member = || NodeId(slot.member.as_ref().expect("the step is planned for a member").id);
         let (reason, message) = match step {
-            Step::CreateClaim => {
-                let new = manifests::claim(self.of, slot, &self.kube.list(CLAIM, "").await?);
+            SlotStep::CreateClaim => {
+                let new =
+                    manifests::claim(self.coordinator, slot, &self.kube.list(CLAIM, "").await?);
                 let new = self.kube.create(CLAIM, new).await?;
                 (
                     "ClaimCreated",
                     format!("created the PersistentVolumeClaim {}", object::name(&new)),
                 )
             }
-            Step::Found => {
-                self.assign(slot, claim(), FOUNDER).await?;
+            SlotStep::Found => {
+                self.assign_id(slot, claim(), BOOTSTRAP_ID).await?;
                 ("Bootstrapping", "no earlier data exists; bootstrapping a new cluster".into())
             }
-            Step::Add => return self.add(facts, slot, claim()).await,
-            Step::MarkJoined => return self.annotate(claim(), json!({ JOINED: "true" })).await,
-            Step::Promote => {
+            SlotStep::Add => return self.add_member(facts, slot, claim()).await,
+            SlotStep::MarkJoined => return self.annotate(claim(), json!({ JOINED: "true" })).await,
+            SlotStep::Promote => {
                 self.client("admin", facts).await?.promote_member(member()).await?;
                 (
                     "MemberAdded",
                     format!("coordinator {} has caught up and is now a voting member", member()),
                 )
             }
-            Step::Remove => {
+            SlotStep::Remove => {
                 self.client("admin", facts).await?.remove_member(member()).await?;
-                let why = if slot.is_wanted {
+                let why = if slot.is_desired {
                     "it lost its PersistentVolumeClaim or its address"
                 } else {
                     "spec.nodes was reduced"
                 };
                 ("MemberRemoved", format!("removed coordinator {}, because {why}", member()))
             }
-            Step::Restart => {
+            SlotStep::Restart => {
                 self.kube
                     .apply(
                         STATEFUL_SET,
-                        manifests::stateful_set(self.of, slot, claim(), &self.image),
+                        manifests::stateful_set(self.coordinator, slot, claim(), &self.image),
                     )
                     .await?;
                 let pod = slot.pod.as_ref().expect("the step is planned for a pod");
@@ -69,8 +78,10 @@ impl Pass<'_> {
                     "the pod does not match the Coordinator's spec; restarting the pod".into(),
                 )
             }
-            Step::Retire(flaw) => return self.retire(claim(), flaw).await,
-            Step::DeleteClaim => {
+            SlotStep::Retire(reason_to_retire) => {
+                return self.retire_claim(claim(), reason_to_retire).await;
+            }
+            SlotStep::DeleteClaim => {
                 self.kube.delete(CLAIM, &claim().object).await?;
                 (
                     "ClaimDeleted",
@@ -80,27 +91,34 @@ impl Pass<'_> {
                     ),
                 )
             }
-            Step::Stop => {
+            SlotStep::Stop => {
                 self.stop(slot).await?;
                 (
                     "NodeStopped",
                     "the coordinator has no usable PersistentVolumeClaim; deleted its pod".into(),
                 )
             }
-            Step::DeleteService => return self.delete_all(SERVICE, slot).await,
+            SlotStep::DeleteService => return self.delete_all(SERVICE, slot).await,
         };
-        self.kube.event(self.object, false, reason, &format!("{}: {message}", slot.name)).await
+        self.kube
+            .record_event(self.object, false, reason, &format!("{}: {message}", slot.name))
+            .await
     }
 
     /// Fails if the claim has changed since the plan was made.
-    async fn annotate(&self, claim: &Claim, annotations: Value) -> Result<()> {
+    async fn annotate(&self, claim: &CoordinatorClaim, annotations: Value) -> Result<()> {
         let version = &claim.object["metadata"]["resourceVersion"];
         let patch =
             json!({ "metadata": { "resourceVersion": version, "annotations": annotations } });
         self.kube.patch(CLAIM, claim.name(), patch).await.map(drop)
     }
 
-    async fn assign(&self, slot: &Slot, claim: &Claim, id: u64) -> Result<()> {
+    async fn assign_id(
+        &self,
+        slot: &CoordinatorSlot,
+        claim: &CoordinatorClaim,
+        id: u64,
+    ) -> Result<()> {
         let uid = object::uid(&claim.object);
         self.annotate(
             claim,
@@ -109,19 +127,28 @@ impl Pass<'_> {
         .await
     }
 
-    async fn add(&self, facts: &Facts, slot: &Slot, claim: &Claim) -> Result<()> {
+    async fn add_member(
+        &self,
+        facts: &ClusterFacts,
+        slot: &CoordinatorSlot,
+        claim: &CoordinatorClaim,
+    ) -> Result<()> {
         // The request's id comes from the claim, so that each repetition gets the same node id.
-        let lane = u64::from_str_radix(&object::digest(&claim.object["metadata"]["uid"]), 16);
+        let request_client_id =
+            u64::from_str_radix(&object::digest(&claim.object["metadata"]["uid"]), 16);
         let request = v1::AddMemberRequest {
-            request: Some(v1::RequestId { client: lane.map_err(Error::other)? | 1, serial: 1 }),
+            request: Some(v1::RequestId {
+                client: request_client_id.map_err(Error::other)? | 1,
+                serial: 1,
+            }),
             address: slot.address.clone(),
             http_address: String::new(),
-            locality: Some(locality_out(&manifests::locality(slot))),
+            locality: Some(locality_to_proto(&manifests::locality(slot))),
             label: slot.name.clone(),
         };
         let client = self.client("admin", facts).await?;
         let leader = facts.slots.iter().find(|it| it.is_leader());
-        let Some(leader) = leader.and_then(|it| gather::node_at(&client, &it.address)) else {
+        let Some(leader) = leader.and_then(|it| gather::channel_to(&client, &it.address)) else {
             return Ok(());
         };
         let failed = |why: &str| Error::other(format!("cannot add {}: {why}", slot.name));
@@ -129,33 +156,45 @@ impl Pass<'_> {
         let answer = timeout(TIMEOUT, asked).await.map_err(|_| failed("no answer"))?;
         let id = answer.map_err(|status| failed(status.message()))?.into_inner().node;
         match claim.id {
-            None => self.assign(slot, claim, id).await,
+            None => self.assign_id(slot, claim, id).await,
             Some(known) if known == id => Ok(()),
             // The cluster has forgotten the request, and the volume may already have the earlier id.
-            Some(_) => self.retire(claim, Flaw::NoMember).await,
+            Some(_) => self.retire_claim(claim, RetireReason::NoMember).await,
         }
     }
 
-    async fn retire(&self, claim: &Claim, flaw: Flaw) -> Result<()> {
-        let why = match flaw {
-            Flaw::Copy => {
+    async fn retire_claim(
+        &self,
+        claim: &CoordinatorClaim,
+        reason_to_retire: RetireReason,
+    ) -> Result<()> {
+        let why = match reason_to_retire {
+            RetireReason::Copy => {
                 "it is a copy, and may be missing Raft log entries that its coordinator has \
                  acknowledged"
             }
-            Flaw::Wiped => "its volume has lost the Raft log",
-            Flaw::Quarantined => "its coordinator is quarantined",
-            Flaw::NoMember => "its coordinator is not a member of the cluster",
-            Flaw::Deleted => "it is being deleted",
+            RetireReason::Wiped => "its volume has lost the Raft log",
+            RetireReason::Quarantined => "its coordinator is quarantined",
+            RetireReason::NoMember => "its coordinator is not a member of the cluster",
+            RetireReason::Deleted => "it is being deleted",
         };
         self.annotate(claim, json!({ RETIRED: why })).await?;
         let message =
             format!("the PersistentVolumeClaim {} is no longer used: {why}", claim.name());
-        self.kube.event(self.object, flaw != Flaw::Deleted, "ClaimRetired", &message).await
+        self.kube
+            .record_event(
+                self.object,
+                reason_to_retire != RetireReason::Deleted,
+                "ClaimRetired",
+                &message,
+            )
+            .await
     }
 
-    async fn stop(&self, slot: &Slot) -> Result<()> {
+    async fn stop(&self, slot: &CoordinatorSlot) -> Result<()> {
         self.delete_all(CONFIG_MAP, slot).await?;
-        certificates::remove(self.kube, self.of, &certificates::secret_name(&slot.name)).await?;
+        certificates::remove(self.kube, self.coordinator, &certificates::secret_name(&slot.name))
+            .await?;
         self.delete_all(STATEFUL_SET, slot).await?;
         let Some(pod) = &slot.pod else { return Ok(()) };
         // A lost worker never confirms the deletion. No proof is needed: the successor has another id
@@ -171,8 +210,8 @@ impl Pass<'_> {
         }
     }
 
-    async fn delete_all(&self, kind: Kind, slot: &Slot) -> Result<()> {
-        for object in self.objects(kind, &slot.name).await? {
+    async fn delete_all(&self, kind: ResourceKind, slot: &CoordinatorSlot) -> Result<()> {
+        for object in self.slot_objects(kind, &slot.name).await? {
             self.kube.delete(kind, &object).await?;
         }
         Ok(())

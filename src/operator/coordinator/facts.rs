@@ -6,7 +6,7 @@
 //! finds its cluster.
 
 use regent_core::id::Locality;
-use regent_rpc::convert::words::NodeRole;
+use regent_rpc::convert::string_enums::NodeRole;
 use regent_rpc::pb::v1;
 use serde_json::Value;
 
@@ -23,20 +23,20 @@ pub const JOINED: &str = "regent.example.org/joined";
 /// Why no node uses the claim any more.
 pub const RETIRED: &str = "regent.example.org/retired";
 /// The annotation of a pod with the digest of the fields that it was made from.
-pub const INPUTS: &str = "regent.example.org/inputs";
+pub const INPUTS_DIGEST: &str = "regent.example.org/inputs";
 /// The id of the node that begins the cluster. The cluster gives out all other ids.
-pub const FOUNDER: u64 = 1;
+pub const BOOTSTRAP_ID: u64 = 1;
 
 /// Agents and routers reconnect to a restarted node within this time.
 const SETTLED_AFTER_MS: u64 = 5_000;
 /// A follower that is further behind would delay commits if the majority needed it.
-const MAX_BEHIND: u64 = 1_000;
+const MAX_LAG_ENTRIES: u64 = 1_000;
 /// A pod is often unschedulable for a moment, until its volume exists.
 const SCHEDULED_WITHIN_SECONDS: i64 = 60;
 
 #[derive(Clone, Debug, Default)]
-pub struct Facts {
-    pub slots: Vec<Slot>,
+pub struct ClusterFacts {
+    pub slots: Vec<CoordinatorSlot>,
     /// Set if a leader has listed the members after a round among a majority.
     pub cluster_id: Option<u64>,
     /// Without a leader: an object which shows that a cluster has existed.
@@ -44,23 +44,23 @@ pub struct Facts {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Slot {
+pub struct CoordinatorSlot {
     pub name: String,
     /// It is one of the first `spec.nodes`.
-    pub is_wanted: bool,
+    pub is_desired: bool,
     /// Empty without a Service.
     pub address: String,
-    pub claim: Option<Claim>,
+    pub claim: Option<CoordinatorClaim>,
     pub has_stateful_set: bool,
-    pub pod: Option<Pod>,
+    pub pod: Option<CoordinatorPod>,
     /// Unknown without [`Facts::cluster_id`].
     pub member: Option<v1::Member>,
-    pub answer: Option<v1::NodeStatus>,
+    pub reported_status: Option<v1::NodeStatus>,
     pub knows_leader: bool,
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Claim {
+pub struct CoordinatorClaim {
     pub object: Value,
     pub id: Option<u64>,
     pub has_joined: bool,
@@ -69,10 +69,10 @@ pub struct Claim {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Pod {
+pub struct CoordinatorPod {
     pub object: Value,
     /// Known once the pod is scheduled, which happens after its claim is bound.
-    pub place: Option<Locality>,
+    pub locality: Option<Locality>,
     pub is_ready: bool,
     pub is_deleted: bool,
     pub is_outdated: bool,
@@ -80,7 +80,7 @@ pub struct Pod {
     pub failure: Option<String>,
 }
 
-impl Claim {
+impl CoordinatorClaim {
     pub fn read(claim: &Value) -> Self {
         let has_other_uid = !["", object::uid(claim)].contains(&annotation(claim, CLAIM_UID));
         Self {
@@ -97,17 +97,17 @@ impl Claim {
     }
 }
 
-impl Pod {
+impl CoordinatorPod {
     /// `now` is in seconds since 1970.
     pub fn read(pod: &Value, workers: &[Value], inputs: &str, now: i64) -> Self {
         Self {
-            place: workers
+            locality: workers
                 .iter()
                 .find(|it| object::name(it) == text(pod, "/spec/nodeName"))
                 .map(object::locality),
             is_ready: object::is_ready(pod),
             is_deleted: object::is_deleted(pod),
-            is_outdated: annotation(pod, INPUTS) != inputs,
+            is_outdated: annotation(pod, INPUTS_DIGEST) != inputs,
             failure: failure(pod, now),
             object: pod.clone(),
         }
@@ -141,14 +141,14 @@ fn failure(pod: &Value, now: i64) -> Option<String> {
     }
 }
 
-impl Slot {
+impl CoordinatorSlot {
     /// The claim from which a node may start.
-    pub fn usable_claim(&self) -> Option<&Claim> {
+    pub fn usable_claim(&self) -> Option<&CoordinatorClaim> {
         self.claim.as_ref().filter(|it| !it.is_copy)
     }
 
-    pub fn place(&self) -> Option<&Locality> {
-        self.pod.as_ref()?.place.as_ref()
+    pub fn locality(&self) -> Option<&Locality> {
+        self.pod.as_ref()?.locality.as_ref()
     }
 
     pub fn failure(&self) -> Option<&str> {
@@ -156,7 +156,7 @@ impl Slot {
     }
 
     pub fn role(&self) -> NodeRole {
-        self.answer.as_ref().map_or(NodeRole::Other, v1::NodeStatus::role)
+        self.reported_status.as_ref().map_or(NodeRole::Other, v1::NodeStatus::role)
     }
 
     pub fn is_voter(&self) -> bool {
@@ -172,15 +172,17 @@ impl Slot {
     }
 
     pub fn has_caught_up(&self) -> bool {
-        let (Some(member), Some(answer)) = (&self.member, &self.answer) else { return false };
+        let (Some(member), Some(answer)) = (&self.member, &self.reported_status) else {
+            return false;
+        };
         self.knows_leader
             && answer.id == member.id
             && answer.storage_problem.is_empty()
-            && member.behind.is_some_and(|it| it <= MAX_BEHIND)
+            && member.behind.is_some_and(|it| it <= MAX_LAG_ENTRIES)
     }
 
     /// By the answers of the node and of the leader. The pod's readiness can be a minute old.
-    pub fn serves(&self) -> bool {
+    pub fn is_healthy_voter(&self) -> bool {
         self.is_voter()
             && self.has_caught_up()
             && matches!(self.role(), NodeRole::Leader | NodeRole::Follower)
@@ -188,9 +190,9 @@ impl Slot {
 
     /// The cluster can rely on this node while another one is taken away.
     pub fn is_settled(&self) -> bool {
-        self.serves()
+        self.is_healthy_voter()
             && self.pod.as_ref().is_some_and(|it| it.is_ready)
-            && self.answer.as_ref().is_some_and(|it| it.uptime_ms >= SETTLED_AFTER_MS)
+            && self.reported_status.as_ref().is_some_and(|it| it.uptime_ms >= SETTLED_AFTER_MS)
     }
 
     /// A node that has joined runs on an empty volume.
@@ -199,12 +201,12 @@ impl Slot {
             it.last_log == 0 && it.applied == 0 && it.uptime_ms >= SETTLED_AFTER_MS
         };
         self.claim.as_ref().is_some_and(|it| it.has_joined)
-            && self.answer.as_ref().is_some_and(is_empty)
+            && self.reported_status.as_ref().is_some_and(is_empty)
     }
 }
 
-impl Facts {
-    pub fn count(&self, counts: fn(&Slot) -> bool) -> usize {
+impl ClusterFacts {
+    pub fn count(&self, counts: fn(&CoordinatorSlot) -> bool) -> usize {
         self.slots.iter().filter(|it| counts(it)).count()
     }
 
@@ -214,15 +216,15 @@ impl Facts {
 }
 
 /// A claim with data of an earlier cluster or of its databases. A restored claim may have lost its labels.
-pub fn earlier_data(coordinator: &str, claims: &[Value]) -> Option<String> {
+pub fn find_earlier_data(coordinator: &str, claims: &[Value]) -> Option<String> {
     let is_evidence = |object: &&Value| {
         let suffix =
             object::name(object).strip_prefix(coordinator).and_then(|it| it.strip_prefix('-'));
         let is_named =
             suffix.is_some_and(|it| it.split('-').all(|part| part.parse::<u32>().is_ok()));
-        let claim = Claim::read(object);
+        let claim = CoordinatorClaim::read(object);
         let is_new = object::label(object, SLOT) == format!("{coordinator}-1")
-            && claim.id.is_none_or(|id| id == FOUNDER)
+            && claim.id.is_none_or(|id| id == BOOTSTRAP_ID)
             && !claim.has_joined
             && !claim.is_copy;
         !is_new && (is_named || object::label(object, object::COORDINATOR_LABEL) == coordinator)

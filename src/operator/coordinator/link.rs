@@ -11,16 +11,16 @@ use tempfile::TempDir;
 
 use super::Coordinator;
 use crate::api::{COORDINATOR, Kube};
-use crate::certificates::{self, Files, Request};
-use crate::controller::Context;
+use crate::certificates::{self, CertificateFiles, CertificateRequest};
+use crate::controller::OperatorContext;
 use crate::error::{Error, Result};
 use crate::{guards, object};
 
 /// A client that is unused for this long is dropped, such as that of a deleted Coordinator.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A Coordinator whose cluster has formed.
-pub struct Link {
+pub struct CoordinatorLink {
     /// It has the role `operator`, so it can neither approve nor change the members.
     pub client: Client,
     pub endpoints: Vec<String>,
@@ -30,18 +30,22 @@ pub struct Link {
 
 /// The clients by their SPIFFE URIs.
 #[derive(Default)]
-pub struct Links(Mutex<BTreeMap<String, Kept>>);
+pub struct ClientCache(Mutex<BTreeMap<String, CachedClient>>);
 
-struct Kept {
+struct CachedClient {
     client: Client,
-    files: Files,
+    files: CertificateFiles,
     endpoints: Vec<String>,
     used_at: Instant,
     _directory: TempDir,
 }
 
-pub async fn connect(context: &Context, kube: &Kube, name: &str) -> Result<Link> {
-    let all = kube.cached(COORDINATOR).await?;
+pub async fn connect(
+    context: &OperatorContext,
+    kube: &Kube,
+    name: &str,
+) -> Result<CoordinatorLink> {
+    let all = kube.list_cached(COORDINATOR).await?;
     let found = all.iter().find(|it| object::name(it) == name && !guards::is_gone(it));
     let missing = || {
         Error::other(format!("spec.coordinator: create the Coordinator {name} in this namespace"))
@@ -51,11 +55,11 @@ pub async fn connect(context: &Context, kube: &Kube, name: &str) -> Result<Link>
     let Some(endpoints) = formed.and_then(|it| it.endpoints.clone()) else {
         return Err(Error::other(format!("waiting for the pods of the Coordinator {name}")));
     };
-    let client = context.links.client(kube, &coordinator, "operator", &endpoints).await?;
-    Ok(Link { client, endpoints, trust_domain: coordinator.trust_domain(), coordinator })
+    let client = context.clients.client(kube, &coordinator, "operator", &endpoints).await?;
+    Ok(CoordinatorLink { client, endpoints, trust_domain: coordinator.trust_domain(), coordinator })
 }
 
-impl Links {
+impl ClientCache {
     pub(super) async fn client(
         &self,
         kube: &Kube,
@@ -63,7 +67,8 @@ impl Links {
         role: &str,
         endpoints: &[String],
     ) -> Result<Client> {
-        let request = Request::of(&of.named(role), &format!("{role}/kubernetes"));
+        let request =
+            CertificateRequest::for_workload(&of.object_name(role), &format!("{role}/kubernetes"));
         let Some(files) = certificates::ensure(kube, of, &request, &of.owner_reference()).await?
         else {
             return Err(Error::other(format!(
@@ -71,19 +76,19 @@ impl Links {
                 request.secret
             )));
         };
-        let (mut all, uri) = (self.0.lock(), of.uri(&request.identity));
-        all.retain(|_, it| it.used_at.elapsed() < IDLE);
+        let (mut all, uri) = (self.0.lock(), of.spiffe_uri(&request.identity));
+        all.retain(|_, it| it.used_at.elapsed() < IDLE_TIMEOUT);
         let kept = match all.remove(&uri) {
             Some(kept) if kept.files == files && kept.endpoints == endpoints => kept,
             _ => open(files, endpoints)?,
         };
         let client = kept.client.clone();
-        all.insert(uri, Kept { used_at: Instant::now(), ..kept });
+        all.insert(uri, CachedClient { used_at: Instant::now(), ..kept });
         Ok(client)
     }
 }
 
-fn open(files: Files, endpoints: &[String]) -> Result<Kept> {
+fn open(files: CertificateFiles, endpoints: &[String]) -> Result<CachedClient> {
     let failed = |error| Error::other(format!("cannot write the operator's certificate: {error}"));
     let directory = tempfile::Builder::new()
         .permissions(Permissions::from_mode(0o700))
@@ -94,7 +99,7 @@ fn open(files: Files, endpoints: &[String]) -> Result<Kept> {
     }
     let tls = certificates::load(directory.path())?;
     let client = Client::new(endpoints, tls, ClientOptions::default()).map_err(Error::other)?;
-    Ok(Kept {
+    Ok(CachedClient {
         client,
         files,
         endpoints: endpoints.to_vec(),

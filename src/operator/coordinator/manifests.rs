@@ -6,21 +6,21 @@ use regent_core::id::Locality;
 use serde_json::{Value, json};
 
 use super::Coordinator;
-use super::facts::{Claim, FOUNDER, INPUTS, SLOT, Slot};
+use super::facts::{BOOTSTRAP_ID, CoordinatorClaim, CoordinatorSlot, INPUTS_DIGEST, SLOT};
 use crate::certificates::{self, DIRECTORY};
 use crate::error::{Error, Result};
 use crate::{object, workload};
 
 /// The component label of nodes.
-pub const NODE: &str = "node";
+pub const COORDINATOR_COMPONENT: &str = "node";
 const GRPC_PORT: u16 = 7400;
 /// Plain HTTP, for probes and metrics.
 pub const MONITOR_PORT: u16 = 7402;
 /// The user `regent` of the image.
-const USER: u32 = 7400;
+const USER_ID: u32 = 7400;
 
 /// A pod restarts when this changes. It covers only fields of the resource, so a new operator restarts none.
-pub fn inputs(of: &Coordinator, image: &str) -> String {
+pub fn inputs_digest(of: &Coordinator, image: &str) -> String {
     object::digest(&object::without_nulls(json!([image, of.spec.resources, of.spec.pod_template])))
 }
 
@@ -34,18 +34,18 @@ pub fn ip(address: &str) -> Option<String> {
 }
 
 /// All interfaces, in the IP family of `address`.
-pub fn listen(address: &str, port: u16) -> String {
+pub fn wildcard_address(address: &str, port: u16) -> String {
     format!("{}:{port}", if address.starts_with('[') { "[::]" } else { "0.0.0.0" })
 }
 
-fn labels(of: &Coordinator, slot: &Slot) -> Value {
-    let mut labels = of.labels(NODE);
+fn labels(of: &Coordinator, slot: &CoordinatorSlot) -> Value {
+    let mut labels = of.labels(COORDINATOR_COMPONENT);
     labels[SLOT] = json!(slot.name);
     labels
 }
 
 /// It has no owner, because the Raft log on the kept claims names its ClusterIP.
-pub fn service(of: &Coordinator, slot: &Slot, address: &str) -> Value {
+pub fn service(of: &Coordinator, slot: &CoordinatorSlot, address: &str) -> Value {
     json!({
         "metadata": { "name": slot.name, "labels": labels(of, slot) },
         "spec": {
@@ -57,7 +57,7 @@ pub fn service(of: &Coordinator, slot: &Slot, address: &str) -> Value {
     })
 }
 
-pub fn claim(of: &Coordinator, slot: &Slot, existing: &[Value]) -> Value {
+pub fn claim(of: &Coordinator, slot: &CoordinatorSlot, existing: &[Value]) -> Value {
     let mut names =
         std::iter::once(slot.name.clone()).chain((2..).map(|n| format!("{}-{n}", slot.name)));
     let name = names.find(|name| existing.iter().all(|it| object::name(it) != name));
@@ -65,12 +65,16 @@ pub fn claim(of: &Coordinator, slot: &Slot, existing: &[Value]) -> Value {
 }
 
 /// A member's locality is fixed, and its pod may move to another worker of the volume's zone.
-pub fn locality(slot: &Slot) -> Locality {
-    Locality { host: String::new(), ..slot.place().cloned().unwrap_or_default() }
+pub fn locality(slot: &CoordinatorSlot) -> Locality {
+    Locality { host: String::new(), ..slot.locality().cloned().unwrap_or_default() }
 }
 
 /// The claim owns it. So a restored claim of the same name finds no configuration, also without the operator.
-pub fn config(of: &Coordinator, slot: &Slot, claim: &Claim) -> Result<Value> {
+pub fn config_map(
+    of: &Coordinator,
+    slot: &CoordinatorSlot,
+    claim: &CoordinatorClaim,
+) -> Result<Value> {
     let mut node = json!({
         "node_id": claim.id,
         "cluster": of.name(),
@@ -78,9 +82,9 @@ pub fn config(of: &Coordinator, slot: &Slot, claim: &Claim) -> Result<Value> {
         "volume_id": object::uid(&claim.object),
         "profile": of.spec.profile,
         "listen": {
-            "grpc": listen(&slot.address, GRPC_PORT),
+            "grpc": wildcard_address(&slot.address, GRPC_PORT),
             "http": "127.0.0.1:7401",
-            "monitor": listen(&slot.address, MONITOR_PORT),
+            "monitor": wildcard_address(&slot.address, MONITOR_PORT),
         },
         "tls": {
             "cert": format!("{DIRECTORY}/tls.crt"),
@@ -91,16 +95,17 @@ pub fn config(of: &Coordinator, slot: &Slot, claim: &Claim) -> Result<Value> {
         },
     });
     // The founder loses the list once it has joined. With it, an emptied volume would begin a second cluster.
-    if claim.id == Some(FOUNDER) && !claim.has_joined {
+    if claim.id == Some(BOOTSTRAP_ID) && !claim.has_joined {
         let Locality { region, zone, .. } = locality(slot);
         node["initial_members"] = json!([{
-            "id": FOUNDER, "address": slot.address, "label": slot.name,
+            "id": BOOTSTRAP_ID, "address": slot.address, "label": slot.name,
             "locality": { "region": region, "zone": zone },
         }]);
     } else {
         node["join"] = true.into();
     }
-    let revoked: String = of.spec.certificates.revoked.iter().map(|it| of.uri(it) + "\n").collect();
+    let revoked: String =
+        of.spec.certificates.revoked.iter().map(|it| of.spiffe_uri(it) + "\n").collect();
     let mut owner = object::owner_reference(&claim.object);
     owner["blockOwnerDeletion"] = Value::Null;
     Ok(json!({
@@ -109,7 +114,12 @@ pub fn config(of: &Coordinator, slot: &Slot, claim: &Claim) -> Result<Value> {
     }))
 }
 
-pub fn stateful_set(of: &Coordinator, slot: &Slot, claim: &Claim, image: &str) -> Value {
+pub fn stateful_set(
+    of: &Coordinator,
+    slot: &CoordinatorSlot,
+    claim: &CoordinatorClaim,
+    image: &str,
+) -> Value {
     let probe = |path: &str, period: u32, failures: u32| {
         json!({
             "httpGet": { "path": path, "port": "monitor" },
@@ -118,10 +128,10 @@ pub fn stateful_set(of: &Coordinator, slot: &Slot, claim: &Claim, image: &str) -
     };
     let usual = json!({ "requests": { "cpu": "250m", "memory": "256Mi" } });
     let spec = json!({
-        "affinity": workload::spread(of.labels(NODE)),
+        "affinity": workload::anti_affinity(of.labels(COORDINATOR_COMPONENT)),
         "tolerations": workload::tolerations(),
         "containers": [{
-            "name": NODE,
+            "name": COORDINATOR_COMPONENT,
             "image": image,
             "command": ["regent", "server", "--config", "/etc/regent/config/node.toml"],
             "ports": [
@@ -143,8 +153,8 @@ pub fn stateful_set(of: &Coordinator, slot: &Slot, claim: &Claim, image: &str) -
         ],
     });
     let mut template = pod(of, &slot.name, labels(of, slot), spec);
-    template["metadata"]["annotations"][INPUTS] = inputs(of, image).into();
-    let mut metadata = of.owned(NODE, &slot.name);
+    template["metadata"]["annotations"][INPUTS_DIGEST] = inputs_digest(of, image).into();
+    let mut metadata = of.owned_metadata(COORDINATOR_COMPONENT, &slot.name);
     metadata["labels"] = labels(of, slot);
     workload::stateful_set(metadata, labels(of, slot), template)
 }
@@ -159,7 +169,7 @@ pub fn pod(of: &Coordinator, name: &str, labels: Value, mut spec: Value) -> Valu
         json!({ "name": "tls", "mountPath": DIRECTORY }),
     );
     spec["containers"][0]["securityContext"] = workload::container_security();
-    spec["securityContext"] = workload::pod_security(USER);
+    spec["securityContext"] = workload::pod_security(USER_ID);
     spec["automountServiceAccountToken"] = false.into();
     spec["enableServiceLinks"] = false.into();
     let mut template = json!({ "metadata": { "labels": labels }, "spec": spec });
@@ -183,9 +193,9 @@ pub fn deployment(metadata: Value, selector: Value, replicas: u32, mut template:
     }})
 }
 
-pub fn budget(of: &Coordinator, component: &str, min_available: usize) -> Value {
+pub fn disruption_budget(of: &Coordinator, component: &str, min_available: usize) -> Value {
     json!({
-        "metadata": of.owned(component, &of.named(component)),
+        "metadata": of.owned_metadata(component, &of.object_name(component)),
         "spec": { "minAvailable": min_available, "selector": { "matchLabels": of.labels(component) } },
     })
 }

@@ -13,6 +13,6 @@ mod status;
 mod tests;
 mod users;
 
-pub use link::{Link, Links, connect};
+pub use link::{ClientCache, CoordinatorLink, connect};
 pub use pass::reconcile;
 pub use resource::Coordinator;

@@ -4,12 +4,12 @@
 //! replacement take one path. A lost member is removed before its successor is added, because both have
 //! the same address. Silence never replaces a node.
 
-use super::facts::{Claim, Facts, Slot};
-use super::resource::MIN_NODES;
-use regent_rpc::convert::words::NodeRole;
+use super::facts::{ClusterFacts, CoordinatorClaim, CoordinatorSlot};
+use super::resource::MIN_COORDINATORS;
+use regent_rpc::convert::string_enums::NodeRole;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum SlotStep {
     CreateClaim,
     /// Let the node begin a cluster.
     Found,
@@ -21,7 +21,7 @@ pub enum Step {
     Remove,
     Restart,
     /// Keep the claim, but never use it again.
-    Retire(Flaw),
+    Retire(RetireReason),
     /// Delete the claim of a node that has left a smaller cluster.
     DeleteClaim,
     /// Delete the pod of a node that must never run again.
@@ -30,7 +30,7 @@ pub enum Step {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flaw {
+pub enum RetireReason {
     Copy,
     Wiped,
     Quarantined,
@@ -39,19 +39,22 @@ pub enum Flaw {
 }
 
 /// At most one of the steps changes the voters or restarts a node.
-pub fn plan(facts: &Facts) -> Vec<(&Slot, Step)> {
-    let all = facts.slots.iter().filter_map(|slot| Some((slot, step(facts, slot)?)));
-    let (exclusive, mut steps): (Vec<_>, Vec<_>) =
-        all.partition(|(_, step)| matches!(step, Step::Promote | Step::Remove | Step::Restart));
+pub fn plan(facts: &ClusterFacts) -> Vec<(&CoordinatorSlot, SlotStep)> {
+    let all = facts.slots.iter().filter_map(|slot| Some((slot, next_step(facts, slot)?)));
+    let (exclusive, mut steps): (Vec<_>, Vec<_>) = all.partition(|(_, step)| {
+        matches!(step, SlotStep::Promote | SlotStep::Remove | SlotStep::Restart)
+    });
     steps.extend(
-        exclusive.into_iter().min_by_key(|(slot, step)| (*step == Step::Restart, slot.is_leader())),
+        exclusive
+            .into_iter()
+            .min_by_key(|(slot, step)| (*step == SlotStep::Restart, slot.is_leader())),
     );
     steps
 }
 
 /// An outdated node keeps its template until its turn. A bad image must not reach a second node that
 /// restarts.
-pub fn takes_template(facts: &Facts, slot: &Slot) -> bool {
+pub fn can_update_template(facts: &ClusterFacts, slot: &CoordinatorSlot) -> bool {
     !slot.has_stateful_set
         || slot
             .pod
@@ -59,90 +62,97 @@ pub fn takes_template(facts: &Facts, slot: &Slot) -> bool {
             .map_or(facts.count(|it| it.failure().is_some()) == 0, |it| !it.is_outdated)
 }
 
-fn step(facts: &Facts, slot: &Slot) -> Option<Step> {
+fn next_step(facts: &ClusterFacts, slot: &CoordinatorSlot) -> Option<SlotStep> {
     if slot.usable_claim().is_none() && (slot.has_stateful_set || slot.pod.is_some()) {
-        return Some(Step::Stop);
+        return Some(SlotStep::Stop);
     }
-    let own =
-        if facts.cluster_id.is_some() { membership(facts, slot) } else { founding(facts, slot) };
+    let own = if facts.cluster_id.is_some() {
+        membership_step(facts, slot)
+    } else {
+        bootstrap_step(facts, slot)
+    };
     match own {
-        None | Some(Step::Add) if may_restart(facts, slot) => Some(Step::Restart),
+        None | Some(SlotStep::Add) if may_restart(facts, slot) => Some(SlotStep::Restart),
         own => own,
     }
 }
 
-fn founding(facts: &Facts, slot: &Slot) -> Option<Step> {
+fn bootstrap_step(facts: &ClusterFacts, slot: &CoordinatorSlot) -> Option<SlotStep> {
     if facts.earlier_data.is_some() || slot.name != facts.slots.first()?.name {
         return None;
     }
     match &slot.claim {
-        None => Some(Step::CreateClaim),
-        Some(claim) if claim.is_copy => Some(Step::Retire(Flaw::Copy)),
-        Some(claim) if claim.is_deleted => Some(Step::Retire(Flaw::Deleted)),
-        Some(claim) => (claim.id.is_none() && slot.place().is_some()).then_some(Step::Found),
+        None => Some(SlotStep::CreateClaim),
+        Some(claim) if claim.is_copy => Some(SlotStep::Retire(RetireReason::Copy)),
+        Some(claim) if claim.is_deleted => Some(SlotStep::Retire(RetireReason::Deleted)),
+        Some(claim) => (claim.id.is_none() && slot.locality().is_some()).then_some(SlotStep::Found),
     }
 }
 
-fn membership(facts: &Facts, slot: &Slot) -> Option<Step> {
+fn membership_step(facts: &ClusterFacts, slot: &CoordinatorSlot) -> Option<SlotStep> {
     let Some(claim) = &slot.claim else {
         return match slot.member {
-            Some(_) => Some(Step::Remove),
-            None if slot.is_wanted => Some(Step::CreateClaim),
-            None => (!slot.address.is_empty()).then_some(Step::DeleteService),
+            Some(_) => Some(SlotStep::Remove),
+            None if slot.is_desired => Some(SlotStep::CreateClaim),
+            None => (!slot.address.is_empty()).then_some(SlotStep::DeleteService),
         };
     };
-    if !slot.is_wanted && slot.member.is_none() && !claim.is_copy && !claim.is_deleted {
-        return Some(Step::DeleteClaim);
+    if !slot.is_desired && slot.member.is_none() && !claim.is_copy && !claim.is_deleted {
+        return Some(SlotStep::DeleteClaim);
     }
-    if let Some(flaw) = flaw(slot, claim) {
-        return Some(Step::Retire(flaw));
+    if let Some(reason) = retire_reason(slot, claim) {
+        return Some(SlotStep::Retire(reason));
     }
-    let Some(member) = &slot.member else { return slot.place().map(|_| Step::Add) };
+    let Some(member) = &slot.member else { return slot.locality().map(|_| SlotStep::Add) };
     if !claim.has_joined {
-        Some(Step::MarkJoined)
+        Some(SlotStep::MarkJoined)
     } else if is_leaving(slot) {
-        let is_full = facts.count(|it| it.is_wanted && !it.is_voter()) == 0;
-        (!slot.serves() || (is_full && can_spare(facts, slot))).then_some(Step::Remove)
+        let is_full = facts.count(|it| it.is_desired && !it.is_voter()) == 0;
+        (!slot.is_healthy_voter() || (is_full && can_spare(facts, slot)))
+            .then_some(SlotStep::Remove)
     } else {
-        (!member.voter && slot.has_caught_up()).then_some(Step::Promote)
+        (!member.voter && slot.has_caught_up()).then_some(SlotStep::Promote)
     }
 }
 
-pub fn is_leaving(slot: &Slot) -> bool {
+pub fn is_leaving(slot: &CoordinatorSlot) -> bool {
     let (Some(member), Some(claim)) = (&slot.member, &slot.claim) else { return false };
-    !slot.is_wanted || claim.is_deleted || member.address != slot.address
+    !slot.is_desired || claim.is_deleted || member.address != slot.address
 }
 
-fn flaw(slot: &Slot, claim: &Claim) -> Option<Flaw> {
+fn retire_reason(slot: &CoordinatorSlot, claim: &CoordinatorClaim) -> Option<RetireReason> {
     match &slot.member {
-        _ if claim.is_copy => Some(Flaw::Copy),
-        None if claim.is_deleted => Some(Flaw::Deleted),
-        None => claim.has_joined.then_some(Flaw::NoMember),
-        Some(member) if claim.id != Some(member.id) => Some(Flaw::NoMember),
-        Some(_) if slot.role() == NodeRole::Quarantined => Some(Flaw::Quarantined),
-        Some(member) => (member.voter && slot.is_wiped()).then_some(Flaw::Wiped),
+        _ if claim.is_copy => Some(RetireReason::Copy),
+        None if claim.is_deleted => Some(RetireReason::Deleted),
+        None => claim.has_joined.then_some(RetireReason::NoMember),
+        Some(member) if claim.id != Some(member.id) => Some(RetireReason::NoMember),
+        Some(_) if slot.role() == NodeRole::Quarantined => Some(RetireReason::Quarantined),
+        Some(member) => (member.voter && slot.is_wiped()).then_some(RetireReason::Wiped),
     }
 }
 
 /// Nodes that have not joined do not count: their pods may wait for a restart with another affinity.
-fn can_spare(facts: &Facts, slot: &Slot) -> bool {
+fn can_spare(facts: &ClusterFacts, slot: &CoordinatorSlot) -> bool {
     let mut others = facts.slots.iter().filter(|it| it.name != slot.name && it.is_voter());
-    others.clone().count() >= MIN_NODES - 1
+    others.clone().count() >= MIN_COORDINATORS - 1
         && others.all(|it| {
-            it.is_settled() && it.claim.as_ref().is_some_and(|claim| flaw(it, claim).is_none())
+            it.is_settled()
+                && it.claim.as_ref().is_some_and(|claim| retire_reason(it, claim).is_none())
         })
 }
 
-fn may_restart(facts: &Facts, slot: &Slot) -> bool {
+fn may_restart(facts: &ClusterFacts, slot: &CoordinatorSlot) -> bool {
     let Some(pod) = slot.pod.as_ref().filter(|it| it.is_outdated && !it.is_deleted) else {
         return false;
     };
-    if slot.is_leader() && slot.serves() && facts.count(|it| it.is_voter() && it.is_outdated()) > 1
+    if slot.is_leader()
+        && slot.is_healthy_voter()
+        && facts.count(|it| it.is_voter() && it.is_outdated()) > 1
     {
         return false;
     }
     let is_new = slot.claim.as_ref().is_some_and(|it| !it.has_joined);
-    let is_down = slot.answer.is_none() && (is_new || pod.failure.is_some());
+    let is_down = slot.reported_status.is_none() && (is_new || pod.failure.is_some());
     // A deleted claim would vanish with its pod.
     slot.claim.as_ref().is_some_and(|it| !it.is_deleted) && (is_down || can_spare(facts, slot))
 }

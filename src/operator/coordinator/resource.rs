@@ -11,9 +11,9 @@ use crate::object::{self, COMPONENT, COORDINATOR_LABEL, MANAGED_BY, OPERATOR};
 use crate::postgres::resource::Resources;
 use crate::workload::{PodTemplate, Storage};
 
-pub const MIN_NODES: usize = 3;
+pub const MIN_COORDINATORS: usize = 3;
 /// An agent may know only the first three nodes. Each majority of five has one of them.
-pub const MAX_NODES: usize = 5;
+pub const MAX_COORDINATORS: usize = 5;
 const DURATION: &str = "^[1-9][0-9]{0,4}[hms]$";
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, CustomResource)]
@@ -83,7 +83,7 @@ pub struct Spec {
 impl Default for Spec {
     fn default() -> Self {
         Self {
-            nodes: MIN_NODES,
+            nodes: MIN_COORDINATORS,
             image: None,
             profile: "lan".into(),
             storage: Storage { size: "10Gi".into(), ..Storage::default() },
@@ -205,7 +205,7 @@ impl Coordinator {
     }
 
     /// The name of one of its objects.
-    pub fn named(&self, suffix: &str) -> String {
+    pub fn object_name(&self, suffix: &str) -> String {
         format!("{}-{suffix}", self.name())
     }
 
@@ -213,7 +213,7 @@ impl Coordinator {
         format!("{}.{}", self.name(), self.metadata.namespace.as_deref().unwrap_or_default())
     }
 
-    pub fn uri(&self, identity: &str) -> String {
+    pub fn spiffe_uri(&self, identity: &str) -> String {
         format!("spiffe://{}/{identity}", self.trust_domain())
     }
 
@@ -222,7 +222,7 @@ impl Coordinator {
     }
 
     /// Whether the object has [`Self::labels`].
-    pub fn has(&self, component: &str, object: &Value) -> bool {
+    pub fn is_component(&self, component: &str, object: &Value) -> bool {
         object::label(object, COORDINATOR_LABEL) == self.name()
             && object::label(object, COMPONENT) == component
     }
@@ -236,7 +236,7 @@ impl Coordinator {
     }
 
     /// The metadata of an object that is deleted with the Coordinator.
-    pub fn owned(&self, component: &str, name: &str) -> Value {
+    pub fn owned_metadata(&self, component: &str, name: &str) -> Value {
         json!({ "name": name, "labels": self.labels(component), "ownerReferences": [self.owner_reference()] })
     }
 

@@ -1,45 +1,45 @@
 //! The status of a Coordinator, from the answers of its nodes.
 
-use regent_rpc::convert::words::NodeRole;
+use regent_rpc::convert::string_enums::NodeRole;
 use serde_json::Value;
 
-use super::facts::{ADDRESS, Facts, Slot};
+use super::facts::{ADDRESS, ClusterFacts, CoordinatorSlot};
 use super::plan;
-use super::resource::{MIN_NODES, NodeStatus, Status};
+use super::resource::{MIN_COORDINATORS, NodeStatus, Status};
 use crate::condition::Condition;
 use crate::error::Result;
 use crate::object::{self, COMPONENT};
 use crate::router::ROUTER;
 
 /// The reason and the message of a condition.
-type Finding = (&'static str, String);
+type ReasonAndMessage = (&'static str, String);
 
 /// What a pass has found beside the facts of the nodes.
 #[derive(Default)]
-pub struct Outcome {
+pub struct PassOutcome {
     pub is_paused: bool,
-    pub stalled: Option<Finding>,
-    pub waits: Option<String>,
+    pub stalled: Option<ReasonAndMessage>,
+    pub waiting_for: Option<String>,
     /// A claim keeps a former value of `storage`.
     pub unapplied: Option<String>,
     /// Those of the routers and the command lines.
     pub deployments: Vec<Value>,
 }
 
-impl Outcome {
+impl PassOutcome {
     pub fn stall(&mut self, reason: &'static str, message: String) {
         self.stalled.get_or_insert((reason, message));
     }
 
     /// Keeps an error for the conditions. A refusal needs a person, and other errors pass.
-    pub fn note<T>(&mut self, result: Result<T>) -> Option<T> {
+    pub fn record_result<T>(&mut self, result: Result<T>) -> Option<T> {
         if let Err(error) = &result {
             let message = error.to_string();
             let names_field = message.starts_with("spec.") || message.starts_with("metadata.");
             if names_field || matches!(error.code(), Some(400 | 403 | 422 | 500)) {
                 self.stall("Refused", message);
             } else {
-                self.waits.get_or_insert(message);
+                self.waiting_for.get_or_insert(message);
             }
         }
         result.ok()
@@ -51,60 +51,71 @@ impl Outcome {
     }
 }
 
-pub fn fields(facts: &Facts, before: Status, image: &str) -> Status {
-    let node = |slot: &Slot| NodeStatus {
+pub fn status_fields(facts: &ClusterFacts, before: Status, image: &str) -> Status {
+    let node = |slot: &CoordinatorSlot| NodeStatus {
         name: slot.name.clone(),
         id: slot.claim.as_ref().and_then(|it| it.id),
-        role: slot.answer.as_ref().map_or("unknown", |it| &it.role).to_owned(),
-        zone: slot.place().map(|it| it.zone.clone()),
-        version: slot.answer.as_ref().map(|it| it.version.clone()),
+        role: slot.reported_status.as_ref().map_or("unknown", |it| &it.role).to_owned(),
+        zone: slot.locality().map(|it| it.zone.clone()),
+        version: slot.reported_status.as_ref().map(|it| it.version.clone()),
         claim: slot.claim.as_ref().map(|it| it.name().to_owned()),
     };
-    let formed = facts.cluster_id.filter(|_| facts.count(Slot::is_voter) >= MIN_NODES);
-    let has_worked = facts.count(Slot::serves) > 0
+    let formed =
+        facts.cluster_id.filter(|_| facts.count(CoordinatorSlot::is_voter) >= MIN_COORDINATORS);
+    let has_worked = facts.count(CoordinatorSlot::is_healthy_voter) > 0
         && (before.image.is_none()
-            || facts.count(|it| it.is_voter() && (it.is_outdated() || !it.serves())) == 0);
-    let endpoints = Some(facts.endpoints()).filter(|it| it.len() >= MIN_NODES);
+            || facts.count(|it| it.is_voter() && (it.is_outdated() || !it.is_healthy_voter()))
+                == 0);
+    let endpoints = Some(facts.endpoints()).filter(|it| it.len() >= MIN_COORDINATORS);
     Status {
         cluster_id: formed.map(|id| format!("{id:016x}")).or(before.cluster_id),
         image: has_worked.then(|| image.to_owned()).or(before.image),
         leader: facts.slots.iter().find(|it| it.is_leader()).map(|it| it.name.clone()),
         ready_nodes: Some(format!(
             "{}/{}",
-            facts.count(Slot::serves),
-            facts.count(|it| it.is_wanted)
+            facts.count(CoordinatorSlot::is_healthy_voter),
+            facts.count(|it| it.is_desired)
         )),
         endpoints: endpoints.or(before.endpoints),
         nodes: Some(
-            facts.slots.iter().filter(|it| it.is_wanted || it.claim.is_some()).map(node).collect(),
+            facts.slots.iter().filter(|it| it.is_desired || it.claim.is_some()).map(node).collect(),
         ),
         ..before
     }
 }
 
-pub fn conditions(facts: &Facts, status: &Status, outcome: &Outcome) -> Vec<Condition> {
-    let failing =
-        facts.slots.iter().find_map(Slot::failure).map(|it| ("PodFailing", it.to_owned()));
-    let stalled = loss(facts).or(outcome.stalled.clone()).or(failing);
-    let work = work(facts, outcome).filter(|_| !outcome.is_paused).map(|it| ("Progressing", it));
+pub fn conditions(facts: &ClusterFacts, status: &Status, outcome: &PassOutcome) -> Vec<Condition> {
+    let failing = facts
+        .slots
+        .iter()
+        .find_map(CoordinatorSlot::failure)
+        .map(|it| ("PodFailing", it.to_owned()));
+    let stalled = quorum_loss_reason(facts).or(outcome.stalled.clone()).or(failing);
+    let work =
+        pending_work(facts, outcome).filter(|_| !outcome.is_paused).map(|it| ("Progressing", it));
     let paused = outcome.is_paused.then(|| ("Paused", "spec.paused is set".to_owned()));
     // The operator may be the one that is cut off.
-    let is_known = facts.count(|it| it.answer.is_some()) > 0 || status.cluster_id.is_none();
-    let unless = |kind, good, finding: Option<Finding>| match finding {
+    let is_known =
+        facts.count(|it| it.reported_status.is_some()) > 0 || status.cluster_id.is_none();
+    let unless = |kind, good, finding: Option<ReasonAndMessage>| match finding {
         _ if !is_known => {
             Condition::new(kind, None, "NoAnswer", "no coordinator answers the operator")
         }
         Some((reason, message)) => Condition::new(kind, false, reason, message),
         None => Condition::new(kind, true, good, ""),
     };
-    let when = |kind, good, finding: Option<Finding>| match finding {
+    let when = |kind, good, finding: Option<ReasonAndMessage>| match finding {
         Some((reason, message)) => Condition::new(kind, true, reason, message),
         None => Condition::new(kind, false, good, ""),
     };
-    let unready = unready(facts, status, outcome);
+    let unready = unready_reason(facts, status, outcome);
     let mut all = vec![
         unless("Ready", "MajorityAnswers", unready.clone()),
-        unless("Protected", "SurvivesAnyWorker", unready.or_else(|| unprotected(facts, outcome))),
+        unless(
+            "Protected",
+            "SurvivesAnyWorker",
+            unready.or_else(|| unprotected_reason(facts, outcome)),
+        ),
         when("Reconciling", "Idle", stalled.clone().or(work)),
         when("Stalled", "NoObstacle", stalled),
         when("Paused", "Active", paused),
@@ -115,7 +126,11 @@ pub fn conditions(facts: &Facts, status: &Status, outcome: &Outcome) -> Vec<Cond
     all
 }
 
-fn unready(facts: &Facts, status: &Status, outcome: &Outcome) -> Option<Finding> {
+fn unready_reason(
+    facts: &ClusterFacts,
+    status: &Status,
+    outcome: &PassOutcome,
+) -> Option<ReasonAndMessage> {
     if status.cluster_id.is_none() {
         Some(("Forming", "fewer than three coordinators have joined".into()))
     } else if facts.cluster_id.is_none() {
@@ -137,10 +152,14 @@ fn unready(facts: &Facts, status: &Status, outcome: &Outcome) -> Option<Finding>
     }
 }
 
-fn unprotected(facts: &Facts, outcome: &Outcome) -> Option<Finding> {
-    let majority = facts.count(Slot::is_voter) / 2 + 1;
-    let workers: Vec<_> =
-        facts.slots.iter().filter(|it| it.serves()).filter_map(Slot::place).collect();
+fn unprotected_reason(facts: &ClusterFacts, outcome: &PassOutcome) -> Option<ReasonAndMessage> {
+    let majority = facts.count(CoordinatorSlot::is_voter) / 2 + 1;
+    let workers: Vec<_> = facts
+        .slots
+        .iter()
+        .filter(|it| it.is_healthy_voter())
+        .filter_map(CoordinatorSlot::locality)
+        .collect();
     let needed = workers
         .iter()
         .find(|lost| workers.iter().filter(|it| it.host != lost.host).count() < majority);
@@ -148,8 +167,8 @@ fn unprotected(facts: &Facts, outcome: &Outcome) -> Option<Finding> {
         return (outcome.router_count() < 2)
             .then(|| ("OneRouter", "only one router is ready".into()));
     };
-    Some(match facts.slots.iter().find(|it| it.is_wanted && !it.serves()) {
-        Some(Slot { name, .. }) => (
+    Some(match facts.slots.iter().find(|it| it.is_desired && !it.is_healthy_voter()) {
+        Some(CoordinatorSlot { name, .. }) => (
             "NodeMissing",
             format!(
                 "{name} is not voting; if its volume is lost, delete its PersistentVolumeClaim"
@@ -167,7 +186,7 @@ fn unprotected(facts: &Facts, outcome: &Outcome) -> Option<Finding> {
 }
 
 /// Why the nodes cannot find a majority again.
-fn loss(facts: &Facts) -> Option<Finding> {
+fn quorum_loss_reason(facts: &ClusterFacts) -> Option<ReasonAndMessage> {
     let evidence = facts.earlier_data.as_ref()?;
     for slot in &facts.slots {
         let recorded = slot.usable_claim().map_or("", |it| object::annotation(&it.object, ADDRESS));
@@ -193,7 +212,7 @@ fn loss(facts: &Facts) -> Option<Finding> {
         }
         _ => "set spec.paused, and run `regent recover-quorum` on an intact volume",
     };
-    (intact <= facts.count(|it| it.is_wanted) / 2).then(|| {
+    (intact <= facts.count(|it| it.is_desired) / 2).then(|| {
         (
             "DataLost",
             format!(
@@ -204,11 +223,11 @@ fn loss(facts: &Facts) -> Option<Finding> {
     })
 }
 
-fn work(facts: &Facts, outcome: &Outcome) -> Option<String> {
-    let of_slot = |slot: &Slot| {
-        let state = if plan::is_leaving(slot) || (!slot.is_wanted && !slot.address.is_empty()) {
+fn pending_work(facts: &ClusterFacts, outcome: &PassOutcome) -> Option<String> {
+    let of_slot = |slot: &CoordinatorSlot| {
+        let state = if plan::is_leaving(slot) || (!slot.is_desired && !slot.address.is_empty()) {
             "is being removed"
-        } else if slot.is_wanted && !slot.serves() {
+        } else if slot.is_desired && !slot.is_healthy_voter() {
             "is not a voting member yet"
         } else if slot.is_outdated() {
             "will restart when all other coordinators are ready"
@@ -223,7 +242,7 @@ fn work(facts: &Facts, outcome: &Outcome) -> Option<String> {
             || counts.iter().any(|count| it["status"][count] != it["spec"]["replicas"])
     };
     let deployment = outcome.deployments.iter().find(is_behind);
-    (outcome.waits.clone())
+    (outcome.waiting_for.clone())
         .or_else(|| facts.slots.iter().find_map(of_slot))
         .or_else(|| deployment.map(|it| format!("waiting for the pods of {}", object::name(it))))
 }

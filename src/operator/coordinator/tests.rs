@@ -5,31 +5,38 @@ use regent_core::id::Locality;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use super::facts::{CLAIM_UID, Claim, Facts, JOINED, Pod, SLOT, Slot, earlier_data};
-use super::plan::{Flaw, Step, plan, takes_template};
+use super::facts::{
+    CLAIM_UID, ClusterFacts, CoordinatorClaim, CoordinatorPod, CoordinatorSlot, JOINED, SLOT,
+    find_earlier_data,
+};
+use super::plan::{RetireReason, SlotStep, can_update_template, plan};
 use super::resource::Status;
-use super::status::{self, Outcome};
+use super::status::{self, PassOutcome};
 use super::{Coordinator, manifests};
 use crate::object::{COMPONENT, COORDINATOR_LABEL, text};
 
-fn empty(id: u64) -> Slot {
-    Slot {
+fn empty(id: u64) -> CoordinatorSlot {
+    CoordinatorSlot {
         name: id.to_string(),
-        is_wanted: true,
+        is_desired: true,
         address: format!("10.0.0.{id}:7400"),
-        ..Slot::default()
+        ..CoordinatorSlot::default()
     }
 }
 
 /// Node 1 leads.
-fn voter(id: u64) -> Slot {
+fn voter(id: u64) -> CoordinatorSlot {
     let (leader, address) = (id == 1, empty(id).address);
     let role = if leader { "leader" } else { "follower" }.into();
-    let place = Some(Locality { host: format!("worker{id}"), ..Locality::default() });
-    Slot {
-        claim: Some(Claim { id: Some(id), has_joined: true, ..Claim::default() }),
+    let locality = Some(Locality { host: format!("worker{id}"), ..Locality::default() });
+    CoordinatorSlot {
+        claim: Some(CoordinatorClaim {
+            id: Some(id),
+            has_joined: true,
+            ..CoordinatorClaim::default()
+        }),
         has_stateful_set: true,
-        pod: Some(Pod { place, is_ready: true, ..Pod::default() }),
+        pod: Some(CoordinatorPod { locality, is_ready: true, ..CoordinatorPod::default() }),
         member: Some(v1::Member {
             id,
             address,
@@ -38,7 +45,7 @@ fn voter(id: u64) -> Slot {
             behind: Some(0),
             ..Default::default()
         }),
-        answer: Some(v1::NodeStatus {
+        reported_status: Some(v1::NodeStatus {
             id,
             role,
             last_log: 9,
@@ -50,27 +57,31 @@ fn voter(id: u64) -> Slot {
     }
 }
 
-fn cluster(nodes: u64) -> Facts {
-    Facts { slots: (1..=nodes).map(voter).collect(), cluster_id: Some(7), earlier_data: None }
+fn cluster(nodes: u64) -> ClusterFacts {
+    ClusterFacts {
+        slots: (1..=nodes).map(voter).collect(),
+        cluster_id: Some(7),
+        earlier_data: None,
+    }
 }
 
-fn steps(facts: &Facts) -> Vec<(&str, Step)> {
+fn steps(facts: &ClusterFacts) -> Vec<(&str, SlotStep)> {
     plan(facts).into_iter().map(|(slot, step)| (&*slot.name, step)).collect()
 }
 
-fn claim(slot: &mut Slot) -> &mut Claim {
+fn claim(slot: &mut CoordinatorSlot) -> &mut CoordinatorClaim {
     slot.claim.as_mut().unwrap()
 }
 
-fn pod(slot: &mut Slot) -> &mut Pod {
+fn pod(slot: &mut CoordinatorSlot) -> &mut CoordinatorPod {
     slot.pod.as_mut().unwrap()
 }
 
-fn condition(facts: &Facts, kind: &str) -> String {
+fn condition(facts: &ClusterFacts, kind: &str) -> String {
     let metadata = json!({ "labels": { COMPONENT: "router" } });
     let routers = json!({ "metadata": metadata, "status": { "readyReplicas": 2 } });
-    let outcome = Outcome { deployments: vec![routers], ..Outcome::default() };
-    let formed = status::fields(&cluster(3), Status::default(), "old");
+    let outcome = PassOutcome { deployments: vec![routers], ..PassOutcome::default() };
+    let formed = status::status_fields(&cluster(3), Status::default(), "old");
     let found = status::conditions(facts, &formed, &outcome)
         .into_iter()
         .find(|it| it.kind == kind)
@@ -80,12 +91,12 @@ fn condition(facts: &Facts, kind: &str) -> String {
 
 #[test]
 fn one_node_begins_the_cluster_and_never_beside_earlier_data() {
-    let mut facts = Facts { slots: (1..=3).map(empty).collect(), ..Facts::default() };
-    assert_eq!(steps(&facts), [("1", Step::CreateClaim)]);
-    facts.slots[0].claim = Some(Claim::default());
+    let mut facts = ClusterFacts { slots: (1..=3).map(empty).collect(), ..ClusterFacts::default() };
+    assert_eq!(steps(&facts), [("1", SlotStep::CreateClaim)]);
+    facts.slots[0].claim = Some(CoordinatorClaim::default());
     assert_eq!(steps(&facts), [], "its zone is unknown");
     facts.slots[0].pod = voter(1).pod;
-    assert_eq!(steps(&facts), [("1", Step::Found)]);
+    assert_eq!(steps(&facts), [("1", SlotStep::Found)]);
     facts.earlier_data = Some("the claim orders-1".into());
     assert_eq!(steps(&facts), []);
     assert_eq!(condition(&facts, "Stalled"), "True DataLost");
@@ -96,7 +107,7 @@ fn claims_of_databases_of_members_and_from_restores_are_earlier_data() {
     let counts = |name: &str, labels: Value, annotations: Value| {
         let metadata =
             json!({ "name": name, "uid": "u", "labels": labels, "annotations": annotations });
-        earlier_data("regent", &[json!({ "metadata": metadata })]).is_some()
+        find_earlier_data("regent", &[json!({ "metadata": metadata })]).is_some()
     };
     let first = || json!({ SLOT: "regent-1", COORDINATOR_LABEL: "regent" });
     assert!(!counts("regent-1", first(), json!({ CLAIM_UID: "u" })));
@@ -110,9 +121,9 @@ fn claims_of_databases_of_members_and_from_restores_are_earlier_data() {
 #[test]
 fn the_founder_cannot_begin_a_second_cluster() {
     let begins = |id, has_joined| {
-        let claim = Claim { id: Some(id), has_joined, ..Claim::default() };
+        let claim = CoordinatorClaim { id: Some(id), has_joined, ..CoordinatorClaim::default() };
         let config =
-            manifests::config(&Coordinator::example(json!({})), &voter(1), &claim).unwrap();
+            manifests::config_map(&Coordinator::example(json!({})), &voter(1), &claim).unwrap();
         text(&config, "/data/node.toml").contains("initial_members")
     };
     assert_eq!([begins(1, false), begins(1, true), begins(57, false)], [true, false, false]);
@@ -122,13 +133,13 @@ fn the_founder_cannot_begin_a_second_cluster() {
 fn a_silent_node_is_reported_and_not_replaced() {
     let mut facts = cluster(3);
     assert_eq!(condition(&facts, "Protected"), "True SurvivesAnyWorker");
-    facts.slots[1].answer = None;
+    facts.slots[1].reported_status = None;
     assert_eq!(steps(&facts), []);
     assert_eq!(condition(&facts, "Ready"), "True MajorityAnswers");
     assert_eq!(condition(&facts, "Protected"), "False NodeMissing");
     facts.cluster_id = None;
     assert_eq!(condition(&facts, "Ready"), "False NoLeader");
-    facts.slots.iter_mut().for_each(|it| it.answer = None);
+    facts.slots.iter_mut().for_each(|it| it.reported_status = None);
     assert_eq!(condition(&facts, "Ready"), "Unknown NoAnswer");
 }
 
@@ -142,59 +153,68 @@ fn a_majority_on_one_worker_is_not_protected() {
 #[test]
 fn a_restored_claim_is_kept_and_a_new_member_takes_its_slot() {
     let mut facts = cluster(3);
-    let mut after = |change: fn(&mut Slot), step| {
+    let mut after = |change: fn(&mut CoordinatorSlot), step| {
         change(&mut facts.slots[1]);
         assert_eq!(steps(&facts), [("2", step)]);
     };
-    after(|it| claim(it).is_copy = true, Step::Stop);
+    after(|it| claim(it).is_copy = true, SlotStep::Stop);
     after(
-        |it| (it.has_stateful_set, it.pod, it.answer) = (false, None, None),
-        Step::Retire(Flaw::Copy),
+        |it| (it.has_stateful_set, it.pod, it.reported_status) = (false, None, None),
+        SlotStep::Retire(RetireReason::Copy),
     );
-    after(|it| it.claim = None, Step::Remove);
-    after(|it| it.member = None, Step::CreateClaim);
-    after(|it| (it.claim, it.pod) = (Some(Claim::default()), voter(2).pod), Step::Add);
-    after(|it| (claim(it).id, it.answer) = (Some(57), voter(57).answer), Step::Add);
+    after(|it| it.claim = None, SlotStep::Remove);
+    after(|it| it.member = None, SlotStep::CreateClaim);
+    after(
+        |it| (it.claim, it.pod) = (Some(CoordinatorClaim::default()), voter(2).pod),
+        SlotStep::Add,
+    );
+    after(
+        |it| (claim(it).id, it.reported_status) = (Some(57), voter(57).reported_status),
+        SlotStep::Add,
+    );
     after(
         |it| it.member = voter(2).member.map(|old| v1::Member { id: 57, voter: false, ..old }),
-        Step::MarkJoined,
+        SlotStep::MarkJoined,
     );
-    after(|it| claim(it).has_joined = true, Step::Promote);
+    after(|it| claim(it).has_joined = true, SlotStep::Promote);
 }
 
 #[test]
 fn a_bad_volume_is_retired_only_while_a_majority_answers() {
-    let retires = |change: fn(&mut Slot), flaw| {
+    let retires = |change: fn(&mut CoordinatorSlot), flaw| {
         let mut facts = cluster(3);
         change(&mut facts.slots[2]);
-        assert_eq!(steps(&facts), [("3", Step::Retire(flaw))]);
+        assert_eq!(steps(&facts), [("3", SlotStep::Retire(flaw))]);
         (facts.cluster_id, facts.earlier_data) = (None, Some("a claim".into()));
         assert_eq!(steps(&facts), []);
     };
-    retires(|it| it.answer.as_mut().unwrap().last_log = 0, Flaw::Wiped);
-    retires(|it| it.answer.as_mut().unwrap().role = "quarantined".into(), Flaw::Quarantined);
-    retires(|it| it.member = None, Flaw::NoMember);
-    retires(|it| claim(it).id = None, Flaw::NoMember);
+    retires(|it| it.reported_status.as_mut().unwrap().last_log = 0, RetireReason::Wiped);
+    retires(
+        |it| it.reported_status.as_mut().unwrap().role = "quarantined".into(),
+        RetireReason::Quarantined,
+    );
+    retires(|it| it.member = None, RetireReason::NoMember);
+    retires(|it| claim(it).id = None, RetireReason::NoMember);
 }
 
 #[test]
 fn deleting_all_claims_replaces_one_node_at_a_time() {
     let mut facts = cluster(3);
     facts.slots.iter_mut().for_each(|it| claim(it).is_deleted = true);
-    assert_eq!(steps(&facts), [("2", Step::Remove)]);
+    assert_eq!(steps(&facts), [("2", SlotStep::Remove)]);
     facts.slots[1] = empty(2);
-    assert_eq!(steps(&facts), [("2", Step::CreateClaim)]);
+    assert_eq!(steps(&facts), [("2", SlotStep::CreateClaim)]);
     facts.slots[1] = voter(2);
-    assert_eq!(steps(&facts), [("3", Step::Remove)]);
+    assert_eq!(steps(&facts), [("3", SlotStep::Remove)]);
 }
 
 #[test]
 fn a_cluster_shrinks_only_while_the_remaining_nodes_are_ready() {
     let mut facts = cluster(5);
-    facts.slots[3..].iter_mut().for_each(|it| it.is_wanted = false);
-    assert_eq!(steps(&facts), [("4", Step::Remove)]);
-    (facts.slots[3].member, facts.slots[1].answer) = (None, None);
-    assert_eq!(steps(&facts), [("4", Step::DeleteClaim)]);
+    facts.slots[3..].iter_mut().for_each(|it| it.is_desired = false);
+    assert_eq!(steps(&facts), [("4", SlotStep::Remove)]);
+    (facts.slots[3].member, facts.slots[1].reported_status) = (None, None);
+    assert_eq!(steps(&facts), [("4", SlotStep::DeleteClaim)]);
 }
 
 #[test]
@@ -202,7 +222,7 @@ fn nodes_restart_one_at_a_time_and_the_leader_last() {
     let mut facts = cluster(3);
     facts.slots.iter_mut().for_each(|it| pod(it).is_outdated = true);
     for id in [2, 3, 1] {
-        assert_eq!(steps(&facts), [(&*id.to_string(), Step::Restart)]);
+        assert_eq!(steps(&facts), [(&*id.to_string(), SlotStep::Restart)]);
         let restarted = pod(&mut facts.slots[id - 1]);
         (restarted.is_deleted, restarted.is_ready) = (true, false);
         assert_eq!(steps(&facts), []);
@@ -213,26 +233,27 @@ fn nodes_restart_one_at_a_time_and_the_leader_last() {
 #[test]
 fn a_bad_image_reaches_one_node_and_no_router() {
     let mut facts = cluster(3);
-    let before = status::fields(&facts, Status::default(), "good");
+    let before = status::status_fields(&facts, Status::default(), "good");
     facts.slots.iter_mut().for_each(|it| pod(it).is_outdated = true);
-    facts.slots[1].answer = None;
-    facts.slots[1].pod = Some(Pod { failure: Some("no image".into()), ..Pod::default() });
+    facts.slots[1].reported_status = None;
+    facts.slots[1].pod =
+        Some(CoordinatorPod { failure: Some("no image".into()), ..CoordinatorPod::default() });
     assert_eq!(steps(&facts), []);
-    assert!(!takes_template(&facts, &facts.slots[2]));
-    assert_eq!(status::fields(&facts, before, "bad").image.unwrap(), "good");
+    assert!(!can_update_template(&facts, &facts.slots[2]));
+    assert_eq!(status::status_fields(&facts, before, "bad").image.unwrap(), "good");
     assert_eq!(condition(&facts, "Stalled"), "True PodFailing");
     pod(&mut facts.slots[1]).is_outdated = true;
-    assert_eq!(steps(&facts), [("2", Step::Restart)], "the corrected image");
+    assert_eq!(steps(&facts), [("2", SlotStep::Restart)], "the corrected image");
 }
 
 #[test]
 fn a_pending_node_blocks_restarts_only_below_three_voters() {
-    for (nodes, expected) in [(4, vec![("2", Step::Restart)]), (3, vec![])] {
+    for (nodes, expected) in [(4, vec![("2", SlotStep::Restart)]), (3, vec![])] {
         let mut facts = cluster(nodes - 1);
         facts.slots.iter_mut().for_each(|it| pod(it).is_outdated = true);
-        facts.slots.push(Slot {
-            claim: Some(Claim::default()),
-            pod: Some(Pod::default()),
+        facts.slots.push(CoordinatorSlot {
+            claim: Some(CoordinatorClaim::default()),
+            pod: Some(CoordinatorPod::default()),
             ..empty(nodes)
         });
         assert_eq!(steps(&facts), expected);

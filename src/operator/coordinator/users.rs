@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{Coordinator, manifests};
 use crate::api::{DEPLOYMENT, Kube};
-use crate::certificates::{self, DIRECTORY, Request};
+use crate::certificates::{self, CertificateRequest, DIRECTORY};
 use crate::error::Result;
 use crate::object;
 
@@ -19,22 +19,28 @@ pub async fn deploy(
     image: &str,
     endpoints: &[String],
 ) -> Result<()> {
-    let mut wanted = vec![(of.named(CLI), format!("operator/{CLI}"))];
+    let mut desired = vec![(of.object_name(CLI), format!("operator/{CLI}"))];
     for user in &of.spec.users {
-        wanted.push((
-            of.named(&format!("{CLI}-{}", user.name)),
+        desired.push((
+            of.object_name(&format!("{CLI}-{}", user.name)),
             format!("{}/{}", user.role, user.name),
         ));
     }
-    for present in kube.cached(DEPLOYMENT).await?.iter() {
+    for present in kube.list_cached(DEPLOYMENT).await?.iter() {
         let name = object::name(present);
-        if of.has(CLI, present) && wanted.iter().all(|it| it.0 != name) {
+        if of.is_component(CLI, present) && desired.iter().all(|it| it.0 != name) {
             certificates::remove(kube, of, &certificates::secret_name(name)).await?;
             kube.delete(DEPLOYMENT, present).await?;
         }
     }
-    for (name, identity) in &wanted {
-        certificates::ensure(kube, of, &Request::of(name, identity), &of.owner_reference()).await?;
+    for (name, identity) in &desired {
+        certificates::ensure(
+            kube,
+            of,
+            &CertificateRequest::for_workload(name, identity),
+            &of.owner_reference(),
+        )
+        .await?;
         kube.apply(DEPLOYMENT, deployment(of, name, image, endpoints)).await?;
     }
     Ok(())
@@ -61,7 +67,7 @@ fn deployment(of: &Coordinator, name: &str, image: &str, endpoints: &[String]) -
         "volumes": [{ "name": "tmp", "emptyDir": { "medium": "Memory" } }],
     });
     manifests::deployment(
-        of.owned(CLI, name),
+        of.owned_metadata(CLI, name),
         labels.clone(),
         1,
         manifests::pod(of, name, labels, spec),

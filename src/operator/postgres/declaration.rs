@@ -2,12 +2,12 @@
 
 use regent_core::id::{Locality, ServiceName};
 use regent_core::spec::{
-    Engine, InstanceSpec, Policy, ServiceSpec, Settings, Survive, TopologyKind,
+    EngineKind, InstanceSpec, Policy, ServiceSettings, ServiceSpec, SurvivalTarget, TopologyKind,
 };
 use regent_core::timing::Timing;
 
-use super::facts::{Instance, Nodes};
-use super::plan::Next;
+use super::facts::{ObservedInstance, ReportedServiceState};
+use super::plan::PlanItem;
 use super::policy;
 use super::resource::{Spec, backup, catalog, source};
 
@@ -15,13 +15,13 @@ use super::resource::{Spec, backup, catalog, source};
 pub const LOCAL_ACCESS: &str = "local all postgres peer";
 const PRIORITY: u32 = 100;
 
-pub type Declaration = (ServiceSpec, Settings);
+pub type Declaration = (ServiceSpec, ServiceSettings);
 
 fn service(name: &ServiceName, instances: Vec<InstanceSpec>, policy: Policy) -> ServiceSpec {
     ServiceSpec {
         name: name.clone(),
         description: String::new(),
-        engine: Engine::Postgres,
+        engine: EngineKind::Postgres,
         topology: TopologyKind::ActivePassive,
         instances,
         partitions: Vec::new(),
@@ -36,29 +36,33 @@ fn instance(name: &str, address: String, locality: Locality) -> Option<InstanceS
 /// The declaration of a resource, still without instances. The error names each field with its fix.
 ///
 /// The nodes judge what depends on the workers or on their own timing.
-pub fn wanted(name: &ServiceName, spec: &Spec) -> Result<Declaration, String> {
+pub fn from_spec(name: &ServiceName, spec: &Spec) -> Result<Declaration, String> {
     let mut policy = policy::read(&spec.policy)?;
-    policy.follow = spec.outside_primary().map(|it| Box::new(it.follow()));
+    policy.follow = spec.external_primary().map(|it| Box::new(it.to_follow_policy()));
     let given = spec.postgresql.clone().unwrap_or_default();
     let parameters = given.parameters.into_iter().flatten();
     // The agent's file has this one.
-    let parameters = parameters.filter(|it| it.0 != "wal_level" || spec.wal_level().is_none());
-    let settings = Settings {
+    let parameters =
+        parameters.filter(|it| it.0 != "wal_level" || spec.requests_logical_wal().is_none());
+    let settings = ServiceSettings {
         parameters: parameters.map(|(name, value)| (name.to_ascii_lowercase(), value)).collect(),
         access: given.access.map(|lines| [lines, vec![LOCAL_ACCESS.to_owned()]].concat()),
         ident: given.ident.filter(|all| !all.is_empty()),
-        ..Settings::default()
+        ..ServiceSettings::default()
     };
     let made_up = |at| instance(&format!("{name}-{at}"), format!("host:{at}"), Locality::default());
-    let anywhere =
-        Policy { survive: Survive::Instance, placement: Default::default(), ..policy.clone() };
+    let anywhere = Policy {
+        survive: SurvivalTarget::Instance,
+        placement: Default::default(),
+        ..policy.clone()
+    };
     let sample = service(name, (1..=spec.instances).filter_map(made_up).collect(), anywhere);
     let problems = sample.validate(&Timing::FAST).into_iter().chain(settings.validate(&sample));
     let field = |it| format!("spec.{it}").replace("spec.policy.follow", "spec.source.primary");
     let mut problems: Vec<_> = problems.map(field).collect();
-    problems.extend(catalog::problems(spec));
-    problems.extend(backup::problems(spec));
-    problems.extend(source::problems(name.as_str(), spec));
+    problems.extend(catalog::validation_errors(spec));
+    problems.extend(backup::validation_errors(spec));
+    problems.extend(source::validation_errors(name.as_str(), spec));
     if policy.check.as_ref().is_some_and(|it| it.user != spec.bootstrap.owner) {
         problems.push(
             "spec.policy.check.user: the agents do not have this user's password; use \
@@ -75,11 +79,16 @@ pub fn wanted(name: &ServiceName, spec: &Spec) -> Result<Declaration, String> {
 
 /// An agent gets no session if the ttl is too short for its budget. So a shorter ttl waits until the
 /// agents report a budget that fits, and a larger budget waits for its ttl: see [`fence_budget_ms`].
-pub fn ttl_problem(ttl_ms: u64, spec: &Spec, timing: &Timing, nodes: &Nodes) -> Option<Next> {
-    let least_ms = timing.least_ttl_ms(spec.fence_budget_ms.unsigned_abs().into());
+pub fn ttl_problem(
+    ttl_ms: u64,
+    spec: &Spec,
+    timing: &Timing,
+    nodes: &ReportedServiceState,
+) -> Option<PlanItem> {
+    let least_ms = timing.min_ttl_ms(spec.fence_budget_ms.unsigned_abs().into());
     if ttl_ms < least_ms {
         let fix = format!("use at least {least_ms}, or lower spec.fenceBudgetMs");
-        return Some(Next::Stall(
+        return Some(PlanItem::Stall(
             "InvalidSpec",
             format!(
                 "spec.policy.ttl_ms: {ttl_ms} is too short to leave time for fencing the \
@@ -88,15 +97,15 @@ pub fn ttl_problem(ttl_ms: u64, spec: &Spec, timing: &Timing, nodes: &Nodes) -> 
         ));
     }
     let is_shorter = nodes.spec().is_some_and(|it| ttl_ms < it.policy.ttl_ms);
-    (is_shorter && ttl_ms < timing.least_ttl_ms(nodes.fence_budgets_ms().max()?)).then(|| {
-        Next::Wait("waiting for the agents to apply the new spec.fenceBudgetMs".to_owned())
+    (is_shorter && ttl_ms < timing.min_ttl_ms(nodes.fence_budgets_ms().max()?)).then(|| {
+        PlanItem::Wait("waiting for the agents to apply the new spec.fenceBudgetMs".to_owned())
     })
 }
 
 /// The budget for the agents' files. `None` is the agent's default, which each declared ttl allows.
-pub fn fence_budget_ms(spec: &Spec, timing: &Timing, nodes: &Nodes) -> Option<u64> {
+pub fn fence_budget_ms(spec: &Spec, timing: &Timing, nodes: &ReportedServiceState) -> Option<u64> {
     let fits = |budget_ms: &u64| {
-        nodes.spec().is_none_or(|it| it.policy.ttl_ms >= timing.least_ttl_ms(*budget_ms))
+        nodes.spec().is_none_or(|it| it.policy.ttl_ms >= timing.min_ttl_ms(*budget_ms))
     };
     std::iter::once(spec.fence_budget_ms.unsigned_abs().into())
         .chain(nodes.fence_budgets_ms())
@@ -108,12 +117,13 @@ pub fn fence_budget_ms(spec: &Spec, timing: &Timing, nodes: &Nodes) -> Option<u6
 /// replacement from joining.
 ///
 /// The flag tells whether a declaration has the resource's changes.
-pub fn candidates(
-    wanted: Option<&Declaration>,
-    instances: &[Instance],
-    nodes: &Nodes,
+pub fn declarations_to_try(
+    desired: Option<&Declaration>,
+    instances: &[ObservedInstance],
+    nodes: &ReportedServiceState,
 ) -> Vec<(Declaration, bool)> {
-    let active: Vec<_> = instances.iter().filter_map(|it| placed(it, nodes.spec())).collect();
+    let active: Vec<_> =
+        instances.iter().filter_map(|it| instance_spec(it, nodes.spec())).collect();
     if nodes.declared.is_none() && active.len() < instances.len() {
         return Vec::new();
     }
@@ -124,10 +134,10 @@ pub fn candidates(
     let added: Vec<_> = active.iter().filter(|it| !with_retired.contains(it)).cloned().collect();
     with_retired.extend(added);
     let mut all = Vec::new();
-    for (base, is_wanted) in [(wanted, true), (nodes.declared.as_ref(), false)] {
+    for (base, has_changes) in [(desired, true), (nodes.declared.as_ref(), false)] {
         let Some(base) = base else { continue };
         for members in [&active, &with_retired] {
-            all.push((with_instances(base, members.clone(), nodes), is_wanted));
+            all.push((with_instances(base, members.clone(), nodes), has_changes));
         }
     }
     all.dedup();
@@ -138,7 +148,7 @@ pub fn candidates(
 pub fn with_instances(
     base: &Declaration,
     instances: Vec<InstanceSpec>,
-    nodes: &Nodes,
+    nodes: &ReportedServiceState,
 ) -> Declaration {
     let (mut spec, mut settings) = base.clone();
     if let Some((stored, stored_settings)) = &nodes.declared {
@@ -151,7 +161,7 @@ pub fn with_instances(
 }
 
 /// A new instance is declared when its pod has a worker. A pod that is away keeps its locality.
-pub fn placed(one: &Instance, stored: Option<&ServiceSpec>) -> Option<InstanceSpec> {
+pub fn instance_spec(one: &ObservedInstance, stored: Option<&ServiceSpec>) -> Option<InstanceSpec> {
     let Some(mut declared) = stored.and_then(|it| it.instance(&one.name.parse().ok()?)).cloned()
     else {
         return instance(&one.name, one.address.clone()?, one.locality.clone()?);

@@ -7,13 +7,13 @@
 use regent_core::id::ServiceName;
 use serde_json::{Value, json};
 
-use super::facts::Objects;
-use super::manifests::{FINALIZER, Owner};
-use super::plan::{Next, WHILE_DELETED, WHILE_STOPPED};
-use super::pod::GRACE_S;
-use super::reconcile::{Pass, owned, read_objects};
-use crate::api::{self, Kind, Kube};
-use crate::controller::Context;
+use super::facts::ServiceObjects;
+use super::manifests::{FINALIZER, PostgresOwner};
+use super::plan::{PAUSE_WHILE_DELETED, PAUSE_WHILE_STOPPED, PlanItem};
+use super::pod::TERMINATION_GRACE_S;
+use super::reconcile::{Reconciliation, owned_objects, read_objects};
+use crate::api::{self, Kube, ResourceKind};
+use crate::controller::OperatorContext;
 use crate::coordinator;
 use crate::error::{Error, Result};
 use crate::object::{INSTANCE_LABEL, ROLE_LABEL, has_finalizer, items, label, name, text, uid};
@@ -21,24 +21,29 @@ use crate::object::{INSTANCE_LABEL, ROLE_LABEL, has_finalizer, items, label, nam
 /// Returns whether the object has changed.
 pub async fn set_finalizer(
     kube: &Kube,
-    kind: Kind,
+    kind: ResourceKind,
     object: &Value,
-    is_wanted: bool,
+    should_have: bool,
 ) -> Result<bool> {
-    kube.set_finalizer((kind, object), FINALIZER, is_wanted).await
+    kube.set_finalizer((kind, object), FINALIZER, should_have).await
 }
 
-pub async fn finish(context: &Context, kube: &Kube, owner: Owner<'_>) -> Result<()> {
+pub async fn finalize(
+    context: &OperatorContext,
+    kube: &Kube,
+    owner: PostgresOwner<'_>,
+) -> Result<()> {
     if !has_finalizer(owner.0, FINALIZER) || has_finalizer(owner.0, "orphan") {
         return Ok(());
     }
     let objects = read_objects(kube, owner).await?;
     // After `--cascade=orphan` the database goes on.
-    if objects.sets.iter().all(|it| !items(it, "/metadata/ownerReferences").is_empty()) {
+    if objects.stateful_sets.iter().all(|it| !items(it, "/metadata/ownerReferences").is_empty()) {
         let now = jiff::Timestamp::now();
         let deleted_at = text(owner.0, "/metadata/deletionTimestamp").parse().unwrap_or(now);
-        let may_wait = now.duration_since(deleted_at).as_secs() < GRACE_S;
-        let stops = stop_pods((context, kube, owner), &objects, WHILE_DELETED, may_wait).await?;
+        let may_wait = now.duration_since(deleted_at).as_secs() < TERMINATION_GRACE_S;
+        let stops =
+            stop_pods((context, kube, owner), &objects, PAUSE_WHILE_DELETED, may_wait).await?;
         // The lease outlasts the pod, and `regent services delete` is refused until it ends.
         let unknown = |error: Error| {
             tracing::warn!(%error, "cannot read the primary's lease; not waiting for it to expire");
@@ -47,7 +52,7 @@ pub async fn finish(context: &Context, kube: &Kube, owner: Owner<'_>) -> Result<
         if stops || may_wait && holds_lease(context, kube, owner).await.unwrap_or_else(unknown) {
             return Ok(());
         }
-        for config in owned(kube, owner, api::CONFIG_MAP).await? {
+        for config in owned_objects(kube, owner, api::CONFIG_MAP).await? {
             kube.delete(api::CONFIG_MAP, &config).await?;
         }
     }
@@ -62,8 +67,8 @@ pub async fn finish(context: &Context, kube: &Kube, owner: Owner<'_>) -> Result<
 
 /// Returns whether it waits for the end of a pod.
 async fn stop_pods(
-    (context, kube, owner): (&Context, &Kube, Owner<'_>),
-    objects: &Objects,
+    (context, kube, owner): (&OperatorContext, &Kube, PostgresOwner<'_>),
+    objects: &ServiceObjects,
     reason: &str,
     may_wait: bool,
 ) -> Result<bool> {
@@ -86,7 +91,7 @@ async fn stop_pods(
     }
     // The primary stops first, so that the standbys receive all of its WAL.
     let primary = awaited.iter().find(|it| label(it, ROLE_LABEL) == "primary");
-    for set in &objects.sets {
+    for set in &objects.stateful_sets {
         if primary.is_none_or(|pod| label(pod, INSTANCE_LABEL) == name(set)) {
             kube.delete(api::STATEFUL_SET, set).await?;
         }
@@ -95,19 +100,26 @@ async fn stop_pods(
 }
 
 /// For `spec.stopped`.
-pub async fn stop(context: &Context, pass: &Pass<'_>) -> Result<Option<Next>> {
-    let Pass { kube, owner, objects, .. } = pass;
-    for deployment in owned(kube, *owner, api::DEPLOYMENT).await? {
+pub async fn stop(
+    context: &OperatorContext,
+    pass: &Reconciliation<'_>,
+) -> Result<Option<PlanItem>> {
+    let Reconciliation { kube, owner, objects, .. } = pass;
+    for deployment in owned_objects(kube, *owner, api::DEPLOYMENT).await? {
         if deployment["spec"]["replicas"] != 0 {
             kube.patch(api::DEPLOYMENT, name(&deployment), json!({ "spec": { "replicas": 0 } }))
                 .await?;
         }
     }
-    let stops = stop_pods((context, kube, *owner), objects, WHILE_STOPPED, true).await?;
-    Ok(stops.then(|| Next::Wait("stopping the instances, the primary first".to_owned())))
+    let stops = stop_pods((context, kube, *owner), objects, PAUSE_WHILE_STOPPED, true).await?;
+    Ok(stops.then(|| PlanItem::Wait("stopping the instances, the primary first".to_owned())))
 }
 
-async fn holds_lease(context: &Context, kube: &Kube, owner: Owner<'_>) -> Result<bool> {
+async fn holds_lease(
+    context: &OperatorContext,
+    kube: &Kube,
+    owner: PostgresOwner<'_>,
+) -> Result<bool> {
     let link = coordinator::connect(context, kube, text(owner.0, "/spec/coordinator")).await?;
     let service = ServiceName::parse(owner.name()).map_err(Error::other)?;
     Ok(link.client.explain(&service).await?.role.is_some_and(|it| it.holder_live))

@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::object::{digest, without_nulls};
 
 /// The reason of each schedule that the operator has added begins so. It leaves other schedules alone.
-const OWN: &str = "spec.drills ";
+const REASON_PREFIX: &str = "spec.drills ";
 
 /// The keys are those of the file that `regent drill template` prints.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -105,7 +105,7 @@ impl Drill {
             kind: "drill".to_owned(),
             drill: Some(plan),
             every_days: every_days.unsigned_abs(),
-            reason: format!("{OWN}{}", digest(&without_nulls(json!(self)))),
+            reason: format!("{REASON_PREFIX}{}", digest(&without_nulls(json!(self)))),
             ..Default::default()
         }
     }
@@ -113,29 +113,29 @@ impl Drill {
 
 /// The schedules to add, and the numbers of those to remove. A new schedule replaces the one of its name,
 /// and keeps the time of its last run.
-pub fn changes(
+pub fn schedule_changes(
     service: &str,
-    wanted: &[Drill],
+    desired: &[Drill],
     all: &[v1::Window],
 ) -> (Vec<v1::WindowSpec>, Vec<u64>) {
     let own = all.iter().filter(|it| it.end.is_empty()).filter_map(|it| {
-        let spec = it.spec.as_ref().filter(|spec| spec.reason.starts_with(OWN))?;
+        let spec = it.spec.as_ref().filter(|spec| spec.reason.starts_with(REASON_PREFIX))?;
         Some((
             it.id,
             &spec.drill.as_ref().filter(|plan| plan.service == service)?.name,
             &spec.reason,
         ))
     });
-    let new = wanted.iter().map(|it| it.schedule(service));
+    let new = desired.iter().map(|it| it.schedule(service));
     let new = new.filter(|it| own.clone().all(|(.., reason)| *reason != it.reason)).collect();
-    let old = own.filter(|(_, name, _)| wanted.iter().all(|it| it.name != **name));
+    let old = own.filter(|(_, name, _)| desired.iter().all(|it| it.name != **name));
     (new, old.map(|(id, ..)| id).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use regent_core::time::WallMs;
-    use regent_rpc::convert::windows::window_in;
+    use regent_rpc::convert::windows::window_from_proto;
 
     use super::*;
 
@@ -149,7 +149,8 @@ mod tests {
 
     #[test]
     fn the_nodes_accept_a_schedule() {
-        let spec = window_in(drill("zone", 5).schedule("db"), WallMs(1_800_000_000_000), |_| None);
+        let spec =
+            window_from_proto(drill("zone", 5).schedule("db"), WallMs(1_800_000_000_000), |_| None);
         assert_eq!(spec.expect("valid").kind.name(), "drill");
     }
 
@@ -165,8 +166,8 @@ mod tests {
             window(4, drill("new", 1).schedule("other")),
             window(5, by_hand),
         ];
-        let wanted = [drill("same", 1), drill("changed", 2), drill("new", 1)];
-        let added = wanted[1..].iter().map(|it| it.schedule("db")).collect();
-        assert_eq!(changes("db", &wanted, &all), (added, vec![3]));
+        let desired = [drill("same", 1), drill("changed", 2), drill("new", 1)];
+        let added = desired[1..].iter().map(|it| it.schedule("db")).collect();
+        assert_eq!(schedule_changes("db", &desired, &all), (added, vec![3]));
     }
 }

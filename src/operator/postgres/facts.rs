@@ -4,84 +4,86 @@
 
 use regent_core::id::Locality;
 use regent_core::role::condition::ConditionKind;
-use regent_core::spec::{ServiceSpec, Settings};
-use regent_rpc::convert::sentences::WEAK_FENCER;
-use regent_rpc::convert::words::Stop;
-use regent_rpc::convert::words::{InstanceState, Run, Writes};
+use regent_core::spec::{ServiceSettings, ServiceSpec};
+use regent_rpc::convert::legacy_text::WEAK_FENCER_PREFIX;
+use regent_rpc::convert::string_enums::Stop;
+use regent_rpc::convert::string_enums::{InstanceState, ServerRunState, WriteAvailability};
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::service_health::Problem;
 use serde_json::Value;
 
 use super::manifests::FINALIZER;
-use super::pod::{INPUTS, REGENT_IMAGE, REPLACED_SIDECAR};
-use super::record::{Member, Record};
+use super::pod::{INPUTS_ANNOTATION, REGENT_IMAGE, REPLACED_SIDECAR};
+use super::record::{InstanceRecord, ServiceRecord};
 use crate::object::{
     self, COORDINATOR_LABEL, POSTGRES_LABEL, annotation, is_deleted, items, label, name, text,
 };
 
 /// The objects of one service, and the workers of its pods.
 #[derive(Default)]
-pub struct Objects {
+pub struct ServiceObjects {
     pub pods: Vec<Value>,
-    pub sets: Vec<Value>,
+    pub stateful_sets: Vec<Value>,
     pub claims: Vec<Value>,
     pub services: Vec<Value>,
-    pub slices: Vec<Value>,
+    pub endpoint_slices: Vec<Value>,
     pub workers: Vec<Value>,
 }
 
-pub fn named<'a>(objects: &'a [Value], wanted: &str) -> Option<&'a Value> {
-    objects.iter().find(|it| name(it) == wanted)
+pub fn find_by_name<'a>(objects: &'a [Value], object_name: &str) -> Option<&'a Value> {
+    objects.iter().find(|it| name(it) == object_name)
 }
 
-impl Objects {
+impl ServiceObjects {
     pub fn pod(&self, set: &str) -> Option<&Value> {
-        named(&self.pods, &format!("{set}-0"))
+        find_by_name(&self.pods, &format!("{set}-0"))
     }
 
     pub fn cluster_ip(&self, service: &str) -> Option<&str> {
-        named(&self.services, service)?["spec"]["clusterIP"].as_str()
+        find_by_name(&self.services, service)?["spec"]["clusterIP"].as_str()
     }
 
     /// Whether a Service leads to the pod of this instance, and to no other.
-    pub fn leads_to(&self, service: &str, instance: &str) -> bool {
-        let endpoints = named(&self.slices, service).map(|it| items(it, "/endpoints"));
+    pub fn routes_only_to(&self, service: &str, instance: &str) -> bool {
+        let endpoints =
+            find_by_name(&self.endpoint_slices, service).map(|it| items(it, "/endpoints"));
         matches!((endpoints, self.pod(instance)), (Some([only]), Some(pod))
             if only["addresses"][0] == pod["status"]["podIP"])
-            && named(&self.services, service).is_some_and(|it| it["spec"]["selector"].is_null())
-            && !self.slices.iter().any(|it| crate::router::is_rival(it, service))
+            && find_by_name(&self.services, service)
+                .is_some_and(|it| it["spec"]["selector"].is_null())
+            && !self.endpoint_slices.iter().any(|it| crate::router::is_foreign_slice(it, service))
     }
 
     /// Whether the claim of an instance is another one than it has served on.
-    pub fn has_new_claim(&self, member: &Member) -> bool {
-        let both = member.claim.as_ref().zip(named(&self.claims, &member.name));
+    pub fn has_new_claim(&self, member: &InstanceRecord) -> bool {
+        let both = member.claim.as_ref().zip(find_by_name(&self.claims, &member.name));
         both.is_some_and(|(known, claim)| known != object::uid(claim))
     }
 
     /// The major version that the init containers have read from their data directories.
-    pub fn major(&self) -> Option<u32> {
-        let inits = self.pods.iter().filter_map(|pod| container(pod, "init"));
+    pub fn major_version(&self) -> Option<u32> {
+        let inits = self.pods.iter().filter_map(|pod| container_status(pod, "init"));
         inits.filter_map(|it| text(it, "/state/terminated/message").trim().parse().ok()).max()
     }
 }
 
 /// The service at the nodes. All is empty if it is not declared.
 #[derive(Clone, Default)]
-pub struct Nodes {
-    pub declared: Option<(ServiceSpec, Settings)>,
+pub struct ReportedServiceState {
+    pub declared: Option<(ServiceSpec, ServiceSettings)>,
     pub revision: u64,
     /// It has had a primary in this life of the nodes.
     pub is_established: bool,
     pub role: v1::Role,
     pub health: v1::ServiceHealth,
-    pub views: Vec<v1::InstanceView>,
+    pub instance_views: Vec<v1::InstanceView>,
     pub operation: Option<v1::Operation>,
     pub work: Option<v1::Work>,
-    pub outside: Option<v1::Outside>,
+    pub external_primary: Option<v1::Outside>,
     pub cutover: Option<v1::Cutover>,
 }
 
-impl Nodes {
+impl ReportedServiceState {
     pub fn spec(&self) -> Option<&ServiceSpec> {
         self.declared.as_ref().map(|it| &it.0)
     }
@@ -95,8 +97,8 @@ impl Nodes {
     }
 
     /// It follows an outside primary.
-    pub fn follows(&self) -> bool {
-        self.outside.as_ref().is_some_and(|it| !it.taken)
+    pub fn follows_external_primary(&self) -> bool {
+        self.external_primary.as_ref().is_some_and(|it| !it.taken)
     }
 
     pub fn has_data(&self) -> bool {
@@ -108,49 +110,51 @@ impl Nodes {
     }
 
     pub fn address(&self, instance: &str) -> Option<&str> {
-        self.views.iter().find(|it| it.instance == instance).map(|it| it.address.as_str())
+        self.instance_views.iter().find(|it| it.instance == instance).map(|it| it.address.as_str())
     }
 
-    pub fn row(&self, instance: &str) -> Option<&v1::RoleInstance> {
+    pub fn role_instance(&self, instance: &str) -> Option<&v1::RoleInstance> {
         self.role.instances.iter().find(|it| it.instance == instance)
     }
 
     /// As the agents report them.
     pub fn fence_budgets_ms(&self) -> impl Iterator<Item = u64> {
-        let seen = self.views.iter().filter_map(|it| it.fact.as_ref()?.observation.as_ref());
+        let seen =
+            self.instance_views.iter().filter_map(|it| it.fact.as_ref()?.observation.as_ref());
         seen.map(|it| it.fence_budget_ms).filter(|it| *it > 0)
     }
 
     /// The obstacle that the nodes' stop check finds for an instance.
-    pub fn why_needed(&self, instance: &str) -> Option<&str> {
+    pub fn stop_blocker(&self, instance: &str) -> Option<&str> {
         let found = self.health.instances.iter().find(|it| it.name == instance)?;
         found.stop_why.as_ref().filter(|_| found.stop() == Stop::Waits).map(|why| &*why.text)
     }
 
-    pub fn takes_writes(&self) -> bool {
-        self.health.writes() == Some(Writes::Ok)
+    pub fn accepts_writes(&self) -> bool {
+        self.health.writes() == Some(WriteAvailability::Ok)
     }
 
-    pub fn problem_of(&self, code: &str) -> Option<&Problem> {
+    pub fn problem_with_code(&self, code: &str) -> Option<&Problem> {
         self.health.problems.iter().find(|it| it.code == code)
     }
 
     /// The first problem of the leader's list, with its next step.
-    pub fn problem(&self) -> String {
-        self.health.problems.first().map(describe).unwrap_or_default()
+    pub fn describe_first_problem(&self) -> String {
+        self.health.problems.first().map(describe_problem).unwrap_or_default()
     }
 }
 
 /// The stage of a cutover, with the last words of the instances that it waits for.
-pub fn progress(cutover: &v1::Cutover) -> String {
+pub fn describe_cutover(cutover: &v1::Cutover) -> String {
     let stage = cutover.stages.last().map_or("", |it| &it.name);
-    let said = cutover.due.iter().filter(|it| !it.1.is_empty());
-    let said: String = said.map(|(instance, what)| format!("; {instance}: {what}")).collect();
-    format!("cutover {} ({}) is in the stage {stage}{said}", cutover.id, cutover.title)
+    let statuses = cutover.due.iter().filter(|it| !it.1.is_empty());
+    let statuses: String =
+        statuses.map(|(instance, what)| format!("; {instance}: {what}")).collect();
+    format!("cutover {} ({}) is in the stage {stage}{statuses}", cutover.id, cutover.title)
 }
 
 /// A problem with its next step, and with the field that takes that step here.
-pub fn describe(problem: &Problem) -> String {
+pub fn describe_problem(problem: &Problem) -> String {
     let field = match &*problem.code {
         "disk_full" | "disk_low" => "raise spec.storage.size or spec.walStorage.size",
         "fencer_slow" => "on Kubernetes, set spec.fenceBudgetMs",
@@ -162,7 +166,7 @@ pub fn describe(problem: &Problem) -> String {
 }
 
 /// The code of a problem in the spelling of Kubernetes. A leader of an older release names none.
-pub fn reason(problem: &Problem) -> String {
+pub fn problem_reason(problem: &Problem) -> String {
     let capital =
         |word: &str| word.split_at_checked(1).map(|(first, rest)| first.to_uppercase() + rest);
     let code = if problem.code.is_empty() { "problem" } else { &problem.code };
@@ -170,9 +174,9 @@ pub fn reason(problem: &Problem) -> String {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Pod {
+pub struct PodState {
     /// The digest of the inputs with which it was made.
-    pub inputs: String,
+    pub inputs_digest: String,
     pub regent_image: String,
     /// The sidecar has not yet started with `regent_image`.
     pub is_installing: bool,
@@ -182,17 +186,17 @@ pub struct Pod {
     pub awaits_sidecar: bool,
     pub is_deleted: bool,
     /// Why Kubernetes cannot run it.
-    pub trouble: Option<String>,
+    pub failure: Option<String>,
 }
 
 /// An instance that is not retired.
 #[derive(Clone, Debug, Default)]
-pub struct Instance {
+pub struct ObservedInstance {
     pub name: String,
     pub address: Option<String>,
-    pub pod: Option<Pod>,
+    pub pod: Option<PodState>,
     /// The digest of the inputs with which its StatefulSet would make a pod.
-    pub set_inputs: String,
+    pub stateful_set_digest: String,
     pub locality: Option<Locality>,
     pub is_drained: bool,
     pub lacks_claim: bool,
@@ -206,24 +210,29 @@ pub struct Instance {
     pub is_armed: Option<bool>,
     pub has_slow_fence: bool,
     /// Its next start lowers a setting that standbys need at least as high, such as `max_connections`.
-    pub lowers: bool,
+    pub restart_lowers_setting: bool,
     pub conditions: Vec<v1::Condition>,
     pub problem: String,
 }
 
-impl Instance {
-    pub fn of(member: &Member, record: &Record, objects: &Objects, nodes: &Nodes) -> Self {
+impl ObservedInstance {
+    pub fn of(
+        member: &InstanceRecord,
+        record: &ServiceRecord,
+        objects: &ServiceObjects,
+        nodes: &ReportedServiceState,
+    ) -> Self {
         let name = member.name.as_str();
         let pod = objects.pod(name);
-        let worker = pod.and_then(|it| named(&objects.workers, text(it, "/spec/nodeName")));
+        let worker = pod.and_then(|it| find_by_name(&objects.workers, text(it, "/spec/nodeName")));
         let health = nodes.health.instances.iter().find(|it| it.name == name);
         let state = health.map_or(InstanceState::Silent.as_str(), |it| &it.state);
         let reports = health.is_some_and(|it| it.state() != Some(InstanceState::Silent));
-        let view = nodes.views.iter().find(|it| it.instance == name && reports);
+        let view = nodes.instance_views.iter().find(|it| it.instance == name && reports);
         let seen = view.and_then(|it| it.fact.as_ref()?.observation.clone()).unwrap_or_default();
-        let row = nodes.row(name);
+        let row = nodes.role_instance(name);
         let quarantine = row.map(|it| it.quarantined.clone()).filter(|it| !it.is_empty());
-        let set = named(&objects.sets, name);
+        let set = find_by_name(&objects.stateful_sets, name);
         // The operator itself replaces a claim that has never had a volume.
         let is_lost =
             |it: &Value| is_deleted(it) && (row.is_some() || object::has_finalizer(it, FINALIZER));
@@ -231,14 +240,16 @@ impl Instance {
         Self {
             name: name.to_owned(),
             address: objects.cluster_ip(name).map(super::manifests::address),
-            pod: pod.map(Pod::of),
-            set_inputs: set.map_or("", |it| annotation(&it["spec"]["template"], INPUTS)).to_owned(),
+            pod: pod.map(PodState::of),
+            stateful_set_digest: set
+                .map_or("", |it| annotation(&it["spec"]["template"], INPUTS_ANNOTATION))
+                .to_owned(),
             locality: worker.map(object::locality),
-            is_drained: worker.is_some_and(object::is_leaving),
+            is_drained: worker.is_some_and(object::is_draining),
             lacks_claim: record
-                .claims(name)
+                .claim_names(name)
                 .iter()
-                .any(|it| named(&objects.claims, it).map_or(row.is_some(), is_lost)),
+                .any(|it| find_by_name(&objects.claims, it).map_or(row.is_some(), is_lost)),
             has_new_claim: objects.has_new_claim(member),
             is_primary: nodes.role.holder == name,
             state: quarantine
@@ -252,32 +263,32 @@ impl Instance {
                 .zip(row)
                 .map(|(deadline, row)| deadline && row.armed && !has_slow_fence),
             has_slow_fence,
-            lowers: seen.lowers,
+            restart_lowers_setting: seen.lowers,
             conditions: seen.conditions,
             problem: quarantine.unwrap_or(seen.problem),
         }
     }
 
     /// By the nodes' word alone.
-    pub fn serves(&self) -> bool {
+    pub fn is_serving(&self) -> bool {
         if self.is_primary {
-            self.is(InstanceState::Runs(Run::Primary))
+            self.has_state(InstanceState::Runs(ServerRunState::Primary))
         } else {
-            self.is(InstanceState::Streaming) || self.is(InstanceState::Delayed)
+            self.has_state(InstanceState::Streaming) || self.has_state(InstanceState::Delayed)
         }
     }
 
     /// The nodes' word may be about the previous pod, so the pod must be ready too.
     pub fn is_healthy(&self) -> bool {
-        self.serves() && self.pod.as_ref().is_some_and(|it| it.is_ready && !it.is_installing)
+        self.is_serving() && self.pod.as_ref().is_some_and(|it| it.is_ready && !it.is_installing)
     }
 
     pub fn awaits_sidecar(&self) -> bool {
         self.pod.as_ref().is_some_and(|it| it.awaits_sidecar)
     }
 
-    pub fn trouble(&self) -> Option<&str> {
-        self.pod.as_ref()?.trouble.as_deref()
+    pub fn pod_failure(&self) -> Option<&str> {
+        self.pod.as_ref()?.failure.as_deref()
     }
 
     pub fn condition(&self, kind: ConditionKind) -> Option<&str> {
@@ -285,12 +296,12 @@ impl Instance {
     }
 
     /// `state` keeps the word, so that the status can show one of a later release.
-    pub fn is(&self, state: InstanceState) -> bool {
+    pub fn has_state(&self, state: InstanceState) -> bool {
         self.state == state.as_str()
     }
 
-    pub fn weakness(&self) -> Option<String> {
-        let why = self.conditions.iter().find_map(|it| it.detail.strip_prefix(WEAK_FENCER));
+    pub fn weak_fencing_reason(&self) -> Option<String> {
+        let why = self.conditions.iter().find_map(|it| it.detail.strip_prefix(WEAK_FENCER_PREFIX));
         let slow = self.has_slow_fence.then_some("fencing took longer than spec.fenceBudgetMs");
         let why = why.or(slow).unwrap_or("see `regent explain`");
         (self.is_armed == Some(false)).then(|| format!("{} has weak fencing: {why}", self.name))
@@ -301,15 +312,15 @@ impl Instance {
         match &self.pod {
             _ if self.lacks_claim => format!("a PersistentVolumeClaim of {name} was deleted"),
             None => format!("{name} has no pod; see the events of its StatefulSet"),
-            Some(Pod { trouble: Some(trouble), .. }) => format!("{name}: {trouble}"),
-            Some(_) if self.serves() => format!("the pod of {name} is not ready"),
+            Some(PodState { failure: Some(trouble), .. }) => format!("{name}: {trouble}"),
+            Some(_) if self.is_serving() => format!("the pod of {name} is not ready"),
             Some(_) if problem.is_empty() => format!("the state of {name} is {state}"),
             Some(_) => format!("{name} is {state}: {problem}"),
         }
     }
 }
 
-impl Pod {
+impl PodState {
     fn of(pod: &Value) -> Self {
         let is_new = |it: &Value| {
             it["started"] == true && it["containerID"] != annotation(pod, REPLACED_SIDECAR)
@@ -318,48 +329,48 @@ impl Pod {
         let awaits_containers = items(pod, "/status/conditions")
             .iter()
             .any(|it| it["type"] == "Ready" && it["reason"] == "ContainersNotReady");
-        let is_ready = |name| container(pod, name).is_some_and(|it| it["ready"] == true);
+        let is_ready = |name| container_status(pod, name).is_some_and(|it| it["ready"] == true);
         let awaits_sidecar = awaits_containers
             && !is_deleted(pod)
             && ["postgres", "agent"].into_iter().all(is_ready);
         Self {
             awaits_sidecar,
-            inputs: annotation(pod, INPUTS).to_owned(),
+            inputs_digest: annotation(pod, INPUTS_ANNOTATION).to_owned(),
             regent_image: annotation(pod, REGENT_IMAGE).to_owned(),
-            is_installing: !container(pod, "install").is_some_and(is_new),
+            is_installing: !container_status(pod, "install").is_some_and(is_new),
             is_ready: object::is_ready(pod) || awaits_sidecar,
             is_deleted: is_deleted(pod),
-            trouble: trouble(pod),
+            failure: pod_failure(pod),
         }
     }
 }
 
 /// Whether this is a pod of the Coordinator itself that stops or starts on a worker.
-pub fn is_moving(pod: &Value, coordinator: &str) -> bool {
+pub fn is_coordinator_pod_moving(pod: &Value, coordinator: &str) -> bool {
     label(pod, COORDINATOR_LABEL) == coordinator
         && label(pod, POSTGRES_LABEL).is_empty()
         && !text(pod, "/spec/nodeName").is_empty()
         && !object::is_ready(pod)
 }
 
-fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
+fn container_statuses(pod: &Value) -> impl Iterator<Item = &Value> {
     items(pod, "/status/initContainerStatuses")
         .iter()
         .chain(items(pod, "/status/containerStatuses"))
 }
 
 /// The status of a container.
-pub fn container<'a>(pod: &'a Value, name: &str) -> Option<&'a Value> {
-    containers(pod).find(|it| it["name"] == name)
+pub fn container_status<'a>(pod: &'a Value, name: &str) -> Option<&'a Value> {
+    container_statuses(pod).find(|it| it["name"] == name)
 }
 
 /// Why a pod is not scheduled, or a container of it does not run.
-pub fn trouble(pod: &Value) -> Option<String> {
+pub fn pod_failure(pod: &Value) -> Option<String> {
     let conditions = items(pod, "/status/conditions");
     if let Some(it) = conditions.iter().find(|it| it["reason"] == "Unschedulable") {
         return Some(text(it, "/message").to_owned());
     }
-    containers(pod).filter(|_| !is_deleted(pod)).find_map(|it| {
+    container_statuses(pod).filter(|_| !is_deleted(pod)).find_map(|it| {
         let why = match text(it, "/state/waiting/reason") {
             "CrashLoopBackOff" => &it["lastState"]["terminated"],
             "" if it["state"]["terminated"]["exitCode"].as_i64()? != 0 => {

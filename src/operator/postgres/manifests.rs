@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::record::{self, Record};
+use super::record::{self, ServiceRecord};
 use crate::object::{
     self, COMPONENT, COORDINATOR_LABEL, INSTANCE_LABEL, MANAGED_BY, OPERATOR, POSTGRES_LABEL,
     ROLE_LABEL, secret_data,
@@ -19,27 +19,27 @@ pub const FINALIZER: &str = crate::guards::VOLUMES;
 
 /// The resource, as the owner of objects.
 #[derive(Clone, Copy)]
-pub struct Owner<'a>(pub &'a Value);
+pub struct PostgresOwner<'a>(pub &'a Value);
 
 pub fn address(ip: &str) -> String {
     if ip.contains(':') { format!("[{ip}]:{PORT}") } else { format!("{ip}:{PORT}") }
 }
 
 /// Gives a passfile the password of a role: the application's for `policy.check`, or that of a source.
-pub fn with_app_line(passfile: &str, owner: &str, password: &str) -> String {
+pub fn with_passfile_entry(passfile: &str, owner: &str, password: &str) -> String {
     let start = format!("*:*:*:{owner}:");
     let others = passfile.lines().filter(|it| !it.starts_with(&start));
     let own = start.clone() + &password.replace('\\', r"\\").replace(':', r"\:");
     others.chain([own.as_str()]).flat_map(|line| [line, "\n"]).collect()
 }
 
-impl<'a> Owner<'a> {
+impl<'a> PostgresOwner<'a> {
     pub fn name(self) -> &'a str {
         object::name(self.0)
     }
 
-    pub fn child(self, ending: &str) -> String {
-        format!("{}-{ending}", self.name())
+    pub fn child_name(self, suffix: &str) -> String {
+        format!("{}-{suffix}", self.name())
     }
 
     /// The names of a Service, the shortest first.
@@ -70,7 +70,7 @@ impl<'a> Owner<'a> {
     }
 
     /// Of an object that outlives the resource.
-    pub fn kept_metadata(self, name: &str) -> Value {
+    pub fn retained_metadata(self, name: &str) -> Value {
         json!({ "name": name, "labels": self.labels("postgres") })
     }
 
@@ -89,15 +89,15 @@ impl<'a> Owner<'a> {
     }
 
     /// A Service for clients. The routers write the endpoints of `rw` and `ro`.
-    pub fn routed_service(self, ending: &str) -> Value {
-        let metadata = self.metadata(&self.child(ending), "postgres");
+    pub fn routed_service(self, suffix: &str) -> Value {
+        let metadata = self.metadata(&self.child_name(suffix), "postgres");
         let spec = json!({ "ports": [{ "name": "postgres", "port": PORT }] });
-        self.with_template(ending, json!({ "metadata": metadata, "spec": spec }))
+        self.with_template(suffix, json!({ "metadata": metadata, "spec": spec }))
     }
 
     /// Adds an entry of `spec.services`. The operator's labels stay.
-    fn with_template(self, ending: &str, mut service: Value) -> Value {
-        for (field, value) in self.0["spec"]["services"][ending].as_object().into_iter().flatten() {
+    fn with_template(self, suffix: &str, mut service: Value) -> Value {
+        for (field, value) in self.0["spec"]["services"][suffix].as_object().into_iter().flatten() {
             let Some(entries) = value.as_object() else {
                 service["spec"][field] = value.clone();
                 continue;
@@ -116,9 +116,9 @@ impl<'a> Owner<'a> {
     ///
     /// Two pods have the primary's label for a moment, and Kubernetes does not count a budget again when a
     /// pod loses a label. So `minAvailable: 1` would go on allowing the eviction of the new primary.
-    pub fn budgets(self, needed_standbys: usize) -> [Value; 2] {
-        let budget = |ending, role, (limit, count): (&str, usize), unhealthy| {
-            json!({ "metadata": self.metadata(&self.child(ending), "postgres"), "spec": {
+    pub fn disruption_budgets(self, needed_standbys: usize) -> [Value; 2] {
+        let budget = |suffix, role, (limit, count): (&str, usize), unhealthy| {
+            json!({ "metadata": self.metadata(&self.child_name(suffix), "postgres"), "spec": {
                 limit: count,
                 "unhealthyPodEvictionPolicy": unhealthy,
                 "selector": { "matchLabels": { POSTGRES_LABEL: self.name(), ROLE_LABEL: role } },
@@ -130,19 +130,29 @@ impl<'a> Owner<'a> {
         ]
     }
 
-    pub fn passwords(self, record: &Record, mut generate: impl FnMut() -> String) -> Value {
+    pub fn passwords_secret(
+        self,
+        record: &ServiceRecord,
+        mut generate: impl FnMut() -> String,
+    ) -> Value {
         let app = generate();
         let own = ["agent", "replication", "rewind"]
             .map(|role| format!("*:*:*:regent_{role}:{}\n", generate()));
-        let passfile = with_app_line(&own.concat(), &record.bootstrap.owner, &app);
-        let mut metadata = self.kept_metadata(&self.child("passwords"));
-        metadata["annotations"][record::ANNOTATION] = record.text().into();
+        let passfile = with_passfile_entry(&own.concat(), &record.bootstrap.owner, &app);
+        let mut metadata = self.retained_metadata(&self.child_name("passwords"));
+        metadata["annotations"][record::ANNOTATION] = record.to_json().into();
         json!({ "metadata": metadata, "data": secret_data(&[("pgpass", &passfile), ("app", &app)]) })
     }
 
-    pub fn app_secret(self, record: &Record, password: &str, ips: &[&str], ca: &str) -> Value {
+    pub fn app_secret(
+        self,
+        record: &ServiceRecord,
+        password: &str,
+        ips: &[&str],
+        ca: &str,
+    ) -> Value {
         let (user, database) = (&record.bootstrap.owner, &record.bootstrap.database);
-        let [_, _, host, _] = self.host_names(&self.child("rw"));
+        let [_, _, host, _] = self.host_names(&self.child_name("rw"));
         let escape = |byte: u8| {
             if byte.is_ascii_alphanumeric() {
                 char::from(byte).to_string()
@@ -164,6 +174,6 @@ impl<'a> Owner<'a> {
             ("direct-uri", &(uri(all) + "?target_session_attrs=read-write&connect_timeout=2")),
             ("ca.crt", ca),
         ]);
-        json!({ "metadata": self.kept_metadata(&self.child("app")), "data": data })
+        json!({ "metadata": self.retained_metadata(&self.child_name("app")), "data": data })
     }
 }

@@ -8,37 +8,37 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::manifests::with_app_line;
-use super::plan::Next;
-use super::reconcile::Pass;
-use super::record::Record;
+use super::manifests::with_passfile_entry;
+use super::plan::PlanItem;
+use super::reconcile::Reconciliation;
+use super::record::ServiceRecord;
 use super::resource::{SecretKey, catalog, source};
 use crate::api::SECRET;
 use crate::error::{Error, Result};
 use crate::object::{self, INSTANCE_LABEL, label, secret_text};
 
-const CATALOG: &str = "catalog.json";
+const CATALOG_FILE: &str = "catalog.json";
 /// The annotation of a pod with the digest of the files.
-const MOUNTED: &str = "regent.example.org/passwords";
+const FILES_DIGEST_ANNOTATION: &str = "regent.example.org/passwords";
 
 /// By key. `None` removes the file.
-pub type Files = BTreeMap<&'static str, Option<String>>;
+pub type SecretFiles = BTreeMap<&'static str, Option<String>>;
 
-impl Pass<'_> {
+impl Reconciliation<'_> {
     /// The id of the catalog that the agents get.
     pub fn catalog_id(&self) -> Option<String> {
-        let file: Value = secret_text(&self.passwords, CATALOG)?.parse().ok()?;
+        let file: Value = secret_text(&self.passwords, CATALOG_FILE)?.parse().ok()?;
         file["id"].as_str().map(str::to_owned)
     }
 
     /// A value of a user's Secret. `None`: `open` has the reason.
-    pub async fn read_key(
+    pub async fn read_secret_key(
         &self,
         field: &str,
         SecretKey { name, key }: &SecretKey,
-        open: &mut Vec<Next>,
+        open: &mut Vec<PlanItem>,
     ) -> Result<Option<String>> {
-        let secret = self.kube.recent(SECRET, name).await?;
+        let secret = self.kube.get_recent(SECRET, name).await?;
         let value = secret.as_ref().and_then(|it| secret_text(it, key)).unwrap_or_default();
         let why = match secret {
             None => "does not exist; create it".to_owned(),
@@ -51,7 +51,10 @@ impl Pass<'_> {
             }
             Some(_) => return Ok(Some(value)),
         };
-        open.push(Next::Stall("SecretUnusable", format!("spec.{field}: the Secret {name} {why}")));
+        open.push(PlanItem::Stall(
+            "SecretUnusable",
+            format!("spec.{field}: the Secret {name} {why}"),
+        ));
         Ok(None)
     }
 
@@ -65,13 +68,18 @@ impl Pass<'_> {
         secret_text(&self.passwords, "app").ok_or_else(missing)
     }
 
-    async fn logins(&self, files: &mut Files, open: &mut Vec<Next>) -> Result<()> {
+    async fn add_login_files(
+        &self,
+        files: &mut SecretFiles,
+        open: &mut Vec<PlanItem>,
+    ) -> Result<()> {
         let (owner, mut passwords) = (&*self.record.bootstrap.owner, BTreeMap::new());
         for role in self.spec.roles.iter().flatten().filter(|_| !self.spec.paused) {
             let Some(secret) = &role.password_secret else { continue };
             let field = format!("roles[{}].passwordSecret", role.name);
-            passwords
-                .extend(self.read_key(&field, secret, open).await?.map(|it| (&*role.name, it)));
+            passwords.extend(
+                self.read_secret_key(&field, secret, open).await?.map(|it| (&*role.name, it)),
+            );
         }
         let mut roles = self.spec.roles.iter().flatten();
         let has_own = roles.any(|it| it.name == owner && it.password_secret.is_some());
@@ -82,19 +90,24 @@ impl Pass<'_> {
         let passfile = secret_text(&self.passwords, "pgpass");
         let salt = passfile.as_deref().and_then(|it| it.lines().next()).unwrap_or_default();
         if self.spec.paused {
-            files.insert(CATALOG, None);
-        } else if catalog::problems(self.spec).is_empty() {
-            files.insert(CATALOG, Some(catalog::file(self.spec, &passwords, salt).to_string()));
+            files.insert(CATALOG_FILE, None);
+        } else if catalog::validation_errors(self.spec).is_empty() {
+            files.insert(
+                CATALOG_FILE,
+                Some(catalog::build_catalog_file(self.spec, &passwords, salt).to_string()),
+            );
         }
-        let mut passfile = passfile.map(|it| with_app_line(&it, owner, &app));
-        if let Some(source) = self.spec.outside_primary().filter(|_| !self.record.is_started) {
+        let mut passfile = passfile.map(|it| with_passfile_entry(&it, owner, &app));
+        if let Some(source) = self.spec.external_primary().filter(|_| !self.record.is_started) {
             let field = "source.primary.passwordSecret";
-            if let Some(password) = self.read_key(field, &source.password_secret, open).await? {
-                passfile = passfile.map(|it| with_app_line(&it, &source.user, &password));
+            if let Some(password) =
+                self.read_secret_key(field, &source.password_secret, open).await?
+            {
+                passfile = passfile.map(|it| with_passfile_entry(&it, &source.user, &password));
             }
             if let Some(ca) = &source.ca {
-                let text = self.read_key("source.primary.ca", ca, open).await?;
-                files.extend(text.map(|it| (source::CA, Some(it))));
+                let text = self.read_secret_key("source.primary.ca", ca, open).await?;
+                files.extend(text.map(|it| (source::SOURCE_CA_FILE, Some(it))));
             }
         }
         files.insert("pgpass", passfile);
@@ -102,17 +115,17 @@ impl Pass<'_> {
         Ok(())
     }
 
-    pub async fn mount_files(&mut self, open: &mut Vec<Next>) -> Result<()> {
-        let (mut files, app) = (Files::new(), self.app_password()?);
+    pub async fn update_mounted_files(&mut self, open: &mut Vec<PlanItem>) -> Result<()> {
+        let (mut files, app) = (SecretFiles::new(), self.app_password()?);
         // A changed key asks for that password, also where the operator cannot try a login.
         let passfile = secret_text(&self.passwords, "pgpass").unwrap_or_default();
-        let line = with_app_line("", &self.record.bootstrap.owner, &app);
+        let line = with_passfile_entry("", &self.record.bootstrap.owner, &app);
         if !passfile.contains(&line) {
-            self.save(Record { sets_password: true, ..self.record.clone() }).await?;
+            self.save_record(ServiceRecord { sets_password: true, ..self.record.clone() }).await?;
         }
-        self.logins(&mut files, open).await?;
-        self.backup_files(&mut files, open).await?;
-        files.retain(|key, wanted| *wanted != secret_text(&self.passwords, key));
+        self.add_login_files(&mut files, open).await?;
+        self.add_backup_files(&mut files, open).await?;
+        files.retain(|key, desired| *desired != secret_text(&self.passwords, key));
         if !files.is_empty() {
             let encode = |key, text: &str| object::secret_data(&[(key, text)])[key].take();
             let data = files.iter().map(|(key, it)| (*key, it.as_ref().map(|it| encode(key, it))));
@@ -124,7 +137,7 @@ impl Pass<'_> {
         }
         let version = object::digest(&self.passwords["data"]);
         for pod in self.objects.pods.iter().filter(|it| !label(it, INSTANCE_LABEL).is_empty()) {
-            self.kube.annotate(pod, MOUNTED, &version).await;
+            self.kube.annotate(pod, FILES_DIGEST_ANNOTATION, &version).await;
         }
         Ok(())
     }

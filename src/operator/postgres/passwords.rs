@@ -7,20 +7,24 @@
 use serde_json::{Value, json};
 
 use super::deletion::set_finalizer;
-use super::facts::named;
-use super::manifests::{FINALIZER, Owner};
-use super::status::Report;
+use super::facts::find_by_name;
+use super::manifests::{FINALIZER, PostgresOwner};
+use super::status::ReconcileReport;
 use crate::api::{Kube, SECRET};
 use crate::error::Result;
 use crate::object::is_deleted;
 
 /// `None`: the Secret does not exist.
-pub async fn hold(kube: &Kube, owner: Owner<'_>, report: &mut Report) -> Result<Option<Value>> {
-    let (name, spare_name) = (owner.child("passwords"), owner.child("passwords-spare"));
+pub async fn protect_secret(
+    kube: &Kube,
+    owner: PostgresOwner<'_>,
+    report: &mut ReconcileReport,
+) -> Result<Option<Value>> {
+    let (name, spare_name) = (owner.child_name("passwords"), owner.child_name("passwords-spare"));
     if let Some(deleted) = find(kube, &name).await?.filter(is_deleted) {
         // A quota can refuse the spare. The finalizer then stays, and pods can still read the Secret.
         if let Err(error) = kube.apply(SECRET, copy(&deleted, &spare_name)).await {
-            report.note(Err(error));
+            report.record_outcome(Err(error));
             return Ok(Some(deleted));
         }
         set_finalizer(kube, SECRET, &deleted, false).await?;
@@ -40,7 +44,7 @@ pub async fn hold(kube: &Kube, owner: Owner<'_>, report: &mut Report) -> Result<
             kube.create(SECRET, secret).await?;
             kube.delete(SECRET, &spare).await?;
             let message = format!("the Secret {name} was deleted, but pods need it; recreated it");
-            kube.event(owner.0, true, "SecretRestored", &message).await?;
+            kube.record_event(owner.0, true, "SecretRestored", &message).await?;
         }
         (None, None) => {}
     }
@@ -48,15 +52,15 @@ pub async fn hold(kube: &Kube, owner: Owner<'_>, report: &mut Report) -> Result<
 }
 
 /// Lets people delete the Secret of a deleted resource.
-pub async fn release(kube: &Kube, owner: Owner<'_>) -> Result<()> {
-    match find(kube, &owner.child("passwords")).await? {
+pub async fn release(kube: &Kube, owner: PostgresOwner<'_>) -> Result<()> {
+    match find(kube, &owner.child_name("passwords")).await? {
         Some(secret) => set_finalizer(kube, SECRET, &secret, false).await.map(drop),
         None => Ok(()),
     }
 }
 
 async fn find(kube: &Kube, name: &str) -> Result<Option<Value>> {
-    Ok(named(&kube.cached(SECRET).await?, name).cloned())
+    Ok(find_by_name(&kube.list_cached(SECRET).await?, name).cloned())
 }
 
 fn copy(secret: &Value, name: &str) -> Value {

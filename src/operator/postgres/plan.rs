@@ -7,44 +7,44 @@ mod source;
 mod upgrade;
 
 use regent_core::role::condition::ConditionKind;
-use regent_core::spec::{Mode, SyncScope, TooFewSync};
+use regent_core::spec::{ReplicationMode, SyncScope, TooFewSync};
 use regent_core::timing::Timing;
-use regent_rpc::convert::words::InstanceState::{Quarantined, Runs, Silent};
-use regent_rpc::convert::words::Run;
+use regent_rpc::convert::string_enums::InstanceState::{Quarantined, Runs, Silent};
+use regent_rpc::convert::string_enums::ServerRunState;
 use regent_rpc::pb::v1::begin_cutover_request::{Depth, Goal};
 
-pub use self::source::is_abandoned;
+pub use self::source::is_source_removed_early;
 use super::declaration;
-use super::facts::{Instance, Nodes, describe, progress};
-use super::record::{Build, Member, Record, Retired};
+use super::facts::{ObservedInstance, ReportedServiceState, describe_cutover, describe_problem};
+use super::record::{InstanceBuild, InstanceRecord, RetireReason, ServiceRecord};
 use super::resource::Spec;
 
 /// The reasons of the operator's own pauses. It ends the first three, and no other pause.
-pub const UNTIL_ARMED: &str = "lease mode waits until each instance is armed";
-pub const WHILE_DELETED: &str = "the resource Postgres is deleted";
-pub const WHILE_STOPPED: &str = "spec.stopped is set";
-pub const UNTIL_RESUMED: &str = "the volumes are restored, and the nodes are new. \
+pub const PAUSE_UNTIL_ARMED: &str = "lease mode waits until each instance is armed";
+pub const PAUSE_WHILE_DELETED: &str = "the resource Postgres is deleted";
+pub const PAUSE_WHILE_STOPPED: &str = "spec.stopped is set";
+pub const PAUSE_AFTER_VOLUME_RESTORE: &str = "the volumes are restored, and the nodes are new. \
     The loss is unknown: commits after the copy are missing";
 /// The reason of a condition about restored volumes that wait for a person.
 pub const LOSS_UNKNOWN: &str = "LossUnknown";
 /// In the reason of the operator's request for an approval.
-pub const ARE_COPIES: &str = "have come back under new claims";
+pub const RESTORED_VOLUMES_MARKER: &str = "have come back under new claims";
 /// An empty volume leaves its quarantine by itself, when the sync set has changed.
-const QUARANTINE_PATIENCE_S: u64 = 15;
+const QUARANTINE_GRACE_S: u64 = 15;
 /// After this time, an instance that is down or silent is not just restarting.
-const PATIENCE_S: u64 = 60;
+const RESTART_GRACE_S: u64 = 60;
 
-pub struct Facts<'a> {
+pub struct PlanInput<'a> {
     /// `None`: the resource is not accepted.
     pub spec: Option<&'a Spec>,
-    pub record: &'a Record,
+    pub record: &'a ServiceRecord,
     /// The major version that an agent reports now.
     pub major: Option<u32>,
     pub now_ms: u64,
-    pub instances: &'a [Instance],
-    pub nodes: &'a Nodes,
+    pub instances: &'a [ObservedInstance],
+    pub nodes: &'a ReportedServiceState,
     /// `None`: the resource is not accepted, so the number stays.
-    pub wanted_count: Option<usize>,
+    pub desired_count: Option<usize>,
     /// The declaration, a restart or an agent has just changed, so reports may be about the time before.
     pub is_settling: bool,
     /// A drain is still moving the Coordinator's pods.
@@ -52,9 +52,9 @@ pub struct Facts<'a> {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum Step {
+pub enum PlanStep {
     Add,
-    Retire(Vec<String>, Retired),
+    Retire(Vec<String>, RetireReason),
     /// Removes the objects of a retired instance that is not declared any more.
     Forget(String),
     /// Gives an instance the target build in the record.
@@ -85,8 +85,8 @@ pub enum Step {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum Next {
-    Do(Step),
+pub enum PlanItem {
+    Do(PlanStep),
     Wait(String),
     /// A person must act: a reason for the condition, and its message.
     Stall(&'static str, String),
@@ -95,84 +95,90 @@ pub enum Next {
 }
 
 /// What each concern needs, the most urgent first. The shell does the first step. Empty: all is as wanted.
-pub fn plan(facts: &Facts<'_>) -> Vec<Next> {
-    let rollout = facts.rollout();
+pub fn plan(facts: &PlanInput<'_>) -> Vec<PlanItem> {
+    let rollout = facts.plan_rollout();
     // New pods take up the settings anyway.
-    let restart = facts.restart().filter(|_| rollout.is_none());
+    let restart = facts.plan_restart().filter(|_| rollout.is_none());
     let concerns = [
-        facts.problems(),
-        facts.pause(),
-        facts.weak(),
-        facts.open_cutover(),
-        facts.recovery(),
-        facts.drain(),
-        facts.volumes(),
-        facts.forget(),
-        facts.scale(),
+        facts.check_spec_problems(),
+        facts.plan_pause(),
+        facts.check_weak_fencing(),
+        facts.plan_open_cutover(),
+        facts.plan_recovery(),
+        facts.plan_drain(),
+        facts.plan_volume_replacement(),
+        facts.plan_retired_cleanup(),
+        facts.plan_scaling(),
         rollout,
         restart,
-        facts.source(),
-        facts.refused_takeover(),
-        facts.upgrade(),
-        facts.requested_backup(),
-        facts.failing(),
-        facts.instances.iter().find(|it| it.awaits_sidecar()).map(|it| Next::Wait(it.describe())),
-        facts.unrest(&[]).map(Next::Wait),
+        facts.plan_source(),
+        facts.check_refused_takeover(),
+        facts.plan_upgrade(),
+        facts.check_requested_backup(),
+        facts.check_failing_instances(),
+        facts
+            .instances
+            .iter()
+            .find(|it| it.awaits_sidecar())
+            .map(|it| PlanItem::Wait(it.describe())),
+        facts.disruption_blocker(&[]).map(PlanItem::Wait),
     ];
     concerns.into_iter().flatten().collect()
 }
 
-impl Facts<'_> {
-    fn primary(&self) -> Option<&Instance> {
+impl PlanInput<'_> {
+    fn primary(&self) -> Option<&ObservedInstance> {
         self.instances.iter().find(|it| it.is_primary)
     }
 
-    fn standbys(&self) -> impl Iterator<Item = &Instance> {
+    fn standbys(&self) -> impl Iterator<Item = &ObservedInstance> {
         self.instances.iter().filter(|it| !it.is_primary)
     }
 
     fn is_lease_mode(&self) -> bool {
-        self.nodes.spec().is_some_and(|it| it.policy.mode == Mode::Lease)
+        self.nodes.spec().is_some_and(|it| it.policy.mode == ReplicationMode::Lease)
     }
 
-    fn build(&self, of: &Instance) -> &Build {
+    fn build(&self, of: &ObservedInstance) -> &InstanceBuild {
         let member = self.record.members.iter().find(|it| it.name == of.name);
         member.map_or(&self.record.target, |it| &it.build)
     }
 
     /// Why the nodes must be left alone now.
-    fn busy(&self) -> Option<String> {
+    fn busy_reason(&self) -> Option<String> {
         let pause = self.nodes.role.paused.as_ref();
         let operation =
             self.nodes.open_operation().map(|it| format!("{} {} is in progress", it.kind, it.id));
-        let operation = operation.or(self.nodes.open_cutover().map(progress));
+        let operation = operation.or(self.nodes.open_cutover().map(describe_cutover));
         operation.or(pause.map(|it| format!("{} has paused the service: {}", it.by, it.reason)))
     }
 
     /// Why no instance may be disturbed now. The instances in `except` need not be healthy.
-    fn unrest(&self, except: &[String]) -> Option<String> {
+    fn disruption_blocker(&self, except: &[String]) -> Option<String> {
         let mut others = self.instances.iter().filter(|it| !except.contains(&it.name));
-        if let Some(why) =
-            self.busy().or(others.clone().find(|it| !it.is_healthy()).map(Instance::describe))
+        if let Some(why) = self
+            .busy_reason()
+            .or(others.clone().find(|it| !it.is_healthy()).map(ObservedInstance::describe))
         {
             return Some(why);
         }
-        if !self.nodes.takes_writes() && !self.nodes.follows() {
+        if !self.nodes.accepts_writes() && !self.nodes.follows_external_primary() {
             return Some(format!(
                 "the service is not known to accept writes: {}",
-                self.nodes.problem()
+                self.nodes.describe_first_problem()
             ));
         }
         if let Some(work) = self.nodes.work.as_ref().filter(|it| it.end.is_empty()) {
             return Some(format!("operation {} is in progress: {}", work.id, work.reason));
         }
         let (spec, settings) = self.nodes.declared.as_ref()?;
-        let is_exempt =
-            |it: &Instance| settings.never_sync().iter().any(|name| name.as_str() == it.name);
+        let is_exempt = |it: &ObservedInstance| {
+            settings.never_sync().iter().any(|name| name.as_str() == it.name)
+        };
         let lacks_member = spec.policy.placement.sync_scope != SyncScope::Region
             && others.any(|it| !it.is_primary && !it.is_sync && !is_exempt(it));
         if !self.is_lease_mode()
-            && !self.nodes.follows()
+            && !self.nodes.follows_external_primary()
             && (lacks_member || !self.nodes.role.covered)
         {
             return Some("the set of synchronous standbys is changing".to_owned());
@@ -182,68 +188,79 @@ impl Facts<'_> {
 
     /// Each pod has the build that the resource asks for, and no restart is due.
     pub(super) fn is_rolled_out(&self) -> bool {
-        let Record { target, is_started, .. } = self.record;
-        self.spec.is_some_and(|it| target.changed_by(it, *is_started) == *target)
-            && self.rollout().is_none()
-            && self.restart().is_none()
+        let ServiceRecord { target, is_started, .. } = self.record;
+        self.spec.is_some_and(|it| target.updated_from_spec(it, *is_started) == *target)
+            && self.plan_rollout().is_none()
+            && self.plan_restart().is_none()
     }
 
-    pub(super) fn when_calm(&self, except: &[String], next: Next) -> Next {
-        self.unrest(except).map_or(next, Next::Wait)
+    pub(super) fn when_stable(&self, except: &[String], next: PlanItem) -> PlanItem {
+        self.disruption_blocker(except).map_or(next, PlanItem::Wait)
     }
 
     /// A step that stops a serving instance also needs the nodes' stop check.
-    fn when_spared(&self, one: &Instance, next: Next) -> Next {
-        let needed = self.nodes.why_needed(&one.name).map(|why| Next::Wait(why.to_owned()));
-        self.when_calm(&[], needed.unwrap_or(next))
+    fn when_safe_to_stop(&self, one: &ObservedInstance, next: PlanItem) -> PlanItem {
+        let needed = self.nodes.stop_blocker(&one.name).map(|why| PlanItem::Wait(why.to_owned()));
+        self.when_stable(&[], needed.unwrap_or(next))
     }
 
     /// The mode is fixed by the first grant, so that grant waits until lease mode is known to work.
-    fn pause(&self) -> Option<Next> {
+    fn plan_pause(&self) -> Option<PlanItem> {
         let must_wait = self.is_lease_mode()
             && !self.nodes.is_established
             && self.instances.iter().any(|it| it.is_armed != Some(true));
         // After a re-creation, a primary whose pod is only slow must not be failed over.
-        let is_back =
-            self.instances.iter().all(|it| !it.is(Silent) || it.state_age_s >= PATIENCE_S);
+        let is_back = self
+            .instances
+            .iter()
+            .all(|it| !it.has_state(Silent) || it.state_age_s >= RESTART_GRACE_S);
         let is_restored = self.record.is_started
             && !self.nodes.is_established
             && self.instances.iter().any(|it| it.has_new_claim);
         match self.nodes.pause_reason() {
-            None if is_restored => self.nodes.spec().map(|_| Next::Do(Step::Pause(UNTIL_RESUMED))),
-            None if must_wait => Some(Next::Do(Step::Pause(UNTIL_ARMED))),
-            Some(UNTIL_RESUMED) => {
+            None if is_restored => {
+                self.nodes.spec().map(|_| PlanItem::Do(PlanStep::Pause(PAUSE_AFTER_VOLUME_RESTORE)))
+            }
+            None if must_wait => Some(PlanItem::Do(PlanStep::Pause(PAUSE_UNTIL_ARMED))),
+            Some(PAUSE_AFTER_VOLUME_RESTORE) => {
                 let fix = "make sure that the database that the volumes were copied from is not \
                     running anywhere, then accept the loss with `regent resume";
-                let message = format!("{UNTIL_RESUMED}; {fix} {}`", self.nodes.role.service);
-                Some(Next::Stall(LOSS_UNKNOWN, message))
+                let message =
+                    format!("{PAUSE_AFTER_VOLUME_RESTORE}; {fix} {}`", self.nodes.role.service);
+                Some(PlanItem::Stall(LOSS_UNKNOWN, message))
             }
-            Some(UNTIL_ARMED | WHILE_DELETED | WHILE_STOPPED) if !must_wait && is_back => {
-                Some(Next::Do(Step::Resume))
+            Some(PAUSE_UNTIL_ARMED | PAUSE_WHILE_DELETED | PAUSE_WHILE_STOPPED)
+                if !must_wait && is_back =>
+            {
+                Some(PlanItem::Do(PlanStep::Resume))
             }
             _ => None,
         }
     }
 
     /// The problems of the leader's list that only a change of the resource ends.
-    fn problems(&self) -> Option<Next> {
+    fn check_spec_problems(&self) -> Option<PlanItem> {
         let stalls = [("disk_full", "VolumeFull"), ("catalog_differs", "CatalogRefused")];
-        let stall =
-            |(code, reason)| Some(Next::Stall(reason, describe(self.nodes.problem_of(code)?)));
+        let stall = |(code, reason)| {
+            Some(PlanItem::Stall(reason, describe_problem(self.nodes.problem_with_code(code)?)))
+        };
         stalls.into_iter().find_map(stall)
     }
 
-    fn requested_backup(&self) -> Option<Next> {
+    fn check_requested_backup(&self) -> Option<PlanItem> {
         let at = u64::try_from(self.spec?.backup.as_ref()?.requested_ms()?).ok()?;
         let newest = self.nodes.health.restorable.as_ref().and_then(|it| it.newest_backup_ms);
         let why = "the backup requested by spec.backup.requestedAt has not finished";
         (self.nodes.is_established && at <= self.now_ms && newest.is_none_or(|it| it <= at))
-            .then(|| Next::Wait(why.to_owned()))
+            .then(|| PlanItem::Wait(why.to_owned()))
     }
 
-    fn weak(&self) -> Option<Next> {
-        let why =
-            self.instances.iter().find_map(Instance::weakness).filter(|_| self.is_lease_mode())?;
+    fn check_weak_fencing(&self) -> Option<PlanItem> {
+        let why = self
+            .instances
+            .iter()
+            .find_map(ObservedInstance::weak_fencing_reason)
+            .filter(|_| self.is_lease_mode())?;
         let fix = if self.nodes.is_established {
             "until you fix that, a failover away from that instance needs an approval"
         } else {
@@ -253,24 +270,29 @@ impl Facts<'_> {
             "spec.policy.mode: lease mode needs instances that are armed (reliably fenced), but \
              {why}; {fix}"
         );
-        Some(Next::Stall("WeakInstances", message))
+        Some(PlanItem::Stall("WeakInstances", message))
     }
 
     /// Asks for a switchover within the region, to a standby that will stay.
-    fn hand_over(&self, primary: &Instance, stall: &'static str, reason: String) -> Next {
+    fn plan_switchover(
+        &self,
+        primary: &ObservedInstance,
+        stall: &'static str,
+        reason: String,
+    ) -> PlanItem {
         let spec = self.nodes.spec();
-        let region = declaration::placed(primary, spec).map(|it| it.locality.region);
-        let rank = |it: &Instance| {
-            let declared = declaration::placed(it, spec)?;
-            let fits =
-                spec?.may_lead(&declared) && Some(&declared.locality.region) == region.as_ref();
+        let region = declaration::instance_spec(primary, spec).map(|it| it.locality.region);
+        let rank = |it: &ObservedInstance| {
+            let declared = declaration::instance_spec(it, spec)?;
+            let fits = spec?.can_be_primary(&declared)
+                && Some(&declared.locality.region) == region.as_ref();
             let stays = it.is_healthy() && !it.is_drained && !it.lacks_claim;
             (fits && stays && it.condition(ConditionKind::ApplicationRefused).is_none())
                 .then_some((it.is_sync, declared.priority))
         };
         match self.standbys().filter_map(|it| Some((rank(it)?, &it.name))).max() {
-            Some((_, to)) => Next::Do(Step::Switchover { to: to.clone(), reason }),
-            None => Next::Stall(
+            Some((_, to)) => PlanItem::Do(PlanStep::Switchover { to: to.clone(), reason }),
+            None => PlanItem::Stall(
                 stall,
                 format!(
                     "{reason}, but no standby in its region can take over; repair a standby or \
@@ -280,16 +302,17 @@ impl Facts<'_> {
         }
     }
 
-    fn drain(&self) -> Option<Next> {
-        let primary = self.primary().filter(|it| it.serves() && self.instances.len() > 1)?;
+    fn plan_drain(&self) -> Option<PlanItem> {
+        let primary = self.primary().filter(|it| it.is_serving() && self.instances.len() > 1)?;
         if primary.is_drained {
             let reason = format!("the worker of the primary {} is being drained", primary.name);
             let evictions =
                 || format!("{reason}; the switchover will start after the other evictions");
-            let wait = self.busy().or(self.awaits_evictions.then(evictions));
-            return Some(
-                wait.map_or_else(|| self.hand_over(primary, "DrainBlocked", reason), Next::Wait),
-            );
+            let wait = self.busy_reason().or(self.awaits_evictions.then(evictions));
+            return Some(wait.map_or_else(
+                || self.plan_switchover(primary, "DrainBlocked", reason),
+                PlanItem::Wait,
+            ));
         }
         let drained = self.standbys().find(|it| it.is_drained && it.is_healthy())?;
         let healthy_count = self.standbys().filter(|it| it.is_healthy()).count();
@@ -300,70 +323,82 @@ impl Facts<'_> {
             drained.name
         );
         (healthy_count <= needed_standbys(self.nodes))
-            .then_some(Next::Stall("DrainBlocked", message))
+            .then_some(PlanItem::Stall("DrainBlocked", message))
     }
 
     /// Only an approver can start a service whose volumes are all copies. After an abort it asks no more.
-    fn recovery(&self) -> Option<Next> {
-        let is_old = |it: &Instance| it.is(Quarantined) && it.state_age_s >= QUARANTINE_PATIENCE_S;
+    fn plan_recovery(&self) -> Option<PlanItem> {
+        let is_old = |it: &ObservedInstance| {
+            it.has_state(Quarantined) && it.state_age_s >= QUARANTINE_GRACE_S
+        };
         let epoch = self.nodes.role.epoch?.revision;
-        let reason = format!("all volumes of epoch {epoch} {ARE_COPIES}");
+        let reason = format!("all volumes of epoch {epoch} {RESTORED_VOLUMES_MARKER}");
         let has_asked = self.nodes.operation.as_ref().is_some_and(|it| it.reason.contains(&reason));
         let are_copies = self.instances.iter().all(|it| is_old(it) && it.has_new_claim);
         (are_copies && !has_asked && self.nodes.role.paused.is_none())
-            .then_some(Next::Do(Step::AskForRecovery(reason)))
+            .then_some(PlanItem::Do(PlanStep::AskForRecovery(reason)))
     }
 
     /// A lost or restored volume gets a new instance, and only while another instance is the running primary.
-    fn volumes(&self) -> Option<Next> {
-        let is_old = |it: &Instance| it.is(Quarantined) && it.state_age_s >= QUARANTINE_PATIENCE_S;
+    fn plan_volume_replacement(&self) -> Option<PlanItem> {
+        let is_old = |it: &ObservedInstance| {
+            it.has_state(Quarantined) && it.state_age_s >= QUARANTINE_GRACE_S
+        };
         let all = self.instances.iter().filter(|it| it.lacks_claim || is_old(it));
-        let lost = all.min_by_key(|it| (it.is_primary, it.serves()))?;
-        let cause = if lost.lacks_claim { Retired::ClaimDeleted } else { Retired::Quarantined };
-        let retire = Next::Do(Step::Retire(vec![lost.name.clone()], cause));
-        Some(if !self.nodes.has_data() && !self.nodes.is_established || self.nodes.follows() {
-            retire
-        } else if !self.primary().is_some_and(Instance::serves) {
-            let fix = "no primary is running, so the operator keeps all volumes; see `regent \
+        let lost = all.min_by_key(|it| (it.is_primary, it.is_serving()))?;
+        let cause =
+            if lost.lacks_claim { RetireReason::ClaimDeleted } else { RetireReason::Quarantined };
+        let retire = PlanItem::Do(PlanStep::Retire(vec![lost.name.clone()], cause));
+        Some(
+            if !self.nodes.has_data() && !self.nodes.is_established
+                || self.nodes.follows_external_primary()
+            {
+                retire
+            } else if !self.primary().is_some_and(ObservedInstance::is_serving) {
+                let fix = "no primary is running, so the operator keeps all volumes; see `regent \
                 explain`";
-            Next::Stall("VolumeLost", format!("{}, and {fix}", lost.describe()))
-        } else if !lost.serves() {
-            self.busy().map_or(retire, Next::Wait)
-        } else if self.instances.len()
-            < self.record.members.len().max(self.wanted_count.unwrap_or(0))
-        {
-            Next::Wait("another instance is being replaced".to_owned())
-        } else if lost.is_primary {
-            self.when_spared(lost, self.hand_over(lost, "VolumeLost", lost.describe()))
-        } else {
-            self.when_spared(lost, retire)
-        })
+                PlanItem::Stall("VolumeLost", format!("{}, and {fix}", lost.describe()))
+            } else if !lost.is_serving() {
+                self.busy_reason().map_or(retire, PlanItem::Wait)
+            } else if self.instances.len()
+                < self.record.members.len().max(self.desired_count.unwrap_or(0))
+            {
+                PlanItem::Wait("another instance is being replaced".to_owned())
+            } else if lost.is_primary {
+                self.when_safe_to_stop(
+                    lost,
+                    self.plan_switchover(lost, "VolumeLost", lost.describe()),
+                )
+            } else {
+                self.when_safe_to_stop(lost, retire)
+            },
+        )
     }
 
-    fn forget(&self) -> Option<Next> {
+    fn plan_retired_cleanup(&self) -> Option<PlanItem> {
         let name = &self.record.members.iter().find(|it| it.retired.is_some())?.name;
         Some(match self.nodes.address(name) {
-            _ if self.nodes.role.holder == *name => Next::Stall(
+            _ if self.nodes.role.holder == *name => PlanItem::Stall(
                 "RetiredPrimary",
                 format!(
                     "{name} became the primary while it was being removed; run `regent switchover`"
                 ),
             ),
-            Some(_) => Next::Wait(format!(
+            Some(_) => PlanItem::Wait(format!(
                 "{name} is being removed, but is still in the service's declaration"
             )),
-            None => Next::Do(Step::Forget(name.clone())),
+            None => PlanItem::Do(PlanStep::Forget(name.clone())),
         })
     }
 
-    fn scale(&self) -> Option<Next> {
-        let count = self.wanted_count.filter(|it| *it != self.instances.len())?;
+    fn plan_scaling(&self) -> Option<PlanItem> {
+        let count = self.desired_count.filter(|it| *it != self.instances.len())?;
         if count > self.instances.len() {
-            return Some(Next::Do(Step::Add));
+            return Some(PlanItem::Do(PlanStep::Add));
         }
-        let (mut kept, mut surplus): (Vec<&Instance>, Vec<_>) =
+        let (mut kept, mut surplus): (Vec<&ObservedInstance>, Vec<_>) =
             (Vec::new(), self.instances.iter().collect());
-        let zone = |it: &Instance| it.locality.clone().map(|it| (it.region, it.zone));
+        let zone = |it: &ObservedInstance| it.locality.clone().map(|it| (it.region, it.zone));
         while kept.len() < count {
             let (at, _) = surplus.iter().enumerate().min_by_key(|(_, it)| {
                 let neighbour_count = kept.iter().filter(|other| zone(other) == zone(it)).count();
@@ -379,78 +414,81 @@ impl Facts<'_> {
             kept.push(surplus.remove(at));
         }
         let names: Vec<_> = surplus.iter().map(|it| it.name.clone()).collect();
-        let retire = Next::Do(Step::Retire(names.clone(), Retired::Surplus));
+        let retire = PlanItem::Do(PlanStep::Retire(names.clone(), RetireReason::Surplus));
         let has_no_data = self.record.major.is_none() && !self.nodes.is_established;
         let Some(stored) = self.nodes.declared.as_ref().filter(|_| !has_no_data) else {
             return has_no_data.then_some(retire);
         };
-        let kept = kept.iter().filter_map(|it| declaration::placed(it, Some(&stored.0))).collect();
+        let kept =
+            kept.iter().filter_map(|it| declaration::instance_spec(it, Some(&stored.0))).collect();
         Some(
             match declaration::with_instances(stored, kept, self.nodes)
                 .0
                 .validate(&Timing::FAST)
                 .first()
             {
-                Some(problem) => Next::Stall(
+                Some(problem) => PlanItem::Stall(
                     "InvalidSpec",
                     format!("spec.instances: {count} is not possible: {problem}"),
                 ),
-                None => self.when_calm(&names, retire),
+                None => self.when_stable(&names, retire),
             },
         )
     }
 
     /// New pods and new agents, one instance at a time and the primary last.
-    fn rollout(&self) -> Option<Next> {
+    fn plan_rollout(&self) -> Option<PlanItem> {
         let target = &self.record.target;
         let inputs = target.pod.digest();
-        let is_current = |it: &Instance| {
+        let is_current = |it: &ObservedInstance| {
             self.build(it) == target
                 && it.pod.as_ref().is_none_or(|pod| {
                     pod.is_deleted
-                        || pod.inputs == inputs && pod.regent_image == target.regent_image
+                        || pod.inputs_digest == inputs && pod.regent_image == target.regent_image
                 })
         };
-        let is_stuck = |it: &Instance| {
+        let is_stuck = |it: &ObservedInstance| {
             // A silent primary may still take writes.
-            let is_down = it.is(Runs(Run::Down))
-                || !it.is_primary && (it.is(Silent) || it.is(Runs(Run::Standby)));
-            !it.serves()
-                && (it.trouble().is_some()
-                    || (is_down || it.pod.is_none()) && it.state_age_s >= PATIENCE_S)
+            let is_down = it.has_state(Runs(ServerRunState::Down))
+                || !it.is_primary
+                    && (it.has_state(Silent) || it.has_state(Runs(ServerRunState::Standby)));
+            !it.is_serving()
+                && (it.pod_failure().is_some()
+                    || (is_down || it.pod.is_none()) && it.state_age_s >= RESTART_GRACE_S)
         };
         let outdated = self.instances.iter().filter(|it| !is_current(it));
         let one = outdated.min_by_key(|it| {
             (!is_stuck(it), it.is_primary, it.is_healthy(), self.build(it) != target)
         })?;
-        let has_readers = self.nodes.follows() && self.instances.iter().any(Instance::serves);
+        let has_readers = self.nodes.follows_external_primary()
+            && self.instances.iter().any(ObservedInstance::is_serving);
         let is_new = !self.nodes.is_established && !has_readers;
         let needs_pod =
-            is_new || is_stuck(one) || one.pod.as_ref().is_none_or(|it| it.inputs != inputs);
+            is_new || is_stuck(one) || one.pod.as_ref().is_none_or(|it| it.inputs_digest != inputs);
         let step = if self.build(one) != target {
-            Next::Do(Step::Assign(one.name.clone()))
-        } else if one.set_inputs != inputs {
-            Next::Wait(format!("the StatefulSet of {} is not updated yet", one.name))
+            PlanItem::Do(PlanStep::Assign(one.name.clone()))
+        } else if one.stateful_set_digest != inputs {
+            PlanItem::Wait(format!("the StatefulSet of {} is not updated yet", one.name))
         } else if needs_pod {
-            Next::Do(Step::ReplacePod(one.name.clone()))
+            PlanItem::Do(PlanStep::ReplacePod(one.name.clone()))
         } else {
-            Next::Do(Step::UpgradeAgent(one.name.clone()))
+            PlanItem::Do(PlanStep::UpgradeAgent(one.name.clone()))
         };
         // The change may be the repair of a stuck instance, unless it has already failed on another one.
-        let has_failed = self.instances.iter().any(|it| is_current(it) && it.is(Silent));
+        let has_failed = self.instances.iter().any(|it| is_current(it) && it.has_state(Silent));
         // A sidecar that fails stops the change that has brought it, and no change that follows.
         let awaited = self.instances.iter().find(|it| is_current(it) && it.awaits_sidecar());
         Some(if is_new || is_stuck(one) && !has_failed {
             step
         } else if let Some(it) = awaited {
-            Next::Wait(it.describe())
+            PlanItem::Wait(it.describe())
         } else if !needs_pod {
-            self.when_calm(std::slice::from_ref(&one.name), step)
+            self.when_stable(std::slice::from_ref(&one.name), step)
         } else if one.is_primary && self.instances.len() > 1 {
             let reason = format!("the primary {} needs a new pod", one.name);
-            self.when_spared(one, self.hand_over(one, "NoCandidate", reason))
+            self.when_safe_to_stop(one, self.plan_switchover(one, "NoCandidate", reason))
         } else {
-            self.when_spared(one, step)
+            self.when_safe_to_stop(one, step)
         })
     }
 
@@ -458,18 +496,18 @@ impl Facts<'_> {
     ///
     /// A primary that lowers a setting restarts before its standbys. One standby therefore tries the
     /// settings first: they may keep PostgreSQL from starting.
-    fn restart(&self) -> Option<Next> {
+    fn plan_restart(&self) -> Option<PlanItem> {
         // A copy keeps the higher value of its source until the takeover.
-        let is_pending = |it: &Instance| {
+        let is_pending = |it: &ObservedInstance| {
             it.condition(ConditionKind::RestartPending).is_some()
-                && !(it.lowers && self.nodes.follows())
+                && !(it.restart_lowers_setting && self.nodes.follows_external_primary())
         };
         let first = &self.instances.iter().find(|it| is_pending(it))?.name;
         let settings = format!("the settings of revision {}", self.nodes.revision);
         let (reason, trial) =
             (format!("{settings} need a restart"), format!("a standby tries {settings}"));
         let work = |reason: &str| self.nodes.work.as_ref().filter(|it| it.reason == reason);
-        let lowers = self.primary().is_some_and(|it| it.lowers);
+        let lowers = self.primary().is_some_and(|it| it.restart_lowers_setting);
         let untried = self.standbys().next().filter(|_| lowers && work(&trial).is_none());
         let next = if work(&trial).is_some_and(|it| it.done.is_empty()) {
             let fix = "revert the change, or run `regent restart` with the name of one standby";
@@ -477,23 +515,26 @@ impl Facts<'_> {
                 "{first} needs a restart, but no standby has tested {settings} by \
                     restarting first; {fix}"
             );
-            Next::Stall("RestartPending", message)
+            PlanItem::Stall("RestartPending", message)
         } else if work(&reason).is_some() {
-            Next::Stall(
+            PlanItem::Stall(
                 "RestartPending",
                 format!("{first} needs another restart; run `regent restart`"),
             )
         } else if let Some(standby) = untried {
-            Next::Do(Step::Restart { instances: vec![standby.name.clone()], reason: trial })
+            PlanItem::Do(PlanStep::Restart { instances: vec![standby.name.clone()], reason: trial })
         } else {
             // A standby that started before the primary has kept the higher value, and may not report that.
             let due = self.instances.iter().filter(|it| lowers || is_pending(it));
-            Next::Do(Step::Restart { instances: due.map(|it| it.name.clone()).collect(), reason })
+            PlanItem::Do(PlanStep::Restart {
+                instances: due.map(|it| it.name.clone()).collect(),
+                reason,
+            })
         };
-        Some(self.when_calm(&[], next))
+        Some(self.when_stable(&[], next))
     }
 
-    fn failing(&self) -> Option<Next> {
+    fn check_failing_instances(&self) -> Option<PlanItem> {
         let has_new_settings =
             self.instances.iter().any(|it| it.condition(ConditionKind::RestartPending).is_some());
         let suspect = match has_new_settings {
@@ -501,42 +542,46 @@ impl Facts<'_> {
             false => "",
         };
         self.instances.iter().find_map(|it| {
-            let said = |kind, reason, field: &str| {
-                Some(Next::Stall(reason, format!("{field}{}: {}", it.name, it.condition(kind)?)))
+            let stall_on = |kind, reason, field: &str| {
+                Some(PlanItem::Stall(
+                    reason,
+                    format!("{field}{}: {}", it.name, it.condition(kind)?),
+                ))
             };
-            let is_silent = it.is(Silent) && self.nodes.row(&it.name).is_some();
-            let is_down = !it.serves() && (is_silent || it.trouble().is_some() || it.pod.is_none());
-            let is_failing = (is_down || it.awaits_sidecar()) && it.state_age_s >= PATIENCE_S;
-            said(ConditionKind::SettingsDiffer, "Refused", "spec.postgresql: ")
-                .or_else(|| said(ConditionKind::StartsFail, "InstanceFails", suspect))
-                .or_else(|| is_failing.then(|| Next::Stall("InstanceFails", it.describe())))
+            let is_silent = it.has_state(Silent) && self.nodes.role_instance(&it.name).is_some();
+            let is_down =
+                !it.is_serving() && (is_silent || it.pod_failure().is_some() || it.pod.is_none());
+            let is_failing = (is_down || it.awaits_sidecar()) && it.state_age_s >= RESTART_GRACE_S;
+            stall_on(ConditionKind::SettingsDiffer, "Refused", "spec.postgresql: ")
+                .or_else(|| stall_on(ConditionKind::StartsFail, "InstanceFails", suspect))
+                .or_else(|| is_failing.then(|| PlanItem::Stall("InstanceFails", it.describe())))
         })
     }
 }
 
 /// A surplus instance runs again if the primary fails while the sync set names it: it may have the last
 /// commits.
-pub fn must_run(member: &Member, nodes: &Nodes) -> bool {
+pub fn must_run(member: &InstanceRecord, nodes: &ReportedServiceState) -> bool {
     let role = &nodes.role;
     let has_primary = nodes
         .health
         .instances
         .iter()
-        .any(|it| it.name == role.holder && it.state() == Some(Runs(Run::Primary)));
+        .any(|it| it.name == role.holder && it.state() == Some(Runs(ServerRunState::Primary)));
     let counts = !role.covered || role.set.iter().any(|it| it.members.contains(&member.name));
     let is_needed = role.holder == member.name || !has_primary && counts;
-    member.retired.is_none_or(|cause| cause == Retired::Surplus && is_needed)
+    member.retired.is_none_or(|cause| cause == RetireReason::Surplus && is_needed)
 }
 
 /// The standbys that an eviction must leave running: all, while the stop check refuses a streaming one.
-pub fn kept_standbys(nodes: &Nodes) -> usize {
+pub fn min_available_standbys(nodes: &ReportedServiceState) -> usize {
     let standbys = || nodes.health.instances.iter().filter(|it| it.replicates);
-    let is_refused = standbys().any(|it| nodes.why_needed(&it.name).is_some());
+    let is_refused = standbys().any(|it| nodes.stop_blocker(&it.name).is_some());
     needed_standbys(nodes).max(if is_refused { standbys().count() } else { 0 })
 }
 
 /// The standbys that the policy needs. This floor also holds while the operator is away.
-pub fn needed_standbys(nodes: &Nodes) -> usize {
+pub fn needed_standbys(nodes: &ReportedServiceState) -> usize {
     let Some(spec) = nodes.spec() else { return 1 };
     let policy = &spec.policy;
     let least =

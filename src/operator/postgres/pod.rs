@@ -6,26 +6,26 @@
 use serde_json::{Value, json};
 
 use super::declaration::LOCAL_ACCESS;
-use super::manifests::{AGENT_PORT, Owner, PORT};
-use super::record::{Build, Member, Record};
+use super::manifests::{AGENT_PORT, PORT, PostgresOwner};
+use super::record::{InstanceBuild, InstanceRecord, ServiceRecord};
 use super::resource::Resources;
 use crate::object::{self, INSTANCE_LABEL, ROLE_LABEL};
 use crate::workload::{self, FreeForm};
 
 /// The digest of the pod's inputs.
-pub const INPUTS: &str = "regent.example.org/inputs";
+pub const INPUTS_ANNOTATION: &str = "regent.example.org/inputs";
 /// The sidecar's image as the resource names it. An admission webhook may rewrite the field itself.
 pub const REGENT_IMAGE: &str = "regent.example.org/regent-image";
 /// The id of the sidecar that ran before the last change of its image.
 pub const REPLACED_SIDECAR: &str = "regent.example.org/replaced-sidecar";
-pub const REGENT: &str = "/regent/regent";
+pub const REGENT_BINARY: &str = "/regent/regent";
 pub const SECRET_MODE: u32 = 0o440;
 const UID: u32 = 5432;
 const VOLUME: &str = "/var/lib/postgresql/volume";
 const WAL_VOLUME: &str = "/var/lib/postgresql/wal";
-const CONFIG: &str = "/etc/regent/config/agent.toml";
+const AGENT_CONFIG_PATH: &str = "/etc/regent/config/agent.toml";
 /// For a switchover and a shutdown checkpoint.
-pub const GRACE_S: i64 = 90;
+pub const TERMINATION_GRACE_S: i64 = 90;
 
 /// A container under the standard `restricted`. Each mount is the name of a volume and its path.
 pub fn container(name: &str, image: &str, command: &[&str], mounts: &[(&str, &str)]) -> Value {
@@ -53,14 +53,14 @@ pub fn template(labels: Value, inits: &[Value], containers: &[Value], volumes: V
     }})
 }
 
-pub fn sidecar(regent_image: &str) -> Value {
+pub fn install_sidecar(regent_image: &str) -> Value {
     let command = ["regent", "internal", "install", "/regent", "--stay"];
     let sidecar = container("install", regent_image, &command, &[("regent", "/regent")]);
-    once_written(sidecar, REGENT)
+    sidecar_awaiting_file(sidecar, REGENT_BINARY)
 }
 
 /// Makes an init container a sidecar, after which the pod goes on when a file exists.
-pub fn once_written(mut container: Value, file: &str) -> Value {
+pub fn sidecar_awaiting_file(mut container: Value, file: &str) -> Value {
     container["restartPolicy"] = "Always".into();
     container["startupProbe"] = json!({
         "exec": { "command": ["test", "-s", file] },
@@ -80,7 +80,7 @@ fn resources(given: Option<&Resources>, cpu: &str, memory: &str) -> Value {
     all
 }
 
-fn containers(record: &Record, member: &Member) -> [Value; 3] {
+fn containers(record: &ServiceRecord, member: &InstanceRecord) -> [Value; 3] {
     let inputs = &member.build.pod;
     let mut mounts = vec![
         ("data", VOLUME),
@@ -91,25 +91,25 @@ fn containers(record: &Record, member: &Member) -> [Value; 3] {
         ("config", "/etc/regent/config"),
         ("config", "/etc/passwd"),
         ("tls", "/etc/regent/tls"),
-        ("passwords", super::resource::FILES),
+        ("passwords", super::resource::SECRET_MOUNT_DIR),
     ];
     mounts.extend(record.has_wal_claims.then_some(("wal", WAL_VOLUME)));
     // `--if-new` asks the nodes whether the service ever had a primary. The trial of an image needs the
     // version.
     let init = [
-        REGENT,
+        REGENT_BINARY,
         "agent",
         "init",
         "--if-new",
-        &format!("--config={CONFIG}"),
+        &format!("--config={AGENT_CONFIG_PATH}"),
         &format!("--app-user={}", record.bootstrap.owner),
         &format!("--app-database={}", record.bootstrap.database),
         "--app-password-file=/etc/regent/passwords/app",
         "--version-file=/dev/termination-log",
     ];
     let (state, log) = (format!("{VOLUME}/state/fencer"), format!("{VOLUME}/data.log"));
-    let fencer = [REGENT, "fencer", "container", "--state-dir", &state, "--log", &log];
-    let agent = [REGENT, "agent", "--container", "--config", CONFIG];
+    let fencer = [REGENT_BINARY, "fencer", "container", "--state-dir", &state, "--log", &log];
+    let agent = [REGENT_BINARY, "agent", "--container", "--config", AGENT_CONFIG_PATH];
     let version = format!("cat {VOLUME}/data/PG_VERSION >/dev/termination-log || true");
     let init = if inputs.awaits_source { &["sh", "-c", &version] } else { &init[..] };
     let mut init = container("init", &inputs.image, init, &mounts);
@@ -137,8 +137,12 @@ fn containers(record: &Record, member: &Member) -> [Value; 3] {
     [init, postgres, agent]
 }
 
-pub fn stateful_set(owner: Owner<'_>, record: &Record, member: &Member) -> Value {
-    let Member { name, build, .. } = member;
+pub fn stateful_set(
+    owner: PostgresOwner<'_>,
+    record: &ServiceRecord,
+    member: &InstanceRecord,
+) -> Value {
+    let InstanceRecord { name, build, .. } = member;
     let secret = |name, of| {
         let source = json!({ "secretName": of, "defaultMode": SECRET_MODE });
         json!({ "name": name, "secret": source })
@@ -150,33 +154,37 @@ pub fn stateful_set(owner: Owner<'_>, record: &Record, member: &Member) -> Value
         json!({ "name": "shm", "emptyDir": { "medium": "Memory" } }),
         json!({ "name": "config", "configMap": { "name": name } }),
         secret("tls", format!("{name}-tls")),
-        secret("passwords", owner.child("passwords")),
+        secret("passwords", owner.child_name("passwords")),
     ];
-    for (volume, claim) in ["data", "wal"].iter().zip(record.claims(name)) {
+    for (volume, claim) in ["data", "wal"].iter().zip(record.claim_names(name)) {
         volumes.push(json!({ "name": volume, "persistentVolumeClaim": { "claimName": claim } }));
     }
     let mut labels = owner.labels("postgres");
     labels[INSTANCE_LABEL] = json!(name);
     labels[ROLE_LABEL] = "standby".into();
     let [init, postgres, agent] = containers(record, member);
-    let mut pod =
-        template(labels, &[sidecar(&build.regent_image), init], &[postgres, agent], volumes.into());
+    let mut pod = template(
+        labels,
+        &[install_sidecar(&build.regent_image), init],
+        &[postgres, agent],
+        volumes.into(),
+    );
     pod["metadata"]["annotations"] = json!({
-        INPUTS: build.pod.digest(),
+        INPUTS_ANNOTATION: build.pod.digest(),
         REGENT_IMAGE: build.regent_image,
         // A fence kills each process in the container `postgres`.
         "kubectl.kubernetes.io/default-container": "agent",
     });
-    pod["spec"]["terminationGracePeriodSeconds"] = GRACE_S.into();
+    pod["spec"]["terminationGracePeriodSeconds"] = TERMINATION_GRACE_S.into();
     pod["spec"]["tolerations"] = workload::tolerations();
-    pod["spec"]["affinity"] = workload::spread(owner.selector("postgres"));
+    pod["spec"]["affinity"] = workload::anti_affinity(owner.selector("postgres"));
     build.pod.template.merge_into(&mut pod);
     add_sidecars(&mut pod, build);
     workload::stateful_set(owner.metadata(name, "postgres"), json!({ INSTANCE_LABEL: name }), pod)
 }
 
 /// They get no variable or mount of `podTemplate`, which may have the keys of the backups.
-pub fn add_sidecars(pod: &mut Value, build: &Build) {
+pub fn add_sidecars(pod: &mut Value, build: &InstanceBuild) {
     let Some(all) = pod["spec"]["containers"].as_array_mut() else { return };
     for FreeForm(given) in build.pod.sidecars.iter().flatten() {
         let mut one = json!({
@@ -190,31 +198,35 @@ pub fn add_sidecars(pod: &mut Value, build: &Build) {
 }
 
 /// The parts of an agent's file that are not in the record.
-pub struct Surroundings<'a> {
-    pub nodes: &'a [String],
+pub struct AgentConfigInputs<'a> {
+    pub coordinator_endpoints: &'a [String],
     pub trust_domain: &'a str,
     pub claims: &'a [&'a Value],
     pub fence_budget_ms: Option<u64>,
     pub backup_every_ms: Option<i64>,
 }
 
-pub fn config_map(owner: Owner<'_>, member: &Member, around: &Surroundings<'_>) -> Value {
+pub fn config_map(
+    owner: PostgresOwner<'_>,
+    member: &InstanceRecord,
+    inputs: &AgentConfigInputs<'_>,
+) -> Value {
     let [cert, key, ca] =
         ["tls.crt", "tls.key", "ca.crt"].map(|it| format!("/etc/regent/tls/{it}"));
-    let backup = |program| json!({ "program": program, "every_ms": around.backup_every_ms });
+    let backup = |program| json!({ "program": program, "every_ms": inputs.backup_every_ms });
     let file = object::without_nulls(json!({
         "service": owner.name(),
         "instance": member.name,
-        "nodes": around.nodes,
+        "nodes": inputs.coordinator_endpoints,
         "state_dir": format!("{VOLUME}/state"),
-        "volume_id": around.claims.iter().map(|it| object::uid(it)).collect::<Vec<_>>().join("+"),
+        "volume_id": inputs.claims.iter().map(|it| object::uid(it)).collect::<Vec<_>>().join("+"),
         "fencer": "container",
-        "fence_budget_ms": around.fence_budget_ms,
-        "tls": { "cert": cert, "key": key, "ca": ca, "trust_domain": around.trust_domain },
+        "fence_budget_ms": inputs.fence_budget_ms,
+        "tls": { "cert": cert, "key": key, "ca": ca, "trust_domain": inputs.trust_domain },
         "http": { "address": format!("0.0.0.0:{AGENT_PORT}") },
         "postgres": {
             "data_dir": format!("{VOLUME}/data"),
-            "wal_dir": (around.claims.len() > 1).then(|| format!("{WAL_VOLUME}/wal")),
+            "wal_dir": (inputs.claims.len() > 1).then(|| format!("{WAL_VOLUME}/wal")),
             "wal_level": member.build.pod.has_logical_wal.then_some("logical"),
             "listen_host": "*",
             "port": PORT,
@@ -230,8 +242,8 @@ pub fn config_map(owner: Owner<'_>, member: &Member, around: &Surroundings<'_>) 
         "backup": member.build.pod.backup_program.as_ref().map(backup),
     }));
     // The file goes with its claim, so a later claim of that name cannot start with this `volume_id`.
-    let mut metadata = owner.kept_metadata(&member.name);
-    let claim = around.claims.iter().take(1).map(|it| {
+    let mut metadata = owner.retained_metadata(&member.name);
+    let claim = inputs.claims.iter().take(1).map(|it| {
         json!({ "apiVersion": "v1", "kind": it["kind"], "name": member.name, "uid": object::uid(it) })
     });
     metadata["ownerReferences"] = claim.collect();
@@ -244,12 +256,13 @@ pub fn config_map(owner: Owner<'_>, member: &Member, around: &Surroundings<'_>) 
 }
 
 /// The merge patch that gives a running pod another version of Regent.
-pub fn upgrade(pod: &Value, regent_image: &str) -> Value {
+pub fn agent_upgrade_patch(pod: &Value, regent_image: &str) -> Value {
     let mut inits = object::items(pod, "/spec/initContainers").to_vec();
     let mut replaced = Value::Null;
     for it in inits.iter_mut().filter(|it| it["name"] == "install") {
         it["image"] = regent_image.into();
-        replaced = json!(super::facts::container(pod, "install").map(|it| &it["containerID"]));
+        replaced =
+            json!(super::facts::container_status(pod, "install").map(|it| &it["containerID"]));
     }
     let annotations = json!({ REGENT_IMAGE: regent_image, REPLACED_SIDECAR: replaced });
     json!({

@@ -1,7 +1,7 @@
 //! The field `policy`. The core's table of keys gives both its schema and its reader. The field has no
 //! `read_weights`, and no `follow`, which the field `source` gives.
 
-use regent_core::spec::{KeyKind, KeyValue, Mode, POLICY_KEYS, Policy, PolicyKey};
+use regent_core::spec::{KeyKind, KeyValue, POLICY_KEYS, Policy, PolicyKey, ReplicationMode};
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde_json::{Value, json};
 
@@ -12,7 +12,7 @@ fn schema_of(key: &PolicyKey) -> Option<Value> {
         KeyKind::Small(_) => json!({ "type": "integer", "format": "int32", "minimum": 0 }),
         KeyKind::Flag(_) => json!({ "type": "boolean" }),
         KeyKind::Text(_) => json!({ "type": "string" }),
-        KeyKind::Word(_) => json!({ "type": "string", "enum": key.words() }),
+        KeyKind::Word(_) => json!({ "type": "string", "enum": key.allowed_values() }),
         KeyKind::List(..) => json!({ "type": "array", "items": { "type": "string" } }),
         KeyKind::Weights | KeyKind::Table | KeyKind::Optional(..) => return None,
     })
@@ -34,7 +34,7 @@ pub fn schema(_: &mut SchemaGenerator) -> Schema {
             }
         }
     }
-    properties["mode"]["default"] = Mode::Quorum.word().into();
+    properties["mode"]["default"] = ReplicationMode::Quorum.word().into();
     json_schema!({ "type": "object", "properties": properties })
 }
 
@@ -48,7 +48,11 @@ fn key_value(value: &Value) -> Option<KeyValue> {
 }
 
 pub fn read(given: &Value) -> Result<Policy, String> {
-    let mode = if given["mode"] == Mode::Lease.word() { Mode::Lease } else { Mode::Quorum };
+    let mode = if given["mode"] == ReplicationMode::Lease.word() {
+        ReplicationMode::Lease
+    } else {
+        ReplicationMode::Quorum
+    };
     let mut policy = Policy::default_for(mode);
     for key in keys() {
         let value = key.name.split('.').fold(given, |table, name| &table[name]);
@@ -84,7 +88,9 @@ mod tests {
     #[test]
     fn each_number_of_the_table_is_read() {
         for key in POLICY_KEYS {
-            let Some(KeyValue::Number(usual)) = key.usual(Mode::Quorum) else { continue };
+            let Some(KeyValue::Number(usual)) = key.default_value(ReplicationMode::Quorum) else {
+                continue;
+            };
             let given = key.name.rsplit('.').fold(json!(usual + 1), |it, name| json!({ name: it }));
             let keys = read(&given).expect(key.name).keys();
             assert!(keys.contains(&(key.name, KeyValue::Number(usual + 1))), "{}", key.name);
@@ -96,7 +102,7 @@ mod tests {
         let policy = read(&json!({ "check": {}, "verify": {} })).expect("good");
         assert_eq!(policy.check.map(|it| it.timeout_ms), Some(5_000));
         assert_eq!(policy.verify.map(|it| it.effort.max_mib_s), Some(50));
-        assert_eq!(read(&json!({ "check": 1 })), Ok(Policy::default_for(Mode::Quorum)));
+        assert_eq!(read(&json!({ "check": 1 })), Ok(Policy::default_for(ReplicationMode::Quorum)));
         for (key, value, schema) in [
             ("tier", json!(1_u64 << 32), r#"{"format":"int32","minimum":0,"type":"integer"}"#),
             ("ttl_ms", json!("3s"), r#"{"format":"int64","minimum":0,"type":"integer"}"#),
@@ -111,7 +117,10 @@ mod tests {
 
     #[test]
     fn the_mode_chooses_the_defaults_and_a_wrong_value_is_named() {
-        assert_eq!(read(&json!({ "mode": "lease" })), Ok(Policy::default_for(Mode::Lease)));
+        assert_eq!(
+            read(&json!({ "mode": "lease" })),
+            Ok(Policy::default_for(ReplicationMode::Lease))
+        );
         let error = read(&json!({ "loss_bound": { "max_ms": -1 } })).expect_err("negative");
         assert!(error.starts_with("spec.policy.loss_bound.max_ms: -1"), "{error}");
     }

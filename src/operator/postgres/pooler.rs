@@ -5,23 +5,28 @@ use regent_core::id::ServiceName;
 use regent_core::route::pgbouncer;
 use serde_json::{Value, json};
 
-use super::manifests::{Owner, PORT};
-use super::pod::{self, INPUTS, SECRET_MODE};
-use super::record::Record;
+use super::manifests::{PORT, PostgresOwner};
+use super::pod::{self, INPUTS_ANNOTATION, SECRET_MODE};
+use super::record::ServiceRecord;
 use super::resource::Pooler;
 use crate::object::{COMPONENT, ZONE_LABEL, annotation, digest, secret_data, without_nulls};
 
 /// The annotation of a pod with the version of the pooler's Secret.
-pub const MOUNTED: &str = "regent.example.org/users";
-const DATABASES: &str = "/run/regent/databases.ini";
+pub const SECRET_VERSION_ANNOTATION: &str = "regent.example.org/users";
+const DATABASES_FILE: &str = "/run/regent/databases.ini";
 const MAX_SESSIONS: u32 = 1000;
 
-pub fn secret(owner: Owner<'_>, service: &ServiceName, record: &Record, password: &str) -> Value {
+pub fn secret(
+    owner: PostgresOwner<'_>,
+    service: &ServiceName,
+    record: &ServiceRecord,
+    password: &str,
+) -> Value {
     let config = |prepared_statements| {
-        let plan = pgbouncer::Plan {
+        let plan = pgbouncer::PgBouncerOptions {
             service: service.clone(),
             listen: format!("*:{PORT}"),
-            databases: DATABASES.to_owned(),
+            databases: DATABASES_FILE.to_owned(),
             users: "/etc/regent/config/users".to_owned(),
             socket: Some("/run/regent".to_owned()),
             max_sessions: MAX_SESSIONS,
@@ -42,10 +47,10 @@ pub fn secret(owner: Owner<'_>, service: &ServiceName, record: &Record, password
             &format!("\"{}\" \"{}\"\n", record.bootstrap.owner, password.replace('"', "\"\"")),
         ),
     ]);
-    json!({ "metadata": owner.metadata(&owner.child("pooler"), "pooler"), "data": data })
+    json!({ "metadata": owner.metadata(&owner.child_name("pooler"), "pooler"), "data": data })
 }
 
-pub fn service(owner: Owner<'_>) -> Value {
+pub fn service(owner: PostgresOwner<'_>) -> Value {
     let mut service = owner.routed_service("pooler");
     service["metadata"]["labels"][COMPONENT] = "pooler".into();
     service["spec"]["selector"] = owner.selector("pooler");
@@ -53,8 +58,8 @@ pub fn service(owner: Owner<'_>) -> Value {
 }
 
 /// A drain takes one pod at a time.
-pub fn budget(owner: Owner<'_>) -> Value {
-    json!({ "metadata": owner.metadata(&owner.child("pooler"), "pooler"), "spec": {
+pub fn budget(owner: PostgresOwner<'_>) -> Value {
+    json!({ "metadata": owner.metadata(&owner.child_name("pooler"), "pooler"), "spec": {
         "maxUnavailable": 1,
         "unhealthyPodEvictionPolicy": "AlwaysAllow",
         "selector": { "matchLabels": owner.selector("pooler") },
@@ -77,13 +82,13 @@ exec pgbouncer /etc/regent/config/$file
 
 /// `present` keeps its pods' template while the inputs are the same, so a new operator changes no pod.
 pub fn deployment(
-    owner: Owner<'_>,
-    record: &Record,
+    owner: PostgresOwner<'_>,
+    record: &ServiceRecord,
     pooler: &Pooler,
     nodes: &[String],
     present: Option<&Value>,
 ) -> Value {
-    let (name, build) = (owner.child("pooler"), &record.target);
+    let (name, build) = (owner.child_name("pooler"), &record.target);
     let mounts =
         [("run", "/run/regent"), ("config", "/etc/regent/config"), ("tls", "/etc/regent/tls")];
     let command = [
@@ -91,16 +96,16 @@ pub fn deployment(
         "pgbouncer-sync",
         owner.name(),
         &format!("--database={}", record.bootstrap.database),
-        &format!("--databases-file={DATABASES}"),
+        &format!("--databases-file={DATABASES_FILE}"),
         &format!("--admin=host=/run/regent port={PORT} user=pgbouncer"),
         &format!("--endpoints={}", nodes.join(",")),
         "--cert=/etc/regent/tls/tls.crt",
         "--key=/etc/regent/tls/tls.key",
         "--ca=/etc/regent/tls/ca.crt",
     ];
-    let sync = pod::once_written(
+    let sync = pod::sidecar_awaiting_file(
         pod::container("sync", &build.regent_image, &command, &mounts),
-        DATABASES,
+        DATABASES_FILE,
     );
     let image = pooler.image.as_ref().unwrap_or(&build.regent_image);
     let mut bouncer = pod::container("pgbouncer", image, &["sh", "-c", SCRIPT], &mounts);
@@ -127,9 +132,10 @@ pub fn deployment(
     inputs.extend(build.pod.awaits_source.then(|| json!(record.bootstrap)));
     inputs.extend(pooler.resources.as_ref().map(|it| json!(it)));
     let inputs = digest(&without_nulls(inputs.into()));
-    template["metadata"]["annotations"][INPUTS] = json!(inputs);
-    let kept =
-        present.map(|it| &it["spec"]["template"]).filter(|it| annotation(it, INPUTS) == inputs);
+    template["metadata"]["annotations"][INPUTS_ANNOTATION] = json!(inputs);
+    let kept = present
+        .map(|it| &it["spec"]["template"])
+        .filter(|it| annotation(it, INPUTS_ANNOTATION) == inputs);
     json!({ "metadata": owner.metadata(&name, "pooler"), "spec": {
         "replicas": pooler.instances,
         "selector": selector,

@@ -3,13 +3,13 @@
 use regent_rpc::convert::common::Freshness;
 use serde_json::{Value, json};
 
-use super::drills::changes;
-use super::facts::{named, trouble};
-use super::manifests::Owner;
-use super::plan::Next;
+use super::drills::schedule_changes;
+use super::facts::{find_by_name, pod_failure};
+use super::manifests::PostgresOwner;
+use super::plan::PlanItem;
 use super::pod::{self, SECRET_MODE};
-use super::reconcile::{Pass, owned};
-use super::record::Record;
+use super::reconcile::{Reconciliation, owned_objects};
+use super::record::ServiceRecord;
 use crate::error::{Error, Result};
 use crate::object::{COMPONENT, label};
 use crate::{api, certificates};
@@ -17,8 +17,8 @@ use crate::{api, certificates};
 pub const PROBE: &str = "probe";
 
 /// The probe logs in as the application does, and follows the write route.
-fn deployment(owner: Owner<'_>, record: &Record, nodes: &[String]) -> Value {
-    let (name, build) = (owner.child(PROBE), &record.target);
+fn deployment(owner: PostgresOwner<'_>, record: &ServiceRecord, nodes: &[String]) -> Value {
+    let (name, build) = (owner.child_name(PROBE), &record.target);
     let command = [
         "regent",
         "drill",
@@ -33,7 +33,7 @@ fn deployment(owner: Owner<'_>, record: &Record, nodes: &[String]) -> Value {
     let mut probe =
         pod::container(PROBE, &build.regent_image, &command, &[("tls", "/etc/regent/tls")]);
     let from_secret = |(name, key)| {
-        let source = json!({ "name": owner.child("app"), "key": key });
+        let source = json!({ "name": owner.child_name("app"), "key": key });
         json!({ "name": name, "valueFrom": { "secretKeyRef": source } })
     };
     let login = [("PGUSER", "username"), ("PGPASSWORD", "password"), ("PGDATABASE", "dbname")];
@@ -50,22 +50,24 @@ fn deployment(owner: Owner<'_>, record: &Record, nodes: &[String]) -> Value {
     }})
 }
 
-impl Pass<'_> {
+impl Reconciliation<'_> {
     /// The Deployment comes first and goes last, so a service without one has no schedule to remove.
-    pub async fn drills(&self) -> Result<Option<Next>> {
-        let (name, wanted) =
-            (self.owner.child(PROBE), self.spec.drills.as_deref().unwrap_or_default());
-        if !wanted.is_empty() {
+    pub async fn reconcile_drills(&self) -> Result<Option<PlanItem>> {
+        let (name, desired) =
+            (self.owner.child_name(PROBE), self.spec.drills.as_deref().unwrap_or_default());
+        if !desired.is_empty() {
             let mut deployment = deployment(self.owner, &self.record, &self.link.endpoints);
             // A container reads its variables only at its start.
-            deployment["spec"]["template"]["metadata"]["annotations"][pod::INPUTS] =
+            deployment["spec"]["template"]["metadata"]["annotations"][pod::INPUTS_ANNOTATION] =
                 crate::object::digest(&self.passwords["data"]["pgpass"]).into();
             self.kube.apply(api::DEPLOYMENT, deployment).await?;
-        } else if named(&owned(self.kube, self.owner, api::DEPLOYMENT).await?, &name).is_none() {
+        } else if find_by_name(&owned_objects(self.kube, self.owner, api::DEPLOYMENT).await?, &name)
+            .is_none()
+        {
             return Ok(None);
         }
-        if let Some(at) =
-            (1..wanted.len()).find(|at| wanted[..*at].iter().any(|it| it.name == wanted[*at].name))
+        if let Some(at) = (1..desired.len())
+            .find(|at| desired[..*at].iter().any(|it| it.name == desired[*at].name))
         {
             return Err(Error::other(format!(
                 "spec.drills[{at}].name: another drill has the same name; use a different name"
@@ -73,21 +75,21 @@ impl Pass<'_> {
         }
         let client = &self.link.client;
         let all = client.list_windows(Freshness::Linearizable).await?.windows;
-        let (new, old) = changes(self.owner.name(), wanted, &all);
+        let (new, old) = schedule_changes(self.owner.name(), desired, &all);
         for id in old {
             client.remove_window(id, "spec.drills has it no more").await?;
         }
         for spec in new {
             client.add_window(spec).await?;
         }
-        if wanted.is_empty() {
+        if desired.is_empty() {
             certificates::remove(self.kube, &self.link.coordinator, &format!("{name}-tls")).await?;
             return self.remove(&[api::DEPLOYMENT], &name).await.map(|()| None);
         }
         let pods = self.objects.pods.iter().filter(|it| label(it, COMPONENT) == PROBE);
         Ok(pods
-            .filter_map(trouble)
+            .filter_map(pod_failure)
             .next()
-            .map(|why| Next::Stall("ProbeFails", format!("spec.drills: {why}"))))
+            .map(|why| PlanItem::Stall("ProbeFails", format!("spec.drills: {why}"))))
     }
 }

@@ -3,46 +3,47 @@
 use serde_json::{Value, json};
 
 use super::deletion::set_finalizer;
-use super::facts::{Nodes, named, trouble};
+use super::facts::{ReportedServiceState, find_by_name, pod_failure};
 use super::manifests::FINALIZER;
-use super::plan::{Next, kept_standbys, must_run};
-use super::reconcile::{Pass, owned};
-use super::record::Member;
-use super::status::Report;
+use super::plan::{PlanItem, min_available_standbys, must_run};
+use super::reconcile::{Reconciliation, owned_objects};
+use super::record::InstanceRecord;
+use super::status::ReconcileReport;
 use super::{declaration, pod, pooler, probe};
-use crate::api::{self, Kind};
+use crate::api::{self, ResourceKind};
 use crate::error::{Error, Result};
 use crate::object::{self, COMPONENT, INSTANCE_LABEL, ROLE_LABEL, is_deleted, label};
-use crate::volume::{self, Resize};
+use crate::volume::{self, ResizeBlocker};
 use crate::workload::{self, Storage};
 use crate::{certificates, router};
 
-impl Pass<'_> {
+impl Reconciliation<'_> {
     /// Certificates and the application's Secret. They are renewed during a pause, and without the nodes.
-    pub async fn credentials(&self) -> Result<()> {
-        let routed = ["rw", "ro"].map(|it| self.owner.host_names(&self.owner.child(it))).concat();
+    pub async fn ensure_credentials(&self) -> Result<()> {
+        let routed =
+            ["rw", "ro"].map(|it| self.owner.host_names(&self.owner.child_name(it))).concat();
         let more = self.spec.certificate_names.as_deref().unwrap_or_default();
         let (mut ips, mut bundle) = (Vec::new(), None);
-        for Member { name, retired, .. } in &self.record.members {
+        for InstanceRecord { name, retired, .. } in &self.record.members {
             let Some(ip) = self.objects.cluster_ip(name).filter(|_| retired.is_none()) else {
                 continue;
             };
             let names =
                 [&[ip.to_owned()][..], &self.owner.host_names(name), &routed, more].concat();
             bundle = self
-                .certify(name, format!("agent/{}/{name}", self.service), names)
+                .ensure_certificate(name, format!("agent/{}/{name}", self.service), names)
                 .await?
                 .or(bundle);
             ips.push(ip);
         }
         if self.spec.pooler.is_some() {
-            let name = self.owner.child("pooler");
+            let name = self.owner.child_name("pooler");
             let names = [&self.owner.host_names(&name), more].concat();
-            self.certify(&name, format!("router/{name}"), names).await?;
+            self.ensure_certificate(&name, format!("router/{name}"), names).await?;
         }
         if self.spec.drills.as_ref().is_some_and(|all| !all.is_empty()) {
-            let name = self.owner.child(probe::PROBE);
-            self.certify(&name, format!("operator/{name}"), Vec::new()).await?;
+            let name = self.owner.child_name(probe::PROBE);
+            self.ensure_certificate(&name, format!("operator/{name}"), Vec::new()).await?;
         }
         if let Some(ca) = bundle {
             let secret = self.owner.app_secret(&self.record, &self.app_password()?, &ips, &ca);
@@ -52,13 +53,14 @@ impl Pass<'_> {
     }
 
     /// Returns the authorities, once the certificate is issued.
-    async fn certify(
+    async fn ensure_certificate(
         &self,
         pod: &str,
         identity: String,
         names: Vec<String>,
     ) -> Result<Option<String>> {
-        let request = certificates::Request { secret: format!("{pod}-tls"), identity, names };
+        let request =
+            certificates::CertificateRequest { secret: format!("{pod}-tls"), identity, names };
         let owner = object::owner_reference(self.owner.0);
         Ok(certificates::ensure(self.kube, &self.link.coordinator, &request, &owner)
             .await?
@@ -66,7 +68,7 @@ impl Pass<'_> {
     }
 
     /// The labels select the budgets. The old primary keeps its label until the new one has it.
-    pub async fn role_labels(&self, nodes: &Nodes) -> Result<()> {
+    pub async fn update_role_labels(&self, nodes: &ReportedServiceState) -> Result<()> {
         let mut pods: Vec<_> =
             self.objects.pods.iter().map(|it| (label(it, INSTANCE_LABEL), it)).collect();
         pods.retain(|(instance, _)| !instance.is_empty() && nodes.open_operation().is_none());
@@ -81,32 +83,34 @@ impl Pass<'_> {
         Ok(())
     }
 
-    pub async fn provision(&self, nodes: &Nodes, report: &mut Report) {
+    pub async fn provision(&self, nodes: &ReportedServiceState, report: &mut ReconcileReport) {
         for ending in ["rw", "ro"] {
-            report.note(self.apply_service(ending, self.owner.routed_service(ending)).await);
+            report.record_outcome(
+                self.apply_service(ending, self.owner.routed_service(ending)).await,
+            );
         }
-        report.note(self.slices_and_budgets(nodes).await);
+        report.record_outcome(self.ensure_slices_and_budgets(nodes).await);
         for member in &self.record.members {
             let outcome = if must_run(member, nodes) {
-                self.instance(member, nodes, &mut report.open).await
+                self.provision_instance(member, nodes, &mut report.pending).await
             } else {
                 self.remove(&[api::STATEFUL_SET], &member.name).await
             };
-            report.note(outcome);
+            report.record_outcome(outcome);
         }
         // Pooler and probe cannot start before the service is declared.
         if nodes.declared.is_some() {
-            let outcome = self.pooler().await.map(|next| report.open.extend(next));
-            report.note(outcome);
-            let outcome = self.drills().await.map(|next| report.open.extend(next));
-            report.note(outcome);
+            let outcome = self.reconcile_pooler().await.map(|next| report.pending.extend(next));
+            report.record_outcome(outcome);
+            let outcome = self.reconcile_drills().await.map(|next| report.pending.extend(next));
+            report.record_outcome(outcome);
         }
     }
 
-    pub async fn remove(&self, kinds: &[Kind], name: &str) -> Result<()> {
+    pub async fn remove(&self, kinds: &[ResourceKind], name: &str) -> Result<()> {
         for kind in kinds {
-            let all = owned(self.kube, self.owner, *kind).await?;
-            if let Some(found) = named(&all, name).filter(|it| !is_deleted(it)) {
+            let all = owned_objects(self.kube, self.owner, *kind).await?;
+            if let Some(found) = find_by_name(&all, name).filter(|it| !is_deleted(it)) {
                 self.kube.delete(*kind, found).await?;
             }
         }
@@ -124,26 +128,31 @@ impl Pass<'_> {
         self.kube.apply(api::SERVICE, service).await.map(drop).map_err(refused)
     }
 
-    async fn slices_and_budgets(&self, nodes: &Nodes) -> Result<()> {
-        router::publish(self.kube, &self.link, self.owner.0).await?;
-        for budget in self.owner.budgets(kept_standbys(nodes)) {
+    async fn ensure_slices_and_budgets(&self, nodes: &ReportedServiceState) -> Result<()> {
+        router::ensure_endpoint_slices(self.kube, &self.link, self.owner.0).await?;
+        for budget in self.owner.disruption_budgets(min_available_standbys(nodes)) {
             if self.record.members.len() > 1 {
-                self.kube.apply(api::BUDGET, budget).await?;
+                self.kube.apply(api::DISRUPTION_BUDGET, budget).await?;
             } else {
-                self.remove(&[api::BUDGET], object::name(&budget)).await?;
+                self.remove(&[api::DISRUPTION_BUDGET], object::name(&budget)).await?;
             }
         }
         Ok(())
     }
 
-    async fn instance(&self, member: &Member, nodes: &Nodes, open: &mut Vec<Next>) -> Result<()> {
+    async fn provision_instance(
+        &self,
+        member: &InstanceRecord,
+        nodes: &ReportedServiceState,
+        open: &mut Vec<PlanItem>,
+    ) -> Result<()> {
         let name = &member.name;
-        let names = self.record.claims(name);
+        let names = self.record.claim_names(name);
         let wal = self.spec.wal_storage.as_ref().map(|it| ("walStorage", it));
         for (claim, (field, storage)) in
             names.iter().zip([("storage", &self.spec.storage)].into_iter().chain(wal))
         {
-            open.extend(self.claim(name, claim, (field, storage), nodes).await?);
+            open.extend(self.ensure_claim(name, claim, (field, storage), nodes).await?);
         }
         let service = |ip| self.kube.apply(api::SERVICE, self.owner.instance_service(name, ip));
         let Some(ip) = self.objects.cluster_ip(name) else {
@@ -156,10 +165,10 @@ impl Pass<'_> {
         };
         service(Some(ip)).await?;
         let claims: Option<Vec<_>> =
-            names.iter().map(|it| named(&self.objects.claims, it)).collect();
+            names.iter().map(|it| find_by_name(&self.objects.claims, it)).collect();
         let Some(claims) = claims else { return Ok(()) };
-        let around = pod::Surroundings {
-            nodes: &self.link.endpoints,
+        let around = pod::AgentConfigInputs {
+            coordinator_endpoints: &self.link.endpoints,
             trust_domain: &self.link.trust_domain,
             claims: &claims,
             fence_budget_ms: declaration::fence_budget_ms(self.spec, &self.timing(), nodes),
@@ -178,26 +187,26 @@ impl Pass<'_> {
     }
 
     /// Creates a claim or lets it grow. An instance that has run gets no empty claim under its name.
-    async fn claim(
+    async fn ensure_claim(
         &self,
         instance: &str,
         name: &str,
         (field, storage): (&str, &Storage),
-        nodes: &Nodes,
-    ) -> Result<Option<Next>> {
-        let Some(claim) = named(&self.objects.claims, name) else {
-            if nodes.row(instance).is_none() {
-                let mut metadata = self.owner.kept_metadata(name);
+        nodes: &ReportedServiceState,
+    ) -> Result<Option<PlanItem>> {
+        let Some(claim) = find_by_name(&self.objects.claims, name) else {
+            if nodes.role_instance(instance).is_none() {
+                let mut metadata = self.owner.retained_metadata(name);
                 metadata["labels"][INSTANCE_LABEL] = instance.into();
                 metadata["finalizers"] = json!([FINALIZER]);
                 self.kube.create(api::CLAIM, workload::claim(metadata, storage)).await?;
             }
             return Ok(None);
         };
-        if nodes.row(instance).is_none() && volume::is_misfit(claim, storage) {
+        if nodes.role_instance(instance).is_none() && volume::is_outdated_unbound(claim, storage) {
             set_finalizer(self.kube, api::CLAIM, claim, false).await?;
             self.kube.delete(api::CLAIM, claim).await?;
-            return Ok(Some(Next::Wait(format!(
+            return Ok(Some(PlanItem::Wait(format!(
                 "recreating the PersistentVolumeClaim {name} to match spec.{field}"
             ))));
         }
@@ -209,25 +218,28 @@ impl Pass<'_> {
             return Ok(None);
         }
         Ok(match volume::resize(self.kube, claim, &storage.size).await? {
-            Some(Resize::Refused(why)) => {
-                Some(Next::Stall("StorageRefused", format!("spec.{field}.size: {why}")))
+            Some(ResizeBlocker::Refused(why)) => {
+                Some(PlanItem::Stall("StorageRefused", format!("spec.{field}.size: {why}")))
             }
-            Some(Resize::Waits(why)) => Some(Next::Wait(why)),
-            None => volume::kept_value(claim, storage)
-                .map(|why| Next::Unapplied(format!("spec.{field}.{why}"))),
+            Some(ResizeBlocker::Waits(why)) => Some(PlanItem::Wait(why)),
+            None => volume::immutable_field_message(claim, storage)
+                .map(|why| PlanItem::Unapplied(format!("spec.{field}.{why}"))),
         })
     }
 
-    async fn pooler(&self) -> Result<Option<Next>> {
-        let (name, owner) = (self.owner.child("pooler"), self.owner);
-        let deployments = owned(self.kube, owner, api::DEPLOYMENT).await?;
-        let present = named(&deployments, &name);
-        let Some(wanted) = &self.spec.pooler else {
+    async fn reconcile_pooler(&self) -> Result<Option<PlanItem>> {
+        let (name, owner) = (self.owner.child_name("pooler"), self.owner);
+        let deployments = owned_objects(self.kube, owner, api::DEPLOYMENT).await?;
+        let present = find_by_name(&deployments, &name);
+        let Some(desired) = &self.spec.pooler else {
             if present.is_some() {
                 certificates::remove(self.kube, &self.link.coordinator, &format!("{name}-tls"))
                     .await?;
-                self.remove(&[api::SERVICE, api::BUDGET, api::SECRET, api::DEPLOYMENT], &name)
-                    .await?;
+                self.remove(
+                    &[api::SERVICE, api::DISRUPTION_BUDGET, api::SECRET, api::DEPLOYMENT],
+                    &name,
+                )
+                .await?;
             }
             return Ok(None);
         };
@@ -235,23 +247,24 @@ impl Pass<'_> {
         let secret = self.kube.apply(api::SECRET, secret).await?;
         let pods = self.objects.pods.iter().filter(|it| label(it, COMPONENT) == "pooler");
         for pod in pods.clone() {
-            self.kube.hasten(pod, pooler::MOUNTED, &secret).await;
+            self.kube.refresh_mounted_secret(pod, pooler::SECRET_VERSION_ANNOTATION, &secret).await;
         }
-        self.kube.apply(api::BUDGET, pooler::budget(owner)).await?;
+        self.kube.apply(api::DISRUPTION_BUDGET, pooler::budget(owner)).await?;
         let deployment =
-            pooler::deployment(owner, &self.record, wanted, &self.link.endpoints, present);
+            pooler::deployment(owner, &self.record, desired, &self.link.endpoints, present);
         let applied = self.kube.apply(api::DEPLOYMENT, deployment).await?;
         self.apply_service("pooler", pooler::service(owner)).await?;
         let status = &applied["status"];
         let is_done = status["observedGeneration"] == applied["metadata"]["generation"]
             && ["replicas", "updatedReplicas", "readyReplicas"]
                 .iter()
-                .all(|it| status[it] == wanted.instances);
+                .all(|it| status[it] == desired.instances);
         let failure = pods
-            .filter_map(trouble)
+            .filter_map(pod_failure)
             .next()
-            .or_else(|| workload::refusal(&applied))
-            .map(|why| Next::Stall("PoolerFails", format!("spec.pooler: {why}")));
-        Ok(failure.or((!is_done).then(|| Next::Wait("the pooler's pods are not ready".to_owned()))))
+            .or_else(|| workload::pod_creation_failure(&applied))
+            .map(|why| PlanItem::Stall("PoolerFails", format!("spec.pooler: {why}")));
+        Ok(failure
+            .or((!is_done).then(|| PlanItem::Wait("the pooler's pods are not ready".to_owned()))))
     }
 }

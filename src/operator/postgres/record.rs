@@ -10,7 +10,7 @@ use regent_rpc::pb::v1;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::resource::{Bootstrap, FILES, Resources, Spec, backup, upgrade};
+use super::resource::{Bootstrap, Resources, SECRET_MOUNT_DIR, Spec, backup, upgrade};
 use crate::object::{digest, without_nulls};
 use crate::workload::{FreeForm, PodTemplate};
 
@@ -18,17 +18,17 @@ pub const ANNOTATION: &str = "regent.example.org/record";
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Record {
+pub struct ServiceRecord {
     pub coordinator: String,
     pub bootstrap: Bootstrap,
     pub has_wal_claims: bool,
     /// The major version of the data, once a pod has reported it.
     pub major: Option<u32>,
     /// The newest build that has passed its trial.
-    pub target: Build,
+    pub target: InstanceBuild,
     /// No number is used twice, so an old volume cannot pass for a new instance.
     pub last_number: u32,
-    pub members: Vec<Member>,
+    pub members: Vec<InstanceRecord>,
     /// The agents give the owner the password of the Secret. In a service of an earlier release, that
     /// begins when the Secret has logged in: its application may use a password that was set by hand.
     #[serde(default, skip_serializing_if = "Not::not")]
@@ -40,29 +40,29 @@ pub struct Record {
     pub kept_major: Option<u32>,
     /// The cutover that has kept it, if `spec.upgrade` has begun that.
     pub kept_by: Option<u64>,
-    pub upgrade: Option<Ended>,
+    pub upgrade: Option<UpgradeResult>,
 }
 
 /// The last step of `spec.upgrade` that has ended. The nodes show only the newest cutover.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Ended {
+pub struct UpgradeResult {
     pub reason: String,
     /// `None`: it has succeeded.
     pub failure: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Member {
+pub struct InstanceRecord {
     pub name: String,
-    pub build: Build,
+    pub build: InstanceBuild,
     /// Its pod is stopped. It stays in the record while it is declared.
-    pub retired: Option<Retired>,
+    pub retired: Option<RetireReason>,
     /// The UID of the claim on which it has last served. A restored claim has another one.
     pub claim: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Retired {
+pub enum RetireReason {
     /// Fewer instances are wanted. Only then does the operator delete claims.
     Surplus,
     ClaimDeleted,
@@ -71,16 +71,16 @@ pub enum Retired {
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Build {
+pub struct InstanceBuild {
     /// It changes in a running pod.
     pub regent_image: String,
-    pub pod: Inputs,
+    pub pod: PodInputs,
 }
 
 /// A change of these needs a new pod. The operator's own version is not among them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Inputs {
+pub struct PodInputs {
     pub image: String,
     pub resources: Option<Resources>,
     pub agent_resources: Option<Resources>,
@@ -94,23 +94,23 @@ pub struct Inputs {
     pub has_logical_wal: bool,
 }
 
-impl Inputs {
+impl PodInputs {
     /// An optional field that a later release adds does not change it.
     pub fn digest(&self) -> String {
         digest(&without_nulls(json!(self)))
     }
 }
 
-impl Build {
+impl InstanceBuild {
     /// The build of a resource. An image that the resource does not name stays as in `self`.
-    pub fn changed_by(&self, spec: &Spec, is_started: bool) -> Self {
+    pub fn updated_from_spec(&self, spec: &Spec, is_started: bool) -> Self {
         let mut template = spec.pod_template.clone().unwrap_or_default();
         // PostgreSQL refuses the files of another user.
         if is_started {
             template.run_as_user = self.pod.template.run_as_user;
         }
         if spec.configures_pgbackrest() {
-            let file = format!("{}/{}", FILES, backup::CONFIG);
+            let file = format!("{}/{}", SECRET_MOUNT_DIR, backup::PGBACKREST_CONFIG_FILE);
             let variable = json!({ "name": "PGBACKREST_CONFIG", "value": file });
             template.env.get_or_insert_default().insert(0, FreeForm(variable));
         }
@@ -118,7 +118,7 @@ impl Build {
         let upgrades = spec.upgrade.as_ref().is_some_and(|it| it.needs_logical_wal());
         Self {
             regent_image: spec.regent_image.as_ref().unwrap_or(&self.regent_image).clone(),
-            pod: Inputs {
+            pod: PodInputs {
                 image: spec.image.as_ref().unwrap_or(&self.pod.image).clone(),
                 resources: spec.resources.clone(),
                 agent_resources: spec.agent_resources.clone(),
@@ -130,23 +130,27 @@ impl Build {
                 } else {
                     spec.source.is_some()
                 },
-                has_logical_wal: spec.wal_level().unwrap_or(self.pod.has_logical_wal || upgrades),
+                has_logical_wal: spec
+                    .requests_logical_wal()
+                    .unwrap_or(self.pod.has_logical_wal || upgrades),
             },
         }
     }
 }
 
-impl Record {
+impl ServiceRecord {
     pub fn new(service: &str, spec: &Spec, operator_image: &str) -> Self {
         let image = spec.regent_image.as_deref().unwrap_or(operator_image).to_owned();
-        let usual =
-            Build { regent_image: image.clone(), pod: Inputs { image, ..Inputs::default() } };
+        let usual = InstanceBuild {
+            regent_image: image.clone(),
+            pod: PodInputs { image, ..PodInputs::default() },
+        };
         let mut record = Self {
             coordinator: spec.coordinator.clone(),
             bootstrap: spec.bootstrap.clone(),
             has_wal_claims: spec.wal_storage.is_some(),
             major: None,
-            target: usual.changed_by(spec, false),
+            target: usual.updated_from_spec(spec, false),
             last_number: 0,
             members: Vec::new(),
             sets_password: true,
@@ -156,28 +160,28 @@ impl Record {
             upgrade: None,
         };
         for _ in 0..spec.instances {
-            record.add(service);
+            record.add_instance(service);
         }
         record
     }
 
-    pub fn add(&mut self, service: &str) -> String {
+    pub fn add_instance(&mut self, service: &str) -> String {
         self.last_number += 1;
         let name = format!("{service}-{}", self.last_number);
         let build = self.target.clone();
-        self.members.push(Member { name: name.clone(), build, retired: None, claim: None });
+        self.members.push(InstanceRecord { name: name.clone(), build, retired: None, claim: None });
         name
     }
 
     /// `major`: the version that an agent reports now.
-    pub fn note_cutover(&mut self, newest: Option<&v1::Cutover>, major: Option<u32>) {
+    pub fn record_cutover(&mut self, newest: Option<&v1::Cutover>, major: Option<u32>) {
         if let Some(major) = major.filter(|it| Some(*it) != self.major) {
             self.kept_major = self.major.replace(major);
         }
         let Some(ended) = newest.filter(|it| it.state != "open") else { return };
-        if ended.reason.starts_with(upgrade::OWN) {
+        if ended.reason.starts_with(upgrade::UPGRADE_REASON_PREFIX) {
             let failure = (ended.state != "done").then(|| ended.given_up.join("; "));
-            self.upgrade = Some(Ended { reason: ended.reason.clone(), failure });
+            self.upgrade = Some(UpgradeResult { reason: ended.reason.clone(), failure });
             self.kept_by = (ended.kept == ended.id).then_some(ended.id).or(self.kept_by);
         }
         if ended.kept == 0 {
@@ -185,18 +189,18 @@ impl Record {
         }
     }
 
-    pub fn active(&self) -> impl Iterator<Item = &Member> {
+    pub fn active_members(&self) -> impl Iterator<Item = &InstanceRecord> {
         self.members.iter().filter(|it| it.retired.is_none())
     }
 
     /// The names of an instance's claims, that of the data first.
-    pub fn claims(&self, instance: &str) -> Vec<String> {
+    pub fn claim_names(&self, instance: &str) -> Vec<String> {
         let wal = self.has_wal_claims.then(|| format!("{instance}-wal"));
         [instance.to_owned()].into_iter().chain(wal).collect()
     }
 
     /// Why a resource that was created again cannot take over the kept data.
-    pub fn mismatch(&self, spec: &Spec) -> Option<String> {
+    pub fn spec_mismatch(&self, spec: &Spec) -> Option<String> {
         let (field, kept) = if spec.coordinator != self.coordinator {
             ("coordinator", self.coordinator.clone())
         } else if spec.bootstrap != self.bootstrap && spec.source.is_none() {
@@ -212,7 +216,7 @@ impl Record {
         ))
     }
 
-    pub fn text(&self) -> String {
+    pub fn to_json(&self) -> String {
         without_nulls(json!(self)).to_string()
     }
 }

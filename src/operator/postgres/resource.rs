@@ -16,7 +16,7 @@ use crate::condition::Condition;
 use crate::workload::{FreeForm, PodTemplate, Storage};
 
 /// Where pods mount the Secret `NAME-passwords`.
-pub const FILES: &str = "/etc/regent/passwords";
+pub const SECRET_MOUNT_DIR: &str = "/etc/regent/passwords";
 
 #[derive(CustomResource, Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[kube(
@@ -113,7 +113,7 @@ pub struct Spec {
 
 impl Spec {
     /// Whether the parameters ask for logical WAL, if they name a level that Regent allows.
-    pub fn wal_level(&self) -> Option<bool> {
+    pub fn requests_logical_wal(&self) -> Option<bool> {
         let level = self.postgresql.as_ref()?.parameters.as_ref()?.get("wal_level")?;
         ["logical", "replica"].contains(&&**level).then_some(level == "logical")
     }
@@ -136,21 +136,25 @@ fn usual_key() -> String {
     "password".to_owned()
 }
 
-const NEW_RESOURCE: &str = "it cannot change after creation; create another Postgres, whose \
+const IMMUTABLE_FIELD_MESSAGE: &str = "it cannot change after creation; create another Postgres, whose \
     spec.source refers to this one. If this one has no data yet, delete it with its \
     PersistentVolumeClaims and Secrets, and create it again";
 
 fn rules() -> Value {
     let rule = |path, rule, message| json!({ "fieldPath": path, "rule": rule, "message": message });
     json!([
-        rule(".coordinator", "self.coordinator == oldSelf.coordinator", NEW_RESOURCE),
+        rule(".coordinator", "self.coordinator == oldSelf.coordinator", IMMUTABLE_FIELD_MESSAGE),
         rule(
             ".bootstrap",
             "self.bootstrap == oldSelf.bootstrap || has(self.source)",
             "it cannot change after creation; to add roles or databases, use spec.roles and \
              spec.databases"
         ),
-        rule(".walStorage", "has(self.walStorage) == has(oldSelf.walStorage)", NEW_RESOURCE),
+        rule(
+            ".walStorage",
+            "has(self.walStorage) == has(oldSelf.walStorage)",
+            IMMUTABLE_FIELD_MESSAGE
+        ),
         rule(
             ".instances",
             "self.instances > 1 || self.policy.mode == 'lease'",

@@ -1,43 +1,43 @@
 //! The status of a `Postgres`. It says what the nodes say now, and Unknown where they say nothing.
 
 use regent_core::role::condition::ConditionKind;
-use regent_core::spec::Mode;
-use regent_rpc::convert::words::{InstanceState::Quarantined, Writes};
+use regent_core::spec::ReplicationMode;
+use regent_rpc::convert::string_enums::{InstanceState::Quarantined, WriteAvailability};
 use regent_rpc::pb::v1;
 use serde_json::Value;
 
-use super::facts::{self, Instance, Nodes};
-use super::plan::{ARE_COPIES, LOSS_UNKNOWN, Next};
-use super::record::Record;
+use super::facts::{self, ObservedInstance, ReportedServiceState};
+use super::plan::{LOSS_UNKNOWN, PlanItem, RESTORED_VOLUMES_MARKER};
+use super::record::ServiceRecord;
 use super::resource::{Cutover, InstanceStatus, Operation, Spec, Status};
-use super::sight::{Login, Sight};
+use super::service_check::{LoginResult, ServiceCheck};
 use crate::condition::{self, Condition};
 use crate::object::{items, text};
 
 /// The reason of a change that waits for approvers.
-pub const GUARDED: &str = "ChangeGuarded";
-const OUTAGE_S: i64 = 120;
+pub const CHANGE_NEEDS_APPROVAL: &str = "ChangeGuarded";
+const OUTAGE_STALL_AFTER_S: i64 = 120;
 
 /// What one reconciliation has found.
 #[derive(Default)]
-pub struct Report {
-    pub record: Option<Record>,
+pub struct ReconcileReport {
+    pub record: Option<ServiceRecord>,
     /// `None`: the nodes did not answer.
-    pub nodes: Option<Nodes>,
-    pub instances: Vec<Instance>,
+    pub nodes: Option<ReportedServiceState>,
+    pub instances: Vec<ObservedInstance>,
     /// The Service `-rw` leads to the primary's pod.
     pub is_routed: bool,
-    pub sight: Sight,
+    pub service_check: ServiceCheck,
     /// What is left to do.
-    pub open: Vec<Next>,
+    pub pending: Vec<PlanItem>,
 }
 
-impl Report {
+impl ReconcileReport {
     pub fn status(&self, spec: &Spec) -> Status {
         let nodes = self.nodes.as_ref();
         let filled = |text: &String| Some(text.clone()).filter(|it| !it.is_empty());
-        let serving_count = self.instances.iter().filter(|it| it.serves()).count();
-        let instance = |it: &Instance| InstanceStatus {
+        let serving_count = self.instances.iter().filter(|it| it.is_serving()).count();
+        let instance = |it: &ObservedInstance| InstanceStatus {
             name: it.name.clone(),
             state: it.state.clone(),
             worker: it.locality.as_ref().map(|it| it.host.clone()),
@@ -82,32 +82,32 @@ impl Report {
     }
 
     fn conditions(&self, spec: &Spec) -> Vec<Condition> {
-        let wait = self.open.iter().find_map(|it| match it {
-            Next::Wait(message) => Some(("Progressing", message.as_str())),
+        let wait = self.pending.iter().find_map(|it| match it {
+            PlanItem::Wait(message) => Some(("Progressing", message.as_str())),
             _ => None,
         });
         let silence = wait.map_or("the operator has not queried the coordinators", |it| it.1);
         let mut all = Vec::from(match &self.nodes {
             Some(nodes) => [
-                self.ready(nodes),
-                self.protected(nodes),
-                self.armed(),
-                approval(nodes, &self.open),
-                healthy(&nodes.health),
+                self.ready_condition(nodes),
+                self.protected_condition(nodes),
+                self.armed_condition(),
+                approval_condition(nodes, &self.pending),
+                healthy_condition(&nodes.health),
             ],
             None => ["Ready", "Protected", "Armed", "ApprovalNeeded", "Healthy"]
                 .map(|kind| Condition::new(kind, None, "NoAnswer", silence)),
         });
-        all.extend(spec.backup.as_ref().map(|_| self.backed_up()));
-        if spec.stopped && self.instances.iter().all(|it| !it.serves()) {
+        all.extend(spec.backup.as_ref().map(|_| self.backup_condition()));
+        if spec.stopped && self.instances.iter().all(|it| !it.is_serving()) {
             all = vec![Condition::new("Ready", false, "Stopped", "spec.stopped is set")];
         }
-        all.extend(self.open.iter().find_map(|it| match it {
-            Next::Unapplied(why) => Some(Condition::new("Unapplied", true, "ValueKept", why)),
+        all.extend(self.pending.iter().find_map(|it| match it {
+            PlanItem::Unapplied(why) => Some(Condition::new("Unapplied", true, "ValueKept", why)),
             _ => None,
         }));
-        let stall = self.open.iter().find_map(|it| match it {
-            Next::Stall(reason, message) => Some((*reason, message.as_str())),
+        let stall = self.pending.iter().find_map(|it| match it {
+            PlanItem::Stall(reason, message) => Some((*reason, message.as_str())),
             _ => None,
         });
         let pause = spec.paused.then_some((
@@ -125,23 +125,23 @@ impl Report {
         all
     }
 
-    fn ready(&self, nodes: &Nodes) -> Condition {
+    fn ready_condition(&self, nodes: &ReportedServiceState) -> Condition {
         let primary = &nodes.role.holder;
         let (holds, reason, message) = match nodes.health.writes() {
-            Some(Writes::Ok) if self.is_routed => match &self.sight.login {
-                Some(Login::Fails(why)) => {
+            Some(WriteAvailability::Ok) if self.is_routed => match &self.service_check.login {
+                Some(LoginResult::Fails(why)) => {
                     let what = "the credentials in the -app Secret cannot write through the -rw \
                         Service";
                     (Some(false), "LoginFails", format!("{what}: {why}"))
                 }
-                Some(Login::Untried(why)) => {
+                Some(LoginResult::Untried(why)) => {
                     let what = "accepts writes, but the operator cannot test the login in the \
                         -app Secret";
                     (Some(true), "TakesWrites", format!("{primary} {what}: {why}"))
                 }
                 _ => (Some(true), "TakesWrites", format!("{primary} accepts writes")),
             },
-            Some(Writes::Ok) => {
+            Some(WriteAvailability::Ok) => {
                 (Some(false), "NotRouted", format!("the -rw Service does not point to {primary}"))
             }
             _ if nodes.declared.is_none() => (
@@ -151,25 +151,33 @@ impl Report {
                     coordinators do not have its configuration"
                     .to_owned(),
             ),
-            _ if nodes.follows() => (
+            _ if nodes.follows_external_primary() => (
                 Some(false),
                 "Following",
-                nodes.problem_of("follows_source").map_or_else(|| nodes.problem(), facts::describe),
+                nodes
+                    .problem_with_code("follows_source")
+                    .map_or_else(|| nodes.describe_first_problem(), facts::describe_problem),
             ),
-            _ if !nodes.is_established => (Some(false), "NoPrimaryYet", nodes.problem()),
-            Some(Writes::Down) => (Some(false), "WritesDown", nodes.problem()),
+            _ if !nodes.is_established => {
+                (Some(false), "NoPrimaryYet", nodes.describe_first_problem())
+            }
+            Some(WriteAvailability::Down) => {
+                (Some(false), "WritesDown", nodes.describe_first_problem())
+            }
             // A quarantined agent sends no reports, so the nodes do not know about writes.
-            _ => match self.instances.iter().find(|it| it.is_primary && it.is(Quarantined)) {
-                Some(it) => (Some(false), "PrimaryQuarantined", it.describe()),
-                None => (None, "WritesUnknown", nodes.problem()),
-            },
+            _ => {
+                match self.instances.iter().find(|it| it.is_primary && it.has_state(Quarantined)) {
+                    Some(it) => (Some(false), "PrimaryQuarantined", it.describe()),
+                    None => (None, "WritesUnknown", nodes.describe_first_problem()),
+                }
+            }
         };
         Condition::new("Ready", holds, reason, message)
     }
 
-    fn protected(&self, nodes: &Nodes) -> Condition {
-        let is_lease_mode = nodes.spec().is_some_and(|it| it.policy.mode == Mode::Lease);
-        let streams = self.instances.iter().any(|it| !it.is_primary && it.serves());
+    fn protected_condition(&self, nodes: &ReportedServiceState) -> Condition {
+        let is_lease_mode = nodes.spec().is_some_and(|it| it.policy.mode == ReplicationMode::Lease);
+        let streams = self.instances.iter().any(|it| !it.is_primary && it.is_serving());
         let (holds, reason, message) =
             match nodes.health.primary_loss.as_ref().map(|it| it.kind.as_str()) {
                 _ if !streams => (Some(false), "NoStandby", "no standby is known to be streaming"),
@@ -193,8 +201,8 @@ impl Report {
         Condition::new("Protected", holds, reason, message)
     }
 
-    fn armed(&self) -> Condition {
-        if let Some(why) = self.instances.iter().find_map(Instance::weakness) {
+    fn armed_condition(&self) -> Condition {
+        if let Some(why) = self.instances.iter().find_map(ObservedInstance::weak_fencing_reason) {
             Condition::new("Armed", false, "WeakInstances", why)
         } else if self.instances.is_empty() || self.instances.iter().any(|it| it.is_armed.is_none())
         {
@@ -209,7 +217,7 @@ impl Report {
         }
     }
 
-    fn backed_up(&self) -> Condition {
+    fn backup_condition(&self) -> Condition {
         let kinds = [
             ConditionKind::ArchiveFails,
             ConditionKind::ArchiveForeign,
@@ -243,7 +251,7 @@ impl Report {
 }
 
 /// The worst problem of the leader's list. Its code is the reason, in the spelling of Kubernetes.
-fn healthy(health: &v1::ServiceHealth) -> Condition {
+fn healthy_condition(health: &v1::ServiceHealth) -> Condition {
     let worst =
         health.problems.iter().find(|it| it.severity == health.severity && it.severity != "ok");
     if health.severity.is_empty() {
@@ -262,40 +270,50 @@ fn healthy(health: &v1::ServiceHealth) -> Condition {
             "no problems found",
         );
     };
-    let message = format!("{}: {}", worst.severity, facts::describe(worst));
-    Condition::new("Healthy", false, &facts::reason(worst), message)
+    let message = format!("{}: {}", worst.severity, facts::describe_problem(worst));
+    Condition::new("Healthy", false, &facts::problem_reason(worst), message)
 }
 
 /// An outage that lasts is no progress, whatever the plan waits for.
-pub fn outage(resource: &Value, now: jiff::Timestamp) -> Option<Next> {
+pub fn check_prolonged_outage(resource: &Value, now: jiff::Timestamp) -> Option<PlanItem> {
     let ready = items(resource, "/status/conditions").iter().find(|it| it["type"] == "Ready")?;
     let since = text(ready, "/lastTransitionTime").parse().ok()?;
     let is_out = ready["status"] != "True" && !condition::is_planned(text(ready, "/reason"));
-    (is_out && now.duration_since(since).as_secs() > OUTAGE_S)
-        .then(|| Next::Stall("NotReady", text(ready, "/message").to_owned()))
+    (is_out && now.duration_since(since).as_secs() > OUTAGE_STALL_AFTER_S)
+        .then(|| PlanItem::Stall("NotReady", text(ready, "/message").to_owned()))
 }
 
-fn approval(nodes: &Nodes, left: &[Next]) -> Condition {
+fn approval_condition(nodes: &ReportedServiceState, left: &[PlanItem]) -> Condition {
     let request = nodes.open_operation().and_then(|it| it.approval.as_ref());
     let open = request
         .filter(|it| it.answer.is_none() && it.terms.iter().all(|it| it.withdrawn.is_empty()));
     // A leader of an older release names no code.
-    let listed = nodes.problem_of("approval_waits").or(open.and(nodes.problem_of("")));
+    let listed =
+        nodes.problem_with_code("approval_waits").or(open.and(nodes.problem_with_code("")));
     match listed.map(|problem| (problem, open)) {
         Some((_, Some(it))) => {
             let message =
                 format!("{} See `regent approvals show {}`", it.question, nodes.role.service);
-            if nodes.open_operation().is_some_and(|it| it.reason.contains(ARE_COPIES)) {
+            if nodes.open_operation().is_some_and(|it| it.reason.contains(RESTORED_VOLUMES_MARKER))
+            {
                 let message = format!("the amount of data loss is unknown: {message}");
                 return Condition::new("ApprovalNeeded", true, LOSS_UNKNOWN, message);
             }
             Condition::new("ApprovalNeeded", true, "FailoverWaits", message)
         }
-        Some((problem, None)) => {
-            Condition::new("ApprovalNeeded", true, "ApprovalWaits", facts::describe(problem))
-        }
-        None => match left.iter().find(|it| matches!(it, Next::Stall(GUARDED | LOSS_UNKNOWN, _))) {
-            Some(Next::Stall(reason, why)) => Condition::new("ApprovalNeeded", true, reason, why),
+        Some((problem, None)) => Condition::new(
+            "ApprovalNeeded",
+            true,
+            "ApprovalWaits",
+            facts::describe_problem(problem),
+        ),
+        None => match left
+            .iter()
+            .find(|it| matches!(it, PlanItem::Stall(CHANGE_NEEDS_APPROVAL | LOSS_UNKNOWN, _)))
+        {
+            Some(PlanItem::Stall(reason, why)) => {
+                Condition::new("ApprovalNeeded", true, reason, why)
+            }
             _ => Condition::new("ApprovalNeeded", false, "AsExpected", ""),
         },
     }
@@ -316,7 +334,7 @@ mod tests {
                 code: word.into(),
                 ..Default::default()
             };
-            let shown = healthy(&v1::ServiceHealth {
+            let shown = healthy_condition(&v1::ServiceHealth {
                 severity,
                 problems: vec![problem],
                 ..Default::default()

@@ -6,33 +6,33 @@ use futures::TryFutureExt as _;
 use futures::future::BoxFuture;
 use regent_core::command::Expect;
 use regent_core::id::Revision;
-use regent_core::role::WorkKind;
-use regent_core::spec::Mode;
+use regent_core::role::MaintenanceKind;
+use regent_core::spec::ReplicationMode;
 use regent_rpc::client::{CallError, CallErrorKind, Wanted};
-use regent_rpc::convert::common::epoch_in;
+use regent_rpc::convert::common::epoch_from_proto;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
 use super::declaration::Declaration;
 use super::deletion::set_finalizer;
-use super::facts::{Nodes, named};
-use super::memory::{Asked, Declared, Memory, REPEAT_AFTER};
-use super::plan::{Next, Step, UNTIL_ARMED};
-use super::reconcile::Pass;
-use super::record::{self, Record, Retired};
-use super::status::GUARDED;
+use super::facts::{ReportedServiceState, find_by_name};
+use super::memory::{DeclarationAttempt, OperationRequest, RETRY_DELAY, ReconcileState};
+use super::plan::{PAUSE_UNTIL_ARMED, PlanItem, PlanStep};
+use super::reconcile::Reconciliation;
+use super::record::{self, RetireReason, ServiceRecord};
+use super::status::CHANGE_NEEDS_APPROVAL;
 use super::{pod, trial};
 use crate::error::{Error, Result};
 use crate::{api, certificates, object};
 
 /// Each agent lets PostgreSQL judge new settings first.
-const DECLARE_WITHIN: Duration = Duration::from_secs(20);
+const DECLARE_TIMEOUT: Duration = Duration::from_secs(20);
 /// A switchover that fails may cost clients a pause, so the time between attempts doubles up to this.
-const LONGEST_PAUSE: Duration = Duration::from_secs(300);
-const SHORTEST_PAUSE: Duration = Duration::from_secs(4);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(4);
 
 /// The nodes' words for a refusal. Other failures are errors.
-fn refusal(error: CallError) -> Result<String> {
+fn refusal_message(error: CallError) -> Result<String> {
     if error.is_transient() || error.kind() == CallErrorKind::Conflict {
         return Err(error.into());
     }
@@ -46,13 +46,13 @@ fn refusal(error: CallError) -> Result<String> {
     Ok(message + &hint)
 }
 
-impl Pass<'_> {
+impl Reconciliation<'_> {
     /// Fails if another operator has changed the record since it was read.
-    pub async fn save(&mut self, record: Record) -> Result<()> {
+    pub async fn save_record(&mut self, record: ServiceRecord) -> Result<()> {
         if record != self.record {
             let patch = json!({ "metadata": {
                 "resourceVersion": self.passwords["metadata"]["resourceVersion"],
-                "annotations": { record::ANNOTATION: record.text() },
+                "annotations": { record::ANNOTATION: record.to_json() },
             }});
             self.passwords =
                 self.kube.patch(api::SECRET, object::name(&self.passwords), patch).await?;
@@ -66,35 +66,35 @@ impl Pass<'_> {
     pub async fn declare(
         &self,
         candidates: Vec<(Declaration, bool)>,
-        nodes: &Nodes,
-        memory: &mut Memory,
-    ) -> Result<Declared> {
+        nodes: &ReportedServiceState,
+        memory: &mut ReconcileState,
+    ) -> Result<DeclarationAttempt> {
         let revisions = (nodes.revision, nodes.role.changed);
-        let holds = |it: &Declared| {
-            let is_recent = it.revisions == revisions && it.at.elapsed() < REPEAT_AFTER;
+        let holds = |it: &DeclarationAttempt| {
+            let is_recent = it.revisions == revisions && it.at.elapsed() < RETRY_DELAY;
             it.candidates == candidates
                 && it.revisions.0 == revisions.0
                 && (it.is_complete || is_recent)
         };
-        if let Some(last) = memory.declared.clone().filter(holds) {
+        if let Some(last) = memory.last_declaration.clone().filter(holds) {
             return Ok(last);
         }
-        let client = self.link.client.with_timeout(DECLARE_WITHIN);
+        let client = self.link.client.with_timeout(DECLARE_TIMEOUT);
         let expect = if nodes.declared.is_some() {
             Expect::Revision(Revision(nodes.revision))
         } else {
             Expect::Absent
         };
         let at = Instant::now();
-        let mut done = Declared {
+        let mut done = DeclarationAttempt {
             candidates,
             revisions,
             at,
             refusal: None,
             is_complete: true,
-            has_resource: false,
+            matches_resource: false,
         };
-        for ((spec, settings), is_wanted) in &done.candidates {
+        for ((spec, settings), is_desired) in &done.candidates {
             match client.declare_service(spec, Some(settings), expect, true).await {
                 Ok(tried) if tried.changed => {
                     let answer =
@@ -103,15 +103,15 @@ impl Pass<'_> {
                     memory.changed_at = Some(Instant::now());
                     if nodes.declared.is_none()
                         && !self.is_restored(nodes)
-                        && spec.policy.mode == Mode::Lease
+                        && spec.policy.mode == ReplicationMode::Lease
                     {
-                        client.pause(&self.service, UNTIL_ARMED).await?;
+                        client.pause(&self.service, PAUSE_UNTIL_ARMED).await?;
                     }
                     let message = format!(
                         "applied the service's declaration as revision {}",
                         done.revisions.0
                     );
-                    self.kube.event(self.owner.0, false, "Declared", &message).await?;
+                    self.kube.record_event(self.owner.0, false, "Declared", &message).await?;
                 }
                 Ok(_) => {}
                 Err(error) => {
@@ -122,28 +122,30 @@ impl Pass<'_> {
                         });
                     let fix = regent_core::reason!(fix_allow_policy).to_string();
                     let is_guarded = error.refused.as_ref().is_some_and(|it| it.hint == fix);
-                    let why =
-                        Next::Stall(if is_guarded { GUARDED } else { "Refused" }, refusal(error)?);
+                    let why = PlanItem::Stall(
+                        if is_guarded { CHANGE_NEEDS_APPROVAL } else { "Refused" },
+                        refusal_message(error)?,
+                    );
                     done.refusal = done.refusal.take().or((!passes).then_some(why));
                     done.is_complete = false;
                     continue;
                 }
             }
-            done.has_resource = *is_wanted;
+            done.matches_resource = *is_desired;
             break;
         }
-        Ok(memory.declared.insert(done).clone())
+        Ok(memory.last_declaration.insert(done).clone())
     }
 
     /// Makes the resource's build the target, after its trial. Without data there is nothing to protect.
-    pub async fn try_build(&mut self) -> Result<Option<Next>> {
-        let (name, Record { major, kept_major, is_started, .. }) =
-            (self.owner.child("trial"), &self.record);
-        let target = self.record.target.changed_by(self.spec, *is_started);
+    pub async fn test_and_adopt_build(&mut self) -> Result<Option<PlanItem>> {
+        let (name, ServiceRecord { major, kept_major, is_started, .. }) =
+            (self.owner.child_name("trial"), &self.record);
+        let target = self.record.target.updated_from_spec(self.spec, *is_started);
         let majors = Vec::from_iter([*major, *kept_major].into_iter().flatten());
         if (*is_started || major.is_some()) && target != self.record.target {
-            if named(&self.objects.sets, &name)
-                .is_some_and(|it| !trial::is_of(&it["spec"]["template"], &target, &majors))
+            if find_by_name(&self.objects.stateful_sets, &name)
+                .is_some_and(|it| !trial::is_for_build(&it["spec"]["template"], &target, &majors))
             {
                 self.remove(&[api::STATEFUL_SET], &name).await?;
             }
@@ -151,7 +153,7 @@ impl Pass<'_> {
                 .kube
                 .apply(api::STATEFUL_SET, trial::stateful_set(self.owner, &target, &majors))
                 .await?;
-            if let Some(next) = trial::judge(
+            if let Some(next) = trial::check_result(
                 &set,
                 self.objects.pod(&name),
                 (&target, &majors),
@@ -160,61 +162,70 @@ impl Pass<'_> {
                 return Ok(Some(next));
             }
         }
-        self.save(Record { target, ..self.record.clone() }).await?;
+        self.save_record(ServiceRecord { target, ..self.record.clone() }).await?;
         self.remove(&[api::STATEFUL_SET], &name).await.map(|()| None)
     }
 
     /// Returns what the status says about the step.
-    pub async fn take(&mut self, step: Step, nodes: &Nodes, memory: &mut Memory) -> Result<Next> {
+    pub async fn execute_step(
+        &mut self,
+        step: PlanStep,
+        nodes: &ReportedServiceState,
+        memory: &mut ReconcileState,
+    ) -> Result<PlanItem> {
         let mut record = self.record.clone();
         let pod = |name: &str| {
             self.objects.pod(name).ok_or_else(|| Error::other(format!("{name} has no pod")))
         };
         let (reason, message) = match &step {
-            Step::Add => ("InstanceAdded", format!("adding {}", record.add(self.owner.name()))),
-            Step::Retire(names, cause) => {
+            PlanStep::Add => {
+                ("InstanceAdded", format!("adding {}", record.add_instance(self.owner.name())))
+            }
+            PlanStep::Retire(names, cause) => {
                 for member in record.members.iter_mut().filter(|it| names.contains(&it.name)) {
                     member.retired = Some(*cause);
                 }
                 let why = match cause {
-                    Retired::Surplus => "spec.instances was reduced",
-                    Retired::ClaimDeleted => "its PersistentVolumeClaim was deleted",
-                    Retired::Quarantined => {
+                    RetireReason::Surplus => "spec.instances was reduced",
+                    RetireReason::ClaimDeleted => "its PersistentVolumeClaim was deleted",
+                    RetireReason::Quarantined => {
                         "it is quarantined (Regent no longer trusts its \
                         data); its PersistentVolumeClaim is kept"
                     }
                 };
                 ("InstanceRetired", format!("stopping {}: {why}", names.join(", ")))
             }
-            Step::Forget(name) => {
-                self.forget(name).await?;
+            PlanStep::Forget(name) => {
+                self.delete_instance_objects(name).await?;
                 record.members.retain(|it| it.name != *name);
                 ("InstanceRemoved", format!("removed {name}"))
             }
-            Step::Assign(name) => {
+            PlanStep::Assign(name) => {
                 for member in record.members.iter_mut().filter(|it| it.name == *name) {
                     member.build = self.record.target.clone();
                 }
                 ("InstanceUpdated", format!("updating the StatefulSet of {name}"))
             }
-            Step::ReplacePod(name) => {
+            PlanStep::ReplacePod(name) => {
                 self.kube.delete(api::POD, pod(name)?).await?;
                 ("PodReplaced", format!("replacing the pod of {name}"))
             }
-            Step::UpgradeAgent(name) => {
+            PlanStep::UpgradeAgent(name) => {
                 let (pod, image) = (pod(name)?, &record.target.regent_image);
-                self.kube.patch(api::POD, object::name(pod), pod::upgrade(pod, image)).await?;
+                self.kube
+                    .patch(api::POD, object::name(pod), pod::agent_upgrade_patch(pod, image))
+                    .await?;
                 memory.changed_at = Some(Instant::now());
                 (
                     "AgentUpgraded",
                     format!("updating the agent of {name} to the binary from {image}"),
                 )
             }
-            Step::Pause(reason) => {
+            PlanStep::Pause(reason) => {
                 self.link.client.pause(&self.service, reason).await?;
                 ("ServicePaused", (*reason).to_owned())
             }
-            Step::Resume => {
+            PlanStep::Resume => {
                 self.link
                     .client
                     .resume(&self.service, "the operator's pause has no cause any more")
@@ -224,38 +235,45 @@ impl Pass<'_> {
                     "resuming automatic failover, which the operator had paused".to_owned(),
                 )
             }
-            _ => return self.request(&step, nodes, memory).await,
+            _ => return self.request_operation(&step, nodes, memory).await,
         };
-        self.save(record).await?;
-        self.kube.event(self.owner.0, false, reason, &message).await?;
-        Ok(Next::Wait(message))
+        self.save_record(record).await?;
+        self.kube.record_event(self.owner.0, false, reason, &message).await?;
+        Ok(PlanItem::Wait(message))
     }
 
     /// The steps that the nodes carry out.
-    async fn request(&self, step: &Step, nodes: &Nodes, memory: &mut Memory) -> Result<Next> {
+    async fn request_operation(
+        &self,
+        step: &PlanStep,
+        nodes: &ReportedServiceState,
+        memory: &mut ReconcileState,
+    ) -> Result<PlanItem> {
         let (client, service) = (&self.link.client, &self.service);
-        let wanted = |to: &str, reason: &String| {
-            let (service, seen) = (service.clone(), nodes.role.epoch.map(epoch_in));
+        let make_request = |to: &str, reason: &String| {
+            let (service, seen) = (service.clone(), nodes.role.epoch.map(epoch_from_proto));
             Wanted { service, to: to.parse().ok(), reason: reason.clone(), seen }
         };
         let (what, call): (String, BoxFuture<'_, _>) = match step {
-            Step::Switchover { to, reason } => (
+            PlanStep::Switchover { to, reason } => (
                 format!("a switchover to {to}: {reason}"),
-                Box::pin(async move { client.switchover(&wanted(to, reason)).await.map(drop) }),
+                Box::pin(
+                    async move { client.switchover(&make_request(to, reason)).await.map(drop) },
+                ),
             ),
-            Step::AskForRecovery(reason) => (
+            PlanStep::AskForRecovery(reason) => (
                 format!("approval of an unknown data loss: {reason}"),
-                Box::pin(async move { client.failover(&wanted("", reason)).await.map(drop) }),
+                Box::pin(async move { client.failover(&make_request("", reason)).await.map(drop) }),
             ),
-            Step::Restart { instances, reason } => {
+            PlanStep::Restart { instances, reason } => {
                 let names: Vec<_> = instances.iter().filter_map(|it| it.parse().ok()).collect();
-                let kind = WorkKind::Restart { in_place: false };
+                let kind = MaintenanceKind::Restart { in_place: false };
                 let call =
                     async move { client.begin_work(service, kind, &names, reason).await.map(drop) };
                 (format!("a restart: {reason}"), Box::pin(call))
             }
-            Step::Cutover { goal, depth, reason } => {
-                let wanted = v1::BeginCutoverRequest {
+            PlanStep::Cutover { goal, depth, reason } => {
+                let make_request = v1::BeginCutoverRequest {
                     request: None,
                     service: service.to_string(),
                     goal: Some(goal.clone()),
@@ -264,14 +282,14 @@ impl Pass<'_> {
                 };
                 (
                     format!("a cutover: {reason}"),
-                    Box::pin(client.begin_cutover(wanted).map_ok(drop)),
+                    Box::pin(client.begin_cutover(make_request).map_ok(drop)),
                 )
             }
-            Step::AbortCutover(id) => {
+            PlanStep::AbortCutover(id) => {
                 let call = client.abort_cutover(service, *id, "the resource asks for it no more");
                 (format!("the abort of cutover {id}"), Box::pin(call.map_ok(drop)))
             }
-            Step::TakeOver { prepare } => {
+            PlanStep::TakeOver { prepare } => {
                 let call = client.take_over(service, *prepare, "spec.source.primary.takeover");
                 let what = if *prepare { "the approval of a takeover" } else { "a takeover" };
                 (what.to_owned(), Box::pin(call.map_ok(drop)))
@@ -282,52 +300,56 @@ impl Pass<'_> {
                 )));
             }
         };
-        self.ask(step, &what, call, memory).await
+        self.call_with_backoff(step, &what, call, memory).await
     }
 
-    async fn ask(
+    async fn call_with_backoff(
         &self,
-        step: &Step,
+        step: &PlanStep,
         what: &str,
         call: impl Future<Output = Result<(), CallError>>,
-        memory: &mut Memory,
-    ) -> Result<Next> {
+        memory: &mut ReconcileState,
+    ) -> Result<PlanItem> {
         let message = format!("requesting {what}");
         // Clients wait from the stop of the source until the next attempt.
         let longest =
-            if matches!(step, Step::TakeOver { .. }) { REPEAT_AFTER } else { LONGEST_PAUSE };
-        let last = memory.asked.as_ref().filter(|it| it.step == *step);
-        if last.is_none_or(|it| it.repeat_at <= Instant::now()) {
-            let refusal = call.await.err().map(refusal).transpose()?;
-            let (pause, is_begun) =
-                (last.map_or(SHORTEST_PAUSE, |it| longest.min(it.pause * 2)), refusal.is_none());
-            memory.asked = Some(Asked {
+            if matches!(step, PlanStep::TakeOver { .. }) { RETRY_DELAY } else { MAX_RETRY_DELAY };
+        let last = memory.last_request.as_ref().filter(|it| it.step == *step);
+        if last.is_none_or(|it| it.retry_at <= Instant::now()) {
+            let refusal = call.await.err().map(refusal_message).transpose()?;
+            let (retry_delay, is_begun) = (
+                last.map_or(MIN_RETRY_DELAY, |it| longest.min(it.retry_delay * 2)),
+                refusal.is_none(),
+            );
+            memory.last_request = Some(OperationRequest {
                 step: step.clone(),
-                repeat_at: Instant::now() + pause,
-                pause,
+                retry_at: Instant::now() + retry_delay,
+                retry_delay,
                 refusal,
             });
             if is_begun {
-                self.kube.event(self.owner.0, false, "OperationBegun", &message).await?;
+                self.kube.record_event(self.owner.0, false, "OperationBegun", &message).await?;
             }
         }
-        Ok(match memory.asked.as_ref().and_then(|it| it.refusal.as_ref()) {
-            Some(why) => Next::Stall("Refused", format!("the coordinators refused {what}: {why}")),
-            None => Next::Wait(message),
+        Ok(match memory.last_request.as_ref().and_then(|it| it.refusal.as_ref()) {
+            Some(why) => {
+                PlanItem::Stall("Refused", format!("the coordinators refused {what}: {why}"))
+            }
+            None => PlanItem::Wait(message),
         })
     }
 
     /// The nodes have let the instance go, so others have all that it acknowledged.
-    async fn forget(&self, name: &str) -> Result<()> {
+    async fn delete_instance_objects(&self, name: &str) -> Result<()> {
         self.remove(&[api::STATEFUL_SET, api::CONFIG_MAP, api::SERVICE], name).await?;
         certificates::remove(self.kube, &self.link.coordinator, &format!("{name}-tls")).await?;
         let is_surplus = self
             .record
             .members
             .iter()
-            .any(|it| it.name == name && it.retired == Some(Retired::Surplus));
-        for claim in self.record.claims(name) {
-            let Some(claim) = named(&self.objects.claims, &claim) else { continue };
+            .any(|it| it.name == name && it.retired == Some(RetireReason::Surplus));
+        for claim in self.record.claim_names(name) {
+            let Some(claim) = find_by_name(&self.objects.claims, &claim) else { continue };
             set_finalizer(self.kube, api::CLAIM, claim, false).await?;
             if is_surplus {
                 self.kube.delete(api::CLAIM, claim).await?;

@@ -6,16 +6,16 @@
 
 use serde_json::{Value, json};
 
-use super::facts::{container, trouble};
-use super::manifests::Owner;
-use super::plan::Next;
-use super::pod::{self, INPUTS, REGENT};
-use super::record::Build;
+use super::facts::{container_status, pod_failure};
+use super::manifests::PostgresOwner;
+use super::plan::PlanItem;
+use super::pod::{self, INPUTS_ANNOTATION, REGENT_BINARY};
+use super::record::InstanceBuild;
 use crate::object::{annotation, digest, text};
 use crate::workload;
 
 /// The time for pulling both images.
-const PATIENCE_S: i64 = 300;
+const START_TIMEOUT_S: i64 = 300;
 
 /// The arguments are Regent's program, the major versions and the backup program.
 const SCRIPT: &str = r#"
@@ -32,10 +32,10 @@ for major in $2; do
 done
 "#;
 
-pub fn stateful_set(owner: Owner<'_>, build: &Build, majors: &[u32]) -> Value {
+pub fn stateful_set(owner: PostgresOwner<'_>, build: &InstanceBuild, majors: &[u32]) -> Value {
     let versions: String = majors.iter().map(|it| format!("{it} ")).collect();
     let program = build.pod.backup_program.iter().flatten().next().map_or("", String::as_str);
-    let command = ["sh", "-c", SCRIPT, "check", REGENT, &versions, program];
+    let command = ["sh", "-c", SCRIPT, "check", REGENT_BINARY, &versions, program];
     let mounts = [("regent", "/regent")];
     let install = ["regent", "internal", "install", "/regent", "--stay"];
     let inits = [
@@ -45,37 +45,37 @@ pub fn stateful_set(owner: Owner<'_>, build: &Build, majors: &[u32]) -> Value {
     let idle = pod::container("idle", &build.regent_image, &install, &mounts);
     let volumes = json!([{ "name": "regent", "emptyDir": {} }]);
     let mut template = pod::template(owner.labels("trial"), &inits, &[idle], volumes);
-    template["metadata"]["annotations"][INPUTS] = digest(&json!([build, majors])).into();
+    template["metadata"]["annotations"][INPUTS_ANNOTATION] = digest(&json!([build, majors])).into();
     template["spec"]["terminationGracePeriodSeconds"] = 1.into();
     build.pod.template.merge_into(&mut template);
     // Each worker may have an instance already.
     template["spec"]["affinity"]["podAntiAffinity"] = Value::Null;
-    let metadata = owner.metadata(&owner.child("trial"), "trial");
+    let metadata = owner.metadata(&owner.child_name("trial"), "trial");
     workload::stateful_set(metadata, owner.selector("trial"), template)
 }
 
 /// Whether a pod or its template tries this build.
-pub fn is_of(pod: &Value, build: &Build, majors: &[u32]) -> bool {
-    annotation(pod, INPUTS) == digest(&json!([build, majors]))
+pub fn is_for_build(pod: &Value, build: &InstanceBuild, majors: &[u32]) -> bool {
+    annotation(pod, INPUTS_ANNOTATION) == digest(&json!([build, majors]))
 }
 
 /// `None`: the build has passed.
-pub fn judge(
+pub fn check_result(
     set: &Value,
     pod: Option<&Value>,
-    (build, majors): (&Build, &[u32]),
+    (build, majors): (&InstanceBuild, &[u32]),
     now: jiff::Timestamp,
-) -> Option<Next> {
-    let pod = pod.filter(|it| is_of(it, build, majors));
-    let check = pod.and_then(|it| container(it, "check"));
+) -> Option<PlanItem> {
+    let pod = pod.filter(|it| is_for_build(it, build, majors));
+    let check = pod.and_then(|it| container_status(it, "check"));
     if check.is_some_and(|it| it["state"]["terminated"]["exitCode"] == 0) {
         return None;
     }
     let began = text(set, "/metadata/creationTimestamp").parse().unwrap_or(now);
     let late = "its pod does not start; see the events of the StatefulSet and of the pod";
-    let late = (now.duration_since(began).as_secs() > PATIENCE_S).then(|| late.to_owned());
-    Some(match pod.and_then(trouble).or(late) {
-        Some(why) => Next::Stall(
+    let late = (now.duration_since(began).as_secs() > START_TIMEOUT_S).then(|| late.to_owned());
+    Some(match pod.and_then(pod_failure).or(late) {
+        Some(why) => PlanItem::Stall(
             "ImageUnusable",
             format!(
                 "a test pod with the image {} failed, so no instance was changed: {why}. Correct \
@@ -83,6 +83,8 @@ pub fn judge(
                 build.pod.image
             ),
         ),
-        None => Next::Wait(format!("testing the image {} in a pod without data", build.pod.image)),
+        None => {
+            PlanItem::Wait(format!("testing the image {} in a pod without data", build.pod.image))
+        }
     })
 }

@@ -2,18 +2,21 @@
 
 use serde_json::{Value, json};
 
-use crate::api::{BINDING, BUDGET, DEPLOYMENT, ENDPOINT_SLICE, ENDPOINTS, Kind, Kube, SERVICE};
-use crate::certificates::{self, Request};
+use crate::api::{
+    DEPLOYMENT, DISRUPTION_BUDGET, ENDPOINT_SLICE, ENDPOINTS, Kube, ROLE_BINDING, ResourceKind,
+    SERVICE,
+};
+use crate::certificates::{self, CertificateRequest};
 use crate::coordinator::manifests::{self, MONITOR_PORT};
-use crate::coordinator::{Coordinator, Link};
+use crate::coordinator::{Coordinator, CoordinatorLink};
 use crate::error::Result;
 use crate::object::{self, POSTGRES_LABEL};
 use crate::workload;
 
 /// The component label of routers and of their slices.
 pub const ROUTER: &str = "router";
-const ACCOUNT: Kind = Kind::new("v1", "ServiceAccount", "serviceaccounts");
-const ROLE: Kind = Kind::new("rbac.authorization.k8s.io/v1", "Role", "roles");
+const ACCOUNT: ResourceKind = ResourceKind::new("v1", "ServiceAccount", "serviceaccounts");
+const ROLE: ResourceKind = ResourceKind::new("rbac.authorization.k8s.io/v1", "Role", "roles");
 
 pub async fn deploy(
     kube: &Kube,
@@ -21,19 +24,24 @@ pub async fn deploy(
     image: &str,
     endpoints: &[String],
 ) -> Result<()> {
-    let name = of.named(ROUTER);
-    certificates::ensure(kube, of, &Request::of(&name, "router/kubernetes"), &of.owner_reference())
-        .await?;
+    let name = of.object_name(ROUTER);
+    certificates::ensure(
+        kube,
+        of,
+        &CertificateRequest::for_workload(&name, "router/kubernetes"),
+        &of.owner_reference(),
+    )
+    .await?;
     let binding = json!({
-        "metadata": of.owned(ROUTER, &name),
+        "metadata": of.owned_metadata(ROUTER, &name),
         "roleRef": { "apiGroup": "rbac.authorization.k8s.io", "kind": ROLE.kind, "name": name },
         "subjects": [{ "kind": ACCOUNT.kind, "name": name, "namespace": kube.namespace() }],
     });
     for (kind, object) in [
-        (ACCOUNT, json!({ "metadata": of.owned(ROUTER, &name) })),
-        (ROLE, role(of, &kube.cached(ENDPOINT_SLICE).await?)),
-        (BINDING, binding),
-        (BUDGET, manifests::budget(of, ROUTER, 1)),
+        (ACCOUNT, json!({ "metadata": of.owned_metadata(ROUTER, &name) })),
+        (ROLE, rbac_role(of, &kube.list_cached(ENDPOINT_SLICE).await?)),
+        (ROLE_BINDING, binding),
+        (DISRUPTION_BUDGET, manifests::disruption_budget(of, ROUTER, 1)),
         (DEPLOYMENT, deployment(of, image, endpoints)),
     ] {
         kube.apply(kind, object).await?;
@@ -41,19 +49,23 @@ pub async fn deploy(
     Ok(())
 }
 
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
+const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
 /// Creates the slices of `-rw` and `-ro`, and repairs all but their endpoints: only the routers write those.
-pub async fn publish(kube: &Kube, link: &Link, database: &Value) -> Result<()> {
+pub async fn ensure_endpoint_slices(
+    kube: &Kube,
+    link: &CoordinatorLink,
+    database: &Value,
+) -> Result<()> {
     let (of, service) = (&link.coordinator, object::name(database));
     let ports = json!([{ "name": "postgres", "port": 5432 }]);
     for name in [format!("{service}-rw"), format!("{service}-ro")] {
         let mut labels = of.labels(ROUTER);
         labels[POSTGRES_LABEL] = service.into();
-        labels[SERVICE_NAME] = json!(name);
+        labels[SERVICE_NAME_LABEL] = json!(name);
         labels["endpointslice.kubernetes.io/managed-by"] = "router.regent.example.org".into();
         let mut slice = json!({ "metadata": { "name": name, "labels": labels }, "ports": ports });
-        match kube.cached(ENDPOINT_SLICE).await?.iter().find(|it| object::name(it) == name) {
+        match kube.list_cached(ENDPOINT_SLICE).await?.iter().find(|it| object::name(it) == name) {
             Some(present) if object::contains(present, &slice) => {}
             Some(_) => drop(kube.patch(ENDPOINT_SLICE, &name, slice).await?),
             None => {
@@ -66,26 +78,28 @@ pub async fn publish(kube: &Kube, link: &Link, database: &Value) -> Result<()> {
         }
         remove_selector(kube, database, &name).await?;
     }
-    kube.apply(ROLE, role(of, &kube.cached(ENDPOINT_SLICE).await?)).await.map(drop)
+    kube.apply(ROLE, rbac_role(of, &kube.list_cached(ENDPOINT_SLICE).await?)).await.map(drop)
 }
 
 /// A slice that leads the Service elsewhere than the routers do.
-pub fn is_rival(slice: &Value, service: &str) -> bool {
-    object::label(slice, SERVICE_NAME) == service && object::name(slice) != service
+pub fn is_foreign_slice(slice: &Value, service: &str) -> bool {
+    object::label(slice, SERVICE_NAME_LABEL) == service && object::name(slice) != service
 }
 
 /// A selector would send writers to standbys. Kubernetes keeps the objects that it has made for one.
 async fn remove_selector(kube: &Kube, database: &Value, name: &str) -> Result<()> {
     let selects = |it: &Value| object::name(it) == name && !it["spec"]["selector"].is_null();
-    if kube.cached(SERVICE).await?.iter().any(selects) {
+    if kube.list_cached(SERVICE).await?.iter().any(selects) {
         kube.patch(SERVICE, name, json!({ "spec": { "selector": null } })).await?;
         let message = format!(
             "removed the selector from the Service {name}, because a selector ignores which \
              instance is the primary. For port forwarding, use the primary's pod instead"
         );
-        kube.event(database, true, "SelectorRemoved", &message).await?;
+        kube.record_event(database, true, "SelectorRemoved", &message).await?;
     }
-    for rival in kube.cached(ENDPOINT_SLICE).await?.iter().filter(|it| is_rival(it, name)) {
+    for rival in
+        kube.list_cached(ENDPOINT_SLICE).await?.iter().filter(|it| is_foreign_slice(it, name))
+    {
         if let Some(endpoints) = kube.get(ENDPOINTS, name).await? {
             kube.delete(ENDPOINTS, &endpoints).await?;
         }
@@ -94,8 +108,9 @@ async fn remove_selector(kube: &Kube, database: &Value, name: &str) -> Result<()
     Ok(())
 }
 
-pub fn role(of: &Coordinator, slices: &[Value]) -> Value {
-    let names: Vec<_> = slices.iter().filter(|it| of.has(ROUTER, it)).map(object::name).collect();
+pub fn rbac_role(of: &Coordinator, slices: &[Value]) -> Value {
+    let names: Vec<_> =
+        slices.iter().filter(|it| of.is_component(ROUTER, it)).map(object::name).collect();
     let (groups, resources) = (["discovery.k8s.io"], [ENDPOINT_SLICE.plural]);
     let mut rules = vec![
         json!({ "apiGroups": [""], "resources": ["pods"], "verbs": ["list", "watch"] }),
@@ -107,19 +122,19 @@ pub fn role(of: &Coordinator, slices: &[Value]) -> Value {
             "apiGroups": groups, "resources": resources, "resourceNames": names, "verbs": ["update"],
         }));
     }
-    json!({ "metadata": of.owned(ROUTER, &of.named(ROUTER)), "rules": rules })
+    json!({ "metadata": of.owned_metadata(ROUTER, &of.object_name(ROUTER)), "rules": rules })
 }
 
 fn deployment(of: &Coordinator, image: &str, endpoints: &[String]) -> Value {
-    let (name, endpoints) = (of.named(ROUTER), endpoints.join(","));
+    let (name, endpoints) = (of.object_name(ROUTER), endpoints.join(","));
     let spec = json!({
-        "affinity": workload::spread(of.labels(ROUTER)),
+        "affinity": workload::anti_affinity(of.labels(ROUTER)),
         "containers": [{
             "name": ROUTER,
             "image": image,
             "command": [
                 "regent-operator", "router", "--coordinator", of.name(), "--endpoints", endpoints,
-                "--health", manifests::listen(&endpoints, MONITOR_PORT),
+                "--health", manifests::wildcard_address(&endpoints, MONITOR_PORT),
             ],
             "env": [{ "name": "POD_NAME", "valueFrom": { "fieldRef": { "fieldPath": "metadata.name" } } }],
             "ports": [{ "name": "monitor", "containerPort": MONITOR_PORT }],
@@ -132,5 +147,5 @@ fn deployment(of: &Coordinator, image: &str, endpoints: &[String]) -> Value {
     let mut template = manifests::pod(of, &name, of.labels(ROUTER), spec);
     template["spec"]["serviceAccountName"] = json!(name);
     template["spec"]["automountServiceAccountToken"] = true.into();
-    manifests::deployment(of.owned(ROUTER, &name), of.labels(ROUTER), 2, template)
+    manifests::deployment(of.owned_metadata(ROUTER, &name), of.labels(ROUTER), 2, template)
 }

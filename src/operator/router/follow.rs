@@ -15,8 +15,8 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
-use super::slice::{self, Endpoints, Route};
-use super::view::{Table, View};
+use super::slice::{self, InstanceEndpoints, Route};
+use super::view::{RoutingTable, RoutingView};
 use crate::api::{ENDPOINT_SLICE, Kube};
 use crate::error::{Error, Result};
 use crate::object::name;
@@ -24,94 +24,101 @@ use crate::object::name;
 /// The interval of timers and retries. A new table is handled at once.
 const TICK: Duration = Duration::from_millis(250);
 /// Another API server may answer a second request.
-const AGAIN_AFTER: Duration = Duration::from_secs(2);
+const HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// The pause doubles between them, so the first request has 62 s. A webhook may hold a write for 30 s.
-const REQUESTS: u32 = 5;
-pub const LONGEST_REQUEST: Duration = Duration::from_secs(60);
+const MAX_HEDGED_REQUESTS: u32 = 5;
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Two routers can disagree within one revision. Each repeats a write at most this often.
-const REPEAT_AFTER: Duration = Duration::from_secs(1);
+const MIN_REWRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// A conflict usually means that the other router was first, so the second attempt finds nothing to do.
-const ATTEMPTS: usize = 3;
+const MAX_WRITE_ATTEMPTS: usize = 3;
 /// Tables that wait while a write is under way.
-const QUEUE: usize = 64;
+const TABLE_QUEUE_CAPACITY: usize = 64;
 
 /// What the tasks of all databases share.
 pub struct Router {
     pub kube: Kube,
     pub name: String,
-    pub nodes: Vec<(String, Channel)>,
+    pub coordinators: Vec<(String, Channel)>,
 }
 
 /// One database, as the API server has reported it.
 #[derive(Clone, Default, PartialEq)]
-pub struct Objects {
-    pub write: Value,
-    pub reads: Value,
-    pub pods: Endpoints,
+pub struct DatabaseObjects {
+    pub rw_slice: Value,
+    pub ro_slice: Value,
+    pub pods: InstanceEndpoints,
 }
 
 /// Runs until the sender of `objects` is dropped.
-pub async fn follow(router: Arc<Router>, service: String, mut objects: watch::Receiver<Objects>) {
-    let (tables, mut heard) = mpsc::channel(QUEUE);
+pub async fn sync_routes(
+    router: Arc<Router>,
+    service: String,
+    mut objects: watch::Receiver<DatabaseObjects>,
+) {
+    let (tables, mut incoming) = mpsc::channel(TABLE_QUEUE_CAPACITY);
     let applied = watch::Sender::new(Route::default());
     let mut watches = JoinSet::new();
-    for node in 0..router.nodes.len() {
+    for coordinator_index in 0..router.coordinators.len() {
         let (router, service, tables) = (router.clone(), service.clone(), tables.clone());
-        watches.spawn(Watch { router, service, node, tables, applied: applied.subscribe() }.run());
+        watches.spawn(
+            RouteWatch { router, service, coordinator_index, tables, applied: applied.subscribe() }
+                .run(),
+        );
     }
-    let mut view = View::new(router.nodes.len());
-    let (mut write, mut reads) = (Writer::default(), Writer::default());
+    let mut view = RoutingView::new(router.coordinators.len());
+    let (mut write, mut reads) = (SliceWriter::default(), SliceWriter::default());
     let mut known = objects.borrow_and_update().clone();
     loop {
         tokio::select! {
-            Some((node, table)) = heard.recv() => view.hear(node, table),
+            Some((coordinator_index, table)) = incoming.recv() => view.record_table(coordinator_index, table),
             changed = objects.changed() => match changed {
                 Ok(()) => known = objects.borrow_and_update().clone(),
                 Err(_) => return,
             },
             () = sleep(TICK) => {}
         }
-        while let Ok((node, table)) = heard.try_recv() {
-            view.hear(node, table);
+        while let Ok((coordinator_index, table)) = incoming.try_recv() {
+            view.record_table(coordinator_index, table);
         }
-        let wanted = view.wanted(Instant::now());
-        if !write.sync(&router.kube, &known.write, wanted.write.as_ref(), &known.pods).await {
+        let desired = view.desired_routes(Instant::now());
+        if !write.sync(&router.kube, &known.rw_slice, desired.write.as_ref(), &known.pods).await {
             continue;
         }
-        if let Some(route) = wanted.write
+        if let Some(route) = desired.write
             && route != *applied.borrow()
-            && route.says_the_same(&Route::of(&write.slice))
+            && route.has_same_target(&Route::from_slice(&write.slice))
             && route.instances.iter().all(|it| known.pods.contains_key(it))
         {
             applied.send_replace(route);
         }
-        reads.sync(&router.kube, &known.reads, wanted.reads.as_ref(), &known.pods).await;
+        reads.sync(&router.kube, &known.ro_slice, desired.reads.as_ref(), &known.pods).await;
     }
 }
 
 #[derive(Default)]
-struct Writer {
+struct SliceWriter {
     /// The newest known form, from the watch or from an answer.
     slice: Value,
     watched_version: Value,
-    written: Option<(Value, Instant)>,
+    last_write: Option<(Value, Instant)>,
     is_failing: bool,
 }
 
-impl Writer {
+impl SliceWriter {
     /// Whether the slice needs no further write.
     async fn sync(
         &mut self,
         kube: &Kube,
         watched: &Value,
-        wanted: Option<&Route>,
-        pods: &Endpoints,
+        desired: Option<&Route>,
+        pods: &InstanceEndpoints,
     ) -> bool {
         let version = &watched["metadata"]["resourceVersion"];
         if *version != self.watched_version {
             (self.slice, self.watched_version) = (watched.clone(), version.clone());
         }
-        let outcome = self.write(kube, wanted, pods).await;
+        let outcome = self.write(kube, desired, pods).await;
         if let (Err(error), false) = (&outcome, self.is_failing) {
             tracing::warn!(slice = name(watched), %error, "cannot write an EndpointSlice; retrying");
         }
@@ -122,27 +129,29 @@ impl Writer {
     async fn write(
         &mut self,
         kube: &Kube,
-        wanted: Option<&Route>,
-        pods: &Endpoints,
+        desired: Option<&Route>,
+        pods: &InstanceEndpoints,
     ) -> Result<bool> {
-        for _ in 0..ATTEMPTS {
-            let Some(next) = slice::next(&self.slice, wanted, pods) else { return Ok(true) };
+        for _ in 0..MAX_WRITE_ATTEMPTS {
+            let Some(next) = slice::updated_slice(&self.slice, desired, pods) else {
+                return Ok(true);
+            };
             let (endpoints, began) = (next["endpoints"].clone(), Instant::now());
             if self
-                .written
+                .last_write
                 .as_ref()
-                .is_some_and(|(last, at)| *last == endpoints && began < *at + REPEAT_AFTER)
+                .is_some_and(|(last, at)| *last == endpoints && began < *at + MIN_REWRITE_INTERVAL)
             {
                 break;
             }
-            match patiently(|| kube.replace(ENDPOINT_SLICE, next.clone())).await {
+            match send_hedged(|| kube.replace(ENDPOINT_SLICE, next.clone())).await {
                 Err(error) if error.is_conflict() => {
-                    let read = patiently(|| kube.get(ENDPOINT_SLICE, name(&next)));
+                    let read = send_hedged(|| kube.get(ENDPOINT_SLICE, name(&next)));
                     self.slice = read.await?.unwrap_or_default();
                 }
                 answer => {
-                    (self.slice, self.written) = (answer?, Some((endpoints, began)));
-                    let Route { instances, revision, .. } = Route::of(&self.slice);
+                    (self.slice, self.last_write) = (answer?, Some((endpoints, began)));
+                    let Route { instances, revision, .. } = Route::from_slice(&self.slice);
                     let (slice, took_ms) = (name(&self.slice), began.elapsed().as_millis());
                     tracing::info!(slice, ?instances, revision, took_ms, "wrote an EndpointSlice");
                     return Ok(true);
@@ -153,19 +162,19 @@ impl Writer {
     }
 }
 
-async fn patiently<T, F: Future<Output = Result<T>>>(send: impl FnMut() -> F) -> Result<T> {
-    let answer = first_answer(AGAIN_AFTER, send).await;
+async fn send_hedged<T, F: Future<Output = Result<T>>>(send: impl FnMut() -> F) -> Result<T> {
+    let answer = first_response(HEDGE_DELAY, send).await;
     answer.unwrap_or_else(|| Err(Error::other("the API server does not answer")))
 }
 
 /// Repeats a request that gets no answer, and cancels none: it may only be slow. Each write names its
 /// `resourceVersion`, so at most one of them succeeds.
-pub(super) async fn first_answer<F: Future>(
+pub(super) async fn first_response<F: Future>(
     pause: Duration,
     mut send: impl FnMut() -> F,
 ) -> Option<F::Output> {
     let mut open = FuturesUnordered::new();
-    for at in 0..REQUESTS {
+    for at in 0..MAX_HEDGED_REQUESTS {
         open.push(send());
         if let Ok(answer) = timeout(pause * (1 << at), open.next()).await {
             return answer;
@@ -175,26 +184,27 @@ pub(super) async fn first_answer<F: Future>(
 }
 
 /// The watch at one node. It has a task of its own, so a lost node delays nothing.
-struct Watch {
+struct RouteWatch {
     router: Arc<Router>,
     service: String,
-    node: usize,
-    tables: mpsc::Sender<(usize, Option<Table>)>,
+    coordinator_index: usize,
+    tables: mpsc::Sender<(usize, Option<RoutingTable>)>,
     applied: watch::Receiver<Route>,
 }
 
-impl Watch {
+impl RouteWatch {
     async fn run(mut self) {
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
         let mut is_logged = false;
-        while self.tables.send((self.node, None)).await.is_ok() {
-            let mut has_heard = false;
-            let ended = self.listen(&mut has_heard).await;
-            if has_heard {
+        while self.tables.send((self.coordinator_index, None)).await.is_ok() {
+            let mut has_received = false;
+            let ended = self.listen(&mut has_received).await;
+            if has_received {
                 backoff.reset();
             }
-            if let (Err(status), true) = (ended, has_heard || !is_logged) {
-                let (node, why) = (&self.router.nodes[self.node].0, status.message());
+            if let (Err(status), true) = (ended, has_received || !is_logged) {
+                let (node, why) =
+                    (&self.router.coordinators[self.coordinator_index].0, status.message());
                 tracing::info!(
                     service = self.service,
                     node,
@@ -203,12 +213,12 @@ impl Watch {
                 );
                 is_logged = true;
             }
-            sleep(backoff.pause()).await;
+            sleep(backoff.next_delay()).await;
         }
     }
 
-    async fn listen(&mut self, has_heard: &mut bool) -> Result<(), tonic::Status> {
-        let node = self.router.nodes[self.node].1.clone();
+    async fn listen(&mut self, has_received: &mut bool) -> Result<(), tonic::Status> {
+        let node = self.router.coordinators[self.coordinator_index].1.clone();
         let (service, router) = (self.service.clone(), self.router.name.clone());
         let request = v1::WatchRoutesRequest {
             service: service.clone(),
@@ -222,9 +232,9 @@ impl Watch {
                 message = stream.message() => {
                     let Some(message) = message? else { return Ok(()) };
                     let (Some(stamp), Some(routes)) = (message.stamp, message.routes) else { continue };
-                    *has_heard = true;
+                    *has_received = true;
                     unacknowledged = Some((stamp.incarnation_id, routes.revision, routes.epoch));
-                    let _ = self.tables.send((self.node, Some(Table { stamp, routes }))).await;
+                    let _ = self.tables.send((self.coordinator_index, Some(RoutingTable { stamp, routes }))).await;
                 }
                 Ok(()) = self.applied.changed() => {}
             }

@@ -11,5 +11,5 @@ mod slice;
 mod tests;
 mod view;
 
-pub use deploy::{ROUTER, deploy, is_rival, publish};
+pub use deploy::{ROUTER, deploy, ensure_endpoint_slices, is_foreign_slice};
 pub use run::{Args, run};

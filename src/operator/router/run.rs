@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use super::deploy::ROUTER;
-use super::follow::{LONGEST_REQUEST, Objects, Router, follow};
+use super::follow::{DatabaseObjects, REQUEST_TIMEOUT, Router, sync_routes};
 use super::slice;
 use crate::api::{ENDPOINT_SLICE, Kube, POD};
 use crate::error::{Error, Result};
@@ -44,21 +44,21 @@ pub struct Args {
 
 /// The objects of a watch, by name. A new list replaces them only when it is complete.
 #[derive(Default)]
-struct Listed {
+struct WatchCache {
     all: Option<BTreeMap<String, Value>>,
-    next: BTreeMap<String, Value>,
+    partial_list: BTreeMap<String, Value>,
 }
 
-impl Listed {
-    fn take(&mut self, event: Event<DynamicObject>) {
+impl WatchCache {
+    fn apply_event(&mut self, event: Event<DynamicObject>) {
         let entry = |mut it: DynamicObject| {
             it.metadata.managed_fields = None;
             (it.metadata.name.clone().unwrap_or_default(), json!(it))
         };
         match event {
-            Event::Init => self.next.clear(),
-            Event::InitApply(it) => self.next.extend([entry(it)]),
-            Event::InitDone => self.all = Some(std::mem::take(&mut self.next)),
+            Event::Init => self.partial_list.clear(),
+            Event::InitApply(it) => self.partial_list.extend([entry(it)]),
+            Event::InitDone => self.all = Some(std::mem::take(&mut self.partial_list)),
             Event::Apply(it) => self.all.get_or_insert_default().extend([entry(it)]),
             Event::Delete(it) => drop(self.all.get_or_insert_default().remove(&entry(it).0)),
         }
@@ -78,29 +78,29 @@ async fn route(args: Args) -> Result<()> {
     let nodes = Client::new(&args.endpoints, tls.clone(), ClientOptions::default())
         .map_err(Error::other)?;
     let client = kube::Client::try_default().await?;
-    let kube = Kube::new(client.clone(), client.default_namespace()).waiting(LONGEST_REQUEST);
+    let kube = Kube::new(client.clone(), client.default_namespace()).with_timeout(REQUEST_TIMEOUT);
     let own = format!("{COORDINATOR_LABEL}={}", args.coordinator);
     let mut pod_events = kube.watch(POD, &format!("{own},{INSTANCE_LABEL}"));
     let mut slice_events = kube.watch(ENDPOINT_SLICE, &format!("{own},{COMPONENT}={ROUTER}"));
-    let router = Arc::new(Router { kube, name: args.identity, nodes: nodes.channels() });
-    let (mut pods, mut slices) = (Listed::default(), Listed::default());
-    let mut tasks = BTreeMap::<String, watch::Sender<Objects>>::new();
-    let mut health = Some(serve(args.health, tls));
+    let router = Arc::new(Router { kube, name: args.identity, coordinators: nodes.channels() });
+    let (mut pods, mut slices) = (WatchCache::default(), WatchCache::default());
+    let mut tasks = BTreeMap::<String, watch::Sender<DatabaseObjects>>::new();
+    let mut health = Some(serve_health(args.health, tls));
     loop {
         tokio::select! {
-            Some(event) = pod_events.next() => pods.take(event),
-            Some(event) = slice_events.next() => slices.take(event),
+            Some(event) = pod_events.next() => pods.apply_event(event),
+            Some(event) = slice_events.next() => slices.apply_event(event),
             else => return Err(Error::other("the watches on the Kubernetes API server have ended")),
         }
         let (Some(pods), Some(slices)) = (&pods.all, &slices.all) else { continue };
-        let databases = by_database(pods, slices);
+        let databases = group_by_database(pods, slices);
         tasks.retain(|service, _| databases.contains_key(service.as_str()));
         for (service, objects) in databases {
             if let Some(task) = tasks.get(service) {
                 task.send_replace(objects);
             } else {
                 let (task, objects) = watch::channel(objects);
-                tokio::spawn(follow(router.clone(), service.to_owned(), objects));
+                tokio::spawn(sync_routes(router.clone(), service.to_owned(), objects));
                 tasks.insert(service.to_owned(), task);
             }
         }
@@ -110,14 +110,15 @@ async fn route(args: Args) -> Result<()> {
     }
 }
 
-fn by_database<'a>(
+fn group_by_database<'a>(
     pods: &BTreeMap<String, Value>,
     slices: &'a BTreeMap<String, Value>,
-) -> BTreeMap<&'a str, Objects> {
-    let mut all = BTreeMap::<_, Objects>::new();
+) -> BTreeMap<&'a str, DatabaseObjects> {
+    let mut all = BTreeMap::<_, DatabaseObjects>::new();
     for (name, slice) in slices {
         let objects = all.entry(label(slice, POSTGRES_LABEL)).or_default();
-        let place = if name.ends_with("-rw") { &mut objects.write } else { &mut objects.reads };
+        let place =
+            if name.ends_with("-rw") { &mut objects.rw_slice } else { &mut objects.ro_slice };
         *place = slice.clone();
     }
     for pod in pods.values() {
@@ -128,7 +129,7 @@ fn by_database<'a>(
     all
 }
 
-async fn serve(address: SocketAddr, tls: Arc<Tls>) -> Result<()> {
+async fn serve_health(address: SocketAddr, tls: Arc<Tls>) -> Result<()> {
     let metrics = move || std::future::ready(certificates::bundle_metric(&tls.bundle_sha256()));
     let routes = axum::Router::new()
         .route("/readyz", axum::routing::get("ok\n"))

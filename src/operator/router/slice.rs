@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 use crate::object::{self, INSTANCE_LABEL, annotation, items, text};
 
 /// The annotation with the [`Route`].
-const ROUTE: &str = "regent.example.org/route";
+const ROUTE_ANNOTATION: &str = "regent.example.org/route";
 
 /// The entry of a slice for each instance whose pod has an address.
-pub type Endpoints = BTreeMap<String, Value>;
+pub type InstanceEndpoints = BTreeMap<String, Value>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -28,8 +28,8 @@ pub struct Route {
 }
 
 impl Route {
-    pub fn of(slice: &Value) -> Self {
-        serde_json::from_str(annotation(slice, ROUTE)).unwrap_or_default()
+    pub fn from_slice(slice: &Value) -> Self {
+        serde_json::from_str(annotation(slice, ROUTE_ANNOTATION)).unwrap_or_default()
     }
 
     fn is_older_than(&self, other: &Self) -> bool {
@@ -39,7 +39,7 @@ impl Route {
         }
     }
 
-    pub fn says_the_same(&self, other: &Self) -> bool {
+    pub fn has_same_target(&self, other: &Self) -> bool {
         (self.incarnation_id, self.epoch, &self.instances)
             == (other.incarnation_id, other.epoch, &other.instances)
     }
@@ -60,18 +60,23 @@ pub fn endpoint(pod: &Value) -> Option<(String, Value)> {
 }
 
 /// `None` if no write is needed. A higher revision alone needs none, because each write occupies kube-proxy.
-pub fn next(slice: &Value, wanted: Option<&Route>, pods: &Endpoints) -> Option<Value> {
-    let stored = Route::of(slice);
-    let route = wanted.filter(|it| !it.is_older_than(&stored)).unwrap_or(&stored);
+pub fn updated_slice(
+    slice: &Value,
+    desired: Option<&Route>,
+    pods: &InstanceEndpoints,
+) -> Option<Value> {
+    let stored = Route::from_slice(slice);
+    let route = desired.filter(|it| !it.is_older_than(&stored)).unwrap_or(&stored);
     let endpoints: Vec<_> = route.instances.iter().filter_map(|it| pods.get(it)).collect();
     let present = items(slice, "/endpoints").iter().map(|it| &it["addresses"]);
     if slice.is_null()
-        || (route.says_the_same(&stored) && present.eq(endpoints.iter().map(|it| &it["addresses"])))
+        || (route.has_same_target(&stored)
+            && present.eq(endpoints.iter().map(|it| &it["addresses"])))
     {
         return None;
     }
     let mut next = slice.clone();
-    next["metadata"]["annotations"][ROUTE] = json!(route).to_string().into();
+    next["metadata"]["annotations"][ROUTE_ANNOTATION] = json!(route).to_string().into();
     next["endpoints"] = json!(endpoints);
     Some(next)
 }

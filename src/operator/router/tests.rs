@@ -7,14 +7,14 @@ use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::route_tier::Distance;
 use serde_json::{Value, json};
 
-use super::deploy::role;
-use super::slice::{self, Endpoints};
-use super::view::{Table, View};
+use super::deploy::rbac_role;
+use super::slice::{self, InstanceEndpoints};
+use super::view::{RoutingTable, RoutingView};
 use crate::coordinator::Coordinator;
 use crate::object::{INSTANCE_LABEL, items, text};
 
 /// Each letter is an instance.
-fn table(revision: u64, primary: &str, standbys: &str) -> Table {
+fn table(revision: u64, primary: &str, standbys: &str) -> RoutingTable {
     let endpoint = |name: char| v1::RouteEndpoint { instance: name.into(), ..Default::default() };
     let tiers = [(Distance::Remote, standbys), (Distance::Primary, primary)].into_iter();
     let reads = tiers.filter(|it| !it.1.is_empty()).map(|(distance, names)| v1::RouteTier {
@@ -22,7 +22,7 @@ fn table(revision: u64, primary: &str, standbys: &str) -> Table {
         endpoints: names.chars().map(endpoint).collect(),
     });
     let write = primary.chars().next().map(endpoint);
-    Table {
+    RoutingTable {
         stamp: v1::Stamp { incarnation: 1, incarnation_id: 11, ..Default::default() },
         routes: v1::Routes { revision, write, reads: reads.collect(), ..Default::default() },
     }
@@ -36,9 +36,9 @@ fn pod(instance: &str, ip: &str, phase: &str) -> Option<(String, Value)> {
 }
 
 struct Rig {
-    view: View,
+    view: RoutingView,
     slices: [Value; 2],
-    pods: Endpoints,
+    pods: InstanceEndpoints,
     now: Instant,
 }
 
@@ -46,26 +46,32 @@ impl Rig {
     /// The primary is `a`, at revision 10.
     fn new() -> Self {
         let pods = ["a", "b", "c"].iter().filter_map(|it| pod(it, it, "Running")).collect();
-        let mut rig =
-            Self { view: View::new(3), slices: [json!({}), json!({})], pods, now: Instant::now() };
+        let mut rig = Self {
+            view: RoutingView::new(3),
+            slices: [json!({}), json!({})],
+            pods,
+            now: Instant::now(),
+        };
         assert_eq!(rig.hear(&[0, 1, 2], table(10, "a", "bc")), "rw=a");
         assert_eq!(rig.after(2_000), "ro=bc");
         rig
     }
 
-    fn hear(&mut self, nodes: &[usize], table: Table) -> String {
-        nodes.iter().for_each(|node| self.view.hear(*node, Some(table.clone())));
+    fn hear(&mut self, nodes: &[usize], table: RoutingTable) -> String {
+        nodes.iter().for_each(|node| self.view.record_table(*node, Some(table.clone())));
         self.after(0)
     }
 
     /// The writes.
     fn after(&mut self, ms: u64) -> String {
         self.now += Duration::from_millis(ms);
-        let (wanted, mut writes) = (self.view.wanted(self.now), Vec::new());
+        let (wanted, mut writes) = (self.view.desired_routes(self.now), Vec::new());
         for (slice, (name, route)) in
             self.slices.iter_mut().zip([("rw", wanted.write), ("ro", wanted.reads)])
         {
-            let Some(next) = slice::next(slice, route.as_ref(), &self.pods) else { continue };
+            let Some(next) = slice::updated_slice(slice, route.as_ref(), &self.pods) else {
+                continue;
+            };
             let addresses: String =
                 items(&next, "/endpoints").iter().map(|it| text(it, "/addresses/0")).collect();
             writes.push(format!("{name}={addresses}"));
@@ -109,13 +115,13 @@ async fn a_slow_write_ends_and_a_lost_one_is_sent_again() {
     let ms = Duration::from_millis;
     let mut count = 0;
     let slow = async || tokio::time::sleep(ms(100)).await;
-    assert!(super::follow::first_answer(ms(20), slow).await.is_some());
+    assert!(super::follow::first_response(ms(20), slow).await.is_some());
     let lost_once = || {
         count += 1;
         tokio::time::sleep(ms(if count == 1 { 60_000 } else { 0 }))
     };
-    assert!(super::follow::first_answer(ms(20), lost_once).await.is_some());
-    assert!(super::follow::first_answer(ms(1), std::future::pending::<()>).await.is_none());
+    assert!(super::follow::first_response(ms(20), lost_once).await.is_some());
+    assert!(super::follow::first_response(ms(1), std::future::pending::<()>).await.is_none());
 }
 
 #[test]
@@ -131,7 +137,7 @@ fn a_new_incarnation_wins_with_a_lower_revision() {
     let (mut rig, mut restored) = (Rig::new(), table(3, "b", "bc"));
     (restored.stamp.incarnation, restored.stamp.incarnation_id) = (2, 5);
     assert!(rig.hear(&[0], restored).starts_with("rw=b"));
-    rig.view.hear(0, None);
+    rig.view.record_table(0, None);
     assert_eq!(rig.after(5_000), "");
 }
 
@@ -145,7 +151,7 @@ fn nodes_that_know_too_little_change_nothing() {
         let mut rig = Rig::new();
         assert_eq!(rig.hear(nodes, table) + &rig.after(5_000), "");
     }
-    let mut cut_off = Rig { view: View::new(3), ..Rig::new() };
+    let mut cut_off = Rig { view: RoutingView::new(3), ..Rig::new() };
     assert_eq!(cut_off.hear(&[0], table(10, "", "")) + &cut_off.after(5_000), "");
 }
 
@@ -157,7 +163,7 @@ fn reads_go_to_the_primary_without_a_standby() {
 
 #[test]
 fn an_address_follows_its_pod_also_without_the_nodes() {
-    let mut rig = Rig { view: View::new(3), ..Rig::new() };
+    let mut rig = Rig { view: RoutingView::new(3), ..Rig::new() };
     assert!(pod("a", "a", "Failed").is_none());
     rig.pods.remove("a");
     assert_eq!(rig.after(0), "rw=");
@@ -170,8 +176,8 @@ fn routers_may_write_only_their_own_slices() {
     let of = Coordinator::example(json!({}));
     let slices = [
         json!({ "metadata": { "name": "web" } }),
-        json!({ "metadata": of.owned("router", "orders-rw") }),
+        json!({ "metadata": of.owned_metadata("router", "orders-rw") }),
     ];
-    assert!(!role(&of, &slices[..1]).to_string().contains("update"));
-    assert_eq!(role(&of, &slices)["rules"][2]["resourceNames"], json!(["orders-rw"]));
+    assert!(!rbac_role(&of, &slices[..1]).to_string().contains("update"));
+    assert_eq!(rbac_role(&of, &slices)["rules"][2]["resourceNames"], json!(["orders-rw"]));
 }

@@ -13,33 +13,33 @@ use super::slice::Route;
 /// Without a primary for this long, `-rw` is emptied, so that clients fail at once.
 const EMPTY_AFTER: Duration = Duration::from_secs(2);
 /// Standbys can leave the routes just before a failover, when their streams break.
-const READS_AFTER: Duration = Duration::from_millis(1_500);
+const READ_ROUTE_DELAY: Duration = Duration::from_millis(1_500);
 
 /// The routes as one node has sent them.
 #[derive(Clone, Debug)]
-pub struct Table {
+pub struct RoutingTable {
     pub stamp: v1::Stamp,
     pub routes: v1::Routes,
 }
 
 /// `None`: the slice keeps its instances.
 #[derive(Debug, Default)]
-pub struct Wanted {
+pub struct DesiredRoutes {
     pub write: Option<Route>,
     pub reads: Option<Route>,
 }
 
 #[derive(Default)]
-pub struct View {
-    node_count: usize,
+pub struct RoutingView {
+    coordinator_count: usize,
     /// The table of each open watch, by the node's index. The last one to arrive is at the end.
-    tables: Vec<(usize, Table)>,
-    closed_since: Option<Instant>,
+    tables: Vec<(usize, RoutingTable)>,
+    no_primary_since: Option<Instant>,
     reads: Option<Vec<String>>,
     reads_differ_since: Option<Instant>,
 }
 
-impl Table {
+impl RoutingTable {
     fn position(&self) -> (u64, u64) {
         (self.stamp.incarnation, self.routes.revision)
     }
@@ -65,51 +65,52 @@ impl Table {
     }
 }
 
-impl View {
-    pub fn new(node_count: usize) -> Self {
-        Self { node_count, ..Self::default() }
+impl RoutingView {
+    pub fn new(coordinator_count: usize) -> Self {
+        Self { coordinator_count, ..Self::default() }
     }
 
     /// `None`: the watch has ended.
-    pub fn hear(&mut self, node: usize, table: Option<Table>) {
+    pub fn record_table(&mut self, node: usize, table: Option<RoutingTable>) {
         self.tables.retain(|it| it.0 != node);
         self.tables.extend(table.map(|table| (node, table)));
     }
 
-    pub fn wanted(&mut self, now: Instant) -> Wanted {
+    pub fn desired_routes(&mut self, now: Instant) -> DesiredRoutes {
         // Tables of one revision differ in what their nodes can prove.
-        let rank = |it: &&Table| {
+        let rank = |it: &&RoutingTable| {
             (it.position(), it.routes.write.is_some(), it.routes.holds, !it.routes.reads_unknown)
         };
         let tables = || self.tables.iter().map(|it| &it.1);
         // A node that is cut off knows less than one that names the same epoch's primary.
-        let is_outdone = |one: &Table| {
-            let proves = |it: &Table| it.routes.write.is_some() && it.epoch() == one.epoch();
+        let is_outdone = |one: &RoutingTable| {
+            let proves = |it: &RoutingTable| it.routes.write.is_some() && it.epoch() == one.epoch();
             one.routes.unproven && tables().any(proves)
         };
         let Some(best) = tables().filter(|it| !is_outdone(it)).max_by_key(rank) else {
-            self.closed_since = None;
-            return Wanted::default();
+            self.no_primary_since = None;
+            return DesiredRoutes::default();
         };
         let routes = &best.routes;
         // A minority must not empty the Service for all workers.
-        let closes = |it: &&Table| it.routes.write.is_none() && !it.routes.holds;
-        let is_closed = closes(&best) && tables().filter(closes).count() > self.node_count / 2;
-        let stays_closed = has_lasted(&mut self.closed_since, is_closed, EMPTY_AFTER, now);
+        let closes = |it: &&RoutingTable| it.routes.write.is_none() && !it.routes.holds;
+        let is_closed =
+            closes(&best) && tables().filter(closes).count() > self.coordinator_count / 2;
+        let stays_closed = has_lasted(&mut self.no_primary_since, is_closed, EMPTY_AFTER, now);
         let write = match &routes.write {
             Some(primary) => best
                 .route(routes.epoch.unwrap_or_default().revision, vec![primary.instance.clone()]),
             // With `drains`, the policy makes a switchover wait for this write.
             None if stays_closed || routes.drains => best.route(0, Vec::new()),
-            None => return Wanted::default(),
+            None => return DesiredRoutes::default(),
         };
         let readers = Some(best.readers()).filter(|_| !routes.reads_unknown);
         let differs = readers.is_some() && readers != self.reads;
-        if has_lasted(&mut self.reads_differ_since, differs, READS_AFTER, now) {
+        if has_lasted(&mut self.reads_differ_since, differs, READ_ROUTE_DELAY, now) {
             (self.reads, self.reads_differ_since) = (readers.clone(), None);
         }
         let reads = readers.filter(|it| Some(it) == self.reads.as_ref());
-        Wanted { write: Some(write), reads: reads.map(|names| best.route(0, names)) }
+        DesiredRoutes { write: Some(write), reads: reads.map(|names| best.route(0, names)) }
     }
 }
 

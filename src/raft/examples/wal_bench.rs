@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use regent_raft::store::real_disk::RealDisk;
-use regent_raft::store::record::Record;
+use regent_raft::store::record::RaftLogRecord;
 use regent_raft::store::wal::{Wal, WalOptions};
 
 const ENTRY_BYTES: usize = 256;
 /// Appends of one kind before the other has its turn: a loaded machine slows down both alike.
-const SLICE_APPENDS: u32 = 20;
-const REOPENS: u32 = 3;
+const APPENDS_PER_TURN: u32 = 20;
+const REOPEN_COUNT: u32 = 3;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut args = std::env::args().skip(1);
@@ -34,18 +34,18 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 fn measure(dir: &Path, time: Duration) -> Result<(), Box<dyn Error>> {
     for batch in [1usize, 64] {
-        let mut raw = Raw::create(&dir.join(format!("raw-{batch}")), batch)?;
-        let mut log = Log::create(&dir.join(format!("log-{batch}")), batch)?;
+        let mut raw = PlainFileBench::create(&dir.join(format!("raw-{batch}")), batch)?;
+        let mut log = WalBench::create(&dir.join(format!("log-{batch}")), batch)?;
         let start = Instant::now();
         while start.elapsed() < 2 * time {
             let (slice, mut spent) = (Instant::now(), 0);
-            while spent < SLICE_APPENDS {
+            while spent < APPENDS_PER_TURN {
                 raw.append()?;
                 spent += 1;
             }
             raw.time += slice.elapsed();
             let (slice, mut spent) = (Instant::now(), 0);
-            while spent < SLICE_APPENDS {
+            while spent < APPENDS_PER_TURN {
                 log.append()?;
                 spent += 1;
             }
@@ -58,11 +58,11 @@ fn measure(dir: &Path, time: Duration) -> Result<(), Box<dyn Error>> {
             log / raw
         );
     }
-    reopen(&dir.join("reopen"))
+    measure_reopen(&dir.join("reopen"))
 }
 
 /// Bare appends to a growing file, each made durable.
-struct Raw {
+struct PlainFileBench {
     file: File,
     bytes: Vec<u8>,
     batch: u64,
@@ -70,7 +70,7 @@ struct Raw {
     time: Duration,
 }
 
-impl Raw {
+impl PlainFileBench {
     fn create(path: &Path, batch: usize) -> Result<Self, Box<dyn Error>> {
         let file = OpenOptions::new().create(true).append(true).open(path)?;
         let bytes = vec![7u8; ENTRY_BYTES * batch];
@@ -86,14 +86,14 @@ impl Raw {
 }
 
 /// The same entries through the log.
-struct Log {
+struct WalBench {
     wal: Wal,
     batch: usize,
     entries: u64,
     time: Duration,
 }
 
-impl Log {
+impl WalBench {
     fn create(dir: &Path, batch: usize) -> Result<Self, Box<dyn Error>> {
         let options = WalOptions { salt: 1, ..Default::default() };
         let (wal, _) = Wal::open(Arc::new(RealDisk), dir, options)?;
@@ -101,28 +101,28 @@ impl Log {
     }
 
     fn append(&mut self) -> Result<(), Box<dyn Error>> {
-        self.wal.append(&group(self.entries, self.batch))?;
+        self.wal.append(&make_batch(self.entries, self.batch))?;
         self.entries += self.batch as u64;
         Ok(())
     }
 }
 
-fn group(first: u64, batch: usize) -> Vec<Record> {
+fn make_batch(first: u64, batch: usize) -> Vec<RaftLogRecord> {
     let bytes = Bytes::from(vec![7u8; ENTRY_BYTES]);
     let indexes = first..first + batch as u64;
-    indexes.map(|index| Record::Entry { index, bytes: bytes.clone() }).collect()
+    indexes.map(|index| RaftLogRecord::Entry { index, bytes: bytes.clone() }).collect()
 }
 
-fn reopen(dir: &Path) -> Result<(), Box<dyn Error>> {
+fn measure_reopen(dir: &Path) -> Result<(), Box<dyn Error>> {
     let options = WalOptions { salt: 1, ..Default::default() };
     let (mut wal, _) = Wal::open(Arc::new(RealDisk), dir, options.clone())?;
     let mut entries = 0u64;
     while entries * (ENTRY_BYTES as u64) < 100 << 20 {
-        wal.append(&group(entries, 64))?;
+        wal.append(&make_batch(entries, 64))?;
         entries += 64;
     }
     drop(wal);
-    for _ in 0..REOPENS {
+    for _ in 0..REOPEN_COUNT {
         let start = Instant::now();
         let (wal, recovered) = Wal::open(Arc::new(RealDisk), dir, options.clone())?;
         let took = start.elapsed();

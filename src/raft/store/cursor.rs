@@ -1,7 +1,7 @@
 //! The order of entries: what may follow what. One rule book for writing and for reading back, so
 //! that the log never writes what it would refuse to read.
 
-use super::record::Record;
+use super::record::RaftLogRecord;
 
 /// The index of an entry, for an error message.
 pub(super) fn index_text(index: Option<u64>) -> String {
@@ -10,18 +10,18 @@ pub(super) fn index_text(index: Option<u64>) -> String {
 
 /// Where a log ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Cursor {
+pub(super) struct LogCursor {
     /// The last entry, or the purge mark if that is higher; `None` for an empty log.
     pub last: Option<u64>,
     /// The purge mark.
     pub purged: Option<u64>,
 }
 
-impl Cursor {
+impl LogCursor {
     /// Takes the next record into account; the error says, for people, which rule it breaks.
-    pub(super) fn step(&mut self, record: &Record) -> Result<(), String> {
+    pub(super) fn advance(&mut self, record: &RaftLogRecord) -> Result<(), String> {
         match record {
-            Record::Entry { index, .. } => {
+            RaftLogRecord::Entry { index, .. } => {
                 if let Some(last) = self.last
                     && Some(*index) != last.checked_add(1)
                 {
@@ -29,7 +29,7 @@ impl Cursor {
                 }
                 self.last = Some(*index);
             }
-            Record::TruncateAfter { index } => {
+            RaftLogRecord::TruncateAfter { index } => {
                 if self.purged.is_some() && *index < self.purged {
                     return Err(format!(
                         "truncating after {} would affect entries that were already purged (up to \
@@ -42,11 +42,11 @@ impl Cursor {
                     self.last = *index;
                 }
             }
-            Record::Purge { index, .. } => {
+            RaftLogRecord::Purge { index, .. } => {
                 self.purged = self.purged.max(Some(*index));
                 self.last = self.last.max(Some(*index));
             }
-            Record::Vote(_) | Record::Committed(_) => {}
+            RaftLogRecord::Vote(_) | RaftLogRecord::Committed(_) => {}
         }
         Ok(())
     }

@@ -31,13 +31,13 @@ use super::record::{u32_at, u64_at};
 pub const SECTOR_BYTES: u64 = 512;
 
 /// Size of a group's head, and what groups are aligned to.
-pub(super) const HEAD_BYTES: usize = 32;
+pub(super) const GROUP_HEADER_BYTES: usize = 32;
 
 /// The largest body of a group.
 pub(super) const MAX_BODY_BYTES: usize = 1024 * 1024 * 1024;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"RGrp");
-const FILL: u8 = 0xA5;
+const PADDING_BYTE: u8 = 0xA5;
 // The last byte of a head is never zero, nor made zero by one bit, so that a head of which only the
 // front was written is told from one that was damaged.
 const KIND_GROUP: u16 = 0xA501;
@@ -46,7 +46,7 @@ const KIND_CONTINUED: u16 = 0xA503;
 
 /// What a head stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum GroupKind {
     /// A group: its body follows.
     Group,
     /// All groups below were synced; none follows yet.
@@ -55,15 +55,15 @@ pub(super) enum Kind {
     Continued,
 }
 
-impl Kind {
+impl GroupKind {
     const ALL: [(Self, u16); 3] =
         [(Self::Group, KIND_GROUP), (Self::Mark, KIND_MARK), (Self::Continued, KIND_CONTINUED)];
 
-    fn read(number: u16) -> Option<Self> {
+    fn from_code(number: u16) -> Option<Self> {
         Self::ALL.iter().find(|(_, known)| *known == number).map(|(kind, _)| *kind)
     }
 
-    fn number(self) -> u16 {
+    fn code(self) -> u16 {
         match self {
             Self::Group => KIND_GROUP,
             Self::Mark => KIND_MARK,
@@ -74,7 +74,7 @@ impl Kind {
 
 /// The decoded head of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Head {
+pub(super) struct GroupHeader {
     /// Its number; rises by one from group to group, across segments.
     pub group: u64,
     /// Length of the body, fill included.
@@ -87,14 +87,14 @@ pub(super) struct Head {
     /// counting at its maximum.
     pub zero_sectors: u16,
     /// What it stands for.
-    pub kind: Kind,
+    pub kind: GroupKind,
 }
 
 /// What 32 bytes are, where a head should be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum HeadState {
+pub(super) enum DecodedHeader {
     /// An intact head.
-    Intact(Head),
+    Intact(GroupHeader),
     /// Never written, or its sector was lost.
     Absent,
     /// Only the front was written (a process killed in the middle of a write).
@@ -103,38 +103,38 @@ pub(super) enum HeadState {
     Damaged,
 }
 
-impl Head {
+impl GroupHeader {
     /// Its 32 bytes.
-    pub(super) fn encode(&self, salt: u64) -> [u8; HEAD_BYTES] {
-        let mut out = [0u8; HEAD_BYTES];
+    pub(super) fn encode(&self, salt: u64) -> [u8; GROUP_HEADER_BYTES] {
+        let mut out = [0u8; GROUP_HEADER_BYTES];
         out[0..4].copy_from_slice(&MAGIC.to_le_bytes());
         out[8..16].copy_from_slice(&self.group.to_le_bytes());
         out[16..20].copy_from_slice(&self.body_bytes.to_le_bytes());
         out[20..24].copy_from_slice(&self.records.to_le_bytes());
         out[24..28].copy_from_slice(&self.body_crc.to_le_bytes());
         out[28..30].copy_from_slice(&self.zero_sectors.to_le_bytes());
-        out[30..32].copy_from_slice(&self.kind.number().to_le_bytes());
+        out[30..32].copy_from_slice(&self.kind.code().to_le_bytes());
         let crc = salted_crc(salt, &out[8..]);
         out[4..8].copy_from_slice(&crc.to_le_bytes());
         out
     }
 
     /// Reads 32 bytes.
-    pub(super) fn read(bytes: &[u8], salt: u64) -> HeadState {
-        if bytes.len() < HEAD_BYTES || bytes[..HEAD_BYTES].iter().all(|b| *b == 0) {
-            return HeadState::Absent;
+    pub(super) fn decode(bytes: &[u8], salt: u64) -> DecodedHeader {
+        if bytes.len() < GROUP_HEADER_BYTES || bytes[..GROUP_HEADER_BYTES].iter().all(|b| *b == 0) {
+            return DecodedHeader::Absent;
         }
-        let bytes = &bytes[..HEAD_BYTES];
+        let bytes = &bytes[..GROUP_HEADER_BYTES];
         let whole = u32_at(bytes, 0) == MAGIC && u32_at(bytes, 4) == salted_crc(salt, &bytes[8..]);
-        let kind = Kind::read(u16::from_le_bytes([bytes[30], bytes[31]]));
+        let kind = GroupKind::from_code(u16::from_le_bytes([bytes[30], bytes[31]]));
         let Some(kind) = kind.filter(|_| whole) else {
-            return if bytes[HEAD_BYTES - 1] == 0 {
-                HeadState::Partial
+            return if bytes[GROUP_HEADER_BYTES - 1] == 0 {
+                DecodedHeader::Partial
             } else {
-                HeadState::Damaged
+                DecodedHeader::Damaged
             };
         };
-        HeadState::Intact(Head {
+        DecodedHeader::Intact(GroupHeader {
             group: u64_at(bytes, 8),
             body_bytes: u32_at(bytes, 16),
             records: u32_at(bytes, 20),
@@ -145,21 +145,21 @@ impl Head {
     }
 
     /// Whether 32 bytes look enough like a head to be worth checking.
-    pub(super) fn starts_like_one(bytes: &[u8]) -> bool {
-        bytes.len() >= HEAD_BYTES && u32_at(bytes, 0) == MAGIC
+    pub(super) fn has_magic(bytes: &[u8]) -> bool {
+        bytes.len() >= GROUP_HEADER_BYTES && u32_at(bytes, 0) == MAGIC
     }
 
     /// A mark: all groups below `group` were synced.
     pub(super) fn mark(group: u64) -> Self {
-        Self::bare(group, Kind::Mark)
+        Self::without_body(group, GroupKind::Mark)
     }
 
     /// A continuation: all groups below `group` were synced, and it is in the next file.
     pub(super) fn continued(group: u64) -> Self {
-        Self::bare(group, Kind::Continued)
+        Self::without_body(group, GroupKind::Continued)
     }
 
-    fn bare(group: u64, kind: Kind) -> Self {
+    fn without_body(group: u64, kind: GroupKind) -> Self {
         Self { group, body_bytes: 0, records: 0, body_crc: 0, zero_sectors: 0, kind }
     }
 }
@@ -167,18 +167,18 @@ impl Head {
 /// Makes a group in place: `out` holds room for a head and then the records, encoded. Adds the fill
 /// and writes the head; `offset` is where in the file the group will lie.
 pub(super) fn seal_group(out: &mut Vec<u8>, group: u64, records: u32, salt: u64, offset: u64) {
-    let fill = HEAD_BYTES - out.len() % HEAD_BYTES;
-    out.resize(out.len() + fill, FILL);
-    let body = &out[HEAD_BYTES..];
-    let head = Head {
+    let fill = GROUP_HEADER_BYTES - out.len() % GROUP_HEADER_BYTES;
+    out.resize(out.len() + fill, PADDING_BYTE);
+    let body = &out[GROUP_HEADER_BYTES..];
+    let head = GroupHeader {
         group,
         body_bytes: u32::try_from(body.len()).expect("checked against MAX_BODY_BYTES"),
         records,
         body_crc: body_crc(salt, group, body),
-        zero_sectors: zero_sectors(body, offset + HEAD_BYTES as u64),
-        kind: Kind::Group,
+        zero_sectors: zero_sectors(body, offset + GROUP_HEADER_BYTES as u64),
+        kind: GroupKind::Group,
     };
-    out[..HEAD_BYTES].copy_from_slice(&head.encode(salt));
+    out[..GROUP_HEADER_BYTES].copy_from_slice(&head.encode(salt));
 }
 
 /// Checksum of a body; knows salt and group, so that a body is good in its own place only.
@@ -188,7 +188,7 @@ pub(super) fn body_crc(salt: u64, group: u64, body: &[u8]) -> u32 {
 }
 
 /// Why a body with a wrong checksum can be the rest of an unfinished write.
-pub(super) fn looks_torn(head: &Head, body: &[u8], offset: u64) -> bool {
+pub(super) fn may_be_torn(head: &GroupHeader, body: &[u8], offset: u64) -> bool {
     // Only the front was written, or a sector of the middle is missing.
     body.last() == Some(&0) || zero_sectors(body, offset) > head.zero_sectors
 }

@@ -14,7 +14,7 @@ use super::{LOG_DIR, SNAPSHOT_DIR, segment, snapshot};
 
 /// What the disk says about itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct DiskIdentity {
     /// The cluster's name.
     pub cluster: String,
     /// The node id, never given to another disk.
@@ -24,12 +24,12 @@ pub struct Identity {
     /// Starts so far, this one included. It is durable before any other node is told of it.
     pub boots: u64,
     /// How far its log has come.
-    pub log: LogState,
+    pub log: LogCreationState,
 }
 
 /// How far the log of a directory has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogState {
+pub enum LogCreationState {
     /// None was made yet.
     None,
     /// A restore is writing a new life here. Until it is done nothing may start: what lies here is
@@ -39,16 +39,16 @@ pub enum LogState {
     Made,
 }
 
-impl Identity {
+impl DiskIdentity {
     /// The identity of a directory that never started.
     pub fn new(cluster: &str, node: NodeId, disk: u64) -> Self {
-        Self { cluster: cluster.to_string(), node, disk, boots: 0, log: LogState::None }
+        Self { cluster: cluster.to_string(), node, disk, boots: 0, log: LogCreationState::None }
     }
 }
 
 /// Why the identity could not be read or written.
 #[derive(Debug, thiserror::Error)]
-pub enum IdentityError {
+pub enum DiskIdentityError {
     /// The directory belongs to another node or another cluster.
     #[error(
         "{path} belongs to {found}, but this coordinator is configured as {expected}; check \
@@ -84,11 +84,11 @@ pub enum IdentityError {
 }
 
 /// Name of the file in the data directory.
-pub const NAME: &str = "identity";
-const TITLE: &str = "regent node identity 1";
+pub const IDENTITY_FILE: &str = "identity";
+const HEADER_LINE: &str = "regent node identity 1";
 
 /// What to do with a disk that cannot be trusted.
-const START_OVER: &str = "Keep the directory for analysis, remove the coordinator from the \
+const REPLACE_COORDINATOR_HINT: &str = "Keep the directory for analysis, remove the coordinator from the \
                           cluster, and add it again with an empty data directory under a new \
                           coordinator id";
 
@@ -110,14 +110,14 @@ pub fn open_identity(
     cluster: &str,
     node: NodeId,
     fresh_disk: u64,
-) -> Result<Identity, IdentityError> {
-    vfs.create_dir_all(dir).map_err(cannot("make", dir))?;
-    let parts = Parts::find(vfs, log)?;
+) -> Result<DiskIdentity, DiskIdentityError> {
+    vfs.create_dir_all(dir).map_err(io_error("make", dir))?;
+    let parts = ExistingData::find(vfs, log)?;
     let mut identity = match read_identity(vfs, dir)? {
         Some(identity) => identity,
-        None if parts.log || parts.snapshots => {
+        None if parts.has_log || parts.has_snapshots => {
             return Err(corrupt(
-                &dir.join(NAME),
+                &dir.join(IDENTITY_FILE),
                 format!(
                     "the file is missing, but {} contains a Raft log or snapshot, so the owner of \
                      this data is unknown. Restore the file, or start with an empty directory \
@@ -126,16 +126,16 @@ pub fn open_identity(
                 ),
             ));
         }
-        None => Identity::new(cluster, node, fresh_disk),
+        None => DiskIdentity::new(cluster, node, fresh_disk),
     };
-    belongs(&identity, &dir.join(NAME), cluster, node)?;
-    if identity.log == LogState::Made && !parts.log {
+    check_owner(&identity, &dir.join(IDENTITY_FILE), cluster, node)?;
+    if identity.log == LogCreationState::Made && !parts.has_log {
         return Err(corrupt(
             log,
             format!(
                 "the Raft log is missing, although this coordinator had one, which also recorded \
                  its votes. If it was moved, put it back; if its file system is not mounted, \
-                 mount it. Otherwise: {START_OVER}"
+                 mount it. Otherwise: {REPLACE_COORDINATOR_HINT}"
             ),
         ));
     }
@@ -148,14 +148,14 @@ pub fn open_identity(
 ///
 /// # Errors
 /// When it cannot be read, or is damaged.
-pub fn read_identity(vfs: &dyn Vfs, dir: &Path) -> Result<Option<Identity>, IdentityError> {
-    let path = dir.join(NAME);
+pub fn read_identity(vfs: &dyn Vfs, dir: &Path) -> Result<Option<DiskIdentity>, DiskIdentityError> {
+    let path = dir.join(IDENTITY_FILE);
     match vfs.read(&path) {
-        Ok(bytes) => {
-            decode(&bytes).map(Some).map_err(|what| corrupt(&path, format!("{what}. {START_OVER}")))
-        }
+        Ok(bytes) => decode(&bytes)
+            .map(Some)
+            .map_err(|what| corrupt(&path, format!("{what}. {REPLACE_COORDINATOR_HINT}"))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(cannot("read", &path)(error)),
+        Err(error) => Err(io_error("read", &path)(error)),
     }
 }
 
@@ -163,13 +163,13 @@ pub fn read_identity(vfs: &dyn Vfs, dir: &Path) -> Result<Option<Identity>, Iden
 ///
 /// # Errors
 /// [`IdentityError::Foreign`], [`IdentityError::Corrupt`].
-pub fn belongs(
-    identity: &Identity,
+pub fn check_owner(
+    identity: &DiskIdentity,
     path: &Path,
     cluster: &str,
     node: NodeId,
-) -> Result<(), IdentityError> {
-    if identity.log == LogState::Making {
+) -> Result<(), DiskIdentityError> {
+    if identity.log == LogCreationState::Making {
         let what = "a restore into this directory was interrupted, and nothing in it was ever used. \
                     Empty the directory and restore again";
         return Err(corrupt(path, what.to_string()));
@@ -177,7 +177,7 @@ pub fn belongs(
     if identity.cluster == cluster && identity.node == node {
         return Ok(());
     }
-    Err(IdentityError::Foreign {
+    Err(DiskIdentityError::Foreign {
         path: path.to_path_buf(),
         found: format!("coordinator {} of cluster {:?}", identity.node.0, identity.cluster),
         expected: format!("coordinator {} of cluster {cluster:?}", node.0),
@@ -186,40 +186,45 @@ pub fn belongs(
 
 /// What lies below the directory of log and snapshots. Locks and half-made files do not count: a
 /// directory that lost everything else still holds them.
-struct Parts {
-    log: bool,
-    snapshots: bool,
+struct ExistingData {
+    has_log: bool,
+    has_snapshots: bool,
 }
 
-impl Parts {
-    fn find(vfs: &dyn Vfs, log: &Path) -> Result<Self, IdentityError> {
+impl ExistingData {
+    fn find(vfs: &dyn Vfs, log: &Path) -> Result<Self, DiskIdentityError> {
         let (segments, snapshots) = (log.join(LOG_DIR), log.join(SNAPSHOT_DIR));
         Ok(Self {
-            log: segment::any(vfs, &segments).map_err(cannot("list", &segments))?,
-            snapshots: snapshot::any(vfs, &snapshots).map_err(cannot("list", &snapshots))?,
+            has_log: segment::exists_in(vfs, &segments).map_err(io_error("list", &segments))?,
+            has_snapshots: snapshot::exists_in(vfs, &snapshots)
+                .map_err(io_error("list", &snapshots))?,
         })
     }
 }
 
-fn corrupt(path: &Path, what: String) -> IdentityError {
-    IdentityError::Corrupt { path: path.to_path_buf(), what }
+fn corrupt(path: &Path, what: String) -> DiskIdentityError {
+    DiskIdentityError::Corrupt { path: path.to_path_buf(), what }
 }
 
 /// Writes the identity so that a power cut leaves the old or the new one, never half of it.
 ///
 /// # Errors
 /// What the disk said; the caller must not go on then.
-pub fn write_identity(vfs: &dyn Vfs, dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
-    replace(vfs, dir, NAME, encode(identity).as_bytes())
+pub fn write_identity(
+    vfs: &dyn Vfs,
+    dir: &Path,
+    identity: &DiskIdentity,
+) -> Result<(), DiskIdentityError> {
+    replace_atomically(vfs, dir, IDENTITY_FILE, encode(identity).as_bytes())
 }
 
 /// Writes the file `name` in `dir`: a power cut leaves the old one (or none) or this one.
-pub(super) fn replace(
+pub(super) fn replace_atomically(
     vfs: &dyn Vfs,
     dir: &Path,
     name: &str,
     bytes: &[u8],
-) -> Result<(), IdentityError> {
+) -> Result<(), DiskIdentityError> {
     let path = dir.join(name);
     let temporary = dir.join(format!("{name}.tmp"));
     let work = || -> io::Result<()> {
@@ -229,40 +234,40 @@ pub(super) fn replace(
         vfs.rename(&temporary, &path)?;
         vfs.sync_dir(dir)
     };
-    work().map_err(cannot("write", &path))
+    work().map_err(io_error("write", &path))
 }
 
-pub(super) fn cannot<'a>(
+pub(super) fn io_error<'a>(
     doing: &'static str,
     path: &'a Path,
-) -> impl Fn(io::Error) -> IdentityError + 'a {
-    move |source| IdentityError::Io { doing, path: path.to_path_buf(), source }
+) -> impl Fn(io::Error) -> DiskIdentityError + 'a {
+    move |source| DiskIdentityError::Io { doing, path: path.to_path_buf(), source }
 }
 
 /// Text, so that it can be read at 3 a.m.; the checksum keeps it from being edited in passing.
-fn encode(identity: &Identity) -> String {
-    let Identity { cluster, node, disk, boots, log } = identity;
+fn encode(identity: &DiskIdentity) -> String {
+    let DiskIdentity { cluster, node, disk, boots, log } = identity;
     let log = match log {
-        LogState::None => "none",
-        LogState::Making => "making",
-        LogState::Made => "made",
+        LogCreationState::None => "none",
+        LogCreationState::Making => "making",
+        LogCreationState::Made => "made",
     };
     let body = format!(
-        "{TITLE}\ncluster {cluster}\nnode {}\ndisk {disk:016x}\nboots {boots}\nlog {log}\n",
+        "{HEADER_LINE}\ncluster {cluster}\nnode {}\ndisk {disk:016x}\nboots {boots}\nlog {log}\n",
         node.0
     );
     let crc = crc32c::crc32c(body.as_bytes());
     format!("{body}crc32c {crc:08x}\n")
 }
 
-fn decode(bytes: &[u8]) -> Result<Identity, String> {
+fn decode(bytes: &[u8]) -> Result<DiskIdentity, String> {
     let text = std::str::from_utf8(bytes).map_err(|_| "it is not a text file".to_string())?;
     let (body, crc) = text.split_once("crc32c ").ok_or("the checksum is missing")?;
     if crc.trim_end() != format!("{:08x}", crc32c::crc32c(body.as_bytes())) {
         return Err("the checksum is wrong".to_string());
     }
     let mut lines = body.lines();
-    if lines.next() != Some(TITLE) {
+    if lines.next() != Some(HEADER_LINE) {
         return Err("it was written by a release that this one does not support".to_string());
     }
     let mut field = |name: &str| -> Result<String, String> {
@@ -283,12 +288,12 @@ fn decode(bytes: &[u8]) -> Result<Identity, String> {
         .ok_or("the disk id is not a hexadecimal number")?;
     let boots = number("boots", &field("boots")?)?;
     let log = match field("log")?.as_str() {
-        "none" => LogState::None,
-        "making" => LogState::Making,
-        "made" => LogState::Made,
+        "none" => LogCreationState::None,
+        "making" => LogCreationState::Making,
+        "made" => LogCreationState::Made,
         other => {
             return Err(format!("the line \"log\" must be none, making or made, but is {other:?}"));
         }
     };
-    Ok(Identity { cluster, node, disk, boots, log })
+    Ok(DiskIdentity { cluster, node, disk, boots, log })
 }

@@ -19,7 +19,6 @@
 //! | [`quarantine`] | the mark of a disk that went back in time |
 
 mod cursor;
-pub mod figures;
 mod frame;
 pub mod identity;
 mod outcome;
@@ -31,7 +30,8 @@ mod sabotage;
 pub mod segment;
 pub mod sim_disk;
 pub mod snapshot;
-mod spares;
+mod spare_descriptors;
+pub mod stats;
 #[cfg(test)]
 mod tests;
 pub mod vfs;

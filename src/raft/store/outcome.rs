@@ -25,7 +25,7 @@ impl Default for WalOptions {
 
 /// What a log held when it was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Recovered {
+pub struct RecoveredLog {
     /// The newest vote.
     pub vote: Option<Bytes>,
     /// The newest committed mark.
@@ -35,22 +35,22 @@ pub struct Recovered {
     /// The entries above the purge mark, in order, without holes.
     pub entries: Vec<(u64, Bytes)>,
     /// Bytes of an unfinished group that were cut from the end; no acknowledged record was there.
-    pub cut_bytes: u64,
+    pub discarded_bytes: u64,
     /// There was no log; an empty one was made. Never so where [`super::wal::Presence::Required`].
     pub created: bool,
 }
 
-impl Recovered {
+impl RecoveredLog {
     /// Whether more was cut than the mark that ends each log at rest.
-    pub fn has_cut_a_write(&self) -> bool {
-        self.cut_bytes > super::frame::HEAD_BYTES as u64
+    pub fn discarded_torn_write(&self) -> bool {
+        self.discarded_bytes > super::frame::GROUP_HEADER_BYTES as u64
     }
 }
 
 /// Why a log did not open. None of these may be worked around by starting empty: the node might
 /// vote twice in one term.
 #[derive(Debug, thiserror::Error)]
-pub enum OpenError {
+pub enum WalOpenError {
     /// Acknowledged records are damaged or missing.
     #[error(
         "the Raft log is corrupt: {file} at byte {offset}: {what}. This coordinator must not vote \

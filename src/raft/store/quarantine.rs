@@ -6,28 +6,28 @@
 use std::io;
 use std::path::Path;
 
-use super::identity::{IdentityError, cannot, replace};
+use super::identity::{DiskIdentityError, io_error, replace_atomically};
 use super::vfs::Vfs;
 
 /// Name of the file in the data directory.
-pub const NAME: &str = "quarantined";
+pub const QUARANTINE_FILE: &str = "quarantined";
 /// No reason is longer; a file that is was not written here.
-const MAX_BYTES: usize = 64 * 1024;
+const MAX_REASON_BYTES: usize = 64 * 1024;
 
 /// Why the data directory `dir` is in quarantine; `None` when it is not. A mark that cannot be
 /// understood is a mark.
 ///
 /// # Errors
 /// What the disk said; whether there is a mark is unknown then.
-pub fn read(vfs: &dyn Vfs, dir: &Path) -> Result<Option<String>, IdentityError> {
-    let path = dir.join(NAME);
+pub fn read(vfs: &dyn Vfs, dir: &Path) -> Result<Option<String>, DiskIdentityError> {
+    let path = dir.join(QUARANTINE_FILE);
     match vfs.read(&path) {
         Ok(bytes) => {
-            let bytes = &bytes[..bytes.len().min(MAX_BYTES)];
+            let bytes = &bytes[..bytes.len().min(MAX_REASON_BYTES)];
             Ok(Some(String::from_utf8_lossy(bytes).trim_end().to_owned()))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(cannot("read", &path)(error)),
+        Err(error) => Err(io_error("read", &path)(error)),
     }
 }
 
@@ -35,20 +35,20 @@ pub fn read(vfs: &dyn Vfs, dir: &Path) -> Result<Option<String>, IdentityError> 
 ///
 /// # Errors
 /// What the disk said.
-pub fn mark(vfs: &dyn Vfs, dir: &Path, why: &str) -> Result<(), IdentityError> {
-    replace(vfs, dir, NAME, format!("{why}\n").as_bytes())
+pub fn mark(vfs: &dyn Vfs, dir: &Path, why: &str) -> Result<(), DiskIdentityError> {
+    replace_atomically(vfs, dir, QUARANTINE_FILE, format!("{why}\n").as_bytes())
 }
 
 /// Takes the mark away: a new life of the cluster begins here. Durable when it returns.
 ///
 /// # Errors
 /// What the disk said.
-pub fn lift(vfs: &dyn Vfs, dir: &Path) -> Result<(), IdentityError> {
-    let path = dir.join(NAME);
+pub fn lift(vfs: &dyn Vfs, dir: &Path) -> Result<(), DiskIdentityError> {
+    let path = dir.join(QUARANTINE_FILE);
     match vfs.remove(&path) {
-        Ok(()) => vfs.sync_dir(dir).map_err(cannot("write", &path)),
+        Ok(()) => vfs.sync_dir(dir).map_err(io_error("write", &path)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(cannot("remove", &path)(error)),
+        Err(error) => Err(io_error("remove", &path)(error)),
     }
 }
 

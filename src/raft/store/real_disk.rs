@@ -13,7 +13,7 @@ use std::path::Path;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
 
-use super::spares::{opening, opening_at_last};
+use super::spare_descriptors::{open_retrying_forever, open_with_retries};
 use super::vfs::{OpenMode, VFile, Vfs};
 
 /// Of a file that is made: reading and writing for its owner.
@@ -31,7 +31,7 @@ impl RealDisk {
     ///
     /// # Errors
     /// The system's.
-    pub fn keep_private(&self, dir: &Path) -> io::Result<()> {
+    pub fn restrict_to_owner(&self, dir: &Path) -> io::Result<()> {
         if fs::metadata(dir)?.permissions().mode() & 0o077 != 0 {
             fs::set_permissions(dir, fs::Permissions::from_mode(DIR_MODE))?;
         }
@@ -44,17 +44,17 @@ impl Vfs for RealDisk {
         let create = mode == OpenMode::Create;
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(create).truncate(create).mode(FILE_MODE);
-        let file = opening(|| options.open(path))?;
+        let file = open_with_retries(|| options.open(path))?;
         Ok(Box::new(RealFile(file)))
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        opening(|| fs::read(path))
+        open_with_retries(|| fs::read(path))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for entry in opening(|| fs::read_dir(dir))? {
+        for entry in open_with_retries(|| fs::read_dir(dir))? {
             // Names that are not UTF-8 are none of ours.
             if let Ok(name) = entry?.file_name().into_string() {
                 names.push(name);
@@ -73,7 +73,7 @@ impl Vfs for RealDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        opening_at_last(|| File::open(dir))?.sync_all()
+        open_retrying_forever(|| File::open(dir))?.sync_all()
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
@@ -100,7 +100,7 @@ impl Vfs for RealDisk {
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Any + Send>> {
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(false).mode(FILE_MODE);
-        let file = opening(|| options.open(path))?;
+        let file = open_with_retries(|| options.open(path))?;
         match file.try_lock() {
             Ok(()) => Ok(Box::new(file)),
             Err(TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 /// One thing to remember.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Record {
+pub enum RaftLogRecord {
     /// A log entry. Indexes have no holes: each is one above the last.
     Entry {
         /// Its index.
@@ -50,46 +50,48 @@ const POSITION_EMPTY: u8 = 8;
 
 /// What lies in a group: what the caller gave, or what the log itself put at the head of a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Stored {
+pub(super) enum StoredRecord {
     /// From the caller.
-    Record(Record),
+    Record(RaftLogRecord),
     /// The index of the last entry before this segment, so that a segment can be read without the
     /// ones before it.
     Position(Option<u64>),
 }
 
 /// Appends the bytes of a record to `out`.
-pub(super) fn encode_record(record: &Record, out: &mut Vec<u8>) {
+pub(super) fn encode_record(record: &RaftLogRecord, out: &mut Vec<u8>) {
     match record {
-        Record::Entry { index, bytes } => put(out, ENTRY, *index, bytes),
-        Record::TruncateAfter { index: Some(index) } => put(out, TRUNCATE_AFTER, *index, &[]),
-        Record::TruncateAfter { index: None } => put(out, TRUNCATE_ALL, 0, &[]),
-        Record::Vote(bytes) => put(out, VOTE, 0, bytes),
-        Record::Committed(bytes) => put(out, COMMITTED, 0, bytes),
-        Record::Purge { index, bytes } => put(out, PURGE, *index, bytes),
+        RaftLogRecord::Entry { index, bytes } => write_record(out, ENTRY, *index, bytes),
+        RaftLogRecord::TruncateAfter { index: Some(index) } => {
+            write_record(out, TRUNCATE_AFTER, *index, &[])
+        }
+        RaftLogRecord::TruncateAfter { index: None } => write_record(out, TRUNCATE_ALL, 0, &[]),
+        RaftLogRecord::Vote(bytes) => write_record(out, VOTE, 0, bytes),
+        RaftLogRecord::Committed(bytes) => write_record(out, COMMITTED, 0, bytes),
+        RaftLogRecord::Purge { index, bytes } => write_record(out, PURGE, *index, bytes),
     }
 }
 
 /// Appends the bytes of a segment's starting position to `out`.
 pub(super) fn encode_position(last: Option<u64>, out: &mut Vec<u8>) {
     match last {
-        Some(index) => put(out, POSITION, index, &[]),
-        None => put(out, POSITION_EMPTY, 0, &[]),
+        Some(index) => write_record(out, POSITION, index, &[]),
+        None => write_record(out, POSITION_EMPTY, 0, &[]),
     }
 }
 
 /// The payload of a record.
-pub(super) fn payload_bytes(record: &Record) -> usize {
+pub(super) fn payload_bytes(record: &RaftLogRecord) -> usize {
     match record {
-        Record::Entry { bytes, .. }
-        | Record::Vote(bytes)
-        | Record::Committed(bytes)
-        | Record::Purge { bytes, .. } => bytes.len(),
-        Record::TruncateAfter { .. } => 0,
+        RaftLogRecord::Entry { bytes, .. }
+        | RaftLogRecord::Vote(bytes)
+        | RaftLogRecord::Committed(bytes)
+        | RaftLogRecord::Purge { bytes, .. } => bytes.len(),
+        RaftLogRecord::TruncateAfter { .. } => 0,
     }
 }
 
-fn put(out: &mut Vec<u8>, kind: u8, index: u64, bytes: &[u8]) {
+fn write_record(out: &mut Vec<u8>, kind: u8, index: u64, bytes: &[u8]) {
     let length = u32::try_from(bytes.len()).expect("checked against MAX_RECORD_BYTES");
     out.extend_from_slice(&length.to_le_bytes());
     out.extend_from_slice(&[kind, 0, 0, 0]);
@@ -102,7 +104,7 @@ fn put(out: &mut Vec<u8>, kind: u8, index: u64, bytes: &[u8]) {
 pub(super) fn decode_records(
     body: &Bytes,
     count: u32,
-    mut each: impl FnMut(Stored) -> Result<(), String>,
+    mut each: impl FnMut(StoredRecord) -> Result<(), String>,
 ) -> Result<(), String> {
     let mut at = 0usize;
     for _ in 0..count {
@@ -121,14 +123,16 @@ pub(super) fn decode_records(
         }
         let bytes = || body.slice(start..end);
         let stored = match head[4] {
-            ENTRY => Stored::Record(Record::Entry { index, bytes: bytes() }),
-            TRUNCATE_AFTER => Stored::Record(Record::TruncateAfter { index: Some(index) }),
-            TRUNCATE_ALL => Stored::Record(Record::TruncateAfter { index: None }),
-            VOTE => Stored::Record(Record::Vote(bytes())),
-            COMMITTED => Stored::Record(Record::Committed(bytes())),
-            PURGE => Stored::Record(Record::Purge { index, bytes: bytes() }),
-            POSITION => Stored::Position(Some(index)),
-            POSITION_EMPTY => Stored::Position(None),
+            ENTRY => StoredRecord::Record(RaftLogRecord::Entry { index, bytes: bytes() }),
+            TRUNCATE_AFTER => {
+                StoredRecord::Record(RaftLogRecord::TruncateAfter { index: Some(index) })
+            }
+            TRUNCATE_ALL => StoredRecord::Record(RaftLogRecord::TruncateAfter { index: None }),
+            VOTE => StoredRecord::Record(RaftLogRecord::Vote(bytes())),
+            COMMITTED => StoredRecord::Record(RaftLogRecord::Committed(bytes())),
+            PURGE => StoredRecord::Record(RaftLogRecord::Purge { index, bytes: bytes() }),
+            POSITION => StoredRecord::Position(Some(index)),
+            POSITION_EMPTY => StoredRecord::Position(None),
             kind => return Err(format!("unknown record type {kind}")),
         };
         each(stored)?;

@@ -21,12 +21,12 @@ pub const FORMAT: u32 = 2;
 pub(super) const HEADER_BYTES: u64 = SECTOR_BYTES;
 
 /// A segment that is being made because it is needed now.
-pub(super) const NEW_NAME: &str = "wal-new.tmp";
+pub(super) const NEW_SEGMENT_FILE: &str = "wal-new.tmp";
 /// A segment that is being made ahead of need.
-pub(super) const AHEAD_NAME: &str = "wal-ahead.tmp";
+pub(super) const PREALLOCATED_SEGMENT_FILE: &str = "wal-ahead.tmp";
 
 const MAGIC: &[u8; 8] = b"RegntWAL";
-const USED_BYTES: usize = 52;
+const HEADER_USED_BYTES: usize = 52;
 /// One step of zeroing a segment ahead: small, so that a group's fdatasync never waits long for it.
 const ZERO_STEP_BYTES: u64 = 1024 * 1024;
 
@@ -44,7 +44,7 @@ pub(super) struct SegmentHeader {
 }
 
 /// Why a header could not be read.
-pub(super) enum HeaderFault {
+pub(super) enum SegmentHeaderError {
     /// Written by a newer version.
     Version(u32),
     /// Damaged.
@@ -67,22 +67,22 @@ impl SegmentHeader {
     }
 
     /// Reads a header.
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, HeaderFault> {
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, SegmentHeaderError> {
         if bytes.len() < HEADER_BYTES as usize {
-            return Err(HeaderFault::Damaged("the file is shorter than its header"));
+            return Err(SegmentHeaderError::Damaged("the file is shorter than its header"));
         }
         if &bytes[0..8] != MAGIC {
-            return Err(HeaderFault::Damaged("this is not a Raft log segment"));
+            return Err(SegmentHeaderError::Damaged("this is not a Raft log segment"));
         }
         if u32_at(bytes, 48) != crc32c::crc32c(&bytes[..48]) {
-            return Err(HeaderFault::Damaged("the header's checksum is wrong"));
+            return Err(SegmentHeaderError::Damaged("the header's checksum is wrong"));
         }
         let format = u32_at(bytes, 8);
         if format > FORMAT {
-            return Err(HeaderFault::Version(format));
+            return Err(SegmentHeaderError::Version(format));
         }
-        if !frame::is_zero(&bytes[USED_BYTES..HEADER_BYTES as usize]) {
-            return Err(HeaderFault::Damaged("the header's reserved bytes are not zero"));
+        if !frame::is_zero(&bytes[HEADER_USED_BYTES..HEADER_BYTES as usize]) {
+            return Err(SegmentHeaderError::Damaged("the header's reserved bytes are not zero"));
         }
         Ok(Self {
             number: u64_at(bytes, 16),
@@ -94,12 +94,12 @@ impl SegmentHeader {
 }
 
 /// The name of segment `number`.
-pub(super) fn name(number: u64) -> String {
+pub(super) fn file_name(number: u64) -> String {
     format!("wal-{number:016x}.log")
 }
 
 /// The number in a segment's name, if it is one.
-pub(super) fn number_of(name: &str) -> Option<u64> {
+pub(super) fn parse_file_name(name: &str) -> Option<u64> {
     let hex = name.strip_prefix("wal-")?.strip_suffix(".log")?;
     if hex.len() != 16 || hex.bytes().any(|b| b.is_ascii_uppercase()) {
         return None;
@@ -109,9 +109,9 @@ pub(super) fn number_of(name: &str) -> Option<u64> {
 
 /// Whether `dir` holds a log: a named segment, which is complete. A lock, or what a crash left
 /// half-made, is none.
-pub(super) fn any(vfs: &dyn Vfs, dir: &Path) -> io::Result<bool> {
+pub(super) fn exists_in(vfs: &dyn Vfs, dir: &Path) -> io::Result<bool> {
     match vfs.list(dir) {
-        Ok(names) => Ok(names.iter().any(|name| number_of(name).is_some())),
+        Ok(names) => Ok(names.iter().any(|name| parse_file_name(name).is_some())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
     }
@@ -119,7 +119,7 @@ pub(super) fn any(vfs: &dyn Vfs, dir: &Path) -> io::Result<bool> {
 
 /// Salt of a segment: differs from segment to segment, so that a block of an older one that comes
 /// back under a newer name is not read as its own.
-pub(super) fn salt_of(log_salt: u64, number: u64) -> u64 {
+pub(super) fn derive_salt(log_salt: u64, number: u64) -> u64 {
     (log_salt ^ number).wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ number.rotate_left(32)
 }
 
@@ -133,7 +133,7 @@ pub struct ZeroedFile {
 impl ZeroedFile {
     /// Makes one now. Its space is reserved, but not written, because a caller waits.
     pub(super) fn create_now(vfs: &dyn Vfs, dir: &Path, bytes: u64) -> io::Result<Self> {
-        let path = dir.join(NEW_NAME);
+        let path = dir.join(NEW_SEGMENT_FILE);
         let made = vfs.open(&path, OpenMode::Create).and_then(|mut file| {
             file.allocate(bytes)?;
             Ok(file)
@@ -151,7 +151,7 @@ impl ZeroedFile {
 
 /// A segment that is being zeroed ahead of need, step by step: overwriting zeros is 1.4 times as
 /// fast as extending a file, because no metadata changes. It may run on another thread.
-pub struct Preparation {
+pub struct SegmentPreallocation {
     vfs: Arc<dyn Vfs>,
     path: PathBuf,
     bytes: u64,
@@ -159,9 +159,9 @@ pub struct Preparation {
     written: u64,
 }
 
-impl Preparation {
+impl SegmentPreallocation {
     pub(super) fn new(vfs: Arc<dyn Vfs>, dir: &Path, bytes: u64) -> Self {
-        Self { vfs, path: dir.join(AHEAD_NAME), bytes, file: None, written: 0 }
+        Self { vfs, path: dir.join(PREALLOCATED_SEGMENT_FILE), bytes, file: None, written: 0 }
     }
 
     /// Zeroes a bit more; the file when it is done. After an error the half-made file is gone; the

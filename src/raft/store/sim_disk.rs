@@ -22,7 +22,7 @@ use super::vfs::{OpenMode, VFile, Vfs};
 
 /// What a file was asked to change since it was last synced.
 #[derive(Clone, Debug)]
-enum FileUnit {
+enum FileChange {
     /// Part of one sector.
     Write { offset: u64, bytes: Vec<u8> },
     /// The length.
@@ -31,13 +31,13 @@ enum FileUnit {
 
 /// What a directory was asked to change since it was last synced.
 #[derive(Clone, Debug)]
-enum NameUnit {
+enum DirectoryChange {
     Link { path: PathBuf, file: u64 },
     Unlink { path: PathBuf, file: u64 },
     Rename { from: PathBuf, to: PathBuf, file: u64 },
 }
 
-impl NameUnit {
+impl DirectoryChange {
     fn dir(&self) -> Option<&Path> {
         match self {
             Self::Link { path, .. } | Self::Unlink { path, .. } => path.parent(),
@@ -49,25 +49,25 @@ impl NameUnit {
 #[derive(Clone, Debug, Default)]
 struct SimFile {
     /// What reads see.
-    seen: Vec<u8>,
+    visible: Vec<u8>,
     /// What is certain to survive.
     durable: Vec<u8>,
-    pending: Vec<FileUnit>,
+    pending: Vec<FileChange>,
     /// Units whose sync failed: no later sync will write them, a crash may or may not show them.
-    forsaken: Vec<FileUnit>,
+    failed_sync_changes: Vec<FileChange>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Disk {
+struct SimDiskState {
     files: BTreeMap<u64, SimFile>,
     next_file: u64,
     names: BTreeMap<PathBuf, u64>,
     durable_names: BTreeMap<PathBuf, u64>,
-    pending_names: Vec<NameUnit>,
+    pending_names: Vec<DirectoryChange>,
     dirs: Vec<PathBuf>,
     locks: Vec<PathBuf>,
     /// Counts crashes; handles of an earlier life are dead.
-    life: u64,
+    generation: u64,
     operations: u64,
     power_off_after: Option<u64>,
     capacity: Option<u64>,
@@ -79,7 +79,7 @@ struct Disk {
 
 /// The simulated disk; clones are the same disk.
 #[derive(Clone, Debug, Default)]
-pub struct SimDisk(Arc<Mutex<Disk>>);
+pub struct SimDisk(Arc<Mutex<SimDiskState>>);
 
 impl SimDisk {
     /// An empty disk.
@@ -90,7 +90,7 @@ impl SimDisk {
     /// An independent copy, as it is now; handles stay with the original.
     pub fn fork(&self) -> Self {
         let mut disk = self.0.lock().clone();
-        disk.life += 1;
+        disk.generation += 1;
         disk.locks.clear();
         Self(Arc::new(Mutex::new(disk)))
     }
@@ -148,7 +148,7 @@ impl SimDisk {
         let at = byte as usize;
         let mask = 1u8 << (bit % 8);
         let mut hit = false;
-        for content in [&mut file.seen, &mut file.durable] {
+        for content in [&mut file.visible, &mut file.durable] {
             if let Some(byte) = content.get_mut(at) {
                 *byte ^= mask;
                 hit = true;
@@ -167,19 +167,19 @@ impl SimDisk {
         disk.names.insert(path.to_path_buf(), id);
         disk.durable_names.insert(path.to_path_buf(), id);
         let file = disk.files.entry(id).or_default();
-        *file = SimFile { seen: bytes.to_vec(), durable: bytes.to_vec(), ..SimFile::default() };
+        *file = SimFile { visible: bytes.to_vec(), durable: bytes.to_vec(), ..SimFile::default() };
     }
 
     /// Removes a file, durably, as a person or another program could.
-    pub fn lose(&self, path: &Path) {
+    pub fn lose_file(&self, path: &Path) {
         let mut disk = self.0.lock();
         disk.names.remove(path);
         disk.durable_names.remove(path);
     }
 
     /// How many unsynced units a crash now would choose from.
-    pub fn pending_units(&self) -> usize {
-        self.0.lock().pending_units()
+    pub fn unsynced_change_count(&self) -> usize {
+        self.0.lock().unsynced_change_count()
     }
 
     /// The power goes off and comes back: of the unsynced units those survive for which `keep`
@@ -203,17 +203,17 @@ impl SimDisk {
     /// end.
     pub fn kill(&self) {
         let mut disk = self.0.lock();
-        disk.life += 1;
+        disk.generation += 1;
         disk.locks.clear();
     }
 }
 
-impl Disk {
+impl SimDiskState {
     fn used(&self) -> u64 {
         self.names
             .values()
             .filter_map(|file| self.files.get(file))
-            .map(|file| file.seen.len() as u64)
+            .map(|file| file.visible.len() as u64)
             .sum()
     }
 
@@ -224,7 +224,7 @@ impl Disk {
     }
 
     /// Counts a change; fails when the power is off.
-    fn change(&mut self) -> io::Result<()> {
+    fn count_operation(&mut self) -> io::Result<()> {
         if self.power_off_after.is_some_and(|at| self.operations >= at) {
             return Err(io::Error::other("the power is off"));
         }
@@ -232,9 +232,12 @@ impl Disk {
         Ok(())
     }
 
-    fn pending_units(&self) -> usize {
-        let in_files: usize =
-            self.files.values().map(|file| file.forsaken.len() + file.pending.len()).sum();
+    fn unsynced_change_count(&self) -> usize {
+        let in_files: usize = self
+            .files
+            .values()
+            .map(|file| file.failed_sync_changes.len() + file.pending.len())
+            .sum();
         in_files + self.pending_names.len()
     }
 
@@ -246,13 +249,13 @@ impl Disk {
         };
         for file in self.files.values_mut() {
             let mut content = std::mem::take(&mut file.durable);
-            let units = file.forsaken.drain(..).chain(file.pending.drain(..));
+            let units = file.failed_sync_changes.drain(..).chain(file.pending.drain(..));
             for change in units {
                 if kept() {
                     apply(&mut content, &change);
                 }
             }
-            file.seen = content.clone();
+            file.visible = content.clone();
             file.durable = content;
         }
         for change in std::mem::take(&mut self.pending_names) {
@@ -264,7 +267,7 @@ impl Disk {
         let alive: Vec<u64> = self.names.values().copied().collect();
         self.files.retain(|id, _| alive.contains(id));
         self.locks.clear();
-        self.life += 1;
+        self.generation += 1;
         self.power_off_after = None;
         self.failing_syncs = 0;
         self.failing_writes = 0;
@@ -272,18 +275,18 @@ impl Disk {
         self.short_writes = 0;
     }
 
-    fn make_name_durable(&mut self, change: &NameUnit) {
+    fn make_name_durable(&mut self, change: &DirectoryChange) {
         let names = &mut self.durable_names;
         match change {
-            NameUnit::Link { path, file } => {
+            DirectoryChange::Link { path, file } => {
                 names.insert(path.clone(), *file);
             }
-            NameUnit::Unlink { path, file } => {
+            DirectoryChange::Unlink { path, file } => {
                 if names.get(path) == Some(file) {
                     names.remove(path);
                 }
             }
-            NameUnit::Rename { from, to, file } => {
+            DirectoryChange::Rename { from, to, file } => {
                 if names.get(from) == Some(file) {
                     names.remove(from);
                 }
@@ -293,16 +296,16 @@ impl Disk {
     }
 }
 
-fn apply(content: &mut Vec<u8>, unit: &FileUnit) {
+fn apply(content: &mut Vec<u8>, unit: &FileChange) {
     match unit {
-        FileUnit::Write { offset, bytes } => {
+        FileChange::Write { offset, bytes } => {
             let end = *offset as usize + bytes.len();
             if content.len() < end {
                 content.resize(end, 0);
             }
             content[*offset as usize..end].copy_from_slice(bytes);
         }
-        FileUnit::Resize { len } => content.resize(*len as usize, 0),
+        FileChange::Resize { len } => content.resize(*len as usize, 0),
     }
 }
 
@@ -326,27 +329,27 @@ impl Vfs for SimDisk {
             (Some(file), OpenMode::Existing) => file,
             (None, OpenMode::Existing) => return Err(not_found()),
             (Some(file), OpenMode::Create) => {
-                disk.change()?;
+                disk.count_operation()?;
                 let content = disk.files.entry(file).or_default();
-                content.seen.clear();
-                content.pending.push(FileUnit::Resize { len: 0 });
+                content.visible.clear();
+                content.pending.push(FileChange::Resize { len: 0 });
                 file
             }
             (None, OpenMode::Create) => {
-                disk.change()?;
+                disk.count_operation()?;
                 let file = disk.new_file();
                 disk.names.insert(path.to_path_buf(), file);
-                disk.pending_names.push(NameUnit::Link { path: path.to_path_buf(), file });
+                disk.pending_names.push(DirectoryChange::Link { path: path.to_path_buf(), file });
                 file
             }
         };
-        Ok(Box::new(SimHandle { disk: self.clone(), life: disk.life, file }))
+        Ok(Box::new(SimHandle { disk: self.clone(), generation: disk.generation, file }))
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let disk = self.0.lock();
         let file = disk.names.get(path).ok_or_else(not_found)?;
-        Ok(disk.files.get(file).ok_or_else(not_found)?.seen.clone())
+        Ok(disk.files.get(file).ok_or_else(not_found)?.visible.clone())
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -367,10 +370,10 @@ impl Vfs for SimDisk {
         if !disk.names.contains_key(from) {
             return Err(not_found());
         }
-        disk.change()?;
+        disk.count_operation()?;
         let file = disk.names.remove(from).ok_or_else(not_found)?;
         disk.names.insert(to.to_path_buf(), file);
-        disk.pending_names.push(NameUnit::Rename {
+        disk.pending_names.push(DirectoryChange::Rename {
             from: from.to_path_buf(),
             to: to.to_path_buf(),
             file,
@@ -383,19 +386,19 @@ impl Vfs for SimDisk {
         if !disk.names.contains_key(path) {
             return Err(not_found());
         }
-        disk.change()?;
+        disk.count_operation()?;
         if disk.failing_removes > 0 {
             disk.failing_removes -= 1;
             return Err(io::Error::other("simulated EIO on unlink"));
         }
         let file = disk.names.remove(path).ok_or_else(not_found)?;
-        disk.pending_names.push(NameUnit::Unlink { path: path.to_path_buf(), file });
+        disk.pending_names.push(DirectoryChange::Unlink { path: path.to_path_buf(), file });
         Ok(())
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut disk = self.0.lock();
-        disk.change()?;
+        disk.count_operation()?;
         let changes = std::mem::take(&mut disk.pending_names);
         for change in changes {
             if change.dir() == Some(dir) {
@@ -428,20 +431,24 @@ impl Vfs for SimDisk {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         disk.locks.push(path.to_path_buf());
-        Ok(Box::new(SimLock { disk: self.clone(), life: disk.life, path: path.to_path_buf() }))
+        Ok(Box::new(SimLock {
+            disk: self.clone(),
+            generation: disk.generation,
+            path: path.to_path_buf(),
+        }))
     }
 }
 
 struct SimLock {
     disk: SimDisk,
-    life: u64,
+    generation: u64,
     path: PathBuf,
 }
 
 impl Drop for SimLock {
     fn drop(&mut self) {
         let mut disk = self.disk.0.lock();
-        if disk.life == self.life {
+        if disk.generation == self.generation {
             disk.locks.retain(|held| *held != self.path);
         }
     }
@@ -449,14 +456,14 @@ impl Drop for SimLock {
 
 struct SimHandle {
     disk: SimDisk,
-    life: u64,
+    generation: u64,
     file: u64,
 }
 
 impl SimHandle {
-    fn with<T>(&self, work: impl FnOnce(&mut Disk) -> io::Result<T>) -> io::Result<T> {
+    fn with_disk<T>(&self, work: impl FnOnce(&mut SimDiskState) -> io::Result<T>) -> io::Result<T> {
         let mut disk = self.disk.0.lock();
-        if disk.life != self.life || !disk.files.contains_key(&self.file) {
+        if disk.generation != self.generation || !disk.files.contains_key(&self.file) {
             return Err(io::Error::other("this handle did not survive the crash"));
         }
         work(&mut disk)
@@ -465,8 +472,8 @@ impl SimHandle {
 
 impl VFile for SimHandle {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        self.with(|disk| {
-            let content = &disk.files[&self.file].seen;
+        self.with_disk(|disk| {
+            let content = &disk.files[&self.file].visible;
             let start = (offset as usize).min(content.len());
             let end = (start + buf.len()).min(content.len());
             buf[..end - start].copy_from_slice(&content[start..end]);
@@ -475,11 +482,11 @@ impl VFile for SimHandle {
     }
 
     fn write_all_at(&mut self, buf: &[u8], offset: u64) -> io::Result<()> {
-        self.with(|disk| {
-            disk.change()?;
+        self.with_disk(|disk| {
+            disk.count_operation()?;
             let free = disk.capacity.map(|limit| limit.saturating_sub(disk.used()));
             let file = disk.files.entry(self.file).or_default();
-            let grows = (offset + buf.len() as u64).saturating_sub(file.seen.len() as u64);
+            let grows = (offset + buf.len() as u64).saturating_sub(file.visible.len() as u64);
             // A full disk takes what still fits, as a real one does.
             let mut missing = free.map_or(0, |free| grows.saturating_sub(free));
             let fails = disk.failing_writes > 0;
@@ -492,10 +499,10 @@ impl VFile for SimHandle {
             let mut at = 0usize;
             while at < taken.len() {
                 let start = offset + at as u64;
-                let room = (SECTOR_BYTES - start % SECTOR_BYTES) as usize;
-                let end = (at + room).min(taken.len());
-                let unit = FileUnit::Write { offset: start, bytes: taken[at..end].to_vec() };
-                apply(&mut file.seen, &unit);
+                let sector_bytes_left = (SECTOR_BYTES - start % SECTOR_BYTES) as usize;
+                let end = (at + sector_bytes_left).min(taken.len());
+                let unit = FileChange::Write { offset: start, bytes: taken[at..end].to_vec() };
+                apply(&mut file.visible, &unit);
                 file.pending.push(unit);
                 at = end;
             }
@@ -510,21 +517,21 @@ impl VFile for SimHandle {
     }
 
     fn len(&self) -> io::Result<u64> {
-        self.with(|disk| Ok(disk.files[&self.file].seen.len() as u64))
+        self.with_disk(|disk| Ok(disk.files[&self.file].visible.len() as u64))
     }
 
     fn allocate(&mut self, len: u64) -> io::Result<()> {
-        self.with(|disk| {
-            disk.change()?;
+        self.with_disk(|disk| {
+            disk.count_operation()?;
             let free = disk.capacity.map(|limit| limit.saturating_sub(disk.used()));
             let file = disk.files.entry(self.file).or_default();
-            let grows = len.saturating_sub(file.seen.len() as u64);
+            let grows = len.saturating_sub(file.visible.len() as u64);
             if free.is_some_and(|free| grows > free) {
                 return Err(io::ErrorKind::StorageFull.into());
             }
             if grows > 0 {
-                let unit = FileUnit::Resize { len };
-                apply(&mut file.seen, &unit);
+                let unit = FileChange::Resize { len };
+                apply(&mut file.visible, &unit);
                 file.pending.push(unit);
             }
             Ok(())
@@ -532,14 +539,14 @@ impl VFile for SimHandle {
     }
 
     fn sync_data(&mut self) -> io::Result<()> {
-        self.with(|disk| {
-            disk.change()?;
+        self.with_disk(|disk| {
+            disk.count_operation()?;
             let fails = disk.failing_syncs > 0;
             disk.failing_syncs = disk.failing_syncs.saturating_sub(1);
             let file = disk.files.entry(self.file).or_default();
             let pending = std::mem::take(&mut file.pending);
             if fails {
-                file.forsaken.extend(pending);
+                file.failed_sync_changes.extend(pending);
                 return Err(io::Error::other("simulated EIO on fdatasync"));
             }
             for unit in &pending {

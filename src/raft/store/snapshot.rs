@@ -44,14 +44,14 @@ pub struct LoadedSnapshot {
     /// looks for it.
     pub fallback: Option<Bytes>,
     /// One message for each file that was damaged and passed over.
-    pub refused: Vec<String>,
+    pub damage_warnings: Vec<String>,
 }
 
 /// The directory of snapshots.
 pub struct SnapshotDir {
     vfs: Arc<dyn Vfs>,
     dir: PathBuf,
-    next: u64,
+    next_number: u64,
     /// Files that were found damaged: they do not count as kept, and go with the next save.
     damaged: BTreeSet<u64>,
 }
@@ -66,9 +66,10 @@ impl SnapshotDir {
         }
         // A name may be in the directory and not on the disk yet.
         vfs.sync_dir(dir)?;
-        let mut snapshots = Self { vfs, dir: dir.to_path_buf(), next: 1, damaged: BTreeSet::new() };
-        if let Some(newest) = snapshots.numbers()?.last() {
-            snapshots.next = newest + 1;
+        let mut snapshots =
+            Self { vfs, dir: dir.to_path_buf(), next_number: 1, damaged: BTreeSet::new() };
+        if let Some(newest) = snapshots.snapshot_numbers()?.last() {
+            snapshots.next_number = newest + 1;
         }
         Ok(snapshots)
     }
@@ -78,7 +79,7 @@ impl SnapshotDir {
     /// tried again later.
     pub fn save(&mut self, meta: &[u8], data: &[u8]) -> io::Result<()> {
         let temporary = self.dir.join(TEMPORARY_NAME);
-        let path = self.dir.join(name(self.next));
+        let path = self.dir.join(file_name(self.next_number));
         let written = self.write(&temporary, meta, data);
         if let Err(error) = written.and_then(|()| self.vfs.rename(&temporary, &path)) {
             // A half-made file would only take space.
@@ -86,7 +87,7 @@ impl SnapshotDir {
             return Err(error);
         }
         // The number is used up even if the directory cannot be synced: the name is taken.
-        self.next += 1;
+        self.next_number += 1;
         self.vfs.sync_dir(&self.dir)?;
         // The new one is saved; an old one that stays takes space, and is tried again next time.
         if let Err(error) = self.remove_old() {
@@ -112,21 +113,21 @@ impl SnapshotDir {
     ///
     /// # Errors
     /// As [`Self::load_newest`].
-    pub fn load_kept(&mut self) -> io::Result<LoadedSnapshot> {
+    pub fn load_with_fallback(&mut self) -> io::Result<LoadedSnapshot> {
         self.load(true)
     }
 
     fn load(&mut self, with_fallback: bool) -> io::Result<LoadedSnapshot> {
         let mut loaded = LoadedSnapshot::default();
-        for number in self.numbers()?.into_iter().rev() {
-            let path = self.dir.join(name(number));
+        for number in self.snapshot_numbers()?.into_iter().rev() {
+            let path = self.dir.join(file_name(number));
             match decode(&Bytes::from(self.vfs.read(&path)?)) {
                 Ok(snapshot) if loaded.newest.is_some() => {
                     loaded.fallback = Some(snapshot.meta);
                     break;
                 }
                 Ok(snapshot) => loaded.newest = Some(snapshot),
-                Err(Fault::Newer(format)) => {
+                Err(SnapshotFileError::Newer(format)) => {
                     let text = format!(
                         "{} has snapshot format {format}, but this release reads only formats up \
                          to {FORMAT}: install the newer release. The file was not changed",
@@ -134,9 +135,9 @@ impl SnapshotDir {
                     );
                     return Err(io::Error::new(io::ErrorKind::Unsupported, text));
                 }
-                Err(Fault::Damaged(what)) => {
+                Err(SnapshotFileError::Damaged(what)) => {
                     self.damaged.insert(number);
-                    loaded.refused.push(format!(
+                    loaded.damage_warnings.push(format!(
                         "{}: {what}; an older snapshot is used instead if the Raft log still has \
                          all entries after it",
                         path.display()
@@ -153,15 +154,15 @@ impl SnapshotDir {
     /// Damages the newest snapshot, as a person or another program could. For tests.
     #[cfg(test)]
     pub(crate) fn damage_newest(&self) {
-        let newest = *self.numbers().expect("readable").last().expect("there is one");
+        let newest = *self.snapshot_numbers().expect("readable").last().expect("there is one");
         let mut file =
-            self.vfs.open(&self.dir.join(name(newest)), OpenMode::Existing).expect("there");
+            self.vfs.open(&self.dir.join(file_name(newest)), OpenMode::Existing).expect("there");
         file.write_all_at(b"x", 50).expect("there is space");
     }
 
     fn write(&self, path: &Path, meta: &[u8], data: &[u8]) -> io::Result<()> {
         let mut file = self.vfs.open(path, OpenMode::Create)?;
-        let head = encode_head(meta, data)?;
+        let head = encode_header(meta, data)?;
         file.write_all_at(&head, 0)?;
         file.write_all_at(meta, head.len() as u64)?;
         file.write_all_at(data, (head.len() + meta.len()) as u64)?;
@@ -169,44 +170,44 @@ impl SnapshotDir {
     }
 
     fn remove_old(&mut self) -> io::Result<()> {
-        let numbers = self.numbers()?;
+        let numbers = self.snapshot_numbers()?;
         let (damaged, intact): (Vec<u64>, Vec<u64>) =
             numbers.into_iter().partition(|number| self.damaged.contains(number));
         let excess = intact.len().saturating_sub(KEPT_SNAPSHOTS);
         for number in damaged.iter().chain(&intact[..excess]) {
-            self.vfs.remove(&self.dir.join(name(*number)))?;
+            self.vfs.remove(&self.dir.join(file_name(*number)))?;
             self.damaged.remove(number);
         }
         Ok(())
     }
 
-    fn numbers(&self) -> io::Result<Vec<u64>> {
+    fn snapshot_numbers(&self) -> io::Result<Vec<u64>> {
         let names = self.vfs.list(&self.dir)?;
-        let mut numbers: Vec<u64> = names.iter().filter_map(|n| number_of(n)).collect();
+        let mut numbers: Vec<u64> = names.iter().filter_map(|n| parse_file_name(n)).collect();
         numbers.sort_unstable();
         Ok(numbers)
     }
 }
 
 /// Whether `dir` holds a snapshot under its own name, which is complete.
-pub(super) fn any(vfs: &dyn Vfs, dir: &Path) -> io::Result<bool> {
+pub(super) fn exists_in(vfs: &dyn Vfs, dir: &Path) -> io::Result<bool> {
     match vfs.list(dir) {
-        Ok(names) => Ok(names.iter().any(|name| number_of(name).is_some())),
+        Ok(names) => Ok(names.iter().any(|name| parse_file_name(name).is_some())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
     }
 }
 
-fn name(number: u64) -> String {
+fn file_name(number: u64) -> String {
     format!("snapshot-{number:016x}.snap")
 }
 
-fn number_of(name: &str) -> Option<u64> {
+fn parse_file_name(name: &str) -> Option<u64> {
     let hex = name.strip_prefix("snapshot-")?.strip_suffix(".snap")?;
     u64::from_str_radix(hex, 16).ok().filter(|_| hex.len() == 16)
 }
 
-fn encode_head(meta: &[u8], data: &[u8]) -> io::Result<Vec<u8>> {
+fn encode_header(meta: &[u8], data: &[u8]) -> io::Result<Vec<u8>> {
     let meta_bytes = u32::try_from(meta.len())
         .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "the metadata is too large"))?;
     let mut head = Vec::with_capacity(HEADER_BYTES);
@@ -223,15 +224,15 @@ fn encode_head(meta: &[u8], data: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 /// Why a file gives no snapshot.
-enum Fault {
+enum SnapshotFileError {
     /// It was changed after it was written.
     Damaged(String),
     /// A newer release wrote it, in this format.
     Newer(u32),
 }
 
-fn decode(bytes: &Bytes) -> Result<StoredSnapshot, Fault> {
-    let damaged = |what: &str| Err(Fault::Damaged(what.to_string()));
+fn decode(bytes: &Bytes) -> Result<StoredSnapshot, SnapshotFileError> {
+    let damaged = |what: &str| Err(SnapshotFileError::Damaged(what.to_string()));
     if bytes.len() < HEADER_BYTES || &bytes[..8] != MAGIC {
         return damaged("this is not a snapshot file");
     }
@@ -240,7 +241,7 @@ fn decode(bytes: &Bytes) -> Result<StoredSnapshot, Fault> {
     }
     match u32_at(bytes, 8) {
         FORMAT => {}
-        newer if newer > FORMAT => return Err(Fault::Newer(newer)),
+        newer if newer > FORMAT => return Err(SnapshotFileError::Newer(newer)),
         other => return damaged(&format!("unknown snapshot format {other}")),
     }
     let meta_end = HEADER_BYTES.saturating_add(u32_at(bytes, 12) as usize);
@@ -270,14 +271,14 @@ mod tests {
         let open = || SnapshotDir::open(Arc::new(disk.clone()), dir).unwrap();
         open().save(b"old meta", b"old data").unwrap();
         open().save(b"meta", b"data").unwrap();
-        let path = dir.join(name(2));
+        let path = dir.join(file_name(2));
         let mut newer = disk.read(&path).unwrap();
         newer[8] = 2;
         let crc = crc32c::crc32c(&newer[..36]);
         newer[36..40].copy_from_slice(&crc.to_le_bytes());
         disk.overwrite(&path, &newer);
         let mut snapshots = open();
-        for loaded in [snapshots.load_newest(), snapshots.load_kept()] {
+        for loaded in [snapshots.load_newest(), snapshots.load_with_fallback()] {
             let why = loaded.unwrap_err().to_string();
             assert!(why.contains("snapshot-0000000000000002.snap has snapshot format 2"), "{why}");
         }

@@ -76,7 +76,7 @@ pub trait VFile: Send {
 
 /// Whether an error says that something has run out that others may give back: space on the disk, a
 /// quota, open files, memory. Trying again later may help, so it must never end a node.
-pub fn is_exhausted(error: &io::Error) -> bool {
+pub fn is_resource_exhausted(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
         || matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
 }
@@ -88,10 +88,10 @@ mod tests {
     #[test]
     fn what_others_may_give_back_is_told_from_what_is_broken() {
         for code in [libc::ENOSPC, libc::EDQUOT, libc::EMFILE, libc::ENFILE, libc::ENOMEM] {
-            assert!(is_exhausted(&io::Error::from_raw_os_error(code)), "{code}");
+            assert!(is_resource_exhausted(&io::Error::from_raw_os_error(code)), "{code}");
         }
         for code in [libc::EIO, libc::EROFS, libc::ENOENT, libc::EACCES] {
-            assert!(!is_exhausted(&io::Error::from_raw_os_error(code)), "{code}");
+            assert!(!is_resource_exhausted(&io::Error::from_raw_os_error(code)), "{code}");
         }
     }
 }

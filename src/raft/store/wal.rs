@@ -17,18 +17,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::cursor::Cursor;
-use super::frame::{self, HEAD_BYTES, Head};
-use super::record::{self, MAX_RECORD_BYTES, Record};
-use super::recover::{self, Closed, Unsealed, cannot};
+use super::cursor::LogCursor;
+use super::frame::{self, GROUP_HEADER_BYTES, GroupHeader};
+use super::record::{self, MAX_RECORD_BYTES, RaftLogRecord};
+use super::recover::{self, ClosedSegment, UnsealedSegment, io_error};
 use super::sabotage::{self, Sabotage};
 use super::segment::{
-    self, AHEAD_NAME, HEADER_BYTES, NEW_NAME, Preparation, SegmentHeader, ZeroedFile,
+    self, HEADER_BYTES, NEW_SEGMENT_FILE, PREALLOCATED_SEGMENT_FILE, SegmentHeader,
+    SegmentPreallocation, ZeroedFile,
 };
-use super::vfs::{VFile, Vfs, is_exhausted};
+use super::vfs::{VFile, Vfs, is_resource_exhausted};
 use regent_core::mutant::{Mutant, leaves_out};
 
-pub use super::outcome::{OpenError, Recovered, WalError, WalOptions};
+pub use super::outcome::{RecoveredLog, WalError, WalOpenError, WalOptions};
 
 const LOCK_NAME: &str = "wal.lock";
 /// The reserve of a segment for other things than entries: enough for thousands of marks.
@@ -36,7 +37,7 @@ const RESERVE_BYTES: u64 = 64 * 1024;
 
 /// Whether a log has to be there already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Presence {
+pub enum LogPresence {
     /// An empty one is made if there is none: this directory never had a log.
     Optional,
     /// Without one nothing is made or touched: an empty log would be a node that votes again.
@@ -44,18 +45,18 @@ pub enum Presence {
 }
 
 /// What a group changes once it is durable.
-struct Pending {
+struct UnsyncedGroup {
     bytes: u64,
-    cursor: Cursor,
-    state: HeadState,
+    cursor: LogCursor,
+    state: SegmentPreamble,
     max_index: Option<u64>,
-    purges: bool,
+    has_purge: bool,
     only_votes: bool,
 }
 
 /// What the head of each new segment repeats, so that older segments can go.
 #[derive(Clone, Default)]
-struct HeadState {
+struct SegmentPreamble {
     vote: Option<Bytes>,
     committed: Option<Bytes>,
     purged: Option<(u64, Bytes)>,
@@ -75,15 +76,15 @@ pub struct Wal {
     next_group: u64,
     /// A failed write may have left something up to here; it is zeroed before the next one.
     dirty_until: u64,
-    cursor: Cursor,
-    state: HeadState,
-    closed: VecDeque<Closed>,
+    cursor: LogCursor,
+    state: SegmentPreamble,
+    closed_segments: VecDeque<ClosedSegment>,
     max_index: Option<u64>,
-    ahead: Option<ZeroedFile>,
-    preparing: bool,
-    pending: Option<Pending>,
-    failed: Option<String>,
-    trouble: Option<String>,
+    preallocated: Option<ZeroedFile>,
+    is_preallocating: bool,
+    pending: Option<UnsyncedGroup>,
+    fatal_error: Option<String>,
+    warning: Option<String>,
     buffer: Vec<u8>,
     _lock: Box<dyn Any + Send>,
 }
@@ -96,8 +97,8 @@ impl Wal {
         vfs: Arc<dyn Vfs>,
         dir: &Path,
         options: WalOptions,
-    ) -> Result<(Self, Recovered), OpenError> {
-        Self::open_as(vfs, dir, options, Presence::Optional)
+    ) -> Result<(Self, RecoveredLog), WalOpenError> {
+        Self::open_as(vfs, dir, options, LogPresence::Optional)
     }
 
     /// [`Wal::open`], which refuses with [`OpenError::Missing`] if a log is required and not there.
@@ -105,33 +106,33 @@ impl Wal {
         vfs: Arc<dyn Vfs>,
         dir: &Path,
         options: WalOptions,
-        presence: Presence,
-    ) -> Result<(Self, Recovered), OpenError> {
-        let there = segment::any(&*vfs, dir).map_err(|e| cannot("list", dir, e))?;
-        if presence == Presence::Required && !there {
-            return Err(OpenError::Missing { dir: dir.to_path_buf() });
+        presence: LogPresence,
+    ) -> Result<(Self, RecoveredLog), WalOpenError> {
+        let there = segment::exists_in(&*vfs, dir).map_err(|e| io_error("list", dir, e))?;
+        if presence == LogPresence::Required && !there {
+            return Err(WalOpenError::Missing { dir: dir.to_path_buf() });
         }
-        vfs.create_dir_all(dir).map_err(|e| cannot("make", dir, e))?;
+        vfs.create_dir_all(dir).map_err(|e| io_error("make", dir, e))?;
         let lock = vfs.lock(&dir.join(LOCK_NAME)).map_err(|e| match e.kind() {
-            io::ErrorKind::WouldBlock => OpenError::Locked { dir: dir.to_path_buf() },
-            _ => cannot("lock", dir, e),
+            io::ErrorKind::WouldBlock => WalOpenError::Locked { dir: dir.to_path_buf() },
+            _ => io_error("lock", dir, e),
         })?;
-        for leftover in [NEW_NAME, AHEAD_NAME] {
+        for leftover in [NEW_SEGMENT_FILE, PREALLOCATED_SEGMENT_FILE] {
             let path = dir.join(leftover);
             match vfs.remove(&path) {
                 Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                    return Err(cannot("remove", &path, e));
+                    return Err(io_error("remove", &path, e));
                 }
                 _ => {}
             }
         }
         let (found, created) = match recover::read_log(&*vfs, dir)? {
             Some(found) => (found, false),
-            None if presence == Presence::Required => {
-                return Err(OpenError::Missing { dir: dir.to_path_buf() });
+            None if presence == LogPresence::Required => {
+                return Err(WalOpenError::Missing { dir: dir.to_path_buf() });
             }
             None => {
-                create_first(&*vfs, dir, &options)?;
+                create_first_segment(&*vfs, dir, &options)?;
                 let found = recover::read_log(&*vfs, dir)?;
                 (found.expect("the first segment was just made"), true)
             }
@@ -139,7 +140,7 @@ impl Wal {
         let mut recovered = found.recovered;
         recovered.created = created;
         let mut wal = Self {
-            state: HeadState {
+            state: SegmentPreamble {
                 vote: recovered.vote.clone(),
                 committed: recovered.committed.clone(),
                 purged: recovered.purged.clone(),
@@ -155,29 +156,30 @@ impl Wal {
             next_group: found.next_group,
             dirty_until: found.dirty_until,
             cursor: found.cursor,
-            closed: found.closed.into(),
+            closed_segments: found.closed.into(),
             max_index: found.max_index,
-            ahead: None,
-            preparing: false,
+            preallocated: None,
+            is_preallocating: false,
             pending: None,
-            failed: None,
-            trouble: None,
+            fatal_error: None,
+            warning: None,
             buffer: Vec::new(),
             _lock: lock,
         };
         if !sabotage::is(Sabotage::RecoveredNotSynced) {
             // In this order: a mark, or a continuation, says that all before it was synced.
             if !sabotage::is(Sabotage::MarkedBeforeSynced) {
-                wal.resync(found.last_group).map_err(|e| cannot("sync", &found.path, e))?;
+                wal.resync(found.last_group_offset)
+                    .map_err(|e| io_error("sync", &found.path, e))?;
             }
-            if let Some(Unsealed { mut file, salt, capacity, position, next_group }) =
+            if let Some(UnsealedSegment { mut file, salt, capacity, position, next_group }) =
                 found.unsealed
             {
-                seal(&mut *file, salt, capacity, position, next_group)
-                    .map_err(|e| cannot("close the previous segment", &found.path, e))?;
+                seal_segment(&mut *file, salt, capacity, position, next_group)
+                    .map_err(|e| io_error("close the previous segment", &found.path, e))?;
             }
-            wal.wipe_tail().map_err(|e| cannot("write", &found.path, e))?;
-            wal.vfs.sync_dir(&wal.dir).map_err(|e| cannot("sync", &wal.dir, e))?;
+            wal.wipe_tail().map_err(|e| io_error("write", &found.path, e))?;
+            wal.vfs.sync_dir(&wal.dir).map_err(|e| io_error("sync", &wal.dir, e))?;
         }
         wal.drop_purged_segments();
         Ok((wal, recovered))
@@ -201,30 +203,33 @@ impl Wal {
     }
 
     /// Makes all records durable: one write, one fdatasync. All or nothing, in one group.
-    pub fn append(&mut self, records: &[Record]) -> Result<(), WalError> {
+    pub fn append(&mut self, records: &[RaftLogRecord]) -> Result<(), WalError> {
         self.write_group(records)?;
         self.sync_group()
     }
 
     /// The first half of [`Wal::append`]: writes, and promises nothing yet.
-    pub fn write_group(&mut self, records: &[Record]) -> Result<(), WalError> {
-        if let Some(failed) = &self.failed {
+    pub fn write_group(&mut self, records: &[RaftLogRecord]) -> Result<(), WalError> {
+        if let Some(failed) = &self.fatal_error {
             return Err(WalError::Fatal(failed.clone()));
         }
         if self.pending.is_some() {
-            return Err(self.fail("a write batch was written before the previous one was synced"));
+            return Err(
+                self.mark_failed("a write batch was written before the previous one was synced")
+            );
         }
-        let pending = self.plan(records)?;
+        let pending = self.plan_group(records)?;
         if self.dirty_until > self.position {
-            self.wipe_tail().map_err(|e| self.judge("clean up after a failed write", &e))?;
+            self.wipe_tail()
+                .map_err(|e| self.classify_io_error("clean up after a failed write", &e))?;
         }
-        let has_entries = records.iter().any(|r| matches!(r, Record::Entry { .. }));
-        self.make_room(pending.bytes, has_entries, pending.purges)?;
+        let has_entries = records.iter().any(|r| matches!(r, RaftLogRecord::Entry { .. }));
+        self.ensure_space(pending.bytes, has_entries, pending.has_purge)?;
         self.encode(records);
         debug_assert_eq!(self.buffer.len() as u64, pending.bytes);
         if let Err(error) = self.file.write_all_at(&self.buffer, self.position) {
             self.dirty_until = self.position + pending.bytes;
-            return Err(self.judge("write to the Raft log", &error));
+            return Err(self.classify_io_error("write to the Raft log", &error));
         }
         self.pending = Some(pending);
         Ok(())
@@ -233,7 +238,7 @@ impl Wal {
     /// The second half of [`Wal::append`]: waits for the disk. Without a written group it does
     /// nothing.
     pub fn sync_group(&mut self) -> Result<(), WalError> {
-        if let Some(failed) = &self.failed {
+        if let Some(failed) = &self.fatal_error {
             return Err(WalError::Fatal(failed.clone()));
         }
         let Some(pending) = self.pending.take() else {
@@ -243,7 +248,7 @@ impl Wal {
             || (leaves_out(Mutant::LogSynced) && !pending.only_votes)
             || (sabotage::is(Sabotage::VoteNotSynced) && pending.only_votes);
         if !skip && let Err(error) = self.file.sync_data() {
-            return Err(self.fail(&format!("cannot sync the Raft log: {error}")));
+            return Err(self.mark_failed(&format!("cannot sync the Raft log: {error}")));
         }
         self.position += pending.bytes;
         self.written += pending.bytes;
@@ -251,7 +256,7 @@ impl Wal {
         self.cursor = pending.cursor;
         self.state = pending.state;
         self.max_index = self.max_index.max(pending.max_index);
-        if pending.purges {
+        if pending.has_purge {
             self.drop_purged_segments();
         }
         Ok(())
@@ -268,38 +273,42 @@ impl Wal {
     }
 
     /// What is wrong but does not stop the log, such as an old file that cannot be removed.
-    pub fn trouble(&self) -> Option<&str> {
-        self.trouble.as_deref()
+    pub fn warning(&self) -> Option<&str> {
+        self.warning.as_deref()
     }
 
     /// The next segment, to be zeroed ahead of need; `None` while it is too early or under way.
     /// Give the outcome to [`Wal::prepared`].
-    pub fn preparation(&mut self) -> Option<Preparation> {
+    pub fn start_preallocation(&mut self) -> Option<SegmentPreallocation> {
         let early = self.position < self.capacity / 2;
-        if early || self.ahead.is_some() || self.preparing || self.failed.is_some() {
+        if early
+            || self.preallocated.is_some()
+            || self.is_preallocating
+            || self.fatal_error.is_some()
+        {
             return None;
         }
-        self.preparing = true;
-        Some(Preparation::new(self.vfs.clone(), &self.dir, self.options.segment_bytes))
+        self.is_preallocating = true;
+        Some(SegmentPreallocation::new(self.vfs.clone(), &self.dir, self.options.segment_bytes))
     }
 
     /// Takes what became of a preparation. A failure costs nothing but speed.
-    pub fn prepared(&mut self, outcome: io::Result<ZeroedFile>) {
-        self.preparing = false;
-        self.ahead = outcome.ok();
+    pub fn finish_preallocation(&mut self, outcome: io::Result<ZeroedFile>) {
+        self.is_preallocating = false;
+        self.preallocated = outcome.ok();
     }
 
     /// Leaves a durable mark that all groups before it were synced, so that damage to the very last
     /// one is told from a torn write. For an orderly end; nothing depends on it.
     pub fn close(mut self) -> io::Result<()> {
-        if self.failed.is_some() || self.pending.is_some() {
+        if self.fatal_error.is_some() || self.pending.is_some() {
             return Ok(());
         }
         self.wipe_tail()
     }
 
     /// Checks the records against the order of entries and works out what they change.
-    fn plan(&self, records: &[Record]) -> Result<Pending, WalError> {
+    fn plan_group(&self, records: &[RaftLogRecord]) -> Result<UnsyncedGroup, WalError> {
         let mut cursor = self.cursor;
         let mut state = self.state.clone();
         let mut max_index = None;
@@ -312,15 +321,15 @@ impl Wal {
                 )));
             }
             body = body.saturating_add(record::RECORD_HEADER_BYTES + bytes);
-            cursor.step(record).map_err(WalError::Invalid)?;
+            cursor.advance(record).map_err(WalError::Invalid)?;
             match record {
-                Record::Entry { index, .. } => max_index = max_index.max(Some(*index)),
-                Record::Vote(bytes) => state.vote = Some(bytes.clone()),
-                Record::Committed(bytes) => state.committed = Some(bytes.clone()),
-                Record::Purge { index, bytes } if cursor.purged == Some(*index) => {
+                RaftLogRecord::Entry { index, .. } => max_index = max_index.max(Some(*index)),
+                RaftLogRecord::Vote(bytes) => state.vote = Some(bytes.clone()),
+                RaftLogRecord::Committed(bytes) => state.committed = Some(bytes.clone()),
+                RaftLogRecord::Purge { index, bytes } if cursor.purged == Some(*index) => {
                     state.purged = Some((*index, bytes.clone()));
                 }
-                Record::Purge { .. } | Record::TruncateAfter { .. } => {}
+                RaftLogRecord::Purge { .. } | RaftLogRecord::TruncateAfter { .. } => {}
             }
         }
         if body > frame::MAX_BODY_BYTES || u32::try_from(records.len()).is_err() {
@@ -330,20 +339,20 @@ impl Wal {
             )));
         }
         // The fill is 1 to 32 bytes and ends at a multiple of 32.
-        let bytes = ((HEAD_BYTES + body) / HEAD_BYTES + 1) * HEAD_BYTES;
-        Ok(Pending {
+        let bytes = ((GROUP_HEADER_BYTES + body) / GROUP_HEADER_BYTES + 1) * GROUP_HEADER_BYTES;
+        Ok(UnsyncedGroup {
             bytes: bytes as u64,
             cursor,
             state,
             max_index,
-            purges: records.iter().any(|r| matches!(r, Record::Purge { .. })),
-            only_votes: records.iter().all(|r| matches!(r, Record::Vote(_))),
+            has_purge: records.iter().any(|r| matches!(r, RaftLogRecord::Purge { .. })),
+            only_votes: records.iter().all(|r| matches!(r, RaftLogRecord::Vote(_))),
         })
     }
 
-    fn encode(&mut self, records: &[Record]) {
+    fn encode(&mut self, records: &[RaftLogRecord]) {
         self.buffer.clear();
-        self.buffer.resize(HEAD_BYTES, 0);
+        self.buffer.resize(GROUP_HEADER_BYTES, 0);
         for record in records {
             record::encode_record(record, &mut self.buffer);
         }
@@ -358,9 +367,14 @@ impl Wal {
     }
 
     /// Makes sure that a group of `bytes` fits, in a new segment if need be.
-    fn make_room(&mut self, bytes: u64, has_entries: bool, purges: bool) -> Result<(), WalError> {
+    fn ensure_space(
+        &mut self,
+        bytes: u64,
+        has_entries: bool,
+        purges: bool,
+    ) -> Result<(), WalError> {
         // 64 bytes stay free for the mark behind the last group.
-        let end = self.position + bytes + 2 * HEAD_BYTES as u64;
+        let end = self.position + bytes + 2 * GROUP_HEADER_BYTES as u64;
         let reserve = RESERVE_BYTES.min(self.capacity / 16);
         if end + reserve <= self.capacity {
             return Ok(());
@@ -372,51 +386,59 @@ impl Wal {
             (false, false) => reserve / 2,
             (false, true) => 0,
         };
-        match self.roll(bytes) {
+        match self.roll_segment(bytes) {
             Err(WalError::Full(_)) if end + own_reserve <= self.capacity => Ok(()),
             outcome => outcome,
         }
     }
 
     /// Goes on in a new segment that has room for a group of `bytes`.
-    fn roll(&mut self, bytes: u64) -> Result<(), WalError> {
+    fn roll_segment(&mut self, bytes: u64) -> Result<(), WalError> {
         let number = self.header.number + 1;
         let header = SegmentHeader {
             number,
             first_group: self.next_group,
-            salt: segment::salt_of(self.options.salt, number),
+            salt: segment::derive_salt(self.options.salt, number),
             bytes: 0,
         };
-        let head = segment_head(&header, self.cursor.last, &self.state);
-        let least = head.len() as u64 + bytes + 4 * HEAD_BYTES as u64;
-        let wanted = self.options.segment_bytes.max(least + RESERVE_BYTES.min(least / 8));
-        let fresh = match self.ahead.take() {
-            Some(ahead) if ahead.bytes >= wanted => Ok(ahead),
-            _ => ZeroedFile::create_now(&*self.vfs, &self.dir, wanted),
+        let head = encode_segment_start(&header, self.cursor.last, &self.state);
+        let least = head.len() as u64 + bytes + 4 * GROUP_HEADER_BYTES as u64;
+        let required_bytes = self.options.segment_bytes.max(least + RESERVE_BYTES.min(least / 8));
+        let fresh = match self.preallocated.take() {
+            Some(ahead) if ahead.bytes >= required_bytes => Ok(ahead),
+            _ => ZeroedFile::create_now(&*self.vfs, &self.dir, required_bytes),
         };
-        let mut fresh = fresh.map_err(|e| self.judge("create the next Raft log segment", &e))?;
+        let mut fresh =
+            fresh.map_err(|e| self.classify_io_error("create the next Raft log segment", &e))?;
         let header = SegmentHeader { bytes: fresh.bytes, ..header };
-        let head = segment_head(&header, self.cursor.last, &self.state);
-        let path = self.dir.join(segment::name(number));
+        let head = encode_segment_start(&header, self.cursor.last, &self.state);
+        let path = self.dir.join(segment::file_name(number));
         if let Err(error) = fresh.file.write_all_at(&head, 0) {
             let _ = self.vfs.remove(&fresh.path);
-            return Err(self.judge("write the next Raft log segment", &error));
+            return Err(self.classify_io_error("write the next Raft log segment", &error));
         }
         if let Err(error) = fresh.file.sync_data() {
-            return Err(self.fail(&format!("cannot sync the next segment: {error}")));
+            return Err(self.mark_failed(&format!("cannot sync the next segment: {error}")));
         }
         if let Err(error) = self.vfs.rename(&fresh.path, &path) {
             let _ = self.vfs.remove(&fresh.path);
-            return Err(self.judge("rename the next Raft log segment", &error));
+            return Err(self.classify_io_error("rename the next Raft log segment", &error));
         }
         if let Err(error) = sync_dir(&*self.vfs, &self.dir) {
-            return Err(self.fail(&format!("cannot sync {}: {error}", self.dir.display())));
+            return Err(self.mark_failed(&format!("cannot sync {}: {error}", self.dir.display())));
         }
         // Only now, with the next file durable: otherwise a crash would look like its loss.
-        let sealed =
-            seal(&mut *self.file, self.header.salt, self.capacity, self.position, self.next_group);
-        self.closed
-            .push_back(Closed { number: self.header.number, max_index: self.max_index.take() });
+        let sealed = seal_segment(
+            &mut *self.file,
+            self.header.salt,
+            self.capacity,
+            self.position,
+            self.next_group,
+        );
+        self.closed_segments.push_back(ClosedSegment {
+            number: self.header.number,
+            max_index: self.max_index.take(),
+        });
         self.file = fresh.file;
         self.capacity = fresh.bytes;
         self.header = header;
@@ -425,8 +447,10 @@ impl Wal {
         self.next_group += 1;
         // The log goes on in the new file in any case: the old one must not get another group.
         match sealed {
-            Err(error) if !is_exhausted(&error) => {
-                return Err(self.fail(&format!("cannot close the previous segment: {error}")));
+            Err(error) if !is_resource_exhausted(&error) => {
+                return Err(
+                    self.mark_failed(&format!("cannot close the previous segment: {error}"))
+                );
             }
             // Full, although it was allocated: the next start closes it.
             _ => {}
@@ -437,10 +461,10 @@ impl Wal {
 
     /// Zeroes what lies behind the end, leaves a mark there, and syncs.
     fn wipe_tail(&mut self) -> io::Result<()> {
-        let mark_end = self.position + HEAD_BYTES as u64;
+        let mark_end = self.position + GROUP_HEADER_BYTES as u64;
         if mark_end <= self.capacity {
             const STEP: u64 = 1024 * 1024;
-            let mut bytes = Head::mark(self.next_group).encode(self.header.salt).to_vec();
+            let mut bytes = GroupHeader::mark(self.next_group).encode(self.header.salt).to_vec();
             let mut at = self.position;
             loop {
                 let end = self.dirty_until.min(at + STEP);
@@ -464,40 +488,40 @@ impl Wal {
         let Some(purged) = self.cursor.purged else {
             return;
         };
-        self.trouble = None;
-        while let Some(oldest) = self.closed.front().copied() {
+        self.warning = None;
+        while let Some(oldest) = self.closed_segments.front().copied() {
             if oldest.max_index > Some(purged) {
                 return;
             }
-            let path = self.dir.join(segment::name(oldest.number));
+            let path = self.dir.join(segment::file_name(oldest.number));
             let removed = match self.vfs.remove(&path) {
                 Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
                 other => other,
             };
             if let Err(error) = removed.and_then(|()| self.vfs.sync_dir(&self.dir)) {
-                self.trouble = Some(format!("cannot remove {}: {error}", path.display()));
+                self.warning = Some(format!("cannot remove {}: {error}", path.display()));
                 return;
             }
-            self.closed.pop_front();
+            self.closed_segments.pop_front();
         }
     }
 
-    fn judge(&mut self, doing: &str, error: &io::Error) -> WalError {
-        if is_exhausted(error) {
+    fn classify_io_error(&mut self, doing: &str, error: &io::Error) -> WalError {
+        if is_resource_exhausted(error) {
             WalError::Full(format!("cannot {doing}: {error}"))
         } else {
-            self.fail(&format!("cannot {doing}: {error}"))
+            self.mark_failed(&format!("cannot {doing}: {error}"))
         }
     }
 
-    fn fail(&mut self, what: &str) -> WalError {
-        self.failed = Some(what.to_string());
+    fn mark_failed(&mut self, what: &str) -> WalError {
+        self.fatal_error = Some(what.to_string());
         WalError::Fatal(what.to_string())
     }
 }
 
 /// Writes the continuation of a segment whose successor is durable, where its groups end.
-fn seal(
+fn seal_segment(
     file: &mut dyn VFile,
     salt: u64,
     capacity: u64,
@@ -505,22 +529,26 @@ fn seal(
     next_group: u64,
 ) -> io::Result<()> {
     // `make_room` leaves room for it. A file that this log did not write may have none.
-    if position + HEAD_BYTES as u64 > capacity {
+    if position + GROUP_HEADER_BYTES as u64 > capacity {
         return Ok(());
     }
-    file.write_all_at(&Head::continued(next_group).encode(salt), position)?;
+    file.write_all_at(&GroupHeader::continued(next_group).encode(salt), position)?;
     file.sync_data()
 }
 
 /// The first bytes of a segment: header, and a group with the state so far.
-fn segment_head(header: &SegmentHeader, last: Option<u64>, state: &HeadState) -> Vec<u8> {
-    let mut group = vec![0u8; HEAD_BYTES];
+fn encode_segment_start(
+    header: &SegmentHeader,
+    last: Option<u64>,
+    state: &SegmentPreamble,
+) -> Vec<u8> {
+    let mut group = vec![0u8; GROUP_HEADER_BYTES];
     record::encode_position(last, &mut group);
     let mut count = 1;
     let records = [
-        state.vote.clone().map(Record::Vote),
-        state.committed.clone().map(Record::Committed),
-        state.purged.clone().map(|(index, bytes)| Record::Purge { index, bytes }),
+        state.vote.clone().map(RaftLogRecord::Vote),
+        state.committed.clone().map(RaftLogRecord::Committed),
+        state.purged.clone().map(|(index, bytes)| RaftLogRecord::Purge { index, bytes }),
     ];
     for record in records.into_iter().flatten() {
         record::encode_record(&record, &mut group);
@@ -533,12 +561,16 @@ fn segment_head(header: &SegmentHeader, last: Option<u64>, state: &HeadState) ->
 }
 
 /// Makes the first segment of a new log.
-fn create_first(vfs: &dyn Vfs, dir: &Path, options: &WalOptions) -> Result<(), OpenError> {
+fn create_first_segment(
+    vfs: &dyn Vfs,
+    dir: &Path,
+    options: &WalOptions,
+) -> Result<(), WalOpenError> {
     let bytes = options.segment_bytes.max(4 * HEADER_BYTES);
-    let salt = segment::salt_of(options.salt, 1);
+    let salt = segment::derive_salt(options.salt, 1);
     let header = SegmentHeader { number: 1, first_group: 1, salt, bytes };
-    let head = segment_head(&header, None, &HeadState::default());
-    let path = dir.join(segment::name(1));
+    let head = encode_segment_start(&header, None, &SegmentPreamble::default());
+    let path = dir.join(segment::file_name(1));
     let make = || -> io::Result<()> {
         let mut fresh = ZeroedFile::create_now(vfs, dir, bytes)?;
         fresh.file.write_all_at(&head, 0)?;
@@ -546,7 +578,7 @@ fn create_first(vfs: &dyn Vfs, dir: &Path, options: &WalOptions) -> Result<(), O
         vfs.rename(&fresh.path, &path)?;
         sync_dir(vfs, dir)
     };
-    make().map_err(|e| cannot("make", &path, e))
+    make().map_err(|e| io_error("make", &path, e))
 }
 
 fn sync_dir(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {

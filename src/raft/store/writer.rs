@@ -21,17 +21,17 @@ use futures::channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
 use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 
-use super::figures::{Counters, LogFigures};
-use super::record::{self, Record};
-use super::segment::{Preparation, ZeroedFile};
+use super::record::{self, RaftLogRecord};
+use super::segment::{SegmentPreallocation, ZeroedFile};
+use super::stats::{LogCounters, LogStats};
 use super::wal::{Wal, WalError};
 
 /// Called once, when the records are durable, or never will be.
-pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
+pub type WriteCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// Why the driver waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pause {
+pub enum WriterPause {
     /// A group is written and not yet synced: the time that an fdatasync takes. A simulator that
     /// crashes here meets unsynced writes.
     Sync,
@@ -50,100 +50,105 @@ const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// A handle to the driver of a log; clones share it. The queue has no limit of its own: the layer
 /// above bounds what is under way and looks at [`Writer::queued`].
 #[derive(Clone)]
-pub struct Writer(Arc<Handle>);
+pub struct WalWriter(Arc<WalWriterHandle>);
 
-struct Handle {
-    queue: UnboundedSender<Message>,
-    shared: Arc<Shared>,
+struct WalWriterHandle {
+    queue: UnboundedSender<WriterMessage>,
+    shared: Arc<WalWriterStatus>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-impl Drop for Handle {
+impl Drop for WalWriterHandle {
     fn drop(&mut self) {
         // Not joined here: the last clone may be dropped by a callback, on the driver itself.
-        let _ = self.queue.unbounded_send(Message::Close);
+        let _ = self.queue.unbounded_send(WriterMessage::Close);
     }
 }
 
 #[derive(Default)]
-struct Shared {
+struct WalWriterStatus {
     queued: AtomicUsize,
-    counters: Counters,
+    counters: LogCounters,
     /// Why nothing is acknowledged; empty while the log can be written.
     problem: Mutex<String>,
     /// What is wrong and stops nothing.
-    trouble: Mutex<String>,
+    warning: Mutex<String>,
 }
 
-struct Request {
-    records: Vec<Record>,
-    done: Done,
+struct WriteRequest {
+    records: Vec<RaftLogRecord>,
+    done: WriteCallback,
 }
 
-enum Message {
-    Request(Request),
+enum WriterMessage {
+    Request(WriteRequest),
     Prepared(io::Result<ZeroedFile>),
     Close,
 }
 
 /// Where segments are zeroed ahead of need.
-enum Ahead {
+enum Preallocator {
     /// On another thread, which answers through the queue.
-    Thread(mpsc::Sender<Preparation>),
+    Thread(mpsc::Sender<SegmentPreallocation>),
     /// At once, because simulated zeros cost nothing.
     Inline,
 }
 
-impl Writer {
+impl WalWriter {
     /// Drives the log on a thread of its own; a second one zeroes segments ahead.
     pub fn spawn_thread(wal: Wal) -> io::Result<Self> {
         let (queue, messages) = unbounded();
-        let (prepare, preparations) = mpsc::channel::<Preparation>();
+        let (prepare, preparations) = mpsc::channel::<SegmentPreallocation>();
         let answers = queue.clone();
         let ahead = std::thread::Builder::new().name("wal-ahead".into()).spawn(move || {
             while let Ok(mut preparation) = preparations.recv() {
                 // If the writer is gone, the file is not needed any more.
-                let _ = answers.unbounded_send(Message::Prepared(preparation.run()));
+                let _ = answers.unbounded_send(WriterMessage::Prepared(preparation.run()));
             }
         })?;
-        let shared = Arc::new(Shared::default());
-        let driver = Driver::new(wal, messages, shared.clone(), Ahead::Thread(prepare));
+        let shared = Arc::new(WalWriterStatus::default());
+        let driver =
+            GroupCommitLoop::new(wal, messages, shared.clone(), Preallocator::Thread(prepare));
         let main = std::thread::Builder::new().name("wal".into()).spawn(move || {
             futures::executor::block_on(driver.run(|pause| {
-                if pause == Pause::Retry {
+                if pause == WriterPause::Retry {
                     // This thread has nothing else to do while the disk is full.
                     std::thread::sleep(RETRY_PAUSE);
                 }
                 std::future::ready(())
             }));
         })?;
-        Ok(Self(Arc::new(Handle { queue, shared, threads: Mutex::new(vec![main, ahead]) })))
+        Ok(Self(Arc::new(WalWriterHandle {
+            queue,
+            shared,
+            threads: Mutex::new(vec![main, ahead]),
+        })))
     }
 
     /// Drives the log by the returned future, without a thread; `pause` says how long to wait.
     /// Dropping the future is a crash: callbacks that have not run never will.
     pub fn task<P, F>(wal: Wal, pause: P) -> (Self, impl Future<Output = ()> + Send + 'static)
     where
-        P: FnMut(Pause) -> F + Send + 'static,
+        P: FnMut(WriterPause) -> F + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
         let (queue, messages) = unbounded();
-        let shared = Arc::new(Shared::default());
-        let driver = Driver::new(wal, messages, shared.clone(), Ahead::Inline);
-        let writer = Self(Arc::new(Handle { queue, shared, threads: Mutex::default() }));
+        let shared = Arc::new(WalWriterStatus::default());
+        let driver = GroupCommitLoop::new(wal, messages, shared.clone(), Preallocator::Inline);
+        let writer = Self(Arc::new(WalWriterHandle { queue, shared, threads: Mutex::default() }));
         (writer, driver.run(pause))
     }
 
     /// Queues records; `done` runs on the driver, in the order of the calls. After
     /// [`Writer::close`] it runs here, with an error.
-    pub fn submit(&self, records: Vec<Record>, done: Done) {
+    pub fn submit(&self, records: Vec<RaftLogRecord>, done: WriteCallback) {
         self.0.shared.queued.fetch_add(1, Ordering::Relaxed);
-        let message = Message::Request(Request { records, done });
+        let message = WriterMessage::Request(WriteRequest { records, done });
         if let Err(refused) = self.0.queue.unbounded_send(message)
-            && let Message::Request(request) = refused.into_inner()
+            && let WriterMessage::Request(request) = refused.into_inner()
         {
             self.0.shared.queued.fetch_sub(1, Ordering::Relaxed);
-            (request.done)(Err(closed()));
+            (request.done)(Err(log_closed_error()));
         }
     }
 
@@ -153,24 +158,24 @@ impl Writer {
     }
 
     /// What was done so far: requests against flushes says how well they share them.
-    pub fn figures(&self) -> LogFigures {
+    pub fn stats(&self) -> LogStats {
         self.0.shared.counters.read()
     }
 
     /// Why nothing is acknowledged, for people; empty while the log can be written.
-    pub fn problem(&self) -> String {
+    pub fn storage_problem(&self) -> String {
         self.0.shared.problem.lock().clone()
     }
 
     /// What is wrong and stops nothing, for people: no reason to refuse anything or to step aside.
-    pub fn trouble(&self) -> String {
-        self.0.shared.trouble.lock().clone()
+    pub fn warning(&self) -> String {
+        self.0.shared.warning.lock().clone()
     }
 
     /// Finishes what is queued, then ends the driver and joins its threads. Afterwards every
     /// submit fails. What a full disk holds back fails too. Must not be called by a callback.
     pub fn close(&self) {
-        let _ = self.0.queue.unbounded_send(Message::Close);
+        let _ = self.0.queue.unbounded_send(WriterMessage::Close);
         for thread in self.0.threads.lock().drain(..) {
             // A panic of the driver has been reported by the thread itself.
             let _ = thread.join();
@@ -178,44 +183,51 @@ impl Writer {
     }
 }
 
-fn closed() -> io::Error {
+fn log_closed_error() -> io::Error {
     io::Error::other("the Raft log is closed")
 }
 
-struct Driver {
+struct GroupCommitLoop {
     wal: Option<Wal>,
-    messages: UnboundedReceiver<Message>,
-    waiting: VecDeque<Request>,
+    messages: UnboundedReceiver<WriterMessage>,
+    waiting: VecDeque<WriteRequest>,
     closing: bool,
-    shared: Arc<Shared>,
-    ahead: Ahead,
+    shared: Arc<WalWriterStatus>,
+    preallocator: Preallocator,
 }
 
-impl Driver {
+impl GroupCommitLoop {
     fn new(
         wal: Wal,
-        messages: UnboundedReceiver<Message>,
-        shared: Arc<Shared>,
-        ahead: Ahead,
+        messages: UnboundedReceiver<WriterMessage>,
+        shared: Arc<WalWriterStatus>,
+        preallocator: Preallocator,
     ) -> Self {
-        Self { wal: Some(wal), messages, waiting: VecDeque::new(), closing: false, shared, ahead }
+        Self {
+            wal: Some(wal),
+            messages,
+            waiting: VecDeque::new(),
+            closing: false,
+            shared,
+            preallocator,
+        }
     }
 
     async fn run<P, F>(mut self, mut pause: P)
     where
-        P: FnMut(Pause) -> F + Send + 'static,
+        P: FnMut(WriterPause) -> F + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
         let Some(mut wal) = self.wal.take() else {
             return;
         };
-        while self.gather(&mut wal).await {
+        while self.receive_requests(&mut wal).await {
             let batch = self.next_batch();
             if let Err(what) = self.commit(&mut wal, batch, &mut pause).await {
                 self.fail_all(&what).await;
                 return;
             }
-            self.prepare(&mut wal);
+            self.preallocate_next_segment(&mut wal);
         }
         if let Err(error) = wal.close() {
             tracing::warn!(%error, "cannot mark the Raft log as cleanly closed; no entry is lost");
@@ -225,10 +237,10 @@ impl Driver {
     }
 
     /// Waits for something to do and takes all there is; `false` at the end.
-    async fn gather(&mut self, wal: &mut Wal) -> bool {
+    async fn receive_requests(&mut self, wal: &mut Wal) -> bool {
         loop {
             while let Some(Some(message)) = self.messages.next().now_or_never() {
-                self.take(message, wal);
+                self.handle_message(message, wal);
             }
             if !self.waiting.is_empty() {
                 return true;
@@ -237,24 +249,24 @@ impl Driver {
                 return false;
             }
             match self.messages.next().await {
-                Some(message) => self.take(message, wal),
+                Some(message) => self.handle_message(message, wal),
                 None => return false,
             }
         }
     }
 
-    fn take(&mut self, message: Message, wal: &mut Wal) {
+    fn handle_message(&mut self, message: WriterMessage, wal: &mut Wal) {
         match message {
-            Message::Request(request) => self.waiting.push_back(request),
-            Message::Prepared(outcome) => wal.prepared(outcome),
-            Message::Close => {
+            WriterMessage::Request(request) => self.waiting.push_back(request),
+            WriterMessage::Prepared(outcome) => wal.finish_preallocation(outcome),
+            WriterMessage::Close => {
                 self.closing = true;
                 self.messages.close();
             }
         }
     }
 
-    fn next_batch(&mut self) -> VecDeque<Request> {
+    fn next_batch(&mut self) -> VecDeque<WriteRequest> {
         let mut batch = VecDeque::new();
         let mut bytes = 0usize;
         while let Some(request) = self.waiting.front() {
@@ -273,31 +285,31 @@ impl Driver {
     async fn commit<P, F>(
         &mut self,
         wal: &mut Wal,
-        mut batch: VecDeque<Request>,
+        mut batch: VecDeque<WriteRequest>,
         pause: &mut P,
     ) -> Result<(), String>
     where
-        P: FnMut(Pause) -> F,
+        P: FnMut(WriterPause) -> F,
         F: Future<Output = ()>,
     {
         loop {
-            let records: Vec<Record> =
+            let records: Vec<RaftLogRecord> =
                 batch.iter().flat_map(|request| request.records.iter().cloned()).collect();
             let outcome = match wal.write_group(&records) {
                 Ok(()) => {
-                    pause(Pause::Sync).await;
+                    pause(WriterPause::Sync).await;
                     let begun = Instant::now();
                     let synced = wal.sync_group();
-                    self.shared.counters.flushed(begun.elapsed());
+                    self.shared.counters.record_flush(begun.elapsed());
                     synced
                 }
                 Err(error) => Err(error),
             };
             match outcome {
                 Ok(()) => {
-                    self.shared.counters.durable(batch.len(), wal.written_bytes());
+                    self.shared.counters.record_durable(batch.len(), wal.written_bytes());
                     self.set_problem("");
-                    self.set_trouble(wal.trouble().unwrap_or_default());
+                    self.set_warning(wal.warning().unwrap_or_default());
                     for request in batch {
                         self.complete(request, Ok(()));
                     }
@@ -309,8 +321,8 @@ impl Driver {
                          retrying every {} ms",
                         RETRY_PAUSE.as_millis()
                     ));
-                    self.overtake(wal, &mut batch);
-                    self.set_trouble(wal.trouble().unwrap_or_default());
+                    self.write_purges_first(wal, &mut batch);
+                    self.set_warning(wal.warning().unwrap_or_default());
                     if batch.is_empty() {
                         // All of it was written after all: nothing is held any more.
                         self.set_problem("");
@@ -322,9 +334,9 @@ impl Driver {
                         }
                         return Err(format!("{error}, and the log is being closed"));
                     }
-                    pause(Pause::Retry).await;
+                    pause(WriterPause::Retry).await;
                     while let Some(Some(message)) = self.messages.next().now_or_never() {
-                        self.take(message, wal);
+                        self.handle_message(message, wal);
                     }
                 }
                 Err(error) => {
@@ -340,12 +352,12 @@ impl Driver {
 
     /// Writes the purge marks among what is held: they make room. Only marks of entries that are
     /// durable already may pass the entries before them.
-    fn overtake(&mut self, wal: &mut Wal, batch: &mut VecDeque<Request>) {
+    fn write_purges_first(&mut self, wal: &mut Wal, batch: &mut VecDeque<WriteRequest>) {
         let durable = wal.last_index();
-        let frees = |request: &Request| {
+        let frees = |request: &WriteRequest| {
             !request.records.is_empty()
                 && request.records.iter().all(
-                    |record| matches!(record, Record::Purge { index, .. } if Some(*index) <= durable),
+                    |record| matches!(record, RaftLogRecord::Purge { index, .. } if Some(*index) <= durable),
                 )
         };
         for held in [batch, &mut self.waiting] {
@@ -355,7 +367,7 @@ impl Driver {
                     at += 1;
                     continue;
                 }
-                self.shared.counters.durable(1, wal.written_bytes());
+                self.shared.counters.record_durable(1, wal.written_bytes());
                 if let Some(request) = held.remove(at) {
                     self.shared.queued.fetch_sub(1, Ordering::Relaxed);
                     (request.done)(Ok(()));
@@ -364,16 +376,16 @@ impl Driver {
         }
     }
 
-    fn prepare(&mut self, wal: &mut Wal) {
-        let Some(mut preparation) = wal.preparation() else {
+    fn preallocate_next_segment(&mut self, wal: &mut Wal) {
+        let Some(mut preparation) = wal.start_preallocation() else {
             return;
         };
-        match &self.ahead {
-            Ahead::Inline => wal.prepared(preparation.run()),
-            Ahead::Thread(thread) => {
+        match &self.preallocator {
+            Preallocator::Inline => wal.finish_preallocation(preparation.run()),
+            Preallocator::Thread(thread) => {
                 if let Err(refused) = thread.send(preparation) {
                     drop(refused);
-                    wal.prepared(Err(closed()));
+                    wal.finish_preallocation(Err(log_closed_error()));
                 }
             }
         }
@@ -391,21 +403,21 @@ impl Driver {
                 self.complete(request, Err(io::Error::other(what.to_string())));
             }
             match self.messages.next().await {
-                Some(Message::Request(request)) => self.waiting.push_back(request),
-                Some(Message::Prepared(_)) => {}
-                Some(Message::Close) => self.messages.close(),
+                Some(WriterMessage::Request(request)) => self.waiting.push_back(request),
+                Some(WriterMessage::Prepared(_)) => {}
+                Some(WriterMessage::Close) => self.messages.close(),
                 None => return,
             }
         }
     }
 
-    fn complete(&self, request: Request, outcome: io::Result<()>) {
+    fn complete(&self, request: WriteRequest, outcome: io::Result<()>) {
         self.shared.queued.fetch_sub(1, Ordering::Relaxed);
         (request.done)(outcome);
     }
 
-    fn set_trouble(&self, what: &str) {
-        let mut trouble = self.shared.trouble.lock();
+    fn set_warning(&self, what: &str) {
+        let mut trouble = self.shared.warning.lock();
         if *trouble != what {
             if !what.is_empty() {
                 tracing::warn!(

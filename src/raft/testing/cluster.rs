@@ -48,7 +48,7 @@ async fn followers_that_see_the_end_of_the_leaders_process_elect_before_any_time
         cluster.heal();
         let began = tokio::time::Instant::now();
         for node in others.iter().map(|id| cluster.node(*id)) {
-            tokio::spawn(async move { node.process_ended(NodeId(leader)).await });
+            tokio::spawn(async move { node.on_peer_exited(NodeId(leader)).await });
         }
         until("a leader", || others.iter().any(|id| cluster.status(*id).is_leader)).await;
         assert!(began.elapsed() < SECOND / 10, "{count} nodes: {:?}", began.elapsed());
@@ -61,8 +61,8 @@ async fn a_follower_that_takes_a_living_leader_for_dead_unseats_no_leader() {
     let leader = cluster.leader().await;
     cluster.converge(cluster.write("before").await).await;
     let (term, other) = (cluster.status(leader).term, leader % 3 + 1);
-    assert!(!cluster.node(other).process_ended(NodeId(other % 3 + 1)).await, "a follower");
-    assert!(cluster.node(other).process_ended(NodeId(leader)).await);
+    assert!(!cluster.node(other).on_peer_exited(NodeId(other % 3 + 1)).await, "a follower");
+    assert!(cluster.node(other).on_peer_exited(NodeId(leader)).await);
     tokio::time::sleep(5 * SECOND).await;
     cluster.converge(cluster.write("after").await).await;
     assert_eq!((cluster.leader().await, cluster.status(other).term), (leader, term));

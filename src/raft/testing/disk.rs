@@ -124,16 +124,16 @@ async fn an_old_file_that_cannot_be_removed_stops_nothing_and_is_shown() {
         cluster.write(&format!("{filler}{i}")).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    until("it shows", || cluster.status(1).trouble.contains("cannot remove")).await;
+    until("it shows", || cluster.status(1).warning.contains("cannot remove")).await;
     let status = cluster.status(1);
     assert_eq!((status.storage_problem.as_str(), status.is_leader), ("", true));
-    assert!(status.notice().contains("cannot remove"));
+    assert!(status.operator_message().contains("cannot remove"));
     cluster.disks[&1].fail_removes(0);
     for i in 0..60 {
         cluster.write(&format!("{i}")).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    until("it heals", || cluster.status(1).trouble.is_empty()).await;
+    until("it heals", || cluster.status(1).warning.is_empty()).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -104,7 +104,7 @@ async fn a_new_node_is_added_promoted_and_removed() {
         cluster.status(4).members.iter().any(|(id, _, votes)| *id == NodeId(4) && *votes)
     })
     .await;
-    assert!(!cluster.status(4).joint);
+    assert!(!cluster.status(4).is_joint_config);
     leader.remove(NodeId(4)).await.unwrap();
     until("it is gone", || leader.status().borrow().members.len() == 3).await;
     let last = cluster.write("after").await;
@@ -233,11 +233,11 @@ async fn a_change_that_was_interrupted_half_way_is_finished_by_the_leader() {
     let (node, old) = (cluster.node(leader), NodeId(leader % 3 + 1));
     let left = tokio::time::timeout(Duration::from_micros(900), node.replace(NodeId(4), old)).await;
     assert!(left.is_err(), "{left:?}");
-    until("it is half-way", || cluster.status(leader).joint).await;
+    until("it is half-way", || cluster.status(leader).is_joint_config).await;
     until("it settles", || {
         let status = cluster.status(leader);
         let votes = |id| status.members.iter().any(|(member, _, votes)| *member == id && *votes);
-        !status.joint && votes(NodeId(4)) && !votes(old)
+        !status.is_joint_config && votes(NodeId(4)) && !votes(old)
     })
     .await;
 }

@@ -9,18 +9,18 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt};
 use parking_lot::Mutex;
-use regent_core::authz::{Principal, Verb};
-use regent_core::command::{ClusterCommand, Command, Entry};
-use regent_core::effect::Applied;
+use regent_core::authz::{Permission, Principal};
+use regent_core::command::{ClusterCommand, CommandEntry, StateCommand};
+use regent_core::effect::AppliedEntry;
 use regent_core::id::{NodeId, Revision};
 use regent_core::reason::Reason;
 use regent_core::reply::Reply;
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 use regent_core::time::WallMs;
 use regent_core::timing::Timing;
 
 use crate::api::{
-    ConsensusError, ConsensusStatus, Member, RpcKind, Sink, Transport, TransportError,
+    ApplyListener, ConsensusError, ConsensusStatus, RaftMember, RpcKind, Transport, TransportError,
 };
 use crate::runtime::SimNode;
 use crate::store::sim_disk::SimDisk;
@@ -68,7 +68,7 @@ impl Transport for Port {
     fn call(
         &self,
         to: NodeId,
-        _member: &Member,
+        _member: &RaftMember,
         kind: RpcKind,
         body: Bytes,
         _ttl: Duration,
@@ -86,7 +86,7 @@ impl Transport for Port {
     fn stream_append(
         &self,
         to: NodeId,
-        _member: &Member,
+        _member: &RaftMember,
         input: BoxStream<'static, Bytes>,
     ) -> Option<
         BoxFuture<
@@ -123,7 +123,7 @@ impl Transport for Port {
     fn snapshot(
         &self,
         to: NodeId,
-        _member: &Member,
+        _member: &RaftMember,
         head: Bytes,
         data: Arc<Vec<u8>>,
         _ttl: Duration,
@@ -146,13 +146,13 @@ pub struct Heard {
     pub installed: Mutex<Vec<Revision>>,
 }
 
-impl Sink for Heard {
-    fn applied(&self, state: &State, applied: &Applied) {
+impl ApplyListener for Heard {
+    fn applied(&self, state: &ReplicatedState, applied: &AppliedEntry) {
         assert_eq!(state.revision(), applied.revision);
         self.applied.lock().push(applied.revision);
     }
 
-    fn installed(&self, state: &State) {
+    fn installed(&self, state: &ReplicatedState) {
         self.installed.lock().push(state.revision());
     }
 }
@@ -166,24 +166,24 @@ pub struct Cluster {
     pub tune: fn(&mut ConsensusConfig),
 }
 
-pub fn member(id: u64) -> Member {
-    Member { address: format!("127.0.0.1:{}", 7000 + id), ..Member::default() }
+pub fn member(id: u64) -> RaftMember {
+    RaftMember { address: format!("127.0.0.1:{}", 7000 + id), ..RaftMember::default() }
 }
 
 /// An encoded entry that leaves a record with this text.
 pub fn note(text: &str) -> Bytes {
-    let command = Command::Cluster(ClusterCommand::RecordAct {
-        verb: Verb::MembersWrite,
+    let command = StateCommand::Cluster(ClusterCommand::RecordAct {
+        verb: Permission::MembersWrite,
         resource: text.into(),
         outcome: "done".into(),
         reason: Reason::NONE,
     });
-    Bytes::from(Entry::new(WallMs(1), principal(), None, &command).encode())
+    Bytes::from(CommandEntry::new(WallMs(1), principal(), None, &command).encode())
 }
 
 /// The principal that writes in these tests.
 pub fn principal() -> Principal {
-    Principal { role: regent_core::authz::Role::Node, name: "n".into() }
+    Principal { role: regent_core::authz::AccessRole::Node, name: "n".into() }
 }
 
 impl Cluster {

@@ -4,16 +4,16 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use regent_core::command::{ClusterCommand, Command, Entry};
+use regent_core::command::{ClusterCommand, CommandEntry, StateCommand};
 use regent_core::id::{Incarnation, NodeId, Revision};
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 use regent_core::time::WallMs;
 use regent_core::timing::Timing;
 
 use super::mesh::{Cluster, member, principal, start_alone};
-use crate::offline::{Holding, NewLife};
+use crate::offline::{NewIncarnation, OfflineState};
 use crate::runtime::SimNode;
-use crate::store::identity::{Identity, LogState, open_identity};
+use crate::store::identity::{DiskIdentity, LogCreationState, open_identity};
 use crate::store::sim_disk::SimDisk;
 use crate::store::vfs::Vfs;
 use crate::{ConsensusConfig, RunMode, offline};
@@ -38,7 +38,7 @@ async fn a_node_that_lost_its_log_does_not_start_and_makes_no_other() {
     cluster.node(1).snapshot_now().await.unwrap();
     cluster.crash(1, 1);
     let disk = cluster.disks[&1].clone();
-    disk.lose(Path::new("/data/log/wal-0000000000000001.log"));
+    disk.lose_file(Path::new("/data/log/wal-0000000000000001.log"));
     let error = start_alone(&cluster, config(true), &disk).await.err().unwrap().to_string();
     assert!(error.contains("there is no log in /data/log"), "{error}");
     assert_eq!(segments(&disk), 0);
@@ -60,15 +60,15 @@ const ROOT: &str = "/node";
 const SECOND_LIFE: Incarnation = Incarnation { counter: 2, id: 22 };
 
 /// What a backup of a bootstrapped cluster holds.
-fn backup() -> State {
-    let mut state = State::default();
+fn backup() -> ReplicatedState {
+    let mut state = ReplicatedState::default();
     let incarnation = Incarnation { counter: 1, id: 11 };
-    let command = Command::Cluster(ClusterCommand::Bootstrap {
+    let command = StateCommand::Cluster(ClusterCommand::Bootstrap {
         incarnation,
         cluster: "prod".into(),
         timing: Timing::LAN,
     });
-    let entry = Entry::new(WallMs(1), principal(), None, &command).encode();
+    let entry = CommandEntry::new(WallMs(1), principal(), None, &command).encode();
     state.apply(Revision(1), &entry);
     assert!(state.cluster().is_bootstrapped());
     state
@@ -80,20 +80,20 @@ fn restored() -> ConsensusConfig {
 
 /// Restores the backup onto `disk`; whether it says that it is done.
 async fn restore(disk: &SimDisk) -> bool {
-    let life = NewLife {
+    let life = NewIncarnation {
         node: NodeId(4),
         member: member(4),
         incarnation: SECOND_LIFE,
-        hold_ms: Some(0),
+        old_lease_ttl_ms: Some(0),
         reason: "a test".into(),
         by: principal(),
         at: WallMs(2),
     };
-    let own = Identity::new("prod", NodeId(4), 7);
+    let own = DiskIdentity::new("prod", NodeId(4), 7);
     let (config, vfs) = (restored(), Arc::new(disk.clone()));
     let process = SimNode::new();
-    let holding = Holding::of_backup(backup());
-    let found = holding.found(&life, Path::new(ROOT), own, &config, vfs);
+    let holding = OfflineState::from_backup(backup());
+    let found = holding.bootstrap(&life, Path::new(ROOT), own, &config, vfs);
     let done = process.scope(1, found).await.is_ok();
     process.kill();
     done
@@ -118,13 +118,17 @@ async fn a_restore_that_is_interrupted_anywhere_is_complete_or_nothing_or_does_n
                     assert!(!done && text.contains("restore again"), "{context}: {text}");
                     refused += 1;
                 }
-                Ok(identity) if identity.log == LogState::None => {
+                Ok(identity) if identity.log == LogCreationState::None => {
                     assert!(!done && crashed.list(&raft.join("log")).is_err(), "{context}");
                     assert!(crashed.list(&raft.join("snapshots")).is_err(), "{context}");
                     nothing += 1;
                 }
                 Ok(identity) => {
-                    assert_eq!((identity.log, identity.disk), (LogState::Made, 7), "{context}");
+                    assert_eq!(
+                        (identity.log, identity.disk),
+                        (LogCreationState::Made, 7),
+                        "{context}"
+                    );
                     let config = restored();
                     let read = crate::offline::read(&config, Arc::new(crashed));
                     let held = SimNode::new().scope(1, read).await.unwrap();

@@ -18,18 +18,18 @@ async fn a_follower_that_lost_what_it_acknowledged_is_named_and_no_longer_counte
     for i in 0..20 {
         cluster.converge(cluster.write(&format!("{i}")).await).await;
     }
-    let (term, trouble) = (cluster.status(leader).term, cluster.status(leader).trouble);
+    let (term, trouble) = (cluster.status(leader).term, cluster.status(leader).warning);
     assert_eq!(trouble, "");
     // A restart alone loses nothing, and the leader names no node.
     cluster.crash(bad, 1);
     cluster.start(bad).await;
     cluster.converge(cluster.write("restarted").await).await;
-    assert_eq!(cluster.status(leader).trouble, "");
+    assert_eq!(cluster.status(leader).warning, "");
     cluster.crash(bad, 2);
     cluster.disks.insert(bad, old);
     cluster.start(bad).await;
     let name = format!("coordinator {bad} lost Raft log entries");
-    until("it is named", || cluster.status(leader).trouble.contains(&name)).await;
+    until("it is named", || cluster.status(leader).warning.contains(&name)).await;
     // With the other one the leader goes on, in the same term.
     let last = cluster.write("without it").await;
     let status = cluster.status(leader);

@@ -12,9 +12,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use regent_forgetful::{Disk, Mount, go_without};
 use regent_raft::store::real_disk::RealDisk;
-use regent_raft::store::record::Record;
-use regent_raft::store::wal::{Recovered, Wal, WalOptions};
-use regent_raft::store::writer::Writer;
+use regent_raft::store::record::RaftLogRecord;
+use regent_raft::store::wal::{RecoveredLog, Wal, WalOptions};
+use regent_raft::store::writer::WalWriter;
 
 const CUTS: u64 = 20;
 
@@ -38,7 +38,7 @@ fn options() -> WalOptions {
     WalOptions { segment_bytes: 128 * 1024, salt: 77 }
 }
 
-fn open(dir: &Path) -> (Wal, Recovered) {
+fn open(dir: &Path) -> (Wal, RecoveredLog) {
     Wal::open(Arc::new(RealDisk), dir, options()).expect("after a power cut the log must open")
 }
 
@@ -53,28 +53,32 @@ fn term_of(vote: &Bytes) -> u64 {
 /// Loads the writer until `requests` were acknowledged, cuts the power, and says what had been.
 fn load_and_cut(wal: Wal, disk: &Disk, before: &Acknowledged, requests: u64) -> Acknowledged {
     let first = wal.last_index().map_or(0, |last| last + 1);
-    let writer = Writer::spawn_thread(wal).unwrap();
+    let writer = WalWriter::spawn_thread(wal).unwrap();
     let acknowledged = Arc::new(Mutex::new(before.clone()));
     let goal = before.requests + requests;
     let (mut index, mut term) = (first, before.term.unwrap_or(0));
     let deadline = Instant::now() + Duration::from_secs(60);
     while acknowledged.lock().requests < goal {
-        assert!(Instant::now() < deadline, "the writer does not get on: {}", writer.problem());
+        assert!(
+            Instant::now() < deadline,
+            "the writer does not get on: {}",
+            writer.storage_problem()
+        );
         if writer.queued() > 64 {
             std::thread::yield_now();
             continue;
         }
-        let mut records = vec![Record::Entry { index, bytes: body(index) }];
+        let mut records = vec![RaftLogRecord::Entry { index, bytes: body(index) }];
         let entry = index;
         index += 1;
         if index.is_multiple_of(7) {
             // Above every term of an earlier life, acknowledged or not.
             term += 1000;
-            records.push(Record::Vote(Bytes::from(term.to_string())));
+            records.push(RaftLogRecord::Vote(Bytes::from(term.to_string())));
         }
         if index.is_multiple_of(200) {
             let to = index - 150;
-            records.push(Record::Purge { index: to, bytes: Bytes::from(to.to_string()) });
+            records.push(RaftLogRecord::Purge { index: to, bytes: Bytes::from(to.to_string()) });
         }
         let noted = acknowledged.clone();
         writer.submit(
@@ -96,7 +100,7 @@ fn load_and_cut(wal: Wal, disk: &Disk, before: &Acknowledged, requests: u64) -> 
 }
 
 /// What a log after a cut must hold; says what is lost.
-fn check(found: &Recovered, acknowledged: &Acknowledged) -> Result<(), String> {
+fn check(found: &RecoveredLog, acknowledged: &Acknowledged) -> Result<(), String> {
     let last = found.entries.last().map(|(index, _)| *index);
     if last < acknowledged.entry {
         return Err(format!(

@@ -9,12 +9,12 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use prost::Message as _;
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::{Calls, MAX_SMALL, REQUEST_ID, method};
+use super::{CoordinatorCalls, MAX_MULTIPLEXED_BYTES, REQUEST_ID, method};
 use crate::channel::{ChannelOptions, connect_lazy};
 use crate::pb::v1;
 use crate::pb::v1::answer::Outcome;
@@ -103,7 +103,7 @@ impl CallService for Node {
 
 struct Rig {
     node: Node,
-    calls: Calls,
+    calls: CoordinatorCalls,
     pki: Pki,
     server: JoinHandle<()>,
 }
@@ -118,14 +118,14 @@ async fn rig() -> Rig {
     let (pki, node) = (Pki::new(), Node::default());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let incoming = pki.tls(Role::Node, "1").incoming(listener, AcceptLimits::default());
+    let incoming = pki.tls(AccessRole::Node, "1").incoming(listener, AcceptLimits::default());
     let service = CallServiceServer::new(node.clone());
     let server = tonic::transport::Server::builder().add_service(service);
     let server = tokio::spawn(async move { server.serve_with_incoming(incoming).await.unwrap() });
-    let tls = pki.tls(Role::Client, "app");
+    let tls = pki.tls(AccessRole::Client, "app");
     let options = ChannelOptions::default();
     let channel = connect_lazy(&address, tls, ExpectPeer::AnyNode, options).unwrap();
-    Rig { node, calls: Calls::new(channel), pki, server }
+    Rig { node, calls: CoordinatorCalls::new(channel), pki, server }
 }
 
 impl Rig {
@@ -218,8 +218,8 @@ async fn a_node_without_such_streams_and_a_large_request_are_asked_by_themselves
     rig.leader("e", LONG).await.unwrap_err();
     assert_eq!(rig.sent(), 0, "once told, it does not try again");
 
-    let fresh = Calls::new(rig.calls.channel());
-    let ask = v1::LeaderRequest { election: "x".repeat(MAX_SMALL), read: None };
+    let fresh = CoordinatorCalls::new(rig.calls.channel());
+    let ask = v1::LeaderRequest { election: "x".repeat(MAX_MULTIPLEXED_BYTES), read: None };
     fresh.unary::<_, v1::LeaderResponse>(method::LEADER, ask, LONG).await.unwrap_err();
     assert_eq!(rig.sent(), 0);
 }
@@ -230,10 +230,10 @@ async fn nobody_at_the_address_is_told_to_every_caller_at_once() {
     let closed = tokio::net::TcpSocket::new_v4().unwrap();
     closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let address = closed.local_addr().unwrap().to_string();
-    let tls = rig.pki.tls(Role::Client, "app");
+    let tls = rig.pki.tls(AccessRole::Client, "app");
     let options = ChannelOptions::default();
     let channel = connect_lazy(&address, tls, ExpectPeer::AnyNode, options).unwrap();
-    let calls = Calls::new(channel);
+    let calls = CoordinatorCalls::new(channel);
     let ask = v1::LeaderRequest::default();
     let asked = calls.unary::<_, v1::LeaderResponse>(method::LEADER, ask, LONG);
     let said = tokio::time::timeout(LONG / 2, asked).await.unwrap().unwrap_err();

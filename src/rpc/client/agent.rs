@@ -6,7 +6,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use regent_core::command::Request;
+use regent_core::command::IdempotencyKey;
 use regent_core::role::observe::Observation;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -14,36 +14,37 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use super::lane::Lane;
-use super::{CallError, Client, home};
+use super::idempotency::ClientIdempotencySlot;
+use super::{CallError, Client, coordinator_choice};
 use crate::convert::agent::{
-    Ask, FromAgent, FromCoordinator, HELLO, Hello, agent_out, coordinator_in,
+    AgentHello, AgentLogRequest, FromAgent, FromCoordinator, HELLO_REQUEST_NUMBER,
+    agent_message_to_proto, coordinator_message_from_proto,
 };
+use crate::convert::maintenance::SettingsCheckResult;
 use crate::convert::status::Refused;
-use crate::convert::upkeep::SettingsChecked;
 use crate::limits::{MAX_AGENT_MESSAGE_BYTES, MAX_REQUEST_BYTES};
 use crate::pb::v1;
 use crate::pb::v1::agent_service_client::AgentServiceClient;
 
 /// Messages waiting for the connection: an agent has a few asks under way and five observations a
 /// second. A full queue is a dead stream.
-const QUEUE: usize = 64;
+const SEND_QUEUE_CAPACITY: usize = 64;
 
 /// The lane of an agent's asks: one stream after the other uses it, and a stream does its asks one
 /// after the other.
 #[derive(Debug, Default)]
-pub(super) struct AgentLane(Mutex<Option<Lane>>);
+pub(super) struct AgentRequestIds(Mutex<Option<ClientIdempotencySlot>>);
 
-impl AgentLane {
-    fn next(&self) -> Request {
-        let mut lane = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        lane.get_or_insert_with(Lane::fresh).next()
+impl AgentRequestIds {
+    fn next(&self) -> IdempotencyKey {
+        let mut slot = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        slot.get_or_insert_with(ClientIdempotencySlot::fresh).next_request_id()
     }
 }
 
 impl Client {
-    fn next_ask(&self) -> Request {
-        self.inner.nodes.own(self.inner.agent.next())
+    fn next_agent_request_id(&self) -> IdempotencyKey {
+        self.inner.nodes.scope_to_principal(self.inner.agent_request_ids.next())
     }
 }
 
@@ -73,11 +74,11 @@ pub struct AgentSender {
 pub struct AgentReceiver {
     client: Client,
     /// The place of the node among those known, to leave it when the stream breaks.
-    at: usize,
+    endpoint_index: usize,
     endpoint: String,
     answers: Streaming<v1::CoordinatorMessage>,
     /// Ends with the reason for leaving the node.
-    leaves: JoinHandle<&'static str>,
+    switch_monitor: JoinHandle<&'static str>,
 }
 
 impl AgentSender {
@@ -85,7 +86,7 @@ impl AgentSender {
     ///
     /// # Errors
     /// [`StreamBroken`].
-    pub fn checked(&self, checked: SettingsChecked) -> Result<(), StreamBroken> {
+    pub fn send_settings_check(&self, checked: SettingsCheckResult) -> Result<(), StreamBroken> {
         self.send(FromAgent::Checked(checked))
     }
 
@@ -93,10 +94,10 @@ impl AgentSender {
     ///
     /// # Errors
     /// [`StreamBroken`].
-    pub fn keys(
+    pub fn send_verification_keys(
         &self,
         id: regent_core::id::Revision,
-        keys: crate::convert::verify::Keys,
+        keys: crate::convert::verify::DifferingRowKeys,
     ) -> Result<(), StreamBroken> {
         self.send(FromAgent::Keys(id, keys))
     }
@@ -111,24 +112,30 @@ impl AgentStream {
     /// [`CallError`]: the node could not be reached in `within`, or refused the certificate.
     pub async fn connect(
         client: &Client,
-        hello: Hello,
+        hello: AgentHello,
         within: Duration,
     ) -> Result<Self, CallError> {
-        let (at, node) = client.inner.nodes.current();
-        let (tx, rx) = mpsc::channel(QUEUE);
+        let (endpoint_index, node) = client.inner.nodes.current();
+        let (tx, rx) = mpsc::channel(SEND_QUEUE_CAPACITY);
         let sender = AgentSender { client: client.clone(), tx };
         let service = hello.service.clone();
         // The queue is empty: it has room.
-        let _ = sender.send(FromAgent::Hello(Box::new(hello), Some(client.next_ask())));
-        let mut api = api(node.calls.channel());
+        let _ =
+            sender.send(FromAgent::Hello(Box::new(hello), Some(client.next_agent_request_id())));
+        let mut api = agent_service_client(node.calls.channel());
         let attached = tokio::time::timeout(within, api.attach(ReceiverStream::new(rx))).await;
         let status = match attached {
             Ok(Ok(answers)) => {
                 let (endpoint, answers) = (node.address.clone(), answers.into_inner());
-                client.inner.nodes.attached(at);
-                let leaves = tokio::spawn(home::watch(client.clone(), at, service));
+                client.inner.nodes.set_stream_coordinator(endpoint_index);
+                let switch_monitor = tokio::spawn(coordinator_choice::wait_for_reason_to_leave(
+                    client.clone(),
+                    endpoint_index,
+                    service,
+                ));
                 let client = client.clone();
-                let receiver = AgentReceiver { client, at, endpoint, answers, leaves };
+                let receiver =
+                    AgentReceiver { client, endpoint_index, endpoint, answers, switch_monitor };
                 return Ok(Self { sender, receiver });
             }
             Ok(Err(status)) => status,
@@ -136,25 +143,25 @@ impl AgentStream {
                 Status::deadline_exceeded(format!("no answer within {} ms", within.as_millis()))
             }
         };
-        client.inner.nodes.leave(at);
-        Err(failed(status, &node.address))
+        client.inner.nodes.advance_past(endpoint_index);
+        Err(call_error(status, &node.address))
     }
 }
 
-fn api(channel: Channel) -> AgentServiceClient<Channel> {
+fn agent_service_client(channel: Channel) -> AgentServiceClient<Channel> {
     AgentServiceClient::new(channel)
         .max_decoding_message_size(MAX_REQUEST_BYTES)
         .max_encoding_message_size(MAX_AGENT_MESSAGE_BYTES)
 }
 
-fn failed(status: Status, endpoint: &str) -> CallError {
+fn call_error(status: Status, endpoint: &str) -> CallError {
     let refused = Refused::from_status(&status);
     CallError { status, refused, endpoint: endpoint.to_owned(), attempts: 1 }
 }
 
 impl Drop for AgentReceiver {
     fn drop(&mut self) {
-        self.leaves.abort();
+        self.switch_monitor.abort();
     }
 }
 
@@ -163,9 +170,12 @@ impl AgentSender {
     ///
     /// # Errors
     /// [`StreamBroken`].
-    pub fn ask(&self, number: u64, ask: Ask) -> Result<(), StreamBroken> {
-        debug_assert!(number != HELLO, "that request number is reserved for the hello message");
-        self.send(FromAgent::Ask(number, ask, Some(self.client.next_ask())))
+    pub fn ask(&self, number: u64, ask: AgentLogRequest) -> Result<(), StreamBroken> {
+        debug_assert!(
+            number != HELLO_REQUEST_NUMBER,
+            "that request number is reserved for the hello message"
+        );
+        self.send(FromAgent::Ask(number, ask, Some(self.client.next_agent_request_id())))
     }
 
     /// Says what the agent sees. The whole of it each time.
@@ -179,7 +189,7 @@ impl AgentSender {
     fn send(&self, message: FromAgent) -> Result<(), StreamBroken> {
         let place = self.tx.clone().try_reserve_owned().map_err(|_| StreamBroken)?;
         // All messages take the same way, so that none overtakes another.
-        self.client.keeper().say(place, agent_out(&message));
+        self.client.renewer().send_agent_message(place, agent_message_to_proto(&message));
         Ok(())
     }
 
@@ -203,23 +213,23 @@ impl AgentReceiver {
     pub async fn next(&mut self) -> Result<Option<FromCoordinator>, CallError> {
         let message = tokio::select! {
             message = self.answers.message() => message,
-            why = &mut self.leaves => {
+            why = &mut self.switch_monitor => {
                 let why = why.unwrap_or("the client is shutting down");
-                return Err(failed(Status::unavailable(why), &self.endpoint));
+                return Err(call_error(Status::unavailable(why), &self.endpoint));
             }
         };
         let status = match message {
-            Ok(Some(message)) => match coordinator_in(message) {
+            Ok(Some(message)) => match coordinator_message_from_proto(message) {
                 Ok(message) => return Ok(Some(message)),
                 Err(invalid) => invalid.into(),
             },
             Ok(None) => {
-                self.client.inner.nodes.leave(self.at);
+                self.client.inner.nodes.advance_past(self.endpoint_index);
                 return Ok(None);
             }
             Err(status) => status,
         };
-        self.client.inner.nodes.leave(self.at);
-        Err(failed(status, &self.endpoint))
+        self.client.inner.nodes.advance_past(self.endpoint_index);
+        Err(call_error(status, &self.endpoint))
     }
 }

@@ -13,9 +13,10 @@ impl Client {
     /// [`CallError`] when no node begins; later the stream's own status.
     pub async fn list_audit(
         &self,
-        ask: v1::ListAuditRequest,
+        request: v1::ListAuditRequest,
     ) -> Result<Streaming<v1::AuditRecord>, CallError> {
-        self.retry(Safety::Read, |calls, _| method::LIST_AUDIT.open(calls.channel(), &ask)).await
+        self.retry(Safety::Read, |calls, _| method::LIST_AUDIT.open(calls.channel(), &request))
+            .await
     }
 
     /// Number and hash of the newest record.

@@ -15,19 +15,19 @@ use prost::Message;
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::{Code, ConnectError, Response, Status};
 
-use super::lane::Taken;
-use super::nodes::{Node, Nodes};
+use super::coordinators::{CoordinatorConnection, CoordinatorList};
+use super::idempotency::IdempotencyGuard;
 use super::{CallError, CallErrorKind, Client};
 use crate::backoff::Backoff;
-use crate::calls::{Calls, method as carried};
-use crate::convert::common::request_out;
-use crate::convert::page::Listing;
+use crate::calls::{CoordinatorCalls, method as carried};
+use crate::convert::common::request_id_to_proto;
+use crate::convert::page::PaginatedResponse;
 use crate::convert::status::{Refused, rule};
 use crate::method::{Method, decode, encode, send};
 use crate::pb::v1;
 
 /// Pauses between attempts. A new leader is there within a second, and a call should notice.
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 /// An attempt with less time than this is not begun. It would only turn "no leader, nothing was done"
 /// into "the outcome is unknown".
 const SHORTEST_ATTEMPT: Duration = Duration::from_millis(20);
@@ -48,7 +48,7 @@ pub enum Safety {
 
 /// What to do after a failed attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Next {
+enum RetryDecision {
     GiveUp,
     Follow(String),
     /// Here or at the next node, after a pause of at least this.
@@ -60,7 +60,7 @@ enum Next {
 
 /// How a call spends its time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Pace {
+pub(super) enum RetryMode {
     /// For programs that hold leases. Each attempt is limited, so that a frozen node costs little.
     Brisk,
     /// For commands. See [`Client::in_turn`].
@@ -71,10 +71,11 @@ pub(super) enum Pace {
 pub type Pending<'a, T> = BoxFuture<'a, Result<T, CallError>>;
 
 /// An answer whose type only the caller of the loop knows.
-type Erased = Box<dyn Any + Send>;
-type Attempts<'a> = dyn Fn(Calls, Duration) -> BoxFuture<'a, Result<Erased, Status>> + Send + 'a;
+type ErasedResponse = Box<dyn Any + Send>;
+type AttemptFn<'a> =
+    dyn Fn(CoordinatorCalls, Duration) -> BoxFuture<'a, Result<ErasedResponse, Status>> + Send + 'a;
 
-fn restore<T: 'static>(answer: Pending<'_, Erased>) -> Pending<'_, T> {
+fn downcast_response<T: 'static>(answer: Pending<'_, ErasedResponse>) -> Pending<'_, T> {
     Box::pin(async { Ok(*answer.await?.downcast().expect("each attempt returns this type")) })
 }
 
@@ -86,8 +87,8 @@ impl Client {
         method: Method<Q, A>,
         request: &Q,
     ) -> Pending<'_, A> {
-        let read = |answer| Ok(Box::new(decode::<A>(answer)?) as Erased);
-        restore(self.unary(safety, method.path, encode(request), read))
+        let read = |answer| Ok(Box::new(decode::<A>(answer)?) as ErasedResponse);
+        downcast_response(self.unary(safety, method.path, encode(request), read))
     }
 
     /// The same for a stream, or for an answer that each attempt must check. `attempt` gets the node
@@ -95,14 +96,14 @@ impl Client {
     pub fn retry<'a, T, F>(
         &'a self,
         safety: Safety,
-        attempt: impl Fn(Calls, Duration) -> F + Send + 'a,
+        attempt: impl Fn(CoordinatorCalls, Duration) -> F + Send + 'a,
     ) -> Pending<'a, T>
     where
         T: Send + 'static,
         F: Future<Output = Result<Response<T>, Status>> + Send + 'a,
     {
-        let erase = |answer: Response<T>| Box::new(answer.into_inner()) as Erased;
-        restore(
+        let erase = |answer: Response<T>| Box::new(answer.into_inner()) as ErasedResponse;
+        downcast_response(
             self.run(
                 safety,
                 Box::new(move |calls, left| attempt(calls, left).map_ok(erase).boxed()),
@@ -112,27 +113,27 @@ impl Client {
 
     /// Reads a list to its end. Each page is a call with its own deadline. All fields but the rows
     /// are those of the first page, so nothing in the answer is older than its stamp.
-    pub fn list<A: Listing>(
+    pub fn list<A: PaginatedResponse>(
         &self,
         method: Method<A::Request, A>,
         mut request: A::Request,
     ) -> Pending<'_, A> {
         Box::pin(async move {
-            let mut all = self.page(method, &request).await?;
+            let mut all = self.fetch_page(method, &request).await?;
             while all.advance(&mut request) {
-                all.append(self.page(method, &request).await?);
+                all.append(self.fetch_page(method, &request).await?);
             }
             Ok(all)
         })
     }
 
-    pub(super) fn page<'a, A: Listing>(
+    pub(super) fn fetch_page<'a, A: PaginatedResponse>(
         &'a self,
         method: Method<A::Request, A>,
         request: &'a A::Request,
     ) -> Pending<'a, A> {
         self.retry(Safety::Read, move |calls, left| {
-            let left = (self.pace == Pace::Brisk).then_some(left);
+            let left = (self.retry_mode == RetryMode::Brisk).then_some(left);
             let page = method.call_within(calls.channel(), request, left);
             async move { A::check(request, page.await?) }
         })
@@ -153,15 +154,15 @@ impl Client {
         method: Method<Q, A>,
         request: impl FnOnce(Option<v1::RequestId>) -> Q,
     ) -> Pending<'_, A> {
-        let (lane, id) = self.lane();
-        Box::pin(self.call(Safety::Write, method, &request(id)).inspect(move |_| drop(lane)))
+        let (slot, id) = self.reserve_request_id();
+        Box::pin(self.call(Safety::Write, method, &request(id)).inspect(move |_| drop(slot)))
     }
 
     /// A free lane and the id of its next write. The caller keeps the lane until the write has ended.
-    pub(super) fn lane(&self) -> (Taken<'_>, Option<v1::RequestId>) {
-        let lane = self.inner.lanes.take();
-        let id = request_out(self.inner.nodes.own(lane.request()));
-        (lane, Some(id))
+    pub(super) fn reserve_request_id(&self) -> (IdempotencyGuard<'_>, Option<v1::RequestId>) {
+        let slot = self.inner.idempotency_slots.take();
+        let id = request_id_to_proto(self.inner.nodes.scope_to_principal(slot.request()));
+        (slot, Some(id))
     }
 
     fn unary(
@@ -169,10 +170,10 @@ impl Client {
         safety: Safety,
         path: &'static str,
         body: Bytes,
-        read: fn(Bytes) -> Result<Erased, Status>,
-    ) -> Pending<'_, Erased> {
-        let is_brisk = self.pace == Pace::Brisk;
-        let attempt = move |calls: Calls, left| {
+        read: fn(Bytes) -> Result<ErasedResponse, Status>,
+    ) -> Pending<'_, ErasedResponse> {
+        let is_brisk = self.retry_mode == RetryMode::Brisk;
+        let attempt = move |calls: CoordinatorCalls, left| {
             let body = body.clone();
             let answer = async move {
                 match is_brisk && carried::ALL.contains(&path) {
@@ -185,56 +186,61 @@ impl Client {
         self.run(safety, Box::new(attempt))
     }
 
-    fn run<'a>(&'a self, safety: Safety, attempt: Box<Attempts<'a>>) -> Pending<'a, Erased> {
-        Box::pin(self.until_answered(safety, attempt))
+    fn run<'a>(
+        &'a self,
+        safety: Safety,
+        attempt: Box<AttemptFn<'a>>,
+    ) -> Pending<'a, ErasedResponse> {
+        Box::pin(self.retry_loop(safety, attempt))
     }
 
-    async fn until_answered(
+    async fn retry_loop(
         &self,
         safety: Safety,
-        attempt: Box<Attempts<'_>>,
-    ) -> Result<Erased, CallError> {
+        attempt: Box<AttemptFn<'_>>,
+    ) -> Result<ErasedResponse, CallError> {
         let deadline = Instant::now() + self.options.timeout;
-        let (nodes, pace) = (&*self.inner.nodes, self.pace);
-        let mut course = Course { nodes, backoff: PAUSES, hints: 0, turns: 0, hinted: None };
-        let (mut patience, mut attempts) = (self.options.attempt, 0);
+        let (nodes, retry_mode) = (&*self.inner.nodes, self.retry_mode);
+        let mut course =
+            RetryState { nodes, backoff: RETRY_BACKOFF, hints: 0, turns: 0, hinted_leader: None };
+        let (mut attempt_timeout, mut attempts) = (self.options.attempt, 0);
         // The first attempt of a write that may have taken effect.
         let mut lost: Option<CallError> = None;
         loop {
             let (at, node) = nodes.current();
-            let node = course.hinted.clone().unwrap_or(node);
+            let node = course.hinted_leader.clone().unwrap_or(node);
             let left = deadline.saturating_duration_since(Instant::now());
-            let is_limited = pace == Pace::Brisk && safety != Safety::Once;
-            let given = if is_limited { patience.min(left) } else { left };
+            let is_limited = retry_mode == RetryMode::Brisk && safety != Safety::Once;
+            let given = if is_limited { attempt_timeout.min(left) } else { left };
             attempts += 1;
             let call = attempt(node.calls.clone(), given);
             let status = match timeout(given, call).await {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded(match pace {
-                    Pace::Brisk => format!("no answer within {} ms", given.as_millis()),
-                    Pace::InTurn => "no answer in time".to_owned(),
+                Err(_) => Status::deadline_exceeded(match retry_mode {
+                    RetryMode::Brisk => format!("no answer within {} ms", given.as_millis()),
+                    RetryMode::InTurn => "no answer in time".to_owned(),
                 }),
             };
             let refused = Refused::from_status(&status);
             if refused.is_none() {
-                patience = patience.saturating_mul(2);
+                attempt_timeout = attempt_timeout.saturating_mul(2);
             }
-            let next = judge(&status, refused.as_ref(), safety, pace);
-            if next == Next::GiveUp && refused.is_none() && safety == Safety::Once {
+            let next = decide_retry(&status, refused.as_ref(), safety, retry_mode);
+            if next == RetryDecision::GiveUp && refused.is_none() && safety == Safety::Once {
                 // The call is not repeated, and the next one must not wait for the same node.
-                nodes.leave(at);
+                nodes.advance_past(at);
             }
-            let pause = match pace {
-                Pace::Brisk => course.brisk(at, next),
-                Pace::InTurn => course.in_turn(at, next),
+            let pause = match retry_mode {
+                RetryMode::Brisk => course.next_fast_retry(at, next),
+                RetryMode::InTurn => course.next_round_robin(at, next),
             };
-            let may_be_done = safety == Safety::Write && may_have_arrived(&status, &refused);
+            let may_be_done = safety == Safety::Write && may_have_taken_effect(&status, &refused);
             let last = CallError { status, refused, endpoint: node.address.clone(), attempts };
             match pause.map(|pause| Instant::now() + pause) {
                 Some(again) if again + SHORTEST_ATTEMPT <= deadline => sleep_until(again).await,
                 // Commands call again at once when no node answers, and must not spin.
-                Some(_) if pace == Pace::InTurn => {
+                Some(_) if retry_mode == RetryMode::InTurn => {
                     sleep_until(deadline).await;
                     return Err(last);
                 }
@@ -251,60 +257,64 @@ impl Client {
 
 /// The way of one call from node to node. Its functions choose the next node after a failed attempt
 /// at the place `at`, and return the pause before it. `None` ends the call.
-struct Course<'a> {
-    nodes: &'a Nodes,
+struct RetryState<'a> {
+    nodes: &'a CoordinatorList,
     backoff: Backoff,
     /// Hints that were followed without a pause.
     hints: u32,
     /// Nodes that had their turn.
     turns: usize,
     /// The leader that the node whose turn it is has named.
-    hinted: Option<Arc<Node>>,
+    hinted_leader: Option<Arc<CoordinatorConnection>>,
 }
 
-impl Course<'_> {
-    fn brisk(&mut self, at: usize, next: Next) -> Option<Duration> {
+impl RetryState<'_> {
+    fn next_fast_retry(&mut self, at: usize, next: RetryDecision) -> Option<Duration> {
         match next {
-            Next::GiveUp => None,
-            Next::Follow(address) => {
-                self.nodes.follow(&address);
+            RetryDecision::GiveUp => None,
+            RetryDecision::Follow(address) => {
+                self.nodes.switch_to(&address);
                 self.hints += 1;
-                Some(if self.hints <= MAX_HINTS_AT_ONCE { Duration::ZERO } else { self.pause() })
+                Some(if self.hints <= MAX_HINTS_AT_ONCE {
+                    Duration::ZERO
+                } else {
+                    self.jittered_delay()
+                })
             }
-            Next::Again { elsewhere, at_least } => {
+            RetryDecision::Again { elsewhere, at_least } => {
                 if elsewhere {
-                    self.nodes.leave(at);
+                    self.nodes.advance_past(at);
                 }
-                Some(self.pause().max(at_least))
+                Some(self.jittered_delay().max(at_least))
             }
         }
     }
 
     /// A hint is followed once and then forgotten. It may be old, or name an address that this host
     /// cannot reach, so the turn then passes to the node after the one that gave it.
-    fn in_turn(&mut self, at: usize, next: Next) -> Option<Duration> {
-        self.hinted = match (next, &self.hinted) {
-            (Next::GiveUp, _) => return None,
-            (Next::Follow(address), None) => self.nodes.find(&address).ok(),
+    fn next_round_robin(&mut self, at: usize, next: RetryDecision) -> Option<Duration> {
+        self.hinted_leader = match (next, &self.hinted_leader) {
+            (RetryDecision::GiveUp, _) => return None,
+            (RetryDecision::Follow(address), None) => self.nodes.find(&address).ok(),
             _ => None,
         };
-        if self.hinted.is_some() {
+        if self.hinted_leader.is_some() {
             return Some(Duration::ZERO);
         }
-        self.nodes.leave(at);
+        self.nodes.advance_past(at);
         self.turns += 1;
         let ends_round = self.turns.is_multiple_of(self.nodes.all().len());
-        Some(if ends_round { self.pause() } else { Duration::ZERO })
+        Some(if ends_round { self.jittered_delay() } else { Duration::ZERO })
     }
 
     /// Full jitter: clients that failed together do not come back together.
-    fn pause(&mut self) -> Duration {
-        self.backoff.pause().mul_f64(rand::random_range(0.0..1.0))
+    fn jittered_delay(&mut self) -> Duration {
+        self.backoff.next_delay().mul_f64(rand::random_range(0.0..1.0))
     }
 }
 
 /// Whether a failed attempt may have been carried out all the same.
-fn may_have_arrived(status: &Status, refused: &Option<Refused>) -> bool {
+fn may_have_taken_effect(status: &Status, refused: &Option<Refused>) -> bool {
     match refused {
         Some(refused) => refused.rule == rule::OUTCOME_UNKNOWN,
         None => !never_connected(status),
@@ -317,22 +327,29 @@ pub(super) fn never_connected(status: &Status) -> bool {
     std::iter::successors(first, |error| error.source()).any(|error| error.is::<ConnectError>())
 }
 
-fn judge(status: &Status, refused: Option<&Refused>, safety: Safety, pace: Pace) -> Next {
+fn decide_retry(
+    status: &Status,
+    refused: Option<&Refused>,
+    safety: Safety,
+    retry_mode: RetryMode,
+) -> RetryDecision {
     let advice = refused.and_then(|refused| refused.retry_after);
     let at_least = advice.unwrap_or(Duration::ZERO);
     match (status.code(), refused) {
         (Code::Unavailable, Some(refused)) => match &refused.leader {
-            Some(leader) => Next::Follow(leader.address.clone()),
-            None => Next::Again { elsewhere: true, at_least },
+            Some(leader) => RetryDecision::Follow(leader.address.clone()),
+            None => RetryDecision::Again { elsewhere: true, at_least },
         },
         // A command reports these two at once, each with its own exit code.
-        (Code::Internal, _) if pace == Pace::InTurn => Next::GiveUp,
-        (Code::ResourceExhausted, _) if pace == Pace::InTurn && safety == Safety::Once => {
-            Next::GiveUp
+        (Code::Internal, _) if retry_mode == RetryMode::InTurn => RetryDecision::GiveUp,
+        (Code::ResourceExhausted, _)
+            if retry_mode == RetryMode::InTurn && safety == Safety::Once =>
+        {
+            RetryDecision::GiveUp
         }
         // Too much is under way there; another node would only pass it on to the same leader.
         (Code::ResourceExhausted, Some(refused)) if refused.rule == rule::OVERLOADED => {
-            Next::Again { elsewhere: false, at_least }
+            RetryDecision::Again { elsewhere: false, at_least }
         }
         // No answer, or none that says whether it was done. `Unknown` is how a connection arrives
         // that broke, or that the server refused after its handshake. `Internal` without details is
@@ -341,9 +358,9 @@ fn judge(status: &Status, refused: Option<&Refused>, safety: Safety, pace: Pace)
         | (Code::Internal, None)
             if safety != Safety::Once || never_connected(status) =>
         {
-            Next::Again { elsewhere: true, at_least }
+            RetryDecision::Again { elsewhere: true, at_least }
         }
-        _ => Next::GiveUp,
+        _ => RetryDecision::GiveUp,
     }
 }
 
@@ -355,13 +372,13 @@ mod tests {
     use crate::client::ClientOptions;
     use crate::convert::status::{Leader, not_leader, outcome_unknown, overloaded, refused};
     use crate::testing::Pki;
-    use regent_core::authz::Role;
+    use regent_core::authz::AccessRole;
     use regent_core::id::NodeId;
 
     #[tokio::test]
     async fn a_change_of_members_goes_past_a_node_that_is_down() {
         let endpoints = ["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()];
-        let tls = Pki::new().tls(Role::Client, "app");
+        let tls = Pki::new().tls(AccessRole::Client, "app");
         let client = Client::new(&endpoints, tls, ClientOptions::default()).expect("a client");
         let client = client.with_timeout(Duration::from_secs(1));
         let error = client.promote_member(NodeId(7)).await.expect_err("no node listens");
@@ -375,7 +392,7 @@ mod tests {
             [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").expect("a free port"));
         let endpoints =
             silent.each_ref().map(|port| port.local_addr().expect("a bound port").to_string());
-        let tls = Pki::new().tls(Role::Client, "app");
+        let tls = Pki::new().tls(AccessRole::Client, "app");
         let client = Client::new(&endpoints, tls, ClientOptions::default()).expect("a client");
         let client = client.with_timeout(Duration::from_secs(4));
         let error = client.promote_member(NodeId(7)).await.expect_err("no node answers");
@@ -386,7 +403,7 @@ mod tests {
     /// run while the test does.
     async fn fails(answer: impl Fn(u32) -> Status + Sync) -> CallError {
         let endpoints = ["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()];
-        let tls = Pki::new().tls(Role::Client, "app");
+        let tls = Pki::new().tls(AccessRole::Client, "app");
         let client = Client::new(&endpoints, tls, ClientOptions::default()).expect("a client");
         let client = client.with_timeout(Duration::from_millis(300));
         let attempts = AtomicU32::new(0);
@@ -432,43 +449,43 @@ mod tests {
         assert_eq!(fails(lost).await.kind(), CallErrorKind::OutcomeUnknown);
     }
 
-    fn judged(status: &Status, safety: Safety) -> Next {
-        judge(status, Refused::from_status(status).as_ref(), safety, Pace::Brisk)
+    fn judged(status: &Status, safety: Safety) -> RetryDecision {
+        decide_retry(status, Refused::from_status(status).as_ref(), safety, RetryMode::Brisk)
     }
 
     #[test]
     fn an_act_without_a_request_id_is_repeated_only_when_it_was_surely_not_done() {
         let lost = Status::unknown("transport error");
-        assert_eq!(judged(&lost, Safety::Once), Next::GiveUp);
-        assert_eq!(judged(&outcome_unknown("late"), Safety::Once), Next::GiveUp);
-        assert!(matches!(judged(&lost, Safety::Write), Next::Again { .. }));
+        assert_eq!(judged(&lost, Safety::Once), RetryDecision::GiveUp);
+        assert_eq!(judged(&outcome_unknown("late"), Safety::Once), RetryDecision::GiveUp);
+        assert!(matches!(judged(&lost, Safety::Write), RetryDecision::Again { .. }));
         let later = not_leader(None, Duration::from_millis(40));
-        let again = Next::Again { elsewhere: true, at_least: Duration::from_millis(40) };
+        let again = RetryDecision::Again { elsewhere: true, at_least: Duration::from_millis(40) };
         assert_eq!(judged(&later, Safety::Once), again);
     }
 
     #[test]
     fn a_command_does_not_repeat_a_defect_or_an_act_that_met_an_overloaded_node() {
         let next = |status: Status, safety| {
-            judge(&status, Refused::from_status(&status).as_ref(), safety, Pace::InTurn)
+            decide_retry(&status, Refused::from_status(&status).as_ref(), safety, RetryMode::InTurn)
         };
         let busy = || overloaded("busy", Duration::ZERO);
-        assert_eq!(next(Status::internal("a defect"), Safety::Read), Next::GiveUp);
-        assert_eq!(next(Status::unavailable("it broke"), Safety::Once), Next::GiveUp);
-        assert_eq!(next(busy(), Safety::Once), Next::GiveUp);
-        assert_ne!(next(busy(), Safety::Read), Next::GiveUp);
-        assert_ne!(next(connection_refused(), Safety::Once), Next::GiveUp);
+        assert_eq!(next(Status::internal("a defect"), Safety::Read), RetryDecision::GiveUp);
+        assert_eq!(next(Status::unavailable("it broke"), Safety::Once), RetryDecision::GiveUp);
+        assert_eq!(next(busy(), Safety::Once), RetryDecision::GiveUp);
+        assert_ne!(next(busy(), Safety::Read), RetryDecision::GiveUp);
+        assert_ne!(next(connection_refused(), Safety::Once), RetryDecision::GiveUp);
     }
 
     #[test]
     fn a_leader_hint_is_followed_and_a_refusal_by_rule_is_final() {
         let leader = Leader { node: NodeId(2), address: "b:1".to_owned() };
         let hint = not_leader(Some(leader), Duration::ZERO);
-        assert_eq!(judged(&hint, Safety::Once), Next::Follow("b:1".to_owned()));
+        assert_eq!(judged(&hint, Safety::Once), RetryDecision::Follow("b:1".to_owned()));
         let no = refused("not_holder", "no", "");
-        assert_eq!(judged(&no, Safety::Write), Next::GiveUp);
+        assert_eq!(judged(&no, Safety::Write), RetryDecision::GiveUp);
         let busy = overloaded("busy", Duration::from_millis(5));
-        let again = Next::Again { elsewhere: false, at_least: Duration::from_millis(5) };
+        let again = RetryDecision::Again { elsewhere: false, at_least: Duration::from_millis(5) };
         assert_eq!(judged(&busy, Safety::Once), again);
     }
 }

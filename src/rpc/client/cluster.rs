@@ -5,7 +5,7 @@ use tonic::Streaming;
 
 use super::{CallError, Client, Safety};
 use crate::convert::cluster::NewMember;
-use crate::convert::common::locality_out;
+use crate::convert::common::locality_to_proto;
 use crate::method;
 use crate::pb::v1;
 
@@ -38,12 +38,12 @@ impl Client {
     /// # Errors
     /// [`CallError`].
     pub async fn add_member(&self, member: &NewMember) -> Result<AddedMember, CallError> {
-        let (_lane, request) = self.lane();
+        let (_slot, request) = self.reserve_request_id();
         let request = v1::AddMemberRequest {
             request,
             address: member.address.clone(),
             http_address: member.http_address.clone(),
-            locality: Some(locality_out(&member.locality)),
+            locality: Some(locality_to_proto(&member.locality)),
             label: member.label.clone(),
         };
         // Long by nature (the new node must answer), so one attempt has all the time.

@@ -1,14 +1,16 @@
 //! Elections and sessions, one function for each call. A program that wants to hold a lease uses
 //! [`super::lease`] instead.
 
-use regent_core::command::{Expect, Request};
+use regent_core::command::{Expect, IdempotencyKey};
 use regent_core::id::{ElectionName, Epoch, Locality, Nonce, SessionId};
 use tonic::{Response, Status};
 
 use super::watch::{ElectionEvents, Watch};
 use super::{CallError, Client, Safety};
-use crate::calls::Calls;
-use crate::convert::common::{self, Freshness, epoch_out, expect_out, freshness_out, locality_out};
+use crate::calls::CoordinatorCalls;
+use crate::convert::common::{
+    self, Freshness, epoch_to_proto, expect_to_proto, freshness_to_proto, locality_to_proto,
+};
 use crate::convert::election::ObserveScope;
 use crate::method;
 use crate::pb::v1;
@@ -17,7 +19,7 @@ use crate::pb::v1;
 /// With a wrong incarnation, no grant would ever seem to belong to the session. The client then
 /// sends the same request again. A node that knows the incarnation answers it with the same
 /// session.
-fn in_a_life(
+fn require_incarnation(
     opened: Response<v1::OpenSessionResponse>,
 ) -> Result<Response<v1::OpenSessionResponse>, Status> {
     if opened.get_ref().stamp.is_none_or(|stamp| stamp.incarnation == 0) {
@@ -40,7 +42,7 @@ impl Client {
         election: &ElectionName,
         read: Freshness,
     ) -> Result<v1::LeaderResponse, CallError> {
-        let (election, read) = (election.to_string(), freshness_out(read));
+        let (election, read) = (election.to_string(), freshness_to_proto(read));
         let request = v1::LeaderRequest { election, read };
         self.read(method::LEADER, &request).await
     }
@@ -55,7 +57,7 @@ impl Client {
         prefix: &str,
         read: Freshness,
     ) -> Result<v1::ListElectionsResponse, CallError> {
-        let (prefix, read, after) = (prefix.to_owned(), freshness_out(read), String::new());
+        let (prefix, read, after) = (prefix.to_owned(), freshness_to_proto(read), String::new());
         self.list(method::LIST_ELECTIONS, v1::ListElectionsRequest { prefix, read, after }).await
     }
 
@@ -70,8 +72,9 @@ impl Client {
         after: &str,
         read: Freshness,
     ) -> Result<v1::ListElectionsResponse, CallError> {
-        let (prefix, read, after) = (prefix.to_owned(), freshness_out(read), after.to_owned());
-        self.page(method::LIST_ELECTIONS, &v1::ListElectionsRequest { prefix, read, after }).await
+        let (prefix, read, after) = (prefix.to_owned(), freshness_to_proto(read), after.to_owned());
+        self.fetch_page(method::LIST_ELECTIONS, &v1::ListElectionsRequest { prefix, read, after })
+            .await
     }
 
     /// Sets the preferred locality of an election's leader.
@@ -87,8 +90,8 @@ impl Client {
         let message = |request| v1::PutElectionRequest {
             request,
             election: election.to_string(),
-            preferred: Some(locality_out(preferred)),
-            expect: expect_out(expect),
+            preferred: Some(locality_to_proto(preferred)),
+            expect: expect_to_proto(expect),
         };
         self.write(method::PUT_ELECTION, message).await
     }
@@ -102,7 +105,7 @@ impl Client {
         election: &ElectionName,
         expect: Expect,
     ) -> Result<v1::DeleteElectionResponse, CallError> {
-        let (election, expect) = (election.to_string(), expect_out(expect));
+        let (election, expect) = (election.to_string(), expect_to_proto(expect));
         let message = |request| v1::DeleteElectionRequest { request, election, expect };
         self.write(method::DELETE_ELECTION, message).await
     }
@@ -114,12 +117,14 @@ impl Client {
 
     pub(super) async fn open_session(
         &self,
-        ask: &v1::OpenSessionRequest,
+        open_request: &v1::OpenSessionRequest,
     ) -> Result<v1::OpenSessionResponse, CallError> {
-        let (_lane, request) = self.lane();
-        let request = &v1::OpenSessionRequest { request, ..ask.clone() };
-        let open = |calls: Calls, left| async move {
-            in_a_life(calls.unary(method::OPEN_SESSION.path, request.clone(), left).await?)
+        let (_slot, request) = self.reserve_request_id();
+        let request = &v1::OpenSessionRequest { request, ..open_request.clone() };
+        let open = |calls: CoordinatorCalls, left| async move {
+            require_incarnation(
+                calls.unary(method::OPEN_SESSION.path, request.clone(), left).await?,
+            )
         };
         self.retry(Safety::Write, open).await
     }
@@ -137,10 +142,10 @@ impl Client {
     /// On the caller's own lane: see [`super::seat`].
     pub(super) async fn campaign(
         &self,
-        id: Request,
+        id: IdempotencyKey,
         bid: &v1::CampaignRequest,
     ) -> Result<v1::CampaignResponse, CallError> {
-        let id = Some(common::request_out(id));
+        let id = Some(common::request_id_to_proto(id));
         let request = v1::CampaignRequest { request: id, ..bid.clone() };
         self.read(method::CAMPAIGN, &request).await
     }
@@ -148,15 +153,15 @@ impl Client {
     /// On the caller's own lane: see [`super::seat`].
     pub(super) async fn resign(
         &self,
-        id: Request,
+        id: IdempotencyKey,
         election: &ElectionName,
         session: SessionId,
         nonce: Nonce,
         epoch: Option<Epoch>,
     ) -> Result<v1::ResignResponse, CallError> {
-        let id = Some(common::request_out(id));
+        let id = Some(common::request_id_to_proto(id));
         let (election, session, nonce) = (election.to_string(), session.0, nonce.0);
-        let epoch = epoch.map(epoch_out);
+        let epoch = epoch.map(epoch_to_proto);
         let request = v1::ResignRequest { request: id, election, session, nonce, epoch };
         self.read(method::RESIGN, &request).await
     }
@@ -172,7 +177,7 @@ impl Client {
             request,
             election: election.to_string(),
             session: session.0,
-            epoch: Some(epoch_out(epoch)),
+            epoch: Some(epoch_to_proto(epoch)),
             value: bytes::Bytes::copy_from_slice(value),
         };
         self.write(method::PROCLAIM, message).await

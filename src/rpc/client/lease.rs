@@ -33,24 +33,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use regent_core::id::{ElectionName, Epoch, Locality, Nonce, SessionId};
-use regent_core::lease::holder::{HolderSession, Standing, VoidReason};
-use regent_core::lease::{HolderClock, Rules};
-use regent_core::time::Reading;
+use regent_core::lease::holder::{EpochStatus, HolderSession, VoidReason};
+use regent_core::lease::{ClockMargins, HolderClock};
+use regent_core::time::ClockReading;
 use tokio::sync::oneshot;
 
-use super::kept::Kept;
+use super::candidacy::{Candidacies, Candidacy};
 use super::resign::Resignation;
-use super::seat::{Seat, Seats};
+use super::session_state::SharedSessionState;
 use super::{CallError, CallErrorKind, Client};
-use crate::convert::common::locality_out;
-use crate::convert::election::{Campaigned, FENCE_BUDGET_MS, campaigned};
+use crate::convert::common::locality_to_proto;
+use crate::convert::election::{CampaignOutcome, FENCE_BUDGET_MS, campaign_outcome_from_proto};
 use crate::pb::v1;
 
 /// A task that waits looks again at least this often, even without an announcement. Timers stop
 /// while the machine is suspended.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A session in the queue asks for its place this often, because an announcement may be lost.
-const ASK_AGAIN: Duration = Duration::from_secs(5);
+const CAMPAIGN_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What a session is to be.
 #[derive(Clone, Debug)]
@@ -95,7 +95,7 @@ pub enum LeaseError {
     #[error(transparent)]
     Call(#[from] CallError),
     /// The session is over, and everything it held with it: open a new one.
-    #[error("the session has ended: {}", void_text(*.0))]
+    #[error("the session has ended: {}", session_end_text(*.0))]
     SessionOver(VoidReason),
     /// The lease is over.
     #[error("the lease of {election} under epoch {epoch} has ended")]
@@ -118,7 +118,7 @@ pub enum LeaseError {
     },
 }
 
-pub(super) fn void_text(reason: VoidReason) -> &'static str {
+pub(super) fn session_end_text(reason: VoidReason) -> &'static str {
     match reason {
         VoidReason::SessionGone => "the cluster reports that it is no longer open",
         VoidReason::NonceStale => "another process of this client has taken it over",
@@ -132,15 +132,15 @@ pub(super) fn void_text(reason: VoidReason) -> &'static str {
 /// An open session. Clones are handles on the same one.
 #[derive(Clone)]
 pub struct Session {
-    inner: Arc<Inner>,
+    inner: Arc<SessionInner>,
 }
 
-struct Inner {
+struct SessionInner {
     client: Client,
-    kept: Arc<Kept>,
+    state: Arc<SharedSessionState>,
     session: SessionId,
     nonce: Nonce,
-    seats: Seats,
+    candidacies: Candidacies,
     closed: AtomicBool,
 }
 
@@ -158,7 +158,7 @@ impl Session {
     pub async fn open(client: &Client, options: SessionOptions) -> Result<Self, CallError> {
         // Random per session: a restarted client must never be taken for the one before.
         let nonce = Nonce(rand::random_range(1..=u64::MAX));
-        let ask = v1::OpenSessionRequest {
+        let request = v1::OpenSessionRequest {
             request: None,
             ttl_ms: millis(options.ttl),
             renew_interval_ms: options.renew_interval.map_or(0, millis),
@@ -166,9 +166,12 @@ impl Session {
             nonce: nonce.0,
             label: options.label,
         };
-        let opened = client.open_session(&ask).await?;
+        let opened = client.open_session(&request).await?;
         let session = SessionId(opened.session);
-        let rules = Rules { rho_ppm: opened.rho_ppm.max(Rules::LAW.rho_ppm), ..Rules::LAW };
+        let rules = ClockMargins {
+            max_drift_ppm: opened.rho_ppm.max(ClockMargins::PRODUCTION.max_drift_ppm),
+            ..ClockMargins::PRODUCTION
+        };
         let of = HolderSession {
             session,
             nonce,
@@ -177,14 +180,14 @@ impl Session {
             renew_interval_ms: opened.renew_interval_ms,
             fence_budget_ms: opened.fence_budget_ms,
         };
-        let kept = Arc::new(Kept::new(HolderClock::new(of, rules)));
-        client.keeper().keep(Arc::clone(&kept));
-        let inner = Inner {
+        let state = Arc::new(SharedSessionState::new(HolderClock::new(of, rules)));
+        client.renewer().add_session(Arc::clone(&state));
+        let inner = SessionInner {
             client: client.clone(),
-            kept,
+            state,
             session,
             nonce,
-            seats: Seats::default(),
+            candidacies: Candidacies::default(),
             closed: AtomicBool::new(false),
         };
         Ok(Self { inner: Arc::new(inner) })
@@ -195,34 +198,34 @@ impl Session {
         self.inner.session
     }
 
-    pub(super) fn kept(&self) -> &Kept {
-        &self.inner.kept
+    pub(super) fn shared_state(&self) -> &SharedSessionState {
+        &self.inner.state
     }
 
-    pub(super) fn now(&self) -> Reading {
+    pub(super) fn now(&self) -> ClockReading {
         self.inner.now()
     }
 
     /// Renews sooner than planned.
-    pub(super) fn hurry(&self) {
-        self.inner.client.keeper().hurry(self.inner.session);
+    pub(super) fn renew_soon(&self) {
+        self.inner.client.renewer().renew_soon(self.inner.session);
     }
 
     /// The same, with the next message of the agent's stream.
-    pub(super) fn hurry_along(&self) {
-        self.inner.client.keeper().hurry_along(self.inner.session);
+    pub(super) fn renew_with_next_message(&self) {
+        self.inner.client.renewer().renew_with_next_message(self.inner.session);
     }
 
     /// Why it is over, if it is.
     pub fn over(&self) -> Option<VoidReason> {
-        self.inner.kept.clock().void_reason()
+        self.inner.state.clock().void_reason()
     }
 
     /// Whether a renewal was acknowledged so recently that leases of this session may be acted on.
     pub fn is_live(&self) -> bool {
         let now = self.inner.now();
-        let clock = self.inner.kept.clock();
-        clock.valid_until().is_some_and(|until| before(now, until))
+        let clock = self.inner.state.clock();
+        clock.valid_until().is_some_and(|until| is_before(now, until))
     }
 
     /// Asks for the leadership of `election` and waits until it is granted *and* a renewal that
@@ -237,11 +240,11 @@ impl Session {
         value: &[u8],
         options: CampaignOptions,
     ) -> Result<Lease, LeaseError> {
-        let Some(seat) = self.inner.seats.take(election) else {
+        let Some(candidacy) = self.inner.candidacies.take(election) else {
             return Err(LeaseError::SeatTaken(election.clone()));
         };
-        let mut place = Place::new(Arc::clone(&self.inner), election.clone(), seat);
-        let win = self.win(&place, value, &options);
+        let mut guard = CandidacyGuard::new(Arc::clone(&self.inner), election.clone(), candidacy);
+        let win = self.campaign_until_won(&guard, value, &options);
         let won = match options.wait {
             None => win.await,
             Some(wait) => match tokio::time::timeout(wait, win).await {
@@ -249,13 +252,13 @@ impl Session {
                 Err(_) => Err(LeaseError::NotWon { election: election.clone(), waited: wait }),
             },
         };
-        place.epoch = Some(won?);
-        Ok(Lease { place })
+        guard.epoch = Some(won?);
+        Ok(Lease { guard })
     }
 
-    async fn win(
+    async fn campaign_until_won(
         &self,
-        place: &Place,
+        place: &CandidacyGuard,
         value: &[u8],
         options: &CampaignOptions,
     ) -> Result<Epoch, LeaseError> {
@@ -266,48 +269,50 @@ impl Session {
             session: inner.session.0,
             nonce: inner.nonce.0,
             priority: options.priority,
-            locality: Some(locality_out(&options.locality)),
+            locality: Some(locality_to_proto(&options.locality)),
             value: bytes::Bytes::copy_from_slice(value),
         };
         let mut confirmed = None;
         loop {
-            let (mut happened, known) = (inner.kept.subscribe(), inner.kept.grant());
+            let (mut happened, known) = (inner.state.subscribe(), inner.state.grant());
             if let Some(reason) = self.over() {
                 return Err(LeaseError::SessionOver(reason));
             }
             let answer = {
-                let mut lane = place.seat.lane.lock().await;
-                inner.client.campaign(lane.next(), &bid).await
+                let mut slot = place.candidacy.idempotency_slot.lock().await;
+                inner.client.campaign(slot.next_request_id(), &bid).await
             };
-            match answer.map(|answer| campaigned(&answer)) {
+            match answer.map(|answer| campaign_outcome_from_proto(&answer)) {
                 // The grant was there before the renewal that confirmed it, and it is still there.
                 // So the cluster did not take it back as unused in between (C8). From here on, only
                 // the end of the session or a resignation frees it.
-                Ok(Campaigned::Granted(epoch)) if confirmed == Some(epoch) => return Ok(epoch),
-                Ok(Campaigned::Granted(epoch)) => {
-                    inner.kept.clock().granted(epoch);
-                    inner.client.keeper().hurry(inner.session);
+                Ok(CampaignOutcome::Granted(epoch)) if confirmed == Some(epoch) => {
+                    return Ok(epoch);
+                }
+                Ok(CampaignOutcome::Granted(epoch)) => {
+                    inner.state.clock().record_grant(epoch);
+                    inner.client.renewer().renew_soon(inner.session);
                     confirmed = Some(epoch);
-                    if !inner.confirmed(epoch).await {
+                    if !inner.wait_until_confirmed(epoch).await {
                         // This grant was given up, or ran out, before it was confirmed. The client
                         // waits for the next one.
                         confirmed = None;
                         place.resign(epoch).await?;
                     }
                 }
-                Ok(Campaigned::Queued(_)) => {
+                Ok(CampaignOutcome::Queued(_)) => {
                     if let Some(lost) = confirmed.take() {
-                        inner.kept.clock().give_up(lost);
+                        inner.state.clock().mark_resigned(lost);
                     }
                     let granted = async {
                         while happened.changed().await.is_ok() {
-                            let over = inner.kept.clock().void_reason().is_some();
-                            if over || inner.kept.grant() > known {
+                            let over = inner.state.clock().void_reason().is_some();
+                            if over || inner.state.grant() > known {
                                 return;
                             }
                         }
                     };
-                    let _ = tokio::time::timeout(ASK_AGAIN, granted).await;
+                    let _ = tokio::time::timeout(CAMPAIGN_RETRY_INTERVAL, granted).await;
                 }
                 // No node answers at the moment. The call itself has paused between its attempts.
                 Err(error) if error.is_transient() => {}
@@ -333,27 +338,27 @@ impl Session {
     }
 }
 
-impl Inner {
-    fn now(&self) -> Reading {
+impl SessionInner {
+    fn now(&self) -> ClockReading {
         self.client.inner.clock.now()
     }
 
-    fn standing(&self, epoch: Epoch) -> Standing {
-        let mut clock = self.kept.clock();
+    fn standing(&self, epoch: Epoch) -> EpochStatus {
+        let mut clock = self.state.clock();
         // The clocks are read while the lock is held. So no later reading can have been judged
         // before.
-        clock.standing(self.now(), epoch)
+        clock.epoch_status(self.now(), epoch)
     }
 
     /// Waits until a renewal that names `epoch` is acknowledged; false when it is over instead.
-    async fn confirmed(&self, epoch: Epoch) -> bool {
-        let mut happened = self.kept.subscribe();
+    async fn wait_until_confirmed(&self, epoch: Epoch) -> bool {
+        let mut happened = self.state.subscribe();
         loop {
             match self.standing(epoch) {
-                Standing::Held => return true,
-                Standing::Over => return false,
-                Standing::Unconfirmed => {
-                    let _ = tokio::time::timeout(LOOK_AGAIN, happened.changed()).await;
+                EpochStatus::Held => return true,
+                EpochStatus::Over => return false,
+                EpochStatus::Unconfirmed => {
+                    let _ = tokio::time::timeout(POLL_INTERVAL, happened.changed()).await;
                 }
             }
         }
@@ -362,18 +367,18 @@ impl Inner {
     /// Nothing of this session is held from here on. Returns whether it was open.
     fn end(&self) -> bool {
         let was_open = !self.closed.swap(true, Ordering::AcqRel);
-        self.kept.clock().void(VoidReason::Closed);
-        self.kept.happen();
-        if was_open && let Some(keeper) = self.client.inner.keeper.get() {
-            keeper.forget(self.session);
+        self.state.clock().invalidate(VoidReason::Closed);
+        self.state.notify_subscribers();
+        if was_open && let Some(renewer) = self.client.inner.renewer.get() {
+            renewer.remove_session(self.session);
         }
         was_open
     }
 }
 
-impl Drop for Inner {
+impl Drop for SessionInner {
     fn drop(&mut self) {
-        let gone = self.kept.is_gone();
+        let gone = self.state.is_gone();
         if self.end() && !gone {
             let (client, session, nonce) = (self.client.clone(), self.session, self.nonce);
             in_background(async move {
@@ -390,31 +395,31 @@ impl Drop for Inner {
 }
 
 /// A place in an election, waiting or leading. Given up when dropped.
-struct Place {
-    inner: Arc<Inner>,
+struct CandidacyGuard {
+    inner: Arc<SessionInner>,
     election: ElectionName,
-    seat: Arc<Seat>,
+    candidacy: Arc<Candidacy>,
     /// The epoch it leads under; `None` while it waits.
     epoch: Option<Epoch>,
     given_up: AtomicBool,
 }
 
-impl Place {
-    fn new(inner: Arc<Inner>, election: ElectionName, seat: Arc<Seat>) -> Self {
-        Self { inner, election, seat, epoch: None, given_up: AtomicBool::new(false) }
+impl CandidacyGuard {
+    fn new(inner: Arc<SessionInner>, election: ElectionName, candidacy: Arc<Candidacy>) -> Self {
+        Self { inner, election, candidacy, epoch: None, given_up: AtomicBool::new(false) }
     }
 
     /// Gives back a grant that cannot be acted on, on the seat's lane. The place stays taken.
     async fn resign(&self, epoch: Epoch) -> Result<(), CallError> {
         let inner = &self.inner;
         let (session, nonce) = (inner.session, inner.nonce);
-        let mut lane = self.seat.lane.lock().await;
-        let id = lane.next();
-        let told = inner.client.resign(id, &self.election, session, nonce, Some(epoch)).await;
-        match told {
+        let mut slot = self.candidacy.idempotency_slot.lock().await;
+        let id = slot.next_request_id();
+        let outcome = inner.client.resign(id, &self.election, session, nonce, Some(epoch)).await;
+        match outcome {
             // Another grant, or none, is in force: the next campaign tells which.
             Err(error) if error.kind() == CallErrorKind::Refused => Ok(()),
-            told => told.map(|_| ()),
+            outcome => outcome.map(|_| ()),
         }
     }
 
@@ -426,18 +431,18 @@ impl Place {
         }
         let inner = &self.inner;
         if let Some(epoch) = self.epoch {
-            inner.kept.clock().give_up(epoch);
-            inner.kept.happen();
+            inner.state.clock().mark_resigned(epoch);
+            inner.state.notify_subscribers();
         }
         Some(Resignation {
             client: inner.client.clone(),
-            kept: Arc::clone(&inner.kept),
+            session_state: Arc::clone(&inner.state),
             session: inner.session,
             nonce: inner.nonce,
             election: self.election.clone(),
             epoch: self.epoch,
-            generation: self.seat.free(),
-            seat: Arc::clone(&self.seat),
+            generation: self.candidacy.free(),
+            candidacy: Arc::clone(&self.candidacy),
         })
     }
 
@@ -452,7 +457,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for CandidacyGuard {
     fn drop(&mut self) {
         self.give_up_in_background(Duration::ZERO);
     }
@@ -468,13 +473,13 @@ fn in_background(work: impl Future<Output = ()> + Send + 'static) {
 
 /// The right to act for an election.
 pub struct Lease {
-    place: Place,
+    guard: CandidacyGuard,
 }
 
 impl std::fmt::Debug for Lease {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Lease")
-            .field("election", &self.place.election)
+            .field("election", &self.guard.election)
             .field("epoch", &self.epoch())
             .finish_non_exhaustive()
     }
@@ -483,18 +488,18 @@ impl std::fmt::Debug for Lease {
 impl Lease {
     /// Which election.
     pub fn election(&self) -> &ElectionName {
-        &self.place.election
+        &self.guard.election
     }
 
     /// The fencing token: give it to the resource with each act.
     pub fn epoch(&self) -> Epoch {
-        self.place.epoch.unwrap_or(Epoch::NONE)
+        self.guard.epoch.unwrap_or(Epoch::NONE)
     }
 
     /// Whether acting is allowed now. Costs two readings of the clock and a lock that is held for
     /// nanoseconds. Once false it stays false.
     pub fn is_held(&self) -> bool {
-        self.place.inner.standing(self.epoch()) == Standing::Held
+        self.guard.inner.standing(self.epoch()) == EpochStatus::Held
     }
 
     /// How long acting is allowed if nothing more is heard; zero when it is not.
@@ -502,25 +507,25 @@ impl Lease {
         if !self.is_held() {
             return Duration::ZERO;
         }
-        let inner = &self.place.inner;
-        let until = inner.kept.clock().valid_until();
-        until.map_or(Duration::ZERO, |until| between(inner.now(), until))
+        let inner = &self.guard.inner;
+        let until = inner.state.clock().valid_until();
+        until.map_or(Duration::ZERO, |until| time_until(inner.now(), until))
     }
 
     /// Ends when the lease is over, for whatever reason. The holder has its fence budget to stop.
     /// The cluster is told after that, so that a session that lives on does not keep the election.
     pub async fn lost(&self) {
-        let inner = &self.place.inner;
-        let mut happened = inner.kept.subscribe();
-        while inner.standing(self.epoch()) != Standing::Over {
-            let until = inner.kept.clock().valid_until();
-            let left = until.map_or(Duration::ZERO, |until| between(inner.now(), until));
+        let inner = &self.guard.inner;
+        let mut happened = inner.state.subscribe();
+        while inner.standing(self.epoch()) != EpochStatus::Over {
+            let until = inner.state.clock().valid_until();
+            let left = until.map_or(Duration::ZERO, |until| time_until(inner.now(), until));
             // A little later than the deadline, never in a hot loop before it.
-            let wait = (left + Duration::from_millis(1)).min(LOOK_AGAIN);
+            let wait = (left + Duration::from_millis(1)).min(POLL_INTERVAL);
             let _ = tokio::time::timeout(wait, happened.changed()).await;
         }
-        let budget_ms = inner.kept.clock().session().fence_budget_ms;
-        self.place.give_up_in_background(Duration::from_millis(budget_ms));
+        let budget_ms = inner.state.clock().session().fence_budget_ms;
+        self.guard.give_up_in_background(Duration::from_millis(budget_ms));
     }
 
     /// Publishes `value` under this epoch.
@@ -528,11 +533,11 @@ impl Lease {
     /// # Errors
     /// [`LeaseError::Over`] without asking when the lease is over; else what the cluster said.
     pub async fn proclaim(&self, value: &[u8]) -> Result<(), LeaseError> {
-        let (election, epoch) = (&self.place.election, self.epoch());
+        let (election, epoch) = (&self.guard.election, self.epoch());
         if !self.is_held() {
             return Err(LeaseError::Over { election: election.clone(), epoch });
         }
-        let inner = &self.place.inner;
+        let inner = &self.guard.inner;
         inner.client.proclaim(election, inner.session, epoch, value).await?;
         Ok(())
     }
@@ -543,11 +548,11 @@ impl Lease {
     /// [`CallError`]: the cluster may not know yet. If no node could be reached, the client repeats
     /// the resignation in the background for as long as the session lives.
     pub async fn resign(self) -> Result<(), CallError> {
-        let Some(work) = self.place.give_up() else { return Ok(()) };
-        let (first, told) = oneshot::channel();
+        let Some(work) = self.guard.give_up() else { return Ok(()) };
+        let (first, outcome) = oneshot::channel();
         // In its own task: a caller that stops waiting does not stop the resignation.
         tokio::spawn(work.run(first));
-        told.await.unwrap_or(Ok(()))
+        outcome.await.unwrap_or(Ok(()))
     }
 }
 
@@ -556,12 +561,12 @@ fn millis(time: Duration) -> u64 {
 }
 
 /// Whether `now` is before `until` on both clocks.
-fn before(now: Reading, until: Reading) -> bool {
+fn is_before(now: ClockReading, until: ClockReading) -> bool {
     now.boottime_us < until.boottime_us && now.raw_us < until.raw_us
 }
 
 /// Time from `now` to `until` on the clock that gets there first.
-fn between(now: Reading, until: Reading) -> Duration {
+fn time_until(now: ClockReading, until: ClockReading) -> Duration {
     let boot = until.boottime_us.saturating_sub(now.boottime_us);
     let raw = until.raw_us.saturating_sub(now.raw_us);
     Duration::from_micros(boot.min(raw))

@@ -16,19 +16,19 @@
 mod agent;
 mod audit;
 mod call;
+mod candidacy;
 mod clocks;
 mod cluster;
+mod coordinator_choice;
+mod coordinators;
 mod election;
-mod hold;
-mod home;
-mod keeper;
-mod kept;
-mod lane;
+mod idempotency;
 pub mod lease;
-mod nodes;
 mod operations;
+mod renewer;
 mod resign;
-mod seat;
+mod session_lease;
+mod session_state;
 #[cfg(test)]
 mod tests;
 mod topology;
@@ -45,17 +45,17 @@ use crate::clock::{Clock, SystemClock};
 use crate::convert::status::{Refused, rule};
 use crate::tls::{Tls, Watching};
 
-use call::Pace;
-use keeper::Keeper;
-use lane::Lanes;
-use nodes::Nodes;
+use call::RetryMode;
+use coordinators::CoordinatorList;
+use idempotency::IdempotencyPool;
+use renewer::SessionRenewer;
 
 pub use agent::{AgentReceiver, AgentSender, AgentStream, StreamBroken};
 pub use call::{Pending, Safety};
 pub use cluster::AddedMember;
-pub use hold::{Deadline, SessionLease};
 pub use lease::{CampaignOptions, Lease, LeaseError, Session, SessionOptions};
 pub use operations::Wanted;
+pub use session_lease::{Deadline, SessionLease};
 pub use watch::{Seen, Watch};
 
 /// How a client behaves.
@@ -87,20 +87,20 @@ impl Default for ClientOptions {
 /// A handle on a cluster. Clones share connections, lanes and the keep-alive stream.
 #[derive(Clone)]
 pub struct Client {
-    inner: Arc<Inner>,
+    inner: Arc<ClientInner>,
     options: ClientOptions,
-    pace: Pace,
+    retry_mode: RetryMode,
 }
 
-struct Inner {
-    nodes: Arc<Nodes>,
-    lanes: Lanes,
+struct ClientInner {
+    nodes: Arc<CoordinatorList>,
+    idempotency_slots: IdempotencyPool,
     clock: Arc<dyn Clock>,
-    keeper: OnceLock<Keeper>,
-    agent: agent::AgentLane,
+    renewer: OnceLock<SessionRenewer>,
+    agent_request_ids: agent::AgentRequestIds,
     /// A leaf or authority that is replaced while the client runs must reach it without a restart:
     /// one that cannot dial any more loses its leases.
-    _fresh: Arc<Watching>,
+    _certificate_reloader: Arc<Watching>,
 }
 
 impl std::fmt::Debug for Client {
@@ -157,7 +157,7 @@ impl Client {
         let clock = Arc::new(SystemClock);
         let mut options = ClientOptions::default();
         options.channel.keepalive_interval = crate::limits::AGENT_KEEPALIVE_INTERVAL;
-        Self::open(endpoints, tls, options, clock, Some(home::SILENT_AFTER))
+        Self::open(endpoints, tls, options, clock, Some(coordinator_choice::SILENT_AFTER))
     }
 
     fn open(
@@ -165,14 +165,22 @@ impl Client {
         tls: Arc<Tls>,
         options: ClientOptions,
         clock: Arc<dyn Clock>,
-        patience: Option<Duration>,
+        ack_timeout: Option<Duration>,
     ) -> Result<Self, OpenError> {
         let fresh = tls.keep_fresh();
-        let nodes = Arc::new(Nodes::new(endpoints, tls, options.channel, patience)?);
-        let keeper = OnceLock::new();
-        let (lanes, agent) = (Lanes::default(), agent::AgentLane::default());
-        let inner = Inner { nodes, lanes, clock, keeper, agent, _fresh: fresh };
-        Ok(Self { inner: Arc::new(inner), options, pace: Pace::Brisk })
+        let nodes = Arc::new(CoordinatorList::new(endpoints, tls, options.channel, ack_timeout)?);
+        let renewer = OnceLock::new();
+        let (idempotency_slots, agent_request_ids) =
+            (IdempotencyPool::default(), agent::AgentRequestIds::default());
+        let inner = ClientInner {
+            nodes,
+            idempotency_slots,
+            clock,
+            renewer,
+            agent_request_ids,
+            _certificate_reloader: fresh,
+        };
+        Ok(Self { inner: Arc::new(inner), options, retry_mode: RetryMode::Brisk })
     }
 
     /// The same client with another deadline.
@@ -188,19 +196,19 @@ impl Client {
     #[must_use]
     pub fn in_turn(self) -> Self {
         self.prefer(&self.endpoints()[0]);
-        Self { pace: Pace::InTurn, ..self }
+        Self { retry_mode: RetryMode::InTurn, ..self }
     }
 
     /// Begins the next call at this endpoint, if it is a known one.
     pub fn prefer(&self, endpoint: &str) {
         if self.endpoints().iter().any(|known| known == endpoint) {
-            self.inner.nodes.follow(endpoint);
+            self.inner.nodes.switch_to(endpoint);
         }
     }
 
     /// Begins the next call at another node than the last one.
     pub fn prefer_next(&self) {
-        self.inner.nodes.leave(self.inner.nodes.current().0);
+        self.inner.nodes.advance_past(self.inner.nodes.current().0);
     }
 
     /// Addresses of the nodes known by now: those given, and those that hints named.
@@ -213,10 +221,10 @@ impl Client {
         self.inner.nodes.channels()
     }
 
-    fn keeper(&self) -> &Keeper {
-        self.inner.keeper.get_or_init(|| {
+    fn renewer(&self) -> &SessionRenewer {
+        self.inner.renewer.get_or_init(|| {
             let nodes = Arc::clone(&self.inner.nodes);
-            Keeper::start(nodes, Arc::clone(&self.inner.clock), self.options.spares)
+            SessionRenewer::start(nodes, Arc::clone(&self.inner.clock), self.options.spares)
         })
     }
 }

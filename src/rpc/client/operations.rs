@@ -1,17 +1,17 @@
 //! Roles and operations: what people see of them, and what they ask for.
 
 use regent_core::id::{Epoch, InstanceName, Revision, ServiceName};
-use regent_core::role::WorkKind;
+use regent_core::role::MaintenanceKind;
 use tonic::Streaming;
 
 use super::{CallError, Client, Safety};
-use crate::calls::Calls;
-use crate::convert::common::{Freshness, epoch_out, freshness_out};
-use crate::convert::upkeep::kind_out;
+use crate::calls::CoordinatorCalls;
+use crate::convert::common::{Freshness, epoch_to_proto, freshness_to_proto};
+use crate::convert::maintenance::work_kind_to_proto;
 use crate::method;
 use crate::pb::v1;
 
-fn named<T: ToString>(name: Option<&T>) -> String {
+fn name_or_empty<T: ToString>(name: Option<&T>) -> String {
     name.map(ToString::to_string).unwrap_or_default()
 }
 
@@ -34,8 +34,11 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn switchover(&self, wanted: &Wanted) -> Result<v1::SwitchoverResponse, CallError> {
-        self.switchover_to_region(wanted, "").await
+    pub async fn switchover(
+        &self,
+        requested: &Wanted,
+    ) -> Result<v1::SwitchoverResponse, CallError> {
+        self.switchover_to_region(requested, "").await
     }
 
     /// The same, to the best instance of a region. Nodes below feature level 10 ignore the region.
@@ -44,15 +47,15 @@ impl Client {
     /// [`CallError`].
     pub async fn switchover_to_region(
         &self,
-        wanted: &Wanted,
+        requested: &Wanted,
         region: &str,
     ) -> Result<v1::SwitchoverResponse, CallError> {
         let message = |request| v1::SwitchoverRequest {
             request,
-            service: wanted.service.to_string(),
-            to: named(wanted.to.as_ref()),
-            reason: wanted.reason.clone(),
-            seen: wanted.seen.map(epoch_out),
+            service: requested.service.to_string(),
+            to: name_or_empty(requested.to.as_ref()),
+            reason: requested.reason.clone(),
+            seen: requested.seen.map(epoch_to_proto),
             to_region: region.to_owned(),
             override_freeze: false,
         };
@@ -63,13 +66,13 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn failover(&self, wanted: &Wanted) -> Result<v1::FailoverResponse, CallError> {
+    pub async fn failover(&self, requested: &Wanted) -> Result<v1::FailoverResponse, CallError> {
         let message = |request| v1::FailoverRequest {
             request,
-            service: wanted.service.to_string(),
-            to: named(wanted.to.as_ref()),
-            reason: wanted.reason.clone(),
-            seen: wanted.seen.map(epoch_out),
+            service: requested.service.to_string(),
+            to: name_or_empty(requested.to.as_ref()),
+            reason: requested.reason.clone(),
+            seen: requested.seen.map(epoch_to_proto),
             to_region: String::new(),
             override_freeze: false,
         };
@@ -94,9 +97,9 @@ impl Client {
     /// [`CallError`].
     pub async fn begin_cutover(
         &self,
-        wanted: v1::BeginCutoverRequest,
+        requested: v1::BeginCutoverRequest,
     ) -> Result<v1::CutoverResponse, CallError> {
-        let message = |request| v1::BeginCutoverRequest { request, ..wanted };
+        let message = |request| v1::BeginCutoverRequest { request, ..requested };
         self.write(method::BEGIN_CUTOVER, message).await
     }
 
@@ -156,11 +159,11 @@ impl Client {
     pub async fn begin_work(
         &self,
         service: &ServiceName,
-        kind: WorkKind,
+        kind: MaintenanceKind,
         instances: &[InstanceName],
         reason: &str,
     ) -> Result<v1::BeginWorkResponse, CallError> {
-        let (kind, in_place, discard) = kind_out(kind);
+        let (kind, in_place, discard) = work_kind_to_proto(kind);
         let message = |request| v1::BeginWorkRequest {
             request,
             service: service.to_string(),
@@ -203,7 +206,7 @@ impl Client {
         service: Option<&ServiceName>,
         read: Freshness,
     ) -> Result<v1::ListOperationsResponse, CallError> {
-        let (service, read) = (named(service), freshness_out(read));
+        let (service, read) = (name_or_empty(service), freshness_to_proto(read));
         let request = v1::ListOperationsRequest { service, read, ..Default::default() };
         self.list(method::LIST_OPERATIONS, request).await
     }
@@ -221,7 +224,7 @@ impl Client {
         let request = v1::ShowOperationRequest {
             service: service.to_string(),
             operation: operation.map_or(0, |operation| operation.0),
-            read: freshness_out(read),
+            read: freshness_to_proto(read),
             all_kinds: false,
         };
         self.read(method::SHOW_OPERATION, &request).await
@@ -237,7 +240,8 @@ impl Client {
         service: &ServiceName,
     ) -> Result<Streaming<v1::WatchOperationsResponse>, CallError> {
         let request = v1::WatchOperationsRequest { service: service.to_string() };
-        let open = |calls: Calls, _| method::WATCH_OPERATIONS.open(calls.channel(), &request);
+        let open =
+            |calls: CoordinatorCalls, _| method::WATCH_OPERATIONS.open(calls.channel(), &request);
         self.retry(Safety::Read, open).await
     }
 
@@ -250,7 +254,7 @@ impl Client {
         service: Option<&ServiceName>,
         read: Freshness,
     ) -> Result<v1::ListRolesResponse, CallError> {
-        let (service, read) = (named(service), freshness_out(read));
+        let (service, read) = (name_or_empty(service), freshness_to_proto(read));
         let request = v1::ListRolesRequest { service, read, after: String::new() };
         self.list(method::LIST_ROLES, request).await
     }
@@ -286,7 +290,7 @@ impl Client {
         &self,
         freshness: Freshness,
     ) -> Result<v1::WindowsResponse, CallError> {
-        let request = v1::ListWindowsRequest { read: freshness_out(freshness) };
+        let request = v1::ListWindowsRequest { read: freshness_to_proto(freshness) };
         self.call(Safety::Read, method::LIST_WINDOWS, &request).await
     }
 
@@ -337,7 +341,7 @@ impl Client {
         all: bool,
         read: Freshness,
     ) -> Result<v1::ListApprovalsResponse, CallError> {
-        let (service, read) = (named(service), freshness_out(read));
+        let (service, read) = (name_or_empty(service), freshness_to_proto(read));
         let request = v1::ListApprovalsRequest { service, read, all };
         self.read(method::LIST_APPROVALS, &request).await
     }

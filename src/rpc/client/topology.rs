@@ -2,13 +2,15 @@
 
 use regent_core::command::Expect;
 use regent_core::id::{Epoch, InstanceName, PartitionName, ServiceName};
-use regent_core::spec::{ServiceSpec, Settings};
+use regent_core::spec::{ServiceSettings, ServiceSpec};
 
 use super::watch::{ServiceEvents, Watch};
 use super::{CallError, Client};
-use crate::convert::common::{self, Freshness, epoch_out, expect_out, freshness_out};
-use crate::convert::topology::spec_out;
-use crate::convert::upkeep::settings_out;
+use crate::convert::common::{
+    self, Freshness, epoch_to_proto, expect_to_proto, freshness_to_proto,
+};
+use crate::convert::maintenance::settings_to_proto;
+use crate::convert::topology::spec_to_proto;
 use crate::method;
 use crate::pb::v1;
 
@@ -33,12 +35,12 @@ impl Client {
     pub async fn declare_service(
         &self,
         spec: &ServiceSpec,
-        settings: Option<&Settings>,
+        settings: Option<&ServiceSettings>,
         expect: Expect,
         dry_run: bool,
     ) -> Result<v1::ApplyServiceResponse, CallError> {
-        let (spec, expect) = (Some(spec_out(spec)), expect_out(expect));
-        let settings = settings.map(settings_out);
+        let (spec, expect) = (Some(spec_to_proto(spec)), expect_to_proto(expect));
+        let settings = settings.map(settings_to_proto);
         let message =
             |request| v1::ApplyServiceRequest { request, spec, expect, dry_run, settings };
         self.write(method::APPLY_SERVICE, message).await
@@ -53,7 +55,7 @@ impl Client {
         name: &ServiceName,
         read: Freshness,
     ) -> Result<v1::GetServiceResponse, CallError> {
-        let (name, read) = (name.to_string(), freshness_out(read));
+        let (name, read) = (name.to_string(), freshness_to_proto(read));
         let request = v1::GetServiceRequest { name, read };
         self.read(method::GET_SERVICE, &request).await
     }
@@ -66,7 +68,8 @@ impl Client {
         &self,
         read: Freshness,
     ) -> Result<v1::ListServicesResponse, CallError> {
-        let request = v1::ListServicesRequest { read: freshness_out(read), after: String::new() };
+        let request =
+            v1::ListServicesRequest { read: freshness_to_proto(read), after: String::new() };
         self.list(method::LIST_SERVICES, request).await
     }
 
@@ -81,8 +84,8 @@ impl Client {
         read: Freshness,
     ) -> Result<v1::ListServicesResponse, CallError> {
         let request =
-            v1::ListServicesRequest { read: freshness_out(read), after: after.to_owned() };
-        self.page(method::LIST_SERVICES, &request).await
+            v1::ListServicesRequest { read: freshness_to_proto(read), after: after.to_owned() };
+        self.fetch_page(method::LIST_SERVICES, &request).await
     }
 
     /// Removes a service.
@@ -94,7 +97,7 @@ impl Client {
         name: &ServiceName,
         expect: Expect,
     ) -> Result<v1::DeleteServiceResponse, CallError> {
-        let (name, expect) = (name.to_string(), expect_out(expect));
+        let (name, expect) = (name.to_string(), expect_to_proto(expect));
         let message = |request| v1::DeleteServiceRequest { request, name, expect };
         self.write(method::DELETE_SERVICE, message).await
     }
@@ -149,7 +152,7 @@ impl Client {
             service: service.to_string(),
             partition: partition.to_string(),
             to: to.map(ToString::to_string).unwrap_or_default(),
-            seen: Some(epoch_out(seen)),
+            seen: Some(epoch_to_proto(seen)),
         };
         self.write(method::ASSIGN_PARTITION, message).await
     }

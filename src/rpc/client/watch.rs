@@ -12,17 +12,17 @@ use tonic::{Code, Status, Streaming};
 
 use super::{CallError, Client, Safety};
 use crate::backoff::Backoff;
-use crate::calls::Calls;
-use crate::convert::common::{From, stamp_in, watch_from_out};
+use crate::calls::CoordinatorCalls;
+use crate::convert::common::{From, stamp_from_proto, watch_start_to_proto};
 use crate::convert::election::ObserveScope;
 use crate::method;
 use crate::pb::v1;
 
 /// Pauses between attempts to go on.
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 /// Nodes send bookmarks while nothing changes. A stream that is silent for longer is broken: a
 /// frozen node keeps its connections open.
-const SILENCE: Duration = Duration::from_secs(25);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// What a watch tells.
 #[derive(Clone, Debug, PartialEq)]
@@ -47,7 +47,7 @@ pub trait Events: Send + Sync + 'static {
     /// Begins the stream.
     fn begin(
         &self,
-        calls: Calls,
+        calls: CoordinatorCalls,
         from: From,
     ) -> impl Future<Output = Result<Streaming<Self::Message>, Status>> + Send;
     /// What a message says; `None` for one that this version does not know.
@@ -80,9 +80,13 @@ pub struct ServiceEvents {
 impl Events for ServiceEvents {
     type Message = v1::WatchServicesResponse;
     type Change = v1::ServiceChange;
-    async fn begin(&self, calls: Calls, from: From) -> Result<Streaming<Self::Message>, Status> {
+    async fn begin(
+        &self,
+        calls: CoordinatorCalls,
+        from: From,
+    ) -> Result<Streaming<Self::Message>, Status> {
         let name = self.name.as_ref().map(ToString::to_string).unwrap_or_default();
-        let request = v1::WatchServicesRequest { name, from: watch_from_out(from) };
+        let request = v1::WatchServicesRequest { name, from: watch_start_to_proto(from) };
         Ok(method::WATCH_SERVICES.open(calls.channel(), &request).await?.into_inner())
     }
     fn read(message: Self::Message) -> Option<WatchMessage<Self::Change>> {
@@ -107,8 +111,13 @@ pub struct ElectionEvents {
 impl Events for ElectionEvents {
     type Message = v1::ObserveResponse;
     type Change = v1::ElectionChange;
-    async fn begin(&self, calls: Calls, from: From) -> Result<Streaming<Self::Message>, Status> {
-        let request = v1::ObserveRequest { from: watch_from_out(from), ..self.scope.request() };
+    async fn begin(
+        &self,
+        calls: CoordinatorCalls,
+        from: From,
+    ) -> Result<Streaming<Self::Message>, Status> {
+        let request =
+            v1::ObserveRequest { from: watch_start_to_proto(from), ..self.scope.request() };
         Ok(method::OBSERVE.open(calls.channel(), &request).await?.into_inner())
     }
     fn read(message: Self::Message) -> Option<WatchMessage<Self::Change>> {
@@ -138,8 +147,8 @@ pub struct Watch<E: Events> {
     newest: Revision,
     /// What was told of the newest entry since the last stamp: a resumed stream tells the whole
     /// entry again. Rows of one entry carry its revision or, while more follow, the one before.
-    told: Vec<(Revision, E::Change)>,
-    announce: bool,
+    delivered: Vec<(Revision, E::Change)>,
+    restart_pending: bool,
     /// Streams that broke since the last message.
     failures: u32,
 }
@@ -154,8 +163,8 @@ impl<E: Events> Watch<E> {
             from,
             in_snapshot,
             newest: Revision(0),
-            told: Vec::new(),
-            announce: in_snapshot,
+            delivered: Vec::new(),
+            restart_pending: in_snapshot,
             failures: 0,
         }
     }
@@ -171,52 +180,52 @@ impl<E: Events> Watch<E> {
     /// [`CallError`] when no node will ever answer this: a missing right, a wrong request.
     pub async fn next(&mut self) -> Result<Seen<E::Change>, CallError> {
         loop {
-            if self.announce {
-                self.announce = false;
+            if self.restart_pending {
+                self.restart_pending = false;
                 return Ok(Seen::Restart);
             }
             if self.stream.is_none() {
-                self.begin().await?;
+                self.open_stream().await?;
                 continue;
             }
             let stream = self.stream.as_mut().expect("begun above");
-            let told = match tokio::time::timeout(SILENCE, stream.message()).await {
+            let received = match tokio::time::timeout(SILENCE_TIMEOUT, stream.message()).await {
                 Ok(Ok(Some(message))) => E::read(message),
                 Ok(Ok(None)) => {
-                    self.broken(None);
+                    self.handle_disconnect(None);
                     continue;
                 }
                 Ok(Err(status)) => {
-                    self.broken(Some(&status));
+                    self.handle_disconnect(Some(&status));
                     continue;
                 }
                 Err(_) => {
-                    self.leave_node();
-                    self.broken(None);
+                    self.switch_coordinator();
+                    self.handle_disconnect(None);
                     continue;
                 }
             };
             self.failures = 0;
-            if let Some(seen) = told.and_then(|told| self.note(told)) {
+            if let Some(seen) = received.and_then(|received| self.process_message(received)) {
                 return Ok(seen);
             }
         }
     }
 
     /// Moves the place to go on from; `None` for a change that was told before.
-    fn note(&mut self, told: WatchMessage<E::Change>) -> Option<Seen<E::Change>> {
-        match told {
+    fn process_message(&mut self, received: WatchMessage<E::Change>) -> Option<Seen<E::Change>> {
+        match received {
             WatchMessage::Change(revision, change) => {
                 if !self.in_snapshot
                     && let From::After(incarnation, at) = self.from
                 {
-                    if self.was_told(revision, &change) {
+                    if self.was_delivered(revision, &change) {
                         return None;
                     }
                     self.newest = self.newest.max(revision);
                     let newest = self.newest;
-                    self.told.retain(|(told, _)| told.0 + 1 >= newest.0);
-                    self.told.push((revision, change.clone()));
+                    self.delivered.retain(|(received, _)| received.0 + 1 >= newest.0);
+                    self.delivered.push((revision, change.clone()));
                     // One revision may change several rows, and the stream may break between them:
                     // only a stamp says that a revision is complete.
                     let before = Revision(revision.0.saturating_sub(1));
@@ -226,34 +235,37 @@ impl<E: Events> Watch<E> {
             }
             WatchMessage::SnapshotEnd(stamp) => {
                 self.in_snapshot = false;
-                Some(Seen::SnapshotEnd(self.stamped(&stamp)))
+                Some(Seen::SnapshotEnd(self.advance_to_stamp(&stamp)))
             }
-            WatchMessage::Bookmark(stamp) => Some(Seen::Bookmark(self.stamped(&stamp))),
+            WatchMessage::Bookmark(stamp) => Some(Seen::Bookmark(self.advance_to_stamp(&stamp))),
         }
     }
 
     /// Whether the consumer knows this already. A row is shown anew under the same revision when a
     /// node's belief in its holder changes (C3), here or between two nodes, so that name and
     /// revision alone do not say so: what was told last of the row does.
-    fn was_told(&self, revision: Revision, change: &E::Change) -> bool {
+    fn was_delivered(&self, revision: Revision, change: &E::Change) -> bool {
         if revision.0 + 1 < self.newest.0 {
             return true;
         }
-        let same_row = |told: &&(Revision, E::Change)| E::name(&told.1) == E::name(change);
-        self.told.iter().rev().find(same_row).is_some_and(|(_, told)| told == change)
+        let same_row = |received: &&(Revision, E::Change)| E::name(&received.1) == E::name(change);
+        self.delivered.iter().rev().find(same_row).is_some_and(|(_, received)| received == change)
     }
 
-    fn stamped(&mut self, stamp: &v1::Stamp) -> Revision {
-        let (incarnation, revision) = stamp_in(stamp);
+    fn advance_to_stamp(&mut self, stamp: &v1::Stamp) -> Revision {
+        let (incarnation, revision) = stamp_from_proto(stamp);
         self.newest = revision;
-        self.told.clear();
+        self.delivered.clear();
         self.from = From::After(incarnation, revision);
         revision
     }
 
-    async fn begin(&mut self) -> Result<(), CallError> {
+    async fn open_stream(&mut self) -> Result<(), CallError> {
         if let Some(earlier) = self.failures.checked_sub(1) {
-            tokio::time::sleep(PAUSES.after(earlier).mul_f64(rand::random_range(0.5..1.0))).await;
+            tokio::time::sleep(
+                RECONNECT_BACKOFF.delay_after(earlier).mul_f64(rand::random_range(0.5..1.0)),
+            )
+            .await;
         }
         let (events, from) = (&self.events, self.from);
         let begin =
@@ -268,7 +280,7 @@ impl<E: Events> Watch<E> {
                 | Code::Cancelled
                 | Code::Unknown
                 | Code::Internal
-                | Code::ResourceExhausted => self.broken(Some(&error.status)),
+                | Code::ResourceExhausted => self.handle_disconnect(Some(&error.status)),
                 _ => return Err(error),
             },
         }
@@ -276,20 +288,20 @@ impl<E: Events> Watch<E> {
     }
 
     /// The stream is over; decides how the next one begins.
-    fn broken(&mut self, status: Option<&Status>) {
+    fn handle_disconnect(&mut self, status: Option<&Status>) {
         self.stream = None;
         self.failures = self.failures.saturating_add(1);
         let compacted = status.is_some_and(|status| status.code() == Code::OutOfRange);
         if compacted || self.in_snapshot {
             self.from = From::Snapshot;
             self.in_snapshot = true;
-            self.announce = true;
+            self.restart_pending = true;
         }
     }
 
-    fn leave_node(&self) {
+    fn switch_coordinator(&self) {
         let nodes = &self.client.inner.nodes;
         let (at, _) = nodes.current();
-        nodes.leave(at);
+        nodes.advance_past(at);
     }
 }

@@ -2,37 +2,40 @@
 
 use std::collections::BTreeMap;
 
-use regent_core::command::Request;
-use regent_core::cutover::{CutoverOrder, CutoverReport, Said};
+use regent_core::command::IdempotencyKey;
+use regent_core::cutover::{CutoverOrder, CutoverPhaseStatus, CutoverReport};
 use regent_core::id::{Incarnation, InstanceName, Revision, ServiceName};
-use regent_core::role::lineage::{Branch, HistoryName, Lineage};
+use regent_core::role::lineage::{HistoryBranch, HistoryName, Lineage};
 use regent_core::role::observe::Observation;
-use regent_core::role::outside::OutsideOrder;
-use regent_core::role::{AgentStart, HolderInstant, MachineBoot, Proof, StopInstant};
+use regent_core::role::outside::ExternalSourceDirective;
+use regent_core::role::{AgentStart, FenceAckKind, HolderInstant, MachineBoot, StopInstant};
 use regent_core::site::{SiteOrder, SiteReport};
 use regent_core::time::WallMs;
 use tonic::{Code, Status};
 
-use super::Invalid;
+use super::InvalidField;
 use super::common::{
-    epoch_out, instance_name, positive, request, request_out, service_name, stamp_in,
+    epoch_to_proto, instance_name, parse_request_id, request_id_to_proto, require_positive,
+    service_name, stamp_from_proto,
 };
-use super::observe::{observation_in, observation_out};
+use super::maintenance::{self, SettingsCheck, SettingsCheckResult};
+use super::observe::{observation_from_proto, observation_to_proto};
 use super::role::{
-    branch_in, branch_out, covered_in, directive_in, directive_out, epoch_or_none, promoted_in,
-    proof_in, proof_out, receipt_in, receipt_out, set_in, set_out, start_in, start_out,
+    agent_start_from_proto, agent_start_to_proto, branch_from_proto, branch_to_proto,
+    covered_from_proto, directive_from_proto, directive_to_proto, epoch_or_none,
+    promoted_from_proto, proof_from_proto, proof_to_proto, receipt_from_proto, receipt_to_proto,
+    sync_set_from_proto, sync_set_to_proto,
 };
 use super::status::{Refused, rule};
-use super::topology::{spec_in, spec_out};
-use super::upkeep::{self, SettingsCheck, SettingsChecked};
-use super::verify::{self, Keys};
+use super::topology::{spec_from_proto, spec_to_proto};
+use super::verify::{self, DifferingRowKeys};
 use crate::pb::v1;
 
-pub use regent_core::agent::messages::{Ask, HELLO, Instruction};
+pub use regent_core::agent::messages::{AgentLogRequest, HELLO_REQUEST_NUMBER, Instruction};
 
 /// The first message of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Hello {
+pub struct AgentHello {
     /// As in the certificate.
     pub service: ServiceName,
     /// As in the certificate.
@@ -51,20 +54,20 @@ pub struct Hello {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FromAgent {
     /// The first message.
-    Hello(Box<Hello>, Option<Request>),
+    Hello(Box<AgentHello>, Option<IdempotencyKey>),
     /// An ask, with the number that its answer repeats.
-    Ask(u64, Ask, Option<Request>),
+    Ask(u64, AgentLogRequest, Option<IdempotencyKey>),
     /// What the agent sees.
     Observation(Box<Observation>),
     /// What PostgreSQL says of settings.
-    Checked(SettingsChecked),
+    Checked(SettingsCheckResult),
     /// The keys of the rows that this verification found to differ.
-    Keys(Revision, Keys),
+    Keys(Revision, DifferingRowKeys),
 }
 
 /// What became of an ask.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum AgentRequestOutcome {
     /// The start is in the log.
     Accepted {
         /// The counter of accepted starts. The agent writes it to disk before it does anything
@@ -80,15 +83,15 @@ pub enum Outcome {
         /// The revision of its entry.
         revision: Revision,
         /// For a receipt: its fence and its proof.
-        receipt: Option<(Revision, Proof)>,
+        receipt: Option<(Revision, FenceAckKind)>,
     },
     /// It is not in the log, or the outcome is not known.
-    Refused(RefusedAsk),
+    Refused(AgentRequestRefusal),
 }
 
 /// Why an ask is not in the log, as far as known.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RefusedAsk {
+pub struct AgentRequestRefusal {
     /// Name of the rule.
     pub rule: String,
     /// For people.
@@ -105,7 +108,7 @@ pub struct RefusedAsk {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FromCoordinator {
     /// The answer to the ask of this number.
-    Answer(u64, Outcome),
+    Answer(u64, AgentRequestOutcome),
     /// The complete instruction. It is sent each time something in it changes.
     Instruction(Box<Instruction>),
     /// Whether PostgreSQL would take these settings.
@@ -116,9 +119,9 @@ pub enum FromCoordinator {
     Call,
 }
 
-impl RefusedAsk {
+impl AgentRequestRefusal {
     /// Of the status with which a proposal ended.
-    pub fn of(status: &Status) -> Self {
+    pub fn from_status(status: &Status) -> Self {
         let rule = Refused::from_status(status).map(|refused| refused.rule).unwrap_or_default();
         let unknown = rule == rule::OUTCOME_UNKNOWN
             || (rule.is_empty() && status.code() == Code::DeadlineExceeded);
@@ -132,52 +135,58 @@ impl RefusedAsk {
 }
 
 /// A message of an agent for the wire.
-pub fn agent_out(message: &FromAgent) -> v1::AgentMessage {
+pub fn agent_message_to_proto(message: &FromAgent) -> v1::AgentMessage {
     use v1::agent_message::Message as M;
     use v1::ask::What;
     let message = match message {
         FromAgent::Hello(hello, request) => M::Hello(v1::Hello {
             service: hello.service.to_string(),
             instance: hello.instance.to_string(),
-            start: Some(start_out(&hello.start)),
-            request: request.map(request_out),
+            start: Some(agent_start_to_proto(&hello.start)),
+            request: request.map(request_id_to_proto),
             checks_settings: hello.checks_settings,
             knows_sites: hello.knows_sites,
             feature_level: hello.feature_level,
         }),
-        FromAgent::Checked(checked) => M::Checked(upkeep::checked_out(checked)),
-        FromAgent::Keys(id, keys) => M::Keys(verify::keys_out(*id, keys)),
+        FromAgent::Checked(checked) => M::Checked(maintenance::check_result_to_proto(checked)),
+        FromAgent::Keys(id, keys) => M::Keys(verify::keys_to_proto(*id, keys)),
         FromAgent::Ask(number, ask, request) => {
             let what = match ask {
-                Ask::Start(start) => What::Start(start_out(start)),
-                Ask::Receipt(receipt, stopped) => What::Receipt(v1::Receipt {
-                    stopped: stopped.map(stop_out),
-                    ..receipt_out(receipt)
+                AgentLogRequest::Start(start) => What::Start(agent_start_to_proto(start)),
+                AgentLogRequest::Receipt(receipt, stopped) => What::Receipt(v1::Receipt {
+                    stopped: stopped.map(stop_to_proto),
+                    ..receipt_to_proto(receipt)
                 }),
-                Ask::History(epoch, name) => {
+                AgentLogRequest::History(epoch, name) => {
                     let base = Default::default();
-                    What::History(branch_out(&Branch { epoch: *epoch, base, name: Some(*name) }))
+                    What::History(branch_to_proto(&HistoryBranch {
+                        epoch: *epoch,
+                        base,
+                        name: Some(*name),
+                    }))
                 }
-                Ask::Site(report) => What::Site(report.encode().into()),
-                Ask::Cutover(report) => What::Cutover(report.encode().into()),
-                Ask::Verify(report) => What::Verify(verify::report_out(report)),
-                Ask::Covered { epoch, set } => {
-                    What::Covered(v1::Covered { epoch: Some(epoch_out(*epoch)), set: set.0 })
+                AgentLogRequest::Site(report) => What::Site(report.encode().into()),
+                AgentLogRequest::Cutover(report) => What::Cutover(report.encode().into()),
+                AgentLogRequest::Verify(report) => What::Verify(verify::report_to_proto(report)),
+                AgentLogRequest::Covered { epoch, set } => {
+                    What::Covered(v1::Covered { epoch: Some(epoch_to_proto(*epoch)), set: set.0 })
                 }
-                Ask::Promoted { epoch, timeline, switch } => What::Promoted(v1::Promoted {
-                    epoch: Some(epoch_out(*epoch)),
-                    timeline: *timeline,
-                    switch: switch.0,
-                }),
+                AgentLogRequest::Promoted { epoch, timeline, switch } => {
+                    What::Promoted(v1::Promoted {
+                        epoch: Some(epoch_to_proto(*epoch)),
+                        timeline: *timeline,
+                        switch: switch.0,
+                    })
+                }
             };
-            let request = request.map(request_out);
+            let request = request.map(request_id_to_proto);
             let archive_in_use = match ask {
-                Ask::Cutover(report) => report.is_archive_in_use(),
+                AgentLogRequest::Cutover(report) => report.is_archive_in_use(),
                 _ => None,
             };
             M::Ask(v1::Ask { number: *number, request, what: Some(what), archive_in_use })
         }
-        FromAgent::Observation(seen) => M::Observation(observation_out(seen)),
+        FromAgent::Observation(seen) => M::Observation(observation_to_proto(seen)),
     };
     v1::AgentMessage { message: Some(message) }
 }
@@ -186,21 +195,24 @@ pub fn agent_out(message: &FromAgent) -> v1::AgentMessage {
 ///
 /// # Errors
 /// [`Invalid`] names the field.
-pub fn agent_in(instance: &InstanceName, message: v1::AgentMessage) -> Result<FromAgent, Invalid> {
+pub fn agent_message_from_proto(
+    instance: &InstanceName,
+    message: v1::AgentMessage,
+) -> Result<FromAgent, InvalidField> {
     use v1::agent_message::Message as M;
     match message.message {
-        None => Err(Invalid::new(
+        None => Err(InvalidField::new(
             "message",
             "it is not set, or has a value that this release does \
                 not know",
             "set the message's content",
         )),
         Some(M::Hello(hello)) => {
-            let id = request("hello.request", hello.request)?;
-            let hello = Hello {
+            let id = parse_request_id("hello.request", hello.request)?;
+            let hello = AgentHello {
                 service: service_name("hello.service", &hello.service)?,
                 instance: instance_name("hello.instance", &hello.instance)?,
-                start: start_in("hello.start", hello.start)?,
+                start: agent_start_from_proto("hello.start", hello.start)?,
                 checks_settings: hello.checks_settings,
                 knows_sites: hello.knows_sites,
                 feature_level: hello.feature_level,
@@ -208,93 +220,113 @@ pub fn agent_in(instance: &InstanceName, message: v1::AgentMessage) -> Result<Fr
             Ok(FromAgent::Hello(Box::new(hello), id))
         }
         Some(M::Ask(ask)) => {
-            let number = positive("ask.number", ask.number)?;
-            let id = request("ask.request", ask.request)?;
-            let mut what = ask_in(instance, ask.what)?;
-            if let Ask::Cutover(report) = &mut what
-                && let Said::Done { staged: Some(staged), .. } = &mut report.said
+            let number = require_positive("ask.number", ask.number)?;
+            let id = parse_request_id("ask.request", ask.request)?;
+            let mut what = agent_request_from_proto(instance, ask.what)?;
+            if let AgentLogRequest::Cutover(report) = &mut what
+                && let CutoverPhaseStatus::Done { staged: Some(staged), .. } = &mut report.said
             {
                 staged.is_archive_in_use = ask.archive_in_use;
             }
             Ok(FromAgent::Ask(number, what, id))
         }
-        Some(M::Checked(checked)) => Ok(FromAgent::Checked(upkeep::checked_in(checked))),
-        Some(M::Keys(keys)) => Ok(FromAgent::Keys(Revision(keys.id), verify::keys_in(keys))),
+        Some(M::Checked(checked)) => {
+            Ok(FromAgent::Checked(maintenance::check_result_from_proto(checked)))
+        }
+        Some(M::Keys(keys)) => {
+            Ok(FromAgent::Keys(Revision(keys.id), verify::keys_from_proto(keys)))
+        }
         Some(M::Observation(seen)) => {
-            let seen = observation_in(seen).map_err(|invalid| invalid.within("observation"))?;
+            let seen =
+                observation_from_proto(seen).map_err(|invalid| invalid.within("observation"))?;
             Ok(FromAgent::Observation(Box::new(seen)))
         }
     }
 }
 
-fn ask_in(instance: &InstanceName, what: Option<v1::ask::What>) -> Result<Ask, Invalid> {
+fn agent_request_from_proto(
+    instance: &InstanceName,
+    what: Option<v1::ask::What>,
+) -> Result<AgentLogRequest, InvalidField> {
     use v1::ask::What;
     Ok(match what {
         None => {
-            return Err(Invalid::new(
+            return Err(InvalidField::new(
                 "ask.what",
                 "it is not set, or has a value that this release does not know",
                 "set the request's content",
             ));
         }
-        Some(What::Start(start)) => Ask::Start(Box::new(start_in("ask.start", Some(start))?)),
+        Some(What::Start(start)) => {
+            AgentLogRequest::Start(Box::new(agent_start_from_proto("ask.start", Some(start))?))
+        }
         Some(What::Receipt(receipt)) => {
-            let stopped = receipt.stopped.map(stop_in);
-            Ask::Receipt(Box::new(receipt_in("ask.receipt", instance, receipt)?), stopped)
+            let stopped = receipt.stopped.map(stop_from_proto);
+            AgentLogRequest::Receipt(
+                Box::new(receipt_from_proto("ask.receipt", instance, receipt)?),
+                stopped,
+            )
         }
         Some(What::Site(bytes)) => {
-            Ask::Site(Box::new(SiteReport::decode(&bytes).map_err(|_| {
-                Invalid::new("ask.site", "it cannot be read", "upgrade the coordinator")
+            AgentLogRequest::Site(Box::new(SiteReport::decode(&bytes).map_err(|_| {
+                InvalidField::new("ask.site", "it cannot be read", "upgrade the coordinator")
             })?))
         }
         Some(What::Cutover(bytes)) => {
-            Ask::Cutover(Box::new(CutoverReport::decode(&bytes).map_err(|_| {
-                Invalid::new("ask.cutover", "it cannot be read", "upgrade the coordinator")
+            AgentLogRequest::Cutover(Box::new(CutoverReport::decode(&bytes).map_err(|_| {
+                InvalidField::new("ask.cutover", "it cannot be read", "upgrade the coordinator")
             })?))
         }
-        Some(What::Verify(report)) => {
-            Ask::Verify(Box::new(verify::report_in(report).map_err(|it| it.within("ask.verify"))?))
-        }
+        Some(What::Verify(report)) => AgentLogRequest::Verify(Box::new(
+            verify::report_from_proto(report).map_err(|it| it.within("ask.verify"))?,
+        )),
         Some(What::History(branch)) => {
-            let name = HistoryName(positive("ask.history.name", branch.name())?);
-            Ask::History(super::common::epoch("ask.history.epoch", branch.epoch)?, name)
+            let name = HistoryName(require_positive("ask.history.name", branch.name())?);
+            AgentLogRequest::History(
+                super::common::require_epoch("ask.history.epoch", branch.epoch)?,
+                name,
+            )
         }
         Some(What::Covered(covered)) => {
-            let (epoch, set) = covered_in("ask.covered", covered)?;
-            Ask::Covered { epoch, set }
+            let (epoch, set) = covered_from_proto("ask.covered", covered)?;
+            AgentLogRequest::Covered { epoch, set }
         }
         Some(What::Promoted(promoted)) => {
-            let (epoch, timeline, switch) = promoted_in("ask.promoted", promoted)?;
-            Ask::Promoted { epoch, timeline, switch }
+            let (epoch, timeline, switch) = promoted_from_proto("ask.promoted", promoted)?;
+            AgentLogRequest::Promoted { epoch, timeline, switch }
         }
     })
 }
 
-fn stop_out(stopped: StopInstant) -> v1::StopInstant {
+fn stop_to_proto(stopped: StopInstant) -> v1::StopInstant {
     v1::StopInstant { boot: stopped.boot.0, at_us: stopped.at.0 }
 }
 
-fn stop_in(stopped: v1::StopInstant) -> StopInstant {
+fn stop_from_proto(stopped: v1::StopInstant) -> StopInstant {
     StopInstant { boot: MachineBoot(stopped.boot), at: HolderInstant(stopped.at_us) }
 }
 
 /// An answer for the wire; `stamp` is of the node that gives it.
-pub fn answer_out(number: u64, outcome: &Outcome, node: u64) -> v1::CoordinatorMessage {
+pub fn answer_to_proto(
+    number: u64,
+    outcome: &AgentRequestOutcome,
+    node: u64,
+) -> v1::CoordinatorMessage {
     use v1::ask_answer::Outcome as O;
     let outcome = match outcome {
-        Outcome::Accepted { boot, mark, at } => O::Accepted(v1::Accepted {
-            stamp: Some(stamp_of(*at, node)),
+        AgentRequestOutcome::Accepted { boot, mark, at } => O::Accepted(v1::Accepted {
+            stamp: Some(make_stamp(*at, node)),
             boot: *boot,
             mark: mark.0,
         }),
-        Outcome::Committed { revision, receipt } => O::Committed(v1::Committed {
+        AgentRequestOutcome::Committed { revision, receipt } => O::Committed(v1::Committed {
             revision: revision.0,
             fence: receipt.map_or(0, |(fence, _)| fence.0),
             proof: receipt
-                .map_or(v1::receipt::Proof::Unspecified, |(_, proof)| proof_out(proof))
+                .map_or(v1::receipt::Proof::Unspecified, |(_, proof)| proof_to_proto(proof))
                 .into(),
         }),
-        Outcome::Refused(refused) => O::Refused(v1::AskRefused {
+        AgentRequestOutcome::Refused(refused) => O::Refused(v1::AskRefused {
             rule: refused.rule.clone(),
             why: refused.why.clone(),
             unknown: refused.unknown,
@@ -305,7 +337,7 @@ pub fn answer_out(number: u64, outcome: &Outcome, node: u64) -> v1::CoordinatorM
     v1::CoordinatorMessage { message: Some(v1::coordinator_message::Message::Answer(answer)) }
 }
 
-fn stamp_of((incarnation, revision): (Incarnation, Revision), node: u64) -> v1::Stamp {
+fn make_stamp((incarnation, revision): (Incarnation, Revision), node: u64) -> v1::Stamp {
     v1::Stamp {
         incarnation: incarnation.counter,
         incarnation_id: incarnation.id,
@@ -316,60 +348,64 @@ fn stamp_of((incarnation, revision): (Incarnation, Revision), node: u64) -> v1::
 }
 
 /// An instruction for the wire, from node `node`.
-pub fn instruction_out(told: &Instruction, node: u64) -> v1::CoordinatorMessage {
-    let history = told.cutover.as_ref().and_then(|order| order.history);
+pub fn instruction_to_proto(source: &Instruction, node: u64) -> v1::CoordinatorMessage {
+    let history = source.cutover.as_ref().and_then(|order| order.history);
     let instruction = v1::Instruction {
-        stamp: Some(stamp_of(told.at, node)),
-        directive: Some(directive_out(&told.directive)),
-        epoch: Some(epoch_out(told.epoch)),
-        holder: told.holder.as_ref().map(ToString::to_string).unwrap_or_default(),
-        set: told.set.as_ref().map(set_out),
-        covered: told.covered,
-        mark: told.mark.0,
-        paused: told.paused.map_or(0, |revision| revision.0),
-        fence: told.fence.map_or(0, |revision| revision.0),
-        promoted: told.promoted,
-        routes_open: told.routes_open,
-        timeline: told.timeline,
-        spec: Some(spec_out(&told.spec)),
-        policy: told.policy.0,
-        prepare: told.prepare.map_or(0, |operation| operation.0),
-        expected: told.expected,
-        settings: told.settings.as_ref().map(upkeep::instructed_out),
-        work: upkeep::instructed_work_out(told.work, told.has_permit),
-        fault: told.fault.map(super::drills::fault_out),
-        site: told.site.as_ref().map(SiteOrder::encode).unwrap_or_default().into(),
-        cutover: told.cutover.as_ref().map(CutoverOrder::encode).unwrap_or_default().into(),
-        stream_names: told
+        stamp: Some(make_stamp(source.read_at, node)),
+        directive: Some(directive_to_proto(&source.directive)),
+        epoch: Some(epoch_to_proto(source.epoch)),
+        holder: source.holder.as_ref().map(ToString::to_string).unwrap_or_default(),
+        set: source.sync_set.as_ref().map(sync_set_to_proto),
+        covered: source.is_sync_set_covered,
+        mark: source.lease_revision.0,
+        paused: source.paused.map_or(0, |revision| revision.0),
+        fence: source.fence.map_or(0, |revision| revision.0),
+        promoted: source.promoted,
+        routes_open: source.routes_open,
+        timeline: source.timeline,
+        spec: Some(spec_to_proto(&source.spec)),
+        policy: source.policy_revision.0,
+        prepare: source.switchover_to_prepare.map_or(0, |operation| operation.0),
+        expected: source.is_expected_primary,
+        settings: source.settings.as_ref().map(maintenance::instructed_settings_to_proto),
+        work: maintenance::instructed_work_to_proto(source.maintenance_task, source.has_permit),
+        fault: source.drill_fault.map(super::drills::fault_to_proto),
+        site: source.site.as_ref().map(SiteOrder::encode).unwrap_or_default().into(),
+        cutover: source.cutover.as_ref().map(CutoverOrder::encode).unwrap_or_default().into(),
+        stream_names: source
             .stream_names
             .iter()
             .map(|(of, it)| (of.to_string(), it.clone()))
             .collect(),
-        repeat_start: told.repeat_start,
-        rest_ms: told.rest_ms,
-        renews_rarely: told.renews_rarely,
-        compares_rarely: told.compares_rarely,
-        lineage: told.lineage.0.iter().map(branch_out).collect(),
-        rpo_lifted: told.is_rpo_lifted,
-        kept_down: told.is_kept_down,
-        outside: told.outside.map(|it| v1::OutsideOrder {
+        repeat_start: source.must_repeat_start,
+        rest_ms: source.idle_polling_interval_ms,
+        renews_rarely: source.renews_rarely,
+        compares_rarely: source.compares_clocks_rarely,
+        lineage: source.lineage.0.iter().map(branch_to_proto).collect(),
+        rpo_lifted: source.is_rpo_lifted,
+        kept_down: source.is_kept_down,
+        outside: source.outside.map(|it| v1::OutsideOrder {
             tag: it.tag,
-            begun: it.begun.map_or(0, |id| id.0),
-            taken: it.is_taken,
+            begun: it.takeover_revision.map_or(0, |id| id.0),
+            taken: it.has_taken_over,
         }),
         restore_history: history.map(|it| it.to_string()).unwrap_or_default(),
-        relays: told
+        relays: source
             .relays
             .iter()
             .map(|(standby, relay)| (standby.to_string(), relay.to_string()))
             .collect(),
-        has_differences: told.has_differences,
-        backups_suspect_until_ms: told.backups_suspect_until.map(|at| at.0),
-        prepares_standbys: told.cutover.as_ref().is_some_and(|it| it.prepares_standbys),
-        cutover_had_primary: told.cutover.as_ref().and_then(|it| it.had_primary),
-        restore_backup: told.cutover.as_ref().and_then(|it| it.backup.clone()).unwrap_or_default(),
-        verify: told.verify.as_ref().map(verify::order_out),
-        differs: told.differs.clone().unwrap_or_default(),
+        has_differences: source.has_differences,
+        backups_suspect_until_ms: source.backups_suspect_until.map(|at| at.0),
+        prepares_standbys: source.cutover.as_ref().is_some_and(|it| it.prepares_standbys),
+        cutover_had_primary: source.cutover.as_ref().and_then(|it| it.had_primary),
+        restore_backup: source
+            .cutover
+            .as_ref()
+            .and_then(|it| it.backup.clone())
+            .unwrap_or_default(),
+        verify: source.verify.as_ref().map(verify::order_to_proto),
+        differs: source.data_difference.clone().unwrap_or_default(),
     };
     let message = v1::coordinator_message::Message::Instruction(instruction);
     v1::CoordinatorMessage { message: Some(message) }
@@ -379,50 +415,56 @@ pub fn instruction_out(told: &Instruction, node: u64) -> v1::CoordinatorMessage 
 ///
 /// # Errors
 /// [`Invalid`] for what this version does not understand: an agent must not guess.
-pub fn coordinator_in(message: v1::CoordinatorMessage) -> Result<FromCoordinator, Invalid> {
+pub fn coordinator_message_from_proto(
+    message: v1::CoordinatorMessage,
+) -> Result<FromCoordinator, InvalidField> {
     use v1::coordinator_message::Message as M;
     match message.message {
-        None => Err(Invalid::new(
+        None => Err(InvalidField::new(
             "message",
             "it is not set, or has a value that this release \
             does not know",
             "upgrade the agent",
         )),
         Some(M::Answer(answer)) => {
-            Ok(FromCoordinator::Answer(answer.number, outcome_in(answer.outcome)?))
+            Ok(FromCoordinator::Answer(answer.number, outcome_from_proto(answer.outcome)?))
         }
-        Some(M::Check(check)) => Ok(FromCoordinator::Check(upkeep::check_in(check))),
+        Some(M::Check(check)) => Ok(FromCoordinator::Check(maintenance::check_from_proto(check))),
         Some(M::Keys(question)) => Ok(FromCoordinator::Keys(Revision(question.id))),
         Some(M::Call(_)) => Ok(FromCoordinator::Call),
-        Some(M::Instruction(told)) => {
-            let told = instruction_in(told).map_err(|invalid| invalid.within("instruction"))?;
-            Ok(FromCoordinator::Instruction(Box::new(told)))
+        Some(M::Instruction(source)) => {
+            let source =
+                instruction_from_proto(source).map_err(|invalid| invalid.within("instruction"))?;
+            Ok(FromCoordinator::Instruction(Box::new(source)))
         }
     }
 }
 
-fn outcome_in(outcome: Option<v1::ask_answer::Outcome>) -> Result<Outcome, Invalid> {
+fn outcome_from_proto(
+    outcome: Option<v1::ask_answer::Outcome>,
+) -> Result<AgentRequestOutcome, InvalidField> {
     use v1::ask_answer::Outcome as O;
     Ok(match outcome {
         None => {
             let fix = "upgrade the agent";
-            return Err(Invalid::new(
+            return Err(InvalidField::new(
                 "answer.outcome",
                 "it is not set, or has a value that this \
                 release does not know",
                 fix,
             ));
         }
-        Some(O::Accepted(accepted)) => Outcome::Accepted {
-            boot: positive("answer.accepted.boot", accepted.boot)?,
+        Some(O::Accepted(accepted)) => AgentRequestOutcome::Accepted {
+            boot: require_positive("answer.accepted.boot", accepted.boot)?,
             mark: Revision(accepted.mark),
-            at: accepted.stamp.as_ref().map(stamp_in).unwrap_or_default(),
+            at: accepted.stamp.as_ref().map(stamp_from_proto).unwrap_or_default(),
         },
-        Some(O::Committed(committed)) => Outcome::Committed {
+        Some(O::Committed(committed)) => AgentRequestOutcome::Committed {
             revision: Revision(committed.revision),
-            receipt: proof_in(committed.proof).map(|proof| (Revision(committed.fence), proof)),
+            receipt: proof_from_proto(committed.proof)
+                .map(|proof| (Revision(committed.fence), proof)),
         },
-        Some(O::Refused(refused)) => Outcome::Refused(RefusedAsk {
+        Some(O::Refused(refused)) => AgentRequestOutcome::Refused(AgentRequestRefusal {
             rule: refused.rule,
             why: refused.why,
             unknown: refused.unknown,
@@ -431,43 +473,46 @@ fn outcome_in(outcome: Option<v1::ask_answer::Outcome>) -> Result<Outcome, Inval
     })
 }
 
-fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
-    let not_set = |field: &str| Invalid::new(field, "it is not set", "upgrade the agent");
+fn instruction_from_proto(source: v1::Instruction) -> Result<Instruction, InvalidField> {
+    let not_set = |field: &str| InvalidField::new(field, "it is not set", "upgrade the agent");
     let revision = |number: u64| (number > 0).then_some(Revision(number));
-    let holder = match told.holder.as_str() {
+    let holder = match source.holder.as_str() {
         "" => None,
         holder => Some(instance_name("holder", holder)?),
     };
-    let spec = spec_in(told.spec.ok_or_else(|| not_set("spec"))?);
-    let site = (!told.site.is_empty()).then(|| SiteOrder::decode(&told.site));
-    let history = super::cutovers::history_in("restore_history", &told.restore_history)?;
-    let (prepares_standbys, had_primary) = (told.prepares_standbys, told.cutover_had_primary);
-    let backup = Some(told.restore_backup).filter(|it| !it.is_empty());
+    let spec = spec_from_proto(source.spec.ok_or_else(|| not_set("spec"))?);
+    let site = (!source.site.is_empty()).then(|| SiteOrder::decode(&source.site));
+    let history = super::cutovers::history_from_proto("restore_history", &source.restore_history)?;
+    let (prepares_standbys, had_primary) = (source.prepares_standbys, source.cutover_had_primary);
+    let backup = Some(source.restore_backup).filter(|it| !it.is_empty());
     let named = |(of, name): (String, String)| Ok((instance_name("stream_names", &of)?, name));
     Ok(Instruction {
-        at: told.stamp.as_ref().map(stamp_in).unwrap_or_default(),
-        directive: directive_in("directive", told.directive.ok_or_else(|| not_set("directive"))?)?,
-        epoch: epoch_or_none(told.epoch),
+        read_at: source.stamp.as_ref().map(stamp_from_proto).unwrap_or_default(),
+        directive: directive_from_proto(
+            "directive",
+            source.directive.ok_or_else(|| not_set("directive"))?,
+        )?,
+        epoch: epoch_or_none(source.epoch),
         holder,
-        set: told.set.map(|set| set_in("set", set)).transpose()?,
-        covered: told.covered,
-        mark: Revision(told.mark),
-        paused: revision(told.paused),
-        fence: revision(told.fence),
-        promoted: told.promoted,
-        routes_open: told.routes_open,
-        timeline: told.timeline,
+        sync_set: source.set.map(|set| sync_set_from_proto("set", set)).transpose()?,
+        is_sync_set_covered: source.covered,
+        lease_revision: Revision(source.mark),
+        paused: revision(source.paused),
+        fence: revision(source.fence),
+        promoted: source.promoted,
+        routes_open: source.routes_open,
+        timeline: source.timeline,
         spec: spec.map_err(|invalid| invalid.within("spec"))?,
-        policy: Revision(told.policy),
-        prepare: (told.prepare > 0).then_some(Revision(told.prepare)),
-        expected: told.expected,
-        settings: told.settings.map(upkeep::instructed_in).transpose()?,
-        has_permit: told.work.as_ref().is_some_and(|work| work.permitted),
-        work: upkeep::instructed_work_in(told.work),
-        fault: told.fault.and_then(super::drills::fault_in),
-        cutover: (!told.cutover.is_empty())
+        policy_revision: Revision(source.policy),
+        switchover_to_prepare: (source.prepare > 0).then_some(Revision(source.prepare)),
+        is_expected_primary: source.expected,
+        settings: source.settings.map(maintenance::instructed_settings_from_proto).transpose()?,
+        has_permit: source.work.as_ref().is_some_and(|work| work.permitted),
+        maintenance_task: maintenance::instructed_work_from_proto(source.work),
+        drill_fault: source.fault.and_then(super::drills::fault_from_proto),
+        cutover: (!source.cutover.is_empty())
             .then(|| {
-                CutoverOrder::decode(&told.cutover).map(|it| CutoverOrder {
+                CutoverOrder::decode(&source.cutover).map(|it| CutoverOrder {
                     history,
                     backup,
                     prepares_standbys,
@@ -476,34 +521,38 @@ fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
                 })
             })
             .transpose()
-            .map_err(|_| Invalid::new("cutover", "it cannot be read", "upgrade the agent"))?,
-        stream_names: told.stream_names.into_iter().map(named).collect::<Result<_, Invalid>>()?,
-        repeat_start: told.repeat_start,
-        rest_ms: told.rest_ms,
-        renews_rarely: told.renews_rarely,
-        compares_rarely: told.compares_rarely,
-        relays: relays_in(&told.relays)?,
-        has_differences: told.has_differences,
-        backups_suspect_until: told.backups_suspect_until_ms.map(WallMs),
-        lineage: Lineage(told.lineage.into_iter().map(branch_in).collect()),
-        is_rpo_lifted: told.rpo_lifted,
-        is_kept_down: told.kept_down,
-        outside: told.outside.map(|it| OutsideOrder {
+            .map_err(|_| InvalidField::new("cutover", "it cannot be read", "upgrade the agent"))?,
+        stream_names: source
+            .stream_names
+            .into_iter()
+            .map(named)
+            .collect::<Result<_, InvalidField>>()?,
+        must_repeat_start: source.repeat_start,
+        idle_polling_interval_ms: source.rest_ms,
+        renews_rarely: source.renews_rarely,
+        compares_clocks_rarely: source.compares_rarely,
+        relays: relays_from_proto(&source.relays)?,
+        has_differences: source.has_differences,
+        backups_suspect_until: source.backups_suspect_until_ms.map(WallMs),
+        lineage: Lineage(source.lineage.into_iter().map(branch_from_proto).collect()),
+        is_rpo_lifted: source.rpo_lifted,
+        is_kept_down: source.kept_down,
+        outside: source.outside.map(|it| ExternalSourceDirective {
             tag: it.tag,
-            begun: (it.begun > 0).then_some(Revision(it.begun)),
-            is_taken: it.taken,
+            takeover_revision: (it.begun > 0).then_some(Revision(it.begun)),
+            has_taken_over: it.taken,
         }),
-        verify: told.verify.map(verify::order_in).transpose()?,
-        differs: Some(told.differs).filter(|it| !it.is_empty()),
+        verify: source.verify.map(verify::order_from_proto).transpose()?,
+        data_difference: Some(source.differs).filter(|it| !it.is_empty()),
         site: site
             .transpose()
-            .map_err(|_| Invalid::new("site", "it cannot be read", "upgrade the agent"))?,
+            .map_err(|_| InvalidField::new("site", "it cannot be read", "upgrade the agent"))?,
     })
 }
 
-fn relays_in(
+fn relays_from_proto(
     relays: &BTreeMap<String, String>,
-) -> Result<BTreeMap<InstanceName, InstanceName>, Invalid> {
+) -> Result<BTreeMap<InstanceName, InstanceName>, InvalidField> {
     let name = |text: &String| instance_name("relays", text);
     relays.iter().map(|(standby, relay)| Ok((name(standby)?, name(relay)?))).collect()
 }

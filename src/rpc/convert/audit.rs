@@ -5,12 +5,12 @@ use regent_core::reason::Reason;
 use regent_core::state::audit::{AuditHash, AuditRecord};
 use regent_core::time::WallMs;
 
-use super::Invalid;
-use super::reason::{reason_in, reason_out};
+use super::InvalidField;
+use super::reason::{reason_from_proto, reason_to_proto};
 use crate::pb::v1;
 
 /// A record for the wire.
-pub fn record_out(record: &AuditRecord) -> v1::AuditRecord {
+pub fn record_to_proto(record: &AuditRecord) -> v1::AuditRecord {
     v1::AuditRecord {
         number: record.number,
         revision: record.revision.0,
@@ -21,8 +21,8 @@ pub fn record_out(record: &AuditRecord) -> v1::AuditRecord {
         resource: record.resource.clone(),
         why: record.why.recorded().into_owned(),
         outcome: record.outcome.recorded().into_owned(),
-        why_reason: record.why.code().and_then(|_| reason_out(&record.why)),
-        outcome_reason: record.outcome.code().and_then(|_| reason_out(&record.outcome)),
+        why_reason: record.why.code().and_then(|_| reason_to_proto(&record.why)),
+        outcome_reason: record.outcome.code().and_then(|_| reason_to_proto(&record.outcome)),
         before: record.before.to_vec().into(),
         hash: record.hash.to_vec().into(),
     }
@@ -32,29 +32,36 @@ pub fn record_out(record: &AuditRecord) -> v1::AuditRecord {
 ///
 /// # Errors
 /// [`Invalid`] when a hash has not 32 bytes.
-pub fn record_in(record: v1::AuditRecord) -> Result<AuditRecord, Invalid> {
+pub fn record_from_proto(record: v1::AuditRecord) -> Result<AuditRecord, InvalidField> {
     Ok(AuditRecord {
         number: record.number,
         revision: Revision(record.revision),
         incarnation: record.incarnation,
         at: WallMs(record.at_ms),
-        before: hash("before", &record.before)?,
-        hash: hash("hash", &record.hash)?,
+        before: parse_hash("before", &record.before)?,
+        hash: parse_hash("hash", &record.hash)?,
         who: record.who,
         what: record.what,
         resource: record.resource,
-        why: covered(record.why, record.why_reason),
-        outcome: covered(record.outcome, record.outcome_reason),
+        why: verified_reason(record.why, record.why_reason),
+        outcome: verified_reason(record.outcome, record.outcome_reason),
     })
 }
 
 /// The hash covers the text. A code counts only if it gives that text.
-fn covered(text: String, coded: Option<v1::Reason>) -> Reason {
-    coded.map(reason_in).filter(|reason| reason.recorded() == text).unwrap_or_else(|| text.into())
+fn verified_reason(text: String, coded: Option<v1::Reason>) -> Reason {
+    coded
+        .map(reason_from_proto)
+        .filter(|reason| reason.recorded() == text)
+        .unwrap_or_else(|| text.into())
 }
 
-fn hash(field: &str, bytes: &[u8]) -> Result<AuditHash, Invalid> {
+fn parse_hash(field: &str, bytes: &[u8]) -> Result<AuditHash, InvalidField> {
     bytes.try_into().map_err(|_| {
-        Invalid::new(field, format!("it has {} bytes", bytes.len()), "a hash must have 32 bytes")
+        InvalidField::new(
+            field,
+            format!("it has {} bytes", bytes.len()),
+            "a hash must have 32 bytes",
+        )
     })
 }

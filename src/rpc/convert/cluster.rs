@@ -3,12 +3,12 @@
 use regent_core::id::{Locality, NodeId};
 use regent_core::timing::Timing;
 
-use super::Invalid;
-use super::common::{locality, positive, text};
+use super::InvalidField;
+use super::common::{parse_locality, parse_text, require_positive};
 use crate::pb::v1;
 
 /// A timing for the wire.
-pub fn timing_out(timing: &Timing) -> v1::Timing {
+pub fn timing_to_proto(timing: &Timing) -> v1::Timing {
     v1::Timing {
         heartbeat_ms: timing.heartbeat_ms,
         election_min_ms: timing.election_min_ms,
@@ -23,7 +23,7 @@ pub fn timing_out(timing: &Timing) -> v1::Timing {
 ///
 /// # Errors
 /// [`Invalid`] when it contradicts itself.
-pub fn timing_in(timing: v1::Timing) -> Result<Timing, Invalid> {
+pub fn timing_from_proto(timing: v1::Timing) -> Result<Timing, InvalidField> {
     let timing = Timing {
         heartbeat_ms: timing.heartbeat_ms,
         election_min_ms: timing.election_min_ms,
@@ -43,10 +43,16 @@ pub fn timing_in(timing: v1::Timing) -> Result<Timing, Invalid> {
         ("dial_ms", timing.dial_ms),
     ] {
         if ms > largest {
-            return Err(Invalid::new(field, format!("{ms} ms is more than a day"), "lower it"));
+            return Err(InvalidField::new(
+                field,
+                format!("{ms} ms is more than a day"),
+                "lower it",
+            ));
         }
     }
-    timing.check().map_err(|e| Invalid::new(e.field, e.problem.to_string(), e.fix.to_string()))?;
+    timing
+        .check()
+        .map_err(|e| InvalidField::new(e.field, e.problem.to_string(), e.fix.to_string()))?;
     Ok(timing)
 }
 
@@ -67,15 +73,15 @@ pub struct NewMember {
 ///
 /// # Errors
 /// [`Invalid`] names the field.
-pub fn new_member(request: &v1::AddMemberRequest) -> Result<NewMember, Invalid> {
+pub fn parse_new_member(request: &v1::AddMemberRequest) -> Result<NewMember, InvalidField> {
     Ok(NewMember {
-        address: address("address", &request.address)?,
+        address: parse_address("address", &request.address)?,
         http_address: match request.http_address.as_str() {
             "" => String::new(),
-            http => address("http_address", http)?,
+            http => parse_address("http_address", http)?,
         },
-        locality: locality("locality", request.locality.clone())?,
-        label: text("label", &request.label)?,
+        locality: parse_locality("locality", request.locality.clone())?,
+        label: parse_text("label", &request.label)?,
     })
 }
 
@@ -83,27 +89,27 @@ pub fn new_member(request: &v1::AddMemberRequest) -> Result<NewMember, Invalid> 
 ///
 /// # Errors
 /// [`Invalid`] when it is 0.
-pub fn node_id(field: &str, id: u64) -> Result<NodeId, Invalid> {
-    positive(field, id).map(NodeId)
+pub fn node_id(field: &str, id: u64) -> Result<NodeId, InvalidField> {
+    require_positive(field, id).map(NodeId)
 }
 
 /// `host:port`.
 ///
 /// # Errors
 /// [`Invalid`] names `field`.
-pub fn address(field: &str, address: &str) -> Result<String, Invalid> {
+pub fn parse_address(field: &str, address: &str) -> Result<String, InvalidField> {
     let fix = "use <host>:<port>";
     let Some((host, port)) = address.rsplit_once(':') else {
-        return Err(Invalid::new(field, format!("{address:?} has no port"), fix));
+        return Err(InvalidField::new(field, format!("{address:?} has no port"), fix));
     };
     let host_ok = !host.is_empty()
         && host.len() <= 255
         && host.chars().all(|c| c.is_ascii_alphanumeric() || "-._:[]".contains(c));
     if !host_ok {
-        return Err(Invalid::new(field, format!("{host:?} is not a valid host"), fix));
+        return Err(InvalidField::new(field, format!("{host:?} is not a valid host"), fix));
     }
     match port.parse::<u16>() {
         Ok(port) if port > 0 => Ok(address.to_owned()),
-        _ => Err(Invalid::new(field, format!("{port:?} is not a valid port"), fix)),
+        _ => Err(InvalidField::new(field, format!("{port:?} is not a valid port"), fix)),
     }
 }

@@ -1,13 +1,13 @@
 //! What every service's messages share: names, epochs, localities, conditions, stamps.
 
-use regent_core::command::{Expect, Request};
+use regent_core::command::{Expect, IdempotencyKey};
 use regent_core::id::{
     ClientId, ElectionName, Epoch, Incarnation, InstanceName, Locality, NameError, NodeId,
     PartitionName, Revision, Serial, ServiceName,
 };
 use regent_core::limits::{MAX_NAME_BYTES, MAX_TEXT_BYTES, MAX_VALUE_BYTES};
 
-use super::Invalid;
+use super::InvalidField;
 use crate::pb::v1;
 
 /// How fresh a read must be.
@@ -31,45 +31,45 @@ pub enum From {
 }
 
 /// Reads a name of any kind.
-fn name<T>(
+fn parse_name<T>(
     field: &str,
     text: &str,
     parse: impl FnOnce(&str) -> Result<T, NameError>,
-) -> Result<T, Invalid> {
+) -> Result<T, InvalidField> {
     parse(text)
-        .map_err(|problem| Invalid::new(field, problem.to_string(), "choose a different name"))
+        .map_err(|problem| InvalidField::new(field, problem.to_string(), "choose a different name"))
 }
 
 /// A service's name.
 ///
 /// # Errors
 /// [`Invalid`] names `field`.
-pub fn service_name(field: &str, text: &str) -> Result<ServiceName, Invalid> {
-    name(field, text, ServiceName::parse)
+pub fn service_name(field: &str, text: &str) -> Result<ServiceName, InvalidField> {
+    parse_name(field, text, ServiceName::parse)
 }
 
 /// An instance's name.
 ///
 /// # Errors
 /// [`Invalid`] names `field`.
-pub fn instance_name(field: &str, text: &str) -> Result<InstanceName, Invalid> {
-    name(field, text, InstanceName::parse)
+pub fn instance_name(field: &str, text: &str) -> Result<InstanceName, InvalidField> {
+    parse_name(field, text, InstanceName::parse)
 }
 
 /// An election's name.
 ///
 /// # Errors
 /// [`Invalid`] names `field`.
-pub fn election_name(field: &str, text: &str) -> Result<ElectionName, Invalid> {
-    name(field, text, ElectionName::parse)
+pub fn election_name(field: &str, text: &str) -> Result<ElectionName, InvalidField> {
+    parse_name(field, text, ElectionName::parse)
 }
 
 /// A partition's name.
 ///
 /// # Errors
 /// [`Invalid`] names `field`.
-pub fn partition_name(field: &str, text: &str) -> Result<PartitionName, Invalid> {
-    name(field, text, PartitionName::parse)
+pub fn partition_name(field: &str, text: &str) -> Result<PartitionName, InvalidField> {
+    parse_name(field, text, PartitionName::parse)
 }
 
 /// Free text of people.
@@ -77,15 +77,15 @@ pub fn partition_name(field: &str, text: &str) -> Result<PartitionName, Invalid>
 /// # Errors
 /// [`Invalid`] when it is longer than [`MAX_TEXT_BYTES`] or holds control characters, which could
 /// forge lines in a terminal or a log.
-pub fn text(field: &str, text: &str) -> Result<String, Invalid> {
+pub fn parse_text(field: &str, text: &str) -> Result<String, InvalidField> {
     if text.len() > MAX_TEXT_BYTES {
         let problem =
             format!("it is {} bytes long, and the maximum is {MAX_TEXT_BYTES}", text.len());
-        return Err(Invalid::new(field, problem, "shorten it"));
+        return Err(InvalidField::new(field, problem, "shorten it"));
     }
     if let Some(c) = text.chars().find(|c| c.is_control() && *c != '\n' && *c != '\t') {
         let problem = format!("it contains the control character {c:?}");
-        return Err(Invalid::new(field, problem, "remove it"));
+        return Err(InvalidField::new(field, problem, "remove it"));
     }
     // These two make a terminal show the rest of the line backwards. They are no error, because an agent's
     // report may quote them from a server.
@@ -96,11 +96,11 @@ pub fn text(field: &str, text: &str) -> Result<String, Invalid> {
 ///
 /// # Errors
 /// [`Invalid`] when it is longer than [`MAX_VALUE_BYTES`].
-pub fn value(field: &str, bytes: &[u8]) -> Result<Vec<u8>, Invalid> {
+pub fn parse_election_value(field: &str, bytes: &[u8]) -> Result<Vec<u8>, InvalidField> {
     if bytes.len() > MAX_VALUE_BYTES {
         let problem =
             format!("it is {} bytes long, and the maximum is {MAX_VALUE_BYTES}", bytes.len());
-        return Err(Invalid::new(field, problem, "publish a short value, such as an address"));
+        return Err(InvalidField::new(field, problem, "publish a short value, such as an address"));
     }
     Ok(bytes.to_vec())
 }
@@ -109,9 +109,9 @@ pub fn value(field: &str, bytes: &[u8]) -> Result<Vec<u8>, Invalid> {
 ///
 /// # Errors
 /// [`Invalid`] names `field`.
-pub fn positive(field: &str, number: u64) -> Result<u64, Invalid> {
+pub fn require_positive(field: &str, number: u64) -> Result<u64, InvalidField> {
     if number == 0 {
-        return Err(Invalid::new(field, "it is 0 or not set", "set it"));
+        return Err(InvalidField::new(field, "it is 0 or not set", "set it"));
     }
     Ok(number)
 }
@@ -120,7 +120,10 @@ pub fn positive(field: &str, number: u64) -> Result<u64, Invalid> {
 ///
 /// # Errors
 /// [`Invalid`] names the part that is too long or has a character that names may not have.
-pub fn locality(field: &str, locality: Option<v1::Locality>) -> Result<Locality, Invalid> {
+pub fn parse_locality(
+    field: &str,
+    locality: Option<v1::Locality>,
+) -> Result<Locality, InvalidField> {
     let Some(v1::Locality { region, zone, host }) = locality else {
         return Ok(Locality::default());
     };
@@ -129,10 +132,10 @@ pub fn locality(field: &str, locality: Option<v1::Locality>) -> Result<Locality,
         if text.len() > MAX_NAME_BYTES {
             let problem =
                 format!("it is {} bytes long, and the maximum is {MAX_NAME_BYTES}", text.len());
-            return Err(Invalid::new(at(), problem, "shorten it"));
+            return Err(InvalidField::new(at(), problem, "shorten it"));
         }
         if let Some(c) = text.chars().find(|c| c.is_control() || *c == '/') {
-            return Err(Invalid::new(
+            return Err(InvalidField::new(
                 at(),
                 format!("it contains the character {c:?}"),
                 "remove it",
@@ -143,7 +146,7 @@ pub fn locality(field: &str, locality: Option<v1::Locality>) -> Result<Locality,
 }
 
 /// A locality for the wire.
-pub fn locality_out(locality: &Locality) -> v1::Locality {
+pub fn locality_to_proto(locality: &Locality) -> v1::Locality {
     v1::Locality {
         region: locality.region.clone(),
         zone: locality.zone.clone(),
@@ -155,10 +158,10 @@ pub fn locality_out(locality: &Locality) -> v1::Locality {
 ///
 /// # Errors
 /// [`Invalid`] names `field`.
-pub fn epoch(field: &str, epoch: Option<v1::Epoch>) -> Result<Epoch, Invalid> {
+pub fn require_epoch(field: &str, epoch: Option<v1::Epoch>) -> Result<Epoch, InvalidField> {
     match epoch {
-        Some(epoch) => Ok(epoch_in(epoch)),
-        None => Err(Invalid::new(
+        Some(epoch) => Ok(epoch_from_proto(epoch)),
+        None => Err(InvalidField::new(
             field,
             "it is not set",
             "specify the epoch of the lease that you hold",
@@ -167,12 +170,12 @@ pub fn epoch(field: &str, epoch: Option<v1::Epoch>) -> Result<Epoch, Invalid> {
 }
 
 /// An epoch of the wire.
-pub fn epoch_in(epoch: v1::Epoch) -> Epoch {
+pub fn epoch_from_proto(epoch: v1::Epoch) -> Epoch {
     Epoch { incarnation: epoch.incarnation, revision: Revision(epoch.revision) }
 }
 
 /// An epoch for the wire.
-pub fn epoch_out(epoch: Epoch) -> v1::Epoch {
+pub fn epoch_to_proto(epoch: Epoch) -> v1::Epoch {
     v1::Epoch { incarnation: epoch.incarnation, revision: epoch.revision.0 }
 }
 
@@ -180,17 +183,17 @@ pub fn epoch_out(epoch: Epoch) -> v1::Epoch {
 ///
 /// # Errors
 /// [`Invalid`] for `absent: false` and `revision: 0`, which could be meant either way.
-pub fn expect(field: &str, expect: Option<v1::Expect>) -> Result<Expect, Invalid> {
+pub fn parse_precondition(field: &str, expect: Option<v1::Expect>) -> Result<Expect, InvalidField> {
     use v1::expect::Condition;
     match expect.and_then(|e| e.condition) {
         None => Ok(Expect::Any),
         Some(Condition::Absent(true)) => Ok(Expect::Absent),
-        Some(Condition::Absent(false)) => Err(Invalid::new(
+        Some(Condition::Absent(false)) => Err(InvalidField::new(
             format!("{field}.absent"),
             "false is not a valid condition",
             "set it to true, or leave the condition out",
         )),
-        Some(Condition::Revision(0)) => Err(Invalid::new(
+        Some(Condition::Revision(0)) => Err(InvalidField::new(
             format!("{field}.revision"),
             "0 is not a valid revision",
             "to require that the row does not exist, use the condition `absent`",
@@ -200,7 +203,7 @@ pub fn expect(field: &str, expect: Option<v1::Expect>) -> Result<Expect, Invalid
 }
 
 /// A condition for the wire.
-pub fn expect_out(expect: Expect) -> Option<v1::Expect> {
+pub fn expect_to_proto(expect: Expect) -> Option<v1::Expect> {
     use v1::expect::Condition;
     let condition = match expect {
         Expect::Any => return None,
@@ -214,20 +217,23 @@ pub fn expect_out(expect: Expect) -> Option<v1::Expect> {
 ///
 /// # Errors
 /// [`Invalid`] when one half of it is 0.
-pub fn request(field: &str, id: Option<v1::RequestId>) -> Result<Option<Request>, Invalid> {
+pub fn parse_request_id(
+    field: &str,
+    id: Option<v1::RequestId>,
+) -> Result<Option<IdempotencyKey>, InvalidField> {
     let Some(id) = id else { return Ok(None) };
-    let client = positive(&format!("{field}.client"), id.client)?;
-    let serial = positive(&format!("{field}.serial"), id.serial)?;
-    Ok(Some(Request { client: ClientId(client), serial: Serial(serial) }))
+    let client = require_positive(&format!("{field}.client"), id.client)?;
+    let serial = require_positive(&format!("{field}.serial"), id.serial)?;
+    Ok(Some(IdempotencyKey { client: ClientId(client), serial: Serial(serial) }))
 }
 
 /// A request id for the wire.
-pub fn request_out(request: Request) -> v1::RequestId {
+pub fn request_id_to_proto(request: IdempotencyKey) -> v1::RequestId {
     v1::RequestId { client: request.client.0, serial: request.serial.0 }
 }
 
 /// How fresh a read must be.
-pub fn freshness(read: Option<v1::Read>) -> Freshness {
+pub fn freshness_from_proto(read: Option<v1::Read>) -> Freshness {
     match read {
         None | Some(v1::Read { max_age_ms: 0 }) => Freshness::Linearizable,
         Some(v1::Read { max_age_ms }) => Freshness::MaxAgeMs(max_age_ms),
@@ -235,7 +241,7 @@ pub fn freshness(read: Option<v1::Read>) -> Freshness {
 }
 
 /// A freshness for the wire.
-pub fn freshness_out(freshness: Freshness) -> Option<v1::Read> {
+pub fn freshness_to_proto(freshness: Freshness) -> Option<v1::Read> {
     match freshness {
         Freshness::Linearizable => None,
         Freshness::MaxAgeMs(max_age_ms) => Some(v1::Read { max_age_ms }),
@@ -247,10 +253,10 @@ pub fn freshness_out(freshness: Freshness) -> Option<v1::Read> {
 /// # Errors
 /// [`Invalid`] for a revision without the incarnation it belongs to: after a restore the same
 /// number is another history.
-pub fn watch_from(field: &str, from: Option<v1::WatchFrom>) -> Result<From, Invalid> {
+pub fn parse_watch_start(field: &str, from: Option<v1::WatchFrom>) -> Result<From, InvalidField> {
     match from {
         None | Some(v1::WatchFrom { revision: 0, .. }) => Ok(From::Snapshot),
-        Some(v1::WatchFrom { incarnation: 0, .. }) => Err(Invalid::new(
+        Some(v1::WatchFrom { incarnation: 0, .. }) => Err(InvalidField::new(
             format!("{field}.incarnation"),
             "a revision is given without its incarnation (the number of the cluster's history, \
              which changes with every restore)",
@@ -264,7 +270,7 @@ pub fn watch_from(field: &str, from: Option<v1::WatchFrom>) -> Result<From, Inva
 }
 
 /// Where a watch goes on, for the wire.
-pub fn watch_from_out(from: From) -> Option<v1::WatchFrom> {
+pub fn watch_start_to_proto(from: From) -> Option<v1::WatchFrom> {
     match from {
         From::Snapshot => None,
         From::After(incarnation, revision) => Some(v1::WatchFrom {
@@ -276,7 +282,7 @@ pub fn watch_from_out(from: From) -> Option<v1::WatchFrom> {
 }
 
 /// Which state an answer was read from.
-pub fn stamp_out(
+pub fn stamp_to_proto(
     incarnation: Incarnation,
     revision: Revision,
     node: NodeId,
@@ -292,7 +298,7 @@ pub fn stamp_out(
 }
 
 /// The incarnation and revision of a stamp.
-pub fn stamp_in(stamp: &v1::Stamp) -> (Incarnation, Revision) {
+pub fn stamp_from_proto(stamp: &v1::Stamp) -> (Incarnation, Revision) {
     let incarnation = Incarnation { counter: stamp.incarnation, id: stamp.incarnation_id };
     (incarnation, Revision(stamp.revision))
 }

@@ -1,20 +1,21 @@
 //! The findings of `regent doctor` for the wire.
 
-use regent_core::decide::doctor::{Advice, Finding};
+use regent_core::decide::doctor::{Advice, DoctorFinding};
 
 use crate::pb::v1;
 
 /// A finding about `service`, which is empty for one about the cluster.
-pub fn finding_out(service: &str, finding: &Finding) -> v1::Finding {
-    let ((code, severity), Advice { what, fix }) = (finding.class(), finding.advice(service));
+pub fn finding_to_proto(service: &str, finding: &DoctorFinding) -> v1::Finding {
+    let ((code, severity), Advice { description, fix }) =
+        (finding.code_and_severity(), finding.advice(service));
     v1::Finding {
         service: service.to_owned(),
         code: code.to_owned(),
         severity: severity.as_str().to_owned(),
-        what,
+        what: description,
         fix,
         problem: match finding {
-            Finding::Listed(problem) => problem.code.as_str().to_owned(),
+            DoctorFinding::Listed(problem) => problem.code.as_str().to_owned(),
             _ => String::new(),
         },
     }

@@ -2,25 +2,28 @@
 
 use std::collections::BTreeSet;
 
-use regent_core::command::{Command, ElectionCommand, FullRenewal, Renewal, SessionCommand};
+use regent_core::command::{
+    ElectionCommand, Renewal, RenewalWithReport, SessionCommand, StateCommand,
+};
 use regent_core::id::{
     ElectionName, Epoch, InstanceName, Nonce, RenewalNumber, Revision, SessionId,
 };
-use regent_core::lease::holder::Answer;
+use regent_core::lease::holder::RenewalReply;
 use regent_core::limits::{MAX_INSTANCES, MAX_TTL_MS};
 use regent_core::reply::RenewalOutcome;
 use regent_core::role::{
-    Armed, HoldPromise, HolderInstant, HolderReport, MachineBoot, Promises, RpoPromise, Watermark,
+    FailsafePromise, FencerGuarantee, HolderInstant, HolderReport, MachineBoot, RpoPromise,
+    Watermark, WitnessPromises,
 };
-use regent_core::state::election::{Candidate, Election, Holder};
-use regent_core::timing::TtlAsk;
+use regent_core::state::election::{Election, ElectionCandidate, ElectionHolder};
+use regent_core::timing::TtlRequest;
 
-use super::Invalid;
+use super::InvalidField;
 use super::common::{
-    election_name, epoch, epoch_in, epoch_out, expect, locality, locality_out, positive, text,
-    value,
+    election_name, epoch_from_proto, epoch_to_proto, locality_to_proto, parse_election_value,
+    parse_locality, parse_precondition, parse_text, require_epoch, require_positive,
 };
-use super::role::{position_in, position_out};
+use super::role::{position_from_proto, position_to_proto};
 use crate::limits::MAX_RENEWALS_PER_MESSAGE;
 use crate::pb::v1;
 use crate::pb::v1::holder_report::{Hold, Rpo};
@@ -32,14 +35,14 @@ pub const FENCE_BUDGET_MS: u64 = 250;
 ///
 /// # Errors
 /// [`Invalid`] names the field. Whether C6 allows the ttl is the core's to say.
-pub fn open_session(request: &v1::OpenSessionRequest) -> Result<Command, Invalid> {
-    let ttl_ms = positive("ttl_ms", request.ttl_ms)?;
+pub fn parse_open_session(request: &v1::OpenSessionRequest) -> Result<StateCommand, InvalidField> {
+    let ttl_ms = require_positive("ttl_ms", request.ttl_ms)?;
     if ttl_ms > MAX_TTL_MS {
         let problem = format!("{ttl_ms} ms is more than a day");
-        return Err(Invalid::new("ttl_ms", problem, format!("the maximum is {MAX_TTL_MS}")));
+        return Err(InvalidField::new("ttl_ms", problem, format!("the maximum is {MAX_TTL_MS}")));
     }
     let renew_interval_ms = match request.renew_interval_ms {
-        0 => TtlAsk::default_interval_ms(ttl_ms),
+        0 => TtlRequest::default_interval_ms(ttl_ms),
         given => given,
     };
     let fence_budget_ms = match request.fence_budget_ms {
@@ -51,15 +54,15 @@ pub fn open_session(request: &v1::OpenSessionRequest) -> Result<Command, Invalid
     {
         if ms >= ttl_ms {
             let problem = format!("{ms} is not below the ttl of {ttl_ms} ms");
-            return Err(Invalid::new(field, problem, "lower it or raise the ttl"));
+            return Err(InvalidField::new(field, problem, "lower it or raise the ttl"));
         }
     }
-    Ok(Command::Session(SessionCommand::Open {
+    Ok(StateCommand::Session(SessionCommand::Open {
         ttl_ms,
         renew_interval_ms,
         fence_budget_ms,
-        nonce: nonce("nonce", request.nonce)?,
-        label: text("label", &request.label)?,
+        nonce: parse_nonce("nonce", request.nonce)?,
+        label: parse_text("label", &request.label)?,
     }))
 }
 
@@ -67,10 +70,12 @@ pub fn open_session(request: &v1::OpenSessionRequest) -> Result<Command, Invalid
 ///
 /// # Errors
 /// [`Invalid`] names the field.
-pub fn close_session(request: &v1::CloseSessionRequest) -> Result<Command, Invalid> {
-    Ok(Command::Session(SessionCommand::Close {
-        session: session("session", request.session)?,
-        nonce: nonce("nonce", request.nonce)?,
+pub fn parse_close_session(
+    request: &v1::CloseSessionRequest,
+) -> Result<StateCommand, InvalidField> {
+    Ok(StateCommand::Session(SessionCommand::Close {
+        session: parse_session_id("session", request.session)?,
+        nonce: parse_nonce("nonce", request.nonce)?,
     }))
 }
 
@@ -78,15 +83,15 @@ pub fn close_session(request: &v1::CloseSessionRequest) -> Result<Command, Inval
 ///
 /// # Errors
 /// [`Invalid`] names the field.
-pub fn campaign(request: &v1::CampaignRequest) -> Result<Command, Invalid> {
-    Ok(Command::Election(
+pub fn parse_campaign(request: &v1::CampaignRequest) -> Result<StateCommand, InvalidField> {
+    Ok(StateCommand::Election(
         election_name("election", &request.election)?,
         ElectionCommand::Campaign {
-            session: session("session", request.session)?,
-            nonce: nonce("nonce", request.nonce)?,
+            session: parse_session_id("session", request.session)?,
+            nonce: parse_nonce("nonce", request.nonce)?,
             priority: request.priority,
-            locality: locality("locality", request.locality.clone())?,
-            value: value("value", &request.value)?,
+            locality: parse_locality("locality", request.locality.clone())?,
+            value: parse_election_value("value", &request.value)?,
         },
     ))
 }
@@ -95,15 +100,15 @@ pub fn campaign(request: &v1::CampaignRequest) -> Result<Command, Invalid> {
 ///
 /// # Errors
 /// [`Invalid`] names the field.
-pub fn resign(request: &v1::ResignRequest) -> Result<Command, Invalid> {
+pub fn parse_resign(request: &v1::ResignRequest) -> Result<StateCommand, InvalidField> {
     let election = election_name("election", &request.election)?;
-    let session = session("session", request.session)?;
-    let nonce = nonce("nonce", request.nonce)?;
-    Ok(match request.epoch.map(epoch_in) {
+    let session = parse_session_id("session", request.session)?;
+    let nonce = parse_nonce("nonce", request.nonce)?;
+    Ok(match request.epoch.map(epoch_from_proto) {
         Some(epoch) => {
-            Command::Election(election, ElectionCommand::ResignEpoch { session, nonce, epoch })
+            StateCommand::Election(election, ElectionCommand::ResignEpoch { session, nonce, epoch })
         }
-        None => Command::Election(election, ElectionCommand::Resign { session, nonce }),
+        None => StateCommand::Election(election, ElectionCommand::Resign { session, nonce }),
     })
 }
 
@@ -111,13 +116,13 @@ pub fn resign(request: &v1::ResignRequest) -> Result<Command, Invalid> {
 ///
 /// # Errors
 /// [`Invalid`] names the field.
-pub fn proclaim(request: &v1::ProclaimRequest) -> Result<Command, Invalid> {
-    Ok(Command::Election(
+pub fn parse_proclaim(request: &v1::ProclaimRequest) -> Result<StateCommand, InvalidField> {
+    Ok(StateCommand::Election(
         election_name("election", &request.election)?,
         ElectionCommand::Proclaim {
-            session: session("session", request.session)?,
-            epoch: epoch("epoch", request.epoch)?,
-            value: value("value", &request.value)?,
+            session: parse_session_id("session", request.session)?,
+            epoch: require_epoch("epoch", request.epoch)?,
+            value: parse_election_value("value", &request.value)?,
         },
     ))
 }
@@ -126,12 +131,12 @@ pub fn proclaim(request: &v1::ProclaimRequest) -> Result<Command, Invalid> {
 ///
 /// # Errors
 /// [`Invalid`] names the field.
-pub fn put_election(request: &v1::PutElectionRequest) -> Result<Command, Invalid> {
-    Ok(Command::Election(
+pub fn parse_put_election(request: &v1::PutElectionRequest) -> Result<StateCommand, InvalidField> {
+    Ok(StateCommand::Election(
         election_name("election", &request.election)?,
         ElectionCommand::Put {
-            preferred: locality("preferred", request.preferred.clone())?,
-            expect: expect("expect", request.expect)?,
+            preferred: parse_locality("preferred", request.preferred.clone())?,
+            expect: parse_precondition("expect", request.expect)?,
         },
     ))
 }
@@ -140,10 +145,12 @@ pub fn put_election(request: &v1::PutElectionRequest) -> Result<Command, Invalid
 ///
 /// # Errors
 /// [`Invalid`] names the field.
-pub fn delete_election(request: &v1::DeleteElectionRequest) -> Result<Command, Invalid> {
-    Ok(Command::Election(
+pub fn parse_delete_election(
+    request: &v1::DeleteElectionRequest,
+) -> Result<StateCommand, InvalidField> {
+    Ok(StateCommand::Election(
         election_name("election", &request.election)?,
-        ElectionCommand::Delete { expect: expect("expect", request.expect)? },
+        ElectionCommand::Delete { expect: parse_precondition("expect", request.expect)? },
     ))
 }
 
@@ -172,7 +179,7 @@ impl ObserveScope {
     ///
     /// # Errors
     /// [`Invalid`] when none or more than one of `election`, `prefix` and `all` is set.
-    pub fn of(request: &v1::ObserveRequest) -> Result<Self, Invalid> {
+    pub fn of(request: &v1::ObserveRequest) -> Result<Self, InvalidField> {
         match (request.election.as_str(), request.prefix.as_str(), request.all) {
             ("", "", true) => Ok(Self::All),
             (one, "", false) if !one.is_empty() => election_name("election", one).map(Self::One),
@@ -180,12 +187,12 @@ impl ObserveScope {
                 // A prefix of a name has the characters of a name.
                 election_name("prefix", prefix).map(|_| Self::Prefix(prefix.to_owned()))
             }
-            ("", "", false) => Err(Invalid::new(
+            ("", "", false) => Err(InvalidField::new(
                 "election",
                 "it is not set",
                 "specify an election or a prefix, or set all",
             )),
-            _ => Err(Invalid::new(
+            _ => Err(InvalidField::new(
                 "election",
                 "more than one of election, prefix and all is set",
                 "set only one of them",
@@ -209,30 +216,34 @@ impl ObserveScope {
 ///
 /// # Errors
 /// [`Invalid`] for too many, or a renewal without session or number.
-pub fn renewals(request: &v1::KeepAliveRequest) -> Result<Vec<FullRenewal>, Invalid> {
+pub fn renewals_from_proto(
+    request: &v1::KeepAliveRequest,
+) -> Result<Vec<RenewalWithReport>, InvalidField> {
     let count = request.renewals.len();
     if count > MAX_RENEWALS_PER_MESSAGE {
         let problem =
             format!("it has {count} entries, and the maximum is {MAX_RENEWALS_PER_MESSAGE}");
-        return Err(Invalid::new("renewals", problem, "split them over several messages"));
+        return Err(InvalidField::new("renewals", problem, "split them over several messages"));
     }
     let one = |renewal: &v1::Renewal| {
-        let report = renewal.report.clone().map(|report| Box::new(report_in(report)));
+        let report =
+            renewal.report.clone().map(|report| Box::new(holder_report_from_proto(report)));
         let renewal = Renewal {
-            session: session("session", renewal.session)?,
+            session: parse_session_id("session", renewal.session)?,
             nonce: Nonce(renewal.nonce),
-            number: RenewalNumber(positive("number", renewal.number)?),
+            number: RenewalNumber(require_positive("number", renewal.number)?),
             acked: RenewalNumber(renewal.acked),
             known_grant: Revision(renewal.known_grant),
         };
-        Ok(FullRenewal { renewal, report })
+        Ok(RenewalWithReport { renewal, report })
     };
     let all = request.renewals.iter().enumerate();
-    all.map(|(at, r)| one(r).map_err(|e: Invalid| e.within(&format!("renewals[{at}]")))).collect()
+    all.map(|(at, r)| one(r).map_err(|e: InvalidField| e.within(&format!("renewals[{at}]"))))
+        .collect()
 }
 
 /// A renewal for the wire.
-pub fn renewal_out(full: &FullRenewal) -> v1::Renewal {
+pub fn renewal_to_proto(full: &RenewalWithReport) -> v1::Renewal {
     let renewal = &full.renewal;
     v1::Renewal {
         session: renewal.session.0,
@@ -240,20 +251,21 @@ pub fn renewal_out(full: &FullRenewal) -> v1::Renewal {
         number: renewal.number.0,
         acked: renewal.acked.0,
         known_grant: renewal.known_grant.0,
-        report: full.report.as_deref().map(report_out),
+        report: full.report.as_deref().map(holder_report_to_proto),
         may_wait: false,
     }
 }
 
 /// What a holder says, for the wire.
-pub(super) fn report_out(report: &HolderReport) -> v1::HolderReport {
-    let Promises { hold, rpo } = report.promises.as_deref().cloned().unwrap_or_default();
+pub(super) fn holder_report_to_proto(report: &HolderReport) -> v1::HolderReport {
+    let WitnessPromises { hold, rpo } = report.promises.as_deref().cloned().unwrap_or_default();
     let names = |all: &BTreeSet<InstanceName>| all.iter().map(ToString::to_string).collect();
-    let watermark = report
-        .watermark
-        .map(|mark| v1::Watermark { at: Some(position_out(&mark.at)), sampled_us: mark.sampled.0 });
+    let watermark = report.watermark.map(|mark| v1::Watermark {
+        at: Some(position_to_proto(&mark.at)),
+        sampled_us: mark.sampled.0,
+    });
     v1::HolderReport {
-        armed: report.armed == Armed::Armed,
+        armed: report.armed == FencerGuarantee::Armed,
         boot: report.boot.0,
         sent_us: report.sent.0,
         watermark,
@@ -267,22 +279,25 @@ pub(super) fn report_out(report: &HolderReport) -> v1::HolderReport {
 }
 
 /// A watermark without its position is none. A witness without a valid name is left out, which proves less.
-fn report_in(report: v1::HolderReport) -> HolderReport {
+fn holder_report_from_proto(report: v1::HolderReport) -> HolderReport {
     let names = |all: Vec<String>| {
         all.iter().take(MAX_INSTANCES).filter_map(|name| name.parse().ok()).collect()
     };
-    let promises = Promises {
+    let promises = WitnessPromises {
         hold: report
             .hold
-            .map(|it| HoldPromise { witnesses: names(it.witnesses), run: Nonce(it.run) }),
+            .map(|it| FailsafePromise { witnesses: names(it.witnesses), run: Nonce(it.run) }),
         rpo: report.rpo.map(|it| RpoPromise { ms: it.ms, witnesses: names(it.witnesses) }),
     };
     let revision = |number: u64| (number > 0).then_some(Revision(number));
     let watermark = |mark: v1::Watermark| {
-        Some(Watermark { at: position_in(mark.at?), sampled: HolderInstant(mark.sampled_us) })
+        Some(Watermark {
+            at: position_from_proto(mark.at?),
+            sampled: HolderInstant(mark.sampled_us),
+        })
     };
     HolderReport {
-        armed: if report.armed { Armed::Armed } else { Armed::Weak },
+        armed: if report.armed { FencerGuarantee::Armed } else { FencerGuarantee::Weak },
         boot: MachineBoot(report.boot),
         sent: HolderInstant(report.sent_us),
         watermark: report.watermark.and_then(watermark),
@@ -290,25 +305,29 @@ fn report_in(report: v1::HolderReport) -> HolderReport {
         policy: Revision(report.policy),
         set: revision(report.set),
         hold_limit_ms: report.hold_limit_ms,
-        promises: promises.boxed(),
+        promises: promises.into_boxed_option(),
     }
 }
 
 /// The answer to renewal `number` of `session`, for the wire.
-pub fn renewed_out(session: SessionId, number: RenewalNumber, answer: Answer) -> v1::Renewed {
+pub fn renewal_response_to_proto(
+    session: SessionId,
+    number: RenewalNumber,
+    answer: RenewalReply,
+) -> v1::Renewed {
     use v1::renewed::Outcome;
     let mut renewed =
         v1::Renewed { session: session.0, number: number.0, ..v1::Renewed::default() };
     let outcome = match answer {
-        Answer::Resend => Outcome::Resend,
-        Answer::Outcome(RenewalOutcome::Extended { number, grant }) => {
+        RenewalReply::Resend => Outcome::Resend,
+        RenewalReply::Outcome(RenewalOutcome::Extended { number, grant }) => {
             renewed.number = number.0;
             renewed.grant = grant.0;
             Outcome::Extended
         }
-        Answer::Outcome(RenewalOutcome::SessionGone) => Outcome::SessionGone,
-        Answer::Outcome(RenewalOutcome::NonceStale) => Outcome::NonceStale,
-        Answer::Outcome(RenewalOutcome::NumberStale { have }) => {
+        RenewalReply::Outcome(RenewalOutcome::SessionGone) => Outcome::SessionGone,
+        RenewalReply::Outcome(RenewalOutcome::NonceStale) => Outcome::NonceStale,
+        RenewalReply::Outcome(RenewalOutcome::NumberStale { have }) => {
             renewed.have = have.0;
             Outcome::NumberStale
         }
@@ -318,19 +337,22 @@ pub fn renewed_out(session: SessionId, number: RenewalNumber, answer: Answer) ->
 }
 
 /// An answer of the wire; `None` for an outcome this version does not know: it extends nothing.
-pub fn renewed_in(renewed: &v1::Renewed) -> Option<(SessionId, RenewalNumber, Answer)> {
+pub fn renewal_response_from_proto(
+    renewed: &v1::Renewed,
+) -> Option<(SessionId, RenewalNumber, RenewalReply)> {
     use v1::renewed::Outcome;
     let number = RenewalNumber(renewed.number);
     let answer = match Outcome::try_from(renewed.outcome).ok()? {
         Outcome::Unspecified => return None,
-        Outcome::Resend => Answer::Resend,
-        Outcome::Extended => {
-            Answer::Outcome(RenewalOutcome::Extended { number, grant: Revision(renewed.grant) })
-        }
-        Outcome::SessionGone => Answer::Outcome(RenewalOutcome::SessionGone),
-        Outcome::NonceStale => Answer::Outcome(RenewalOutcome::NonceStale),
+        Outcome::Resend => RenewalReply::Resend,
+        Outcome::Extended => RenewalReply::Outcome(RenewalOutcome::Extended {
+            number,
+            grant: Revision(renewed.grant),
+        }),
+        Outcome::SessionGone => RenewalReply::Outcome(RenewalOutcome::SessionGone),
+        Outcome::NonceStale => RenewalReply::Outcome(RenewalOutcome::NonceStale),
         Outcome::NumberStale => {
-            Answer::Outcome(RenewalOutcome::NumberStale { have: RenewalNumber(renewed.have) })
+            RenewalReply::Outcome(RenewalOutcome::NumberStale { have: RenewalNumber(renewed.have) })
         }
     };
     Some((SessionId(renewed.session), number, answer))
@@ -338,7 +360,7 @@ pub fn renewed_in(renewed: &v1::Renewed) -> Option<(SessionId, RenewalNumber, An
 
 /// What only the answering node knows of a session that holds or waits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SessionFacts {
+pub struct ElectionSessionDetails {
     /// `<role>/<name>` of its owner.
     pub owner: String,
     /// As it was opened.
@@ -350,31 +372,31 @@ pub struct SessionFacts {
 }
 
 /// An election for the wire. `name_holder`: whether this node may name its holder (C3).
-pub fn election_out(
+pub fn election_to_proto(
     name: &ElectionName,
     row: &Election,
     name_holder: bool,
-    facts: impl Fn(SessionId) -> SessionFacts,
+    facts: impl Fn(SessionId) -> ElectionSessionDetails,
 ) -> v1::Election {
     v1::Election {
         name: name.to_string(),
-        epoch: Some(epoch_out(row.epoch)),
+        epoch: Some(epoch_to_proto(row.epoch)),
         holder: match &row.holder {
-            Some(holder) if name_holder => Some(holder_out(holder, facts(holder.session))),
+            Some(holder) if name_holder => Some(holder_to_proto(holder, facts(holder.session))),
             _ => None,
         },
-        queue: row.queue.iter().map(|c| candidate_out(c, facts(c.session))).collect(),
-        preferred: Some(locality_out(&row.preferred)),
+        queue: row.queue.iter().map(|c| candidate_to_proto(c, facts(c.session))).collect(),
+        preferred: Some(locality_to_proto(&row.preferred)),
         changed: row.changed.0,
     }
 }
 
-fn holder_out(holder: &Holder, facts: SessionFacts) -> v1::Holder {
+fn holder_to_proto(holder: &ElectionHolder, facts: ElectionSessionDetails) -> v1::Holder {
     v1::Holder {
         session: holder.session.0,
-        epoch: Some(epoch_out(holder.epoch)),
+        epoch: Some(epoch_to_proto(holder.epoch)),
         value: holder.value.clone().into(),
-        locality: Some(locality_out(&holder.locality)),
+        locality: Some(locality_to_proto(&holder.locality)),
         priority: holder.priority,
         confirmed: facts.known_grant >= holder.epoch.revision,
         owner: facts.owner,
@@ -383,19 +405,22 @@ fn holder_out(holder: &Holder, facts: SessionFacts) -> v1::Holder {
     }
 }
 
-fn candidate_out(candidate: &Candidate, facts: SessionFacts) -> v1::Candidate {
+fn candidate_to_proto(
+    candidate: &ElectionCandidate,
+    facts: ElectionSessionDetails,
+) -> v1::Candidate {
     v1::Candidate {
         session: candidate.session.0,
         owner: facts.owner,
         priority: candidate.priority,
-        locality: Some(locality_out(&candidate.locality)),
+        locality: Some(locality_to_proto(&candidate.locality)),
         since: candidate.since.0,
     }
 }
 
 /// What a campaign was answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Campaigned {
+pub enum CampaignOutcome {
     /// The caller leads under this epoch, once a renewal that names it is acknowledged.
     Granted(Epoch),
     /// The caller waits; so many come first.
@@ -403,21 +428,21 @@ pub enum Campaigned {
 }
 
 /// The answer to a campaign.
-pub fn campaigned(response: &v1::CampaignResponse) -> Campaigned {
+pub fn campaign_outcome_from_proto(response: &v1::CampaignResponse) -> CampaignOutcome {
     match response.epoch {
-        Some(epoch) => Campaigned::Granted(super::common::epoch_in(epoch)),
-        None => Campaigned::Queued(response.ahead),
+        Some(epoch) => CampaignOutcome::Granted(super::common::epoch_from_proto(epoch)),
+        None => CampaignOutcome::Queued(response.ahead),
     }
 }
 
-fn session(field: &str, id: u64) -> Result<SessionId, Invalid> {
-    positive(field, id).map(SessionId)
+fn parse_session_id(field: &str, id: u64) -> Result<SessionId, InvalidField> {
+    require_positive(field, id).map(SessionId)
 }
 
-fn nonce(field: &str, nonce: u64) -> Result<Nonce, Invalid> {
+fn parse_nonce(field: &str, nonce: u64) -> Result<Nonce, InvalidField> {
     if nonce == 0 {
         let fix = "generate a random number every time the client starts";
-        return Err(Invalid::new(field, "it is 0 or not set", fix));
+        return Err(InvalidField::new(field, "it is 0 or not set", fix));
     }
     Ok(Nonce(nonce))
 }

@@ -12,6 +12,8 @@ pub mod cutovers;
 pub mod doctor;
 pub mod drills;
 pub mod election;
+pub mod legacy_text;
+pub mod maintenance;
 pub mod moves;
 pub mod observe;
 pub mod operation;
@@ -23,19 +25,17 @@ pub mod role;
 #[cfg(test)]
 mod role_tests;
 pub mod routing;
-pub mod sentences;
-pub mod standard;
+mod schedule;
+pub mod standard_errors;
 pub mod status;
+pub mod string_enums;
 pub mod summary;
 #[cfg(test)]
 mod tests;
 pub mod topology;
-pub mod upkeep;
 pub mod verify;
 pub mod warnings;
-mod when;
 pub mod windows;
-pub mod words;
 
 use tonic::Status;
 
@@ -44,7 +44,7 @@ use self::status::Refused;
 /// A request's field that cannot be; becomes INVALID_ARGUMENT.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {problem}; {fix}")]
-pub struct Invalid {
+pub struct InvalidField {
     /// As the request names it: `spec.instances[1].address`.
     pub field: String,
     /// What is wrong with it.
@@ -53,7 +53,7 @@ pub struct Invalid {
     pub fix: String,
 }
 
-impl Invalid {
+impl InvalidField {
     /// An [`Invalid`] of these parts.
     pub fn new(
         field: impl Into<String>,
@@ -71,8 +71,8 @@ impl Invalid {
     }
 }
 
-impl From<Invalid> for Status {
-    fn from(invalid: Invalid) -> Self {
+impl From<InvalidField> for Status {
+    fn from(invalid: InvalidField) -> Self {
         let message = invalid.to_string();
         Refused { field: invalid.field, hint: invalid.fix, ..Refused::of("invalid") }
             .into_status(tonic::Code::InvalidArgument, message)

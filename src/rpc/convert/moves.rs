@@ -1,51 +1,52 @@
 //! Moves, for the wire.
 
-use regent_core::decide::moves::plan::{self, Known, Step};
-use regent_core::decide::moves::{Progress, begun};
+use regent_core::decide::moves::plan::{self, MovePlanInput, MoveStep};
+use regent_core::decide::moves::{MoveProgress, started_operations};
 use regent_core::id::Revision;
-use regent_core::state::State;
-use regent_core::state::moves::{Area, Move, MoveKind, Wish};
+use regent_core::state::ReplicatedState;
+use regent_core::state::moves::{Area, MoveKind, MoveRequest, MoveRow};
 
-use super::Invalid;
-use super::common::text;
-use super::operation::approval_out;
-use super::words::StepProgress;
+use super::InvalidField;
+use super::common::parse_text;
+use super::operation::approval_to_proto;
+use super::string_enums::StepProgress;
 use crate::pb::v1;
 use crate::pb::v1::move_wish::Kind;
 
 /// Switchovers at the same time, if a request names no number.
-const USUAL_PARALLEL: u32 = 4;
+const DEFAULT_PARALLELISM: u32 = 4;
 
 /// A wish from the wire.
 ///
 /// # Errors
 /// [`Invalid`]: it names no kind, or its reason is no plain text.
-pub fn wish_in(wish: Option<v1::MoveWish>) -> Result<Wish, Invalid> {
+pub fn move_request_from_proto(wish: Option<v1::MoveWish>) -> Result<MoveRequest, InvalidField> {
     let wish = wish.unwrap_or_default();
     let kind = match wish.kind() {
         Kind::Planned => MoveKind::Planned,
         Kind::Forced => MoveKind::Forced,
         Kind::Failback => MoveKind::Failback,
         Kind::Unspecified => {
-            return Err(Invalid::new(
+            return Err(InvalidField::new(
                 "wish.kind",
                 "it is not set",
                 "use PLANNED, FORCED or FAILBACK",
             ));
         }
     };
-    Ok(Wish {
+    Ok(MoveRequest {
         kind,
         area: Area { region: wish.region, zone: wish.zone },
         to_region: wish.to_region,
-        parallel: if wish.parallel == 0 { USUAL_PARALLEL } else { wish.parallel },
-        reason: text("reason", &wish.reason)?,
+        parallel: if wish.parallel == 0 { DEFAULT_PARALLELISM } else { wish.parallel },
+        reason: parse_text("reason", &wish.reason)?,
     })
 }
 
 /// A wish for the wire.
-pub fn wish_out(wish: &Wish) -> v1::MoveWish {
-    let Wish { kind, area: Area { region, zone }, to_region, parallel, reason } = wish.clone();
+pub fn move_request_to_proto(wish: &MoveRequest) -> v1::MoveWish {
+    let MoveRequest { kind, area: Area { region, zone }, to_region, parallel, reason } =
+        wish.clone();
     let kind = match kind {
         MoveKind::Planned => Kind::Planned,
         MoveKind::Forced => Kind::Forced,
@@ -55,10 +56,10 @@ pub fn wish_out(wish: &Wish) -> v1::MoveWish {
 }
 
 /// A move without its steps.
-pub fn move_out(id: Revision, row: &Move) -> v1::Move {
+pub fn move_to_proto(id: Revision, row: &MoveRow) -> v1::Move {
     v1::Move {
         id: id.0,
-        wish: Some(wish_out(&row.wish)),
+        wish: Some(move_request_to_proto(&row.wish)),
         by: row.by.clone(),
         at_ms: row.at.0,
         end: row.end.clone().unwrap_or_default().to_string(),
@@ -68,7 +69,7 @@ pub fn move_out(id: Revision, row: &Move) -> v1::Move {
 }
 
 /// A step that has not begun.
-pub fn step_out(step: &Step) -> v1::MoveStep {
+pub fn step_to_proto(step: &MoveStep) -> v1::MoveStep {
     v1::MoveStep {
         service: step.service.to_string(),
         tier: step.tier,
@@ -82,32 +83,36 @@ pub fn step_out(step: &Step) -> v1::MoveStep {
 }
 
 /// The steps of a move's newest round, then the services that are still to move.
-pub fn steps_out(state: &State, row: &Move, known: &[Known<'_>]) -> Vec<v1::MoveStep> {
-    let begun = begun(state, row).map(|(name, operation, progress)| v1::MoveStep {
+pub fn steps_to_proto(
+    state: &ReplicatedState,
+    row: &MoveRow,
+    known: &[MovePlanInput<'_>],
+) -> Vec<v1::MoveStep> {
+    let begun = started_operations(state, row).map(|(name, operation, progress)| v1::MoveStep {
         service: name.to_string(),
         tier: state.services().get(name).map_or(0, |it| it.spec.policy.placement.tier),
         from: operation.from.as_ref().map(ToString::to_string).unwrap_or_default(),
         to: operation
             .to
             .as_ref()
-            .or(operation.kind.wanted())
+            .or(operation.kind.requested_candidate())
             .map(ToString::to_string)
             .unwrap_or_default(),
         obstacle: String::new(),
         forced: !operation.kind.is_planned(),
         progress: String::from(match progress {
-            Progress::Running => StepProgress::Running,
-            Progress::Asking => StepProgress::Asking,
-            Progress::Moved => StepProgress::Moved,
-            Progress::Failed => StepProgress::Failed,
+            MoveProgress::Running => StepProgress::Running,
+            MoveProgress::Asking => StepProgress::Asking,
+            MoveProgress::Moved => StepProgress::Moved,
+            MoveProgress::Failed => StepProgress::Failed,
         }),
-        approval: operation.approval.as_ref().map(approval_out),
+        approval: operation.approval.as_ref().map(approval_to_proto),
     });
-    let steps = plan::steps(&row.wish, known);
+    let steps = plan::remaining_steps(&row.wish, known);
     let waiting = steps.iter().filter(|step| !row.begun.contains_key(&step.service)).map(|step| {
         match row.skipped.contains(&step.service) {
-            true => v1::MoveStep { progress: StepProgress::Skipped.into(), ..step_out(step) },
-            false => step_out(step),
+            true => v1::MoveStep { progress: StepProgress::Skipped.into(), ..step_to_proto(step) },
+            false => step_to_proto(step),
         }
     });
     begun.chain(waiting).collect()

@@ -5,52 +5,56 @@ use regent_core::id::Revision;
 use regent_core::limits::{MAX_INSTANCES, MAX_TEXT_BYTES};
 use regent_core::role::Lsn;
 use regent_core::role::condition::{
-    Condition, ConditionKind, MAX_CONDITIONS, MAX_DETAIL_BYTES, OWN_COMMIT_WAITS,
+    ConditionKind, InstanceCondition, MAX_CONDITIONS, MAX_DETAIL_BYTES, TEST_COMMIT_LOCKED_PREFIX,
 };
 use regent_core::role::observe::{
-    Canary, Discarded, Fork, Gauges, Guarded, MAX_RESTORE_WINDOWS, Observation, Probe, Receiver,
-    Restorable, Run, Sender, Sight, Versions, WithoutAgent,
+    AgentLossOutcome, DiscardedCommits, FencerSummary, InstanceGauges, InstanceVersions,
+    LoginProbeResult, MAX_RESTORE_WINDOWS, Observation, PeerReachability, RestorableRanges,
+    ServerRunState, TestCommitStatus, TimelineForkPoint, WalReceiverStatus, WalSenderStatus,
 };
 use regent_core::role::outside::SourceReport;
 use regent_core::time::WallMs;
 
-use super::Invalid;
-use super::cluster::address;
-use super::common::{epoch_out, instance_name, text};
-use super::role::{bounded, epoch_or_none, number_in, number_out, position_in, position_out};
+use super::InvalidField;
+use super::cluster::parse_address;
+use super::common::{epoch_to_proto, instance_name, parse_text};
+use super::role::{
+    check_max_len, directive_number_from_proto, directive_number_to_proto, epoch_or_none,
+    position_from_proto, position_to_proto,
+};
 use crate::pb::v1;
 
 /// An approval request names so many silent hosts of an outside primary.
-const MAX_SILENT: usize = 4;
+const MAX_SILENT_HOSTS: usize = 4;
 
-fn without_agent_out(fate: Option<WithoutAgent>) -> v1::observation::WithoutAgent {
+fn without_agent_to_proto(fate: Option<AgentLossOutcome>) -> v1::observation::WithoutAgent {
     use v1::observation::WithoutAgent as Wire;
     match fate {
         None => Wire::Unspecified,
-        Some(WithoutAgent::KilledAtDeadline) => Wire::KilledAtDeadline,
-        Some(WithoutAgent::KilledAfterGrace) => Wire::KilledAfterGrace,
-        Some(WithoutAgent::KeepsRunning) => Wire::KeepsRunning,
+        Some(AgentLossOutcome::KilledAtDeadline) => Wire::KilledAtDeadline,
+        Some(AgentLossOutcome::KilledAfterGrace) => Wire::KilledAfterGrace,
+        Some(AgentLossOutcome::KeepsRunning) => Wire::KeepsRunning,
     }
 }
 
 /// A value of a later release is unknown.
-fn without_agent_in(number: i32) -> Option<WithoutAgent> {
+fn without_agent_from_proto(number: i32) -> Option<AgentLossOutcome> {
     use v1::observation::WithoutAgent as Wire;
     match Wire::try_from(number).ok()? {
         Wire::Unspecified => None,
-        Wire::KilledAtDeadline => Some(WithoutAgent::KilledAtDeadline),
-        Wire::KilledAfterGrace => Some(WithoutAgent::KilledAfterGrace),
-        Wire::KeepsRunning => Some(WithoutAgent::KeepsRunning),
+        Wire::KilledAtDeadline => Some(AgentLossOutcome::KilledAtDeadline),
+        Wire::KilledAfterGrace => Some(AgentLossOutcome::KilledAfterGrace),
+        Wire::KeepsRunning => Some(AgentLossOutcome::KeepsRunning),
     }
 }
 
 /// Text of PostgreSQL or of the system, made fit to be sent: an agent's own words must never make
 /// a node refuse what it says.
-fn clipped(text: &str) -> String {
-    clipped_to(text, MAX_TEXT_BYTES)
+fn sanitize_text(text: &str) -> String {
+    sanitize_text_to(text, MAX_TEXT_BYTES)
 }
 
-pub(super) fn clipped_to(text: &str, max_bytes: usize) -> String {
+pub(super) fn sanitize_text_to(text: &str, max_bytes: usize) -> String {
     let mut clean = String::with_capacity(text.len().min(max_bytes));
     for c in text.chars() {
         if clean.len() + c.len_utf8() > max_bytes {
@@ -62,72 +66,72 @@ pub(super) fn clipped_to(text: &str, max_bytes: usize) -> String {
 }
 
 /// An observation for the wire.
-pub fn observation_out(seen: &Observation) -> v1::Observation {
+pub fn observation_to_proto(seen: &Observation) -> v1::Observation {
     use v1::observation::Run as R;
-    let run = match seen.run {
-        Run::Down => R::Down,
-        Run::Starting => R::Starting,
-        Run::Standby => R::Standby,
-        Run::Primary => R::Primary,
-        Run::Stopping => R::Stopping,
-        Run::Rebuilding => R::Rebuilding,
+    let run = match seen.run_state {
+        ServerRunState::Down => R::Down,
+        ServerRunState::Starting => R::Starting,
+        ServerRunState::Standby => R::Standby,
+        ServerRunState::Primary => R::Primary,
+        ServerRunState::Stopping => R::Stopping,
+        ServerRunState::Rebuilding => R::Rebuilding,
     };
     v1::Observation {
         run: run.into(),
-        stopped_in_order: seen.stopped_in_order,
-        position: seen.position.as_ref().map(position_out),
+        stopped_in_order: seen.was_stopped_cleanly,
+        position: seen.position.as_ref().map(position_to_proto),
         // Coordinators of older releases route reads by this field, so it stays the total.
         replay_lag_bytes: seen.total_lag_bytes(),
         unreceived_bytes: seen.unreceived_bytes,
         receiver: seen.receiver.as_ref().map(|receiver| v1::Receiver {
-            from: receiver.from.as_ref().map(ToString::to_string).unwrap_or_default(),
-            streams: receiver.streams,
+            from: receiver.upstream.as_ref().map(ToString::to_string).unwrap_or_default(),
+            streams: receiver.is_streaming,
             silent_ms: receiver.silent_ms,
         }),
-        senders: seen.senders.iter().take(MAX_INSTANCES).map(sender_out).collect(),
-        probe: probe_out(&seen.probe),
+        senders: seen.senders.iter().take(MAX_INSTANCES).map(sender_to_proto).collect(),
+        probe: probe_to_proto(&seen.probe),
         canary: seen
-            .canary
+            .test_commit
             .as_ref()
-            .map(|canary| v1::Canary { age_ms: canary.age_ms, returned: canary.returned }),
-        set_in_force: seen.set_in_force.map_or(0, |set| set.0),
-        covered: seen.covered.map_or(0, |set| set.0),
-        prepared: seen.prepared.map_or(0, |operation| operation.0),
-        serving: Some(epoch_out(seen.serving)),
-        sights: seen.sights.iter().take(MAX_INSTANCES).map(sight_out).collect(),
-        seen: Some(number_out(seen.seen)),
-        doing: clipped(&seen.doing),
-        problem: clipped(&seen.problem),
-        tampered: clipped(&seen.tampered),
-        works: seen.works,
+            .map(|canary| v1::Canary { age_ms: canary.age_ms, returned: canary.succeeded }),
+        set_in_force: seen.active_sync_set.map_or(0, |set| set.0),
+        covered: seen.replicated_sync_set.map_or(0, |set| set.0),
+        prepared: seen.checkpointed_switchover.map_or(0, |operation| operation.0),
+        serving: Some(epoch_to_proto(seen.serving_epoch)),
+        sights: seen.peer_probes.iter().take(MAX_INSTANCES).map(peer_probe_to_proto).collect(),
+        seen: Some(directive_number_to_proto(seen.accepted_directive)),
+        doing: sanitize_text(&seen.current_step),
+        problem: sanitize_text(&seen.problem),
+        tampered: sanitize_text(&seen.sync_commit_tampering),
+        works: seen.is_postmaster_active,
         disk_free_bytes: seen.disk_free_bytes,
-        slowest_fence_ms: seen.guard.slowest_fence_ms,
-        fence_budget_ms: seen.guard.fence_budget_ms,
-        watchdog_ms: seen.guard.watchdog_ms,
-        kernel_deadline: seen.guard.kernel_deadline,
-        without_agent: without_agent_out(seen.guard.without_agent).into(),
-        agent_version: clipped(&seen.versions.agent),
-        fencer_version: clipped(&seen.versions.fencer),
-        check: seen.check.clone(),
-        conditions: seen.conditions.iter().take(MAX_CONDITIONS).map(condition_out).collect(),
-        worked: seen.worked.0,
-        lowers: seen.lowers,
-        struck: seen.struck.0,
+        slowest_fence_ms: seen.fencer.slowest_fence_ms,
+        fence_budget_ms: seen.fencer.fence_budget_ms,
+        watchdog_ms: seen.fencer.watchdog_ms,
+        kernel_deadline: seen.fencer.has_kernel_deadline,
+        without_agent: without_agent_to_proto(seen.fencer.without_agent).into(),
+        agent_version: sanitize_text(&seen.versions.agent),
+        fencer_version: sanitize_text(&seen.versions.fencer),
+        check: seen.health_check_address.clone(),
+        conditions: seen.conditions.iter().take(MAX_CONDITIONS).map(condition_to_proto).collect(),
+        worked: seen.completed_maintenance.0,
+        lowers: seen.restart_lowers_setting,
+        struck: seen.last_injected_fault.0,
         lacks_site_slot: seen.lacks_site_slot,
         has_no_data: seen.has_no_data,
         may_have_clients: seen.may_have_clients,
-        restorable: seen.restorable.as_ref().map(restorable_out),
-        discarded: seen.discarded.as_ref().map(discarded_out),
+        restorable: seen.restore_windows.as_ref().map(restorable_to_proto),
+        discarded: seen.discarded.as_ref().map(discarded_to_proto),
         ended_at_fork: seen.ended_at_fork.map(|it| v1::Fork { at: it.at.0, timeline: it.timeline }),
-        rest_ms: seen.rest_ms,
+        rest_ms: seen.idle_interval_ms,
         commit_us: seen.gauges.commit_us,
-        least_free_bytes: seen.gauges.least_free_bytes,
-        trial_age_ms: seen.gauges.trial_age_ms,
-        certificate_end_ms: seen.gauges.certificate_end.map(|at| at.0),
+        least_free_bytes: seen.gauges.min_free_bytes,
+        trial_age_ms: seen.gauges.self_test_age_ms,
+        certificate_end_ms: seen.gauges.certificate_expires_at.map(|at| at.0),
         data_bytes: seen.gauges.data_bytes,
         has_failover_slots: seen.gauges.has_failover_slots,
-        bundle: seen.gauges.bundle,
-        source: seen.source.as_deref().map(source_out),
+        bundle: seen.gauges.ca_bundle_hash,
+        source: seen.source.as_deref().map(source_report_to_proto),
     }
 }
 
@@ -136,42 +140,42 @@ pub const fn backlog_bytes(seen: &v1::Observation) -> u64 {
     seen.replay_lag_bytes.saturating_sub(seen.unreceived_bytes)
 }
 
-fn source_out(it: &SourceReport) -> v1::SourceReport {
-    let short = |text: &String| clipped_to(text, MAX_DETAIL_BYTES);
+fn source_report_to_proto(it: &SourceReport) -> v1::SourceReport {
+    let short = |text: &String| sanitize_text_to(text, MAX_DETAIL_BYTES);
     v1::SourceReport {
-        probed_for: it.probed_for.map_or(0, |id| id.0),
-        age_ms: it.age_ms,
-        writable: it.writable.as_ref().map(short),
-        unclear: it.unclear.as_ref().map(short),
-        silent: it.silent.iter().take(MAX_SILENT).map(short).collect(),
-        tip: it.tip.as_ref().map(position_out),
-        behind_ms: it.behind_ms,
-        end: it.end.as_ref().map(position_out),
-        shut_down: it.is_shut_down,
+        probed_for: it.probed_for_takeover.map_or(0, |id| id.0),
+        age_ms: it.probe_age_ms,
+        writable: it.writable_host.as_ref().map(short),
+        unclear: it.maybe_writable_reason.as_ref().map(short),
+        silent: it.unreachable_hosts.iter().take(MAX_SILENT_HOSTS).map(short).collect(),
+        tip: it.furthest_position.as_ref().map(position_to_proto),
+        behind_ms: it.lag_ms,
+        end: it.final_position.as_ref().map(position_to_proto),
+        shut_down: it.ends_with_shutdown,
         stayed_down: it.stayed_down,
-        passwords: it.passwords,
+        passwords: it.passwords_checksum,
     }
 }
 
-fn source_in(it: v1::SourceReport) -> Box<SourceReport> {
-    let short = |text: &String| clipped_to(text, MAX_DETAIL_BYTES);
+fn source_report_from_proto(it: v1::SourceReport) -> Box<SourceReport> {
+    let short = |text: &String| sanitize_text_to(text, MAX_DETAIL_BYTES);
     Box::new(SourceReport {
-        probed_for: (it.probed_for > 0).then_some(Revision(it.probed_for)),
-        age_ms: it.age_ms,
-        writable: it.writable.as_ref().map(short),
-        unclear: it.unclear.as_ref().map(short),
-        silent: it.silent.iter().take(MAX_SILENT).map(short).collect(),
-        tip: it.tip.map(position_in),
-        behind_ms: it.behind_ms,
-        end: it.end.map(position_in),
-        is_shut_down: it.shut_down,
+        probed_for_takeover: (it.probed_for > 0).then_some(Revision(it.probed_for)),
+        probe_age_ms: it.age_ms,
+        writable_host: it.writable.as_ref().map(short),
+        maybe_writable_reason: it.unclear.as_ref().map(short),
+        unreachable_hosts: it.silent.iter().take(MAX_SILENT_HOSTS).map(short).collect(),
+        furthest_position: it.tip.map(position_from_proto),
+        lag_ms: it.behind_ms,
+        final_position: it.end.map(position_from_proto),
+        ends_with_shutdown: it.shut_down,
         stayed_down: it.stayed_down,
-        passwords: it.passwords,
+        passwords_checksum: it.passwords,
     })
 }
 
 /// The times to which a service can be restored, for the wire.
-pub fn restorable_out(it: &Restorable) -> v1::Restorable {
+pub fn restorable_to_proto(it: &RestorableRanges) -> v1::Restorable {
     let window =
         |(from, to): &(WallMs, WallMs)| v1::restorable::Window { from_ms: from.0, to_ms: to.0 };
     v1::Restorable {
@@ -181,19 +185,19 @@ pub fn restorable_out(it: &Restorable) -> v1::Restorable {
     }
 }
 
-pub(super) fn discarded_out(it: &Discarded) -> v1::Discarded {
+pub(super) fn discarded_to_proto(it: &DiscardedCommits) -> v1::Discarded {
     v1::Discarded {
         fork: it.fork.0,
         timeline: it.timeline,
         count: it.count,
         partial: it.is_partial,
-        kept_in: clipped(&it.kept_in),
+        kept_in: sanitize_text(&it.kept_in),
     }
 }
 
-fn discarded_in(it: v1::Discarded) -> Result<Discarded, Invalid> {
-    let kept_in = text("kept_in", &it.kept_in)?;
-    Ok(Discarded {
+fn discarded_from_proto(it: v1::Discarded) -> Result<DiscardedCommits, InvalidField> {
+    let kept_in = parse_text("kept_in", &it.kept_in)?;
+    Ok(DiscardedCommits {
         fork: Lsn(it.fork),
         timeline: it.timeline,
         count: it.count,
@@ -202,49 +206,49 @@ fn discarded_in(it: v1::Discarded) -> Result<Discarded, Invalid> {
     })
 }
 
-fn restorable_in(it: v1::Restorable) -> Restorable {
+fn restorable_from_proto(it: v1::Restorable) -> RestorableRanges {
     let newest = it.windows.iter().skip(it.windows.len().saturating_sub(MAX_RESTORE_WINDOWS));
-    Restorable {
+    RestorableRanges {
         windows: newest.map(|it| (WallMs(it.from_ms), WallMs(it.to_ms))).collect(),
         newest_backup: it.newest_backup_ms.map(WallMs),
         highest_timeline: it.highest_timeline,
     }
 }
 
-fn condition_out(condition: &Condition) -> v1::Condition {
+fn condition_to_proto(condition: &InstanceCondition) -> v1::Condition {
     v1::Condition {
         kind: condition.kind.as_str().to_owned(),
         since_ms: condition.since_ms,
-        detail: clipped_to(&condition.detail, MAX_DETAIL_BYTES),
-        own_commit_only: condition.is_of_own_commit,
+        detail: sanitize_text_to(&condition.detail, MAX_DETAIL_BYTES),
+        own_commit_only: condition.is_test_commit_locked,
     }
 }
 
-fn sender_out(sender: &Sender) -> v1::Sender {
+fn sender_to_proto(sender: &WalSenderStatus) -> v1::Sender {
     v1::Sender {
-        to: sender.to.to_string(),
-        streams: sender.streams,
+        to: sender.standby.to_string(),
+        streams: sender.is_streaming,
         is_sync: sender.is_sync,
-        flushed: sender.flushed.0,
+        flushed: sender.flush_lsn.0,
     }
 }
 
-fn sight_out(sight: &Sight) -> v1::Sight {
+fn peer_probe_to_proto(sight: &PeerReachability) -> v1::Sight {
     v1::Sight {
         instance: sight.instance.to_string(),
-        answered_ms: sight.answered_ms,
+        answered_ms: sight.last_answer_age_ms,
         refused: sight.refused,
-        tried_ms: sight.tried_ms,
+        tried_ms: sight.last_attempt_age_ms,
     }
 }
 
-fn probe_out(probe: &Probe) -> Option<v1::Probe> {
+fn probe_to_proto(probe: &LoginProbeResult) -> Option<v1::Probe> {
     use v1::probe::Outcome;
     let outcome = match probe {
-        Probe::Unknown => return None,
-        Probe::Answered(ms) => Outcome::AnsweredMs(*ms),
-        Probe::Failed { since_ms, why } => {
-            Outcome::Failed(v1::ProbeFailed { since_ms: *since_ms, why: clipped(why) })
+        LoginProbeResult::Unknown => return None,
+        LoginProbeResult::Answered(ms) => Outcome::AnsweredMs(*ms),
+        LoginProbeResult::Failed { since_ms, reason } => {
+            Outcome::Failed(v1::ProbeFailed { since_ms: *since_ms, why: sanitize_text(reason) })
         }
     };
     Some(v1::Probe { outcome: Some(outcome) })
@@ -254,75 +258,87 @@ fn probe_out(probe: &Probe) -> Option<v1::Probe> {
 ///
 /// # Errors
 /// [`Invalid`] names the field.
-pub fn observation_in(seen: v1::Observation) -> Result<Observation, Invalid> {
+pub fn observation_from_proto(seen: v1::Observation) -> Result<Observation, InvalidField> {
     use v1::observation::Run as R;
-    let run = match R::try_from(seen.run) {
-        Ok(R::Down) => Run::Down,
-        Ok(R::Starting) => Run::Starting,
-        Ok(R::Standby) => Run::Standby,
-        Ok(R::Primary) => Run::Primary,
-        Ok(R::Stopping) => Run::Stopping,
-        Ok(R::Rebuilding) => Run::Rebuilding,
+    let run_state = match R::try_from(seen.run) {
+        Ok(R::Down) => ServerRunState::Down,
+        Ok(R::Starting) => ServerRunState::Starting,
+        Ok(R::Standby) => ServerRunState::Standby,
+        Ok(R::Primary) => ServerRunState::Primary,
+        Ok(R::Stopping) => ServerRunState::Stopping,
+        Ok(R::Rebuilding) => ServerRunState::Rebuilding,
         Err(_) => {
             let problem = format!("{} is not known", seen.run);
-            return Err(Invalid::new("run", problem, "upgrade to a release that supports it"));
+            return Err(InvalidField::new("run", problem, "upgrade to a release that supports it"));
         }
     };
-    bounded("senders", seen.senders.len(), MAX_INSTANCES)?;
-    bounded("conditions", seen.conditions.len(), MAX_CONDITIONS)?;
-    bounded("sights", seen.sights.len(), MAX_INSTANCES)?;
+    check_max_len("senders", seen.senders.len(), MAX_INSTANCES)?;
+    check_max_len("conditions", seen.conditions.len(), MAX_CONDITIONS)?;
+    check_max_len("sights", seen.sights.len(), MAX_INSTANCES)?;
     let revision = |number: u64| (number > 0).then_some(Revision(number));
     Ok(Observation {
-        run,
-        stopped_in_order: seen.stopped_in_order,
-        position: seen.position.map(position_in),
+        run_state,
+        was_stopped_cleanly: seen.stopped_in_order,
+        position: seen.position.map(position_from_proto),
         replay_lag_bytes: backlog_bytes(&seen),
         unreceived_bytes: seen.unreceived_bytes.min(seen.replay_lag_bytes),
-        receiver: seen.receiver.map(receiver_in).transpose()?,
-        senders: seen.senders.into_iter().map(sender_in).collect::<Result<_, _>>()?,
-        probe: probe_in(seen.probe)?,
-        canary: seen.canary.map(|c| Canary { age_ms: c.age_ms, returned: c.returned }),
-        set_in_force: revision(seen.set_in_force),
-        covered: revision(seen.covered),
-        prepared: revision(seen.prepared),
-        serving: epoch_or_none(seen.serving),
-        sights: seen.sights.into_iter().map(sight_in).collect::<Result<_, _>>()?,
-        seen: number_in(seen.seen),
-        doing: text("doing", &seen.doing)?,
-        problem: text("problem", &seen.problem)?,
-        tampered: text("tampered", &seen.tampered)?,
-        works: seen.works,
+        receiver: seen.receiver.map(receiver_from_proto).transpose()?,
+        senders: seen.senders.into_iter().map(sender_from_proto).collect::<Result<_, _>>()?,
+        probe: probe_from_proto(seen.probe)?,
+        test_commit: seen
+            .canary
+            .map(|c| TestCommitStatus { age_ms: c.age_ms, succeeded: c.returned }),
+        active_sync_set: revision(seen.set_in_force),
+        replicated_sync_set: revision(seen.covered),
+        checkpointed_switchover: revision(seen.prepared),
+        serving_epoch: epoch_or_none(seen.serving),
+        peer_probes: seen
+            .sights
+            .into_iter()
+            .map(peer_probe_from_proto)
+            .collect::<Result<_, _>>()?,
+        accepted_directive: directive_number_from_proto(seen.seen),
+        current_step: parse_text("doing", &seen.doing)?,
+        problem: parse_text("problem", &seen.problem)?,
+        sync_commit_tampering: parse_text("tampered", &seen.tampered)?,
+        is_postmaster_active: seen.works,
         disk_free_bytes: seen.disk_free_bytes,
-        guard: Guarded {
+        fencer: FencerSummary {
             slowest_fence_ms: seen.slowest_fence_ms,
             fence_budget_ms: seen.fence_budget_ms,
             watchdog_ms: seen.watchdog_ms,
-            kernel_deadline: seen.kernel_deadline,
-            without_agent: without_agent_in(seen.without_agent),
+            has_kernel_deadline: seen.kernel_deadline,
+            without_agent: without_agent_from_proto(seen.without_agent),
         },
-        versions: Versions {
-            agent: text("agent_version", &seen.agent_version)?,
-            fencer: text("fencer_version", &seen.fencer_version)?,
+        versions: InstanceVersions {
+            agent: parse_text("agent_version", &seen.agent_version)?,
+            fencer: parse_text("fencer_version", &seen.fencer_version)?,
         },
-        check: check(seen.check)?,
-        conditions: seen.conditions.into_iter().map(condition_in).collect::<Result<_, _>>()?,
-        worked: Revision(seen.worked),
-        lowers: seen.lowers,
-        struck: Revision(seen.struck),
-        source: seen.source.map(source_in),
+        health_check_address: parse_health_check_address(seen.check)?,
+        conditions: seen
+            .conditions
+            .into_iter()
+            .map(condition_from_proto)
+            .collect::<Result<_, _>>()?,
+        completed_maintenance: Revision(seen.worked),
+        restart_lowers_setting: seen.lowers,
+        last_injected_fault: Revision(seen.struck),
+        source: seen.source.map(source_report_from_proto),
         lacks_site_slot: seen.lacks_site_slot,
         has_no_data: seen.has_no_data,
         may_have_clients: seen.may_have_clients,
-        restorable: seen.restorable.map(restorable_in),
-        discarded: seen.discarded.map(discarded_in).transpose()?,
-        ended_at_fork: seen.ended_at_fork.map(|it| Fork { at: Lsn(it.at), timeline: it.timeline }),
-        rest_ms: seen.rest_ms,
-        gauges: Gauges {
+        restore_windows: seen.restorable.map(restorable_from_proto),
+        discarded: seen.discarded.map(discarded_from_proto).transpose()?,
+        ended_at_fork: seen
+            .ended_at_fork
+            .map(|it| TimelineForkPoint { at: Lsn(it.at), timeline: it.timeline }),
+        idle_interval_ms: seen.rest_ms,
+        gauges: InstanceGauges {
             commit_us: seen.commit_us,
-            least_free_bytes: seen.least_free_bytes,
-            bundle: seen.bundle,
-            certificate_end: seen.certificate_end_ms.map(WallMs),
-            trial_age_ms: seen.trial_age_ms,
+            min_free_bytes: seen.least_free_bytes,
+            ca_bundle_hash: seen.bundle,
+            certificate_expires_at: seen.certificate_end_ms.map(WallMs),
+            self_test_age_ms: seen.trial_age_ms,
             data_bytes: seen.data_bytes,
             has_failover_slots: seen.has_failover_slots,
         },
@@ -334,60 +350,65 @@ pub fn observation_in(seen: v1::Observation) -> Result<Observation, Invalid> {
 ///
 /// # Errors
 /// [`Invalid`] names `check`.
-pub fn check(said: String) -> Result<String, Invalid> {
-    match said.strip_prefix(':') {
-        None if said.is_empty() => Ok(said),
-        Some(port) => address("check", &format!("localhost:{port}")).map(|_| said),
-        None => address("check", &said),
+pub fn parse_health_check_address(reported: String) -> Result<String, InvalidField> {
+    match reported.strip_prefix(':') {
+        None if reported.is_empty() => Ok(reported),
+        Some(port) => parse_address("check", &format!("localhost:{port}")).map(|_| reported),
+        None => parse_address("check", &reported),
     }
 }
 
-fn condition_in(condition: v1::Condition) -> Result<Condition, Invalid> {
+fn condition_from_proto(condition: v1::Condition) -> Result<InstanceCondition, InvalidField> {
     let kind = ConditionKind::parse(&condition.kind);
     // An agent of release 0.3.0 does not send the field, so its sentence is the only evidence.
-    let is_of_own_commit = condition.own_commit_only
-        || kind == ConditionKind::CommitsWait && condition.detail.starts_with(OWN_COMMIT_WAITS);
-    Ok(Condition {
+    let is_test_commit_locked = condition.own_commit_only
+        || kind == ConditionKind::CommitsWait
+            && condition.detail.starts_with(TEST_COMMIT_LOCKED_PREFIX);
+    Ok(InstanceCondition {
         kind,
-        is_of_own_commit,
+        is_test_commit_locked,
         since_ms: condition.since_ms,
-        detail: text("conditions.detail", &condition.detail)?,
+        detail: parse_text("conditions.detail", &condition.detail)?,
     })
 }
 
-fn receiver_in(receiver: v1::Receiver) -> Result<Receiver, Invalid> {
-    let from = match receiver.from.as_str() {
+fn receiver_from_proto(receiver: v1::Receiver) -> Result<WalReceiverStatus, InvalidField> {
+    let upstream = match receiver.from.as_str() {
         "" => None,
-        from => Some(instance_name("receiver.from", from)?),
+        upstream => Some(instance_name("receiver.from", upstream)?),
     };
-    Ok(Receiver { from, streams: receiver.streams, silent_ms: receiver.silent_ms })
+    Ok(WalReceiverStatus {
+        upstream,
+        is_streaming: receiver.streams,
+        silent_ms: receiver.silent_ms,
+    })
 }
 
-fn sender_in(sender: v1::Sender) -> Result<Sender, Invalid> {
-    Ok(Sender {
-        to: instance_name("senders.to", &sender.to)?,
-        streams: sender.streams,
+fn sender_from_proto(sender: v1::Sender) -> Result<WalSenderStatus, InvalidField> {
+    Ok(WalSenderStatus {
+        standby: instance_name("senders.to", &sender.to)?,
+        is_streaming: sender.streams,
         is_sync: sender.is_sync,
-        flushed: Lsn(sender.flushed),
+        flush_lsn: Lsn(sender.flushed),
     })
 }
 
-fn sight_in(sight: v1::Sight) -> Result<Sight, Invalid> {
-    Ok(Sight {
+fn peer_probe_from_proto(sight: v1::Sight) -> Result<PeerReachability, InvalidField> {
+    Ok(PeerReachability {
         instance: instance_name("sights.instance", &sight.instance)?,
-        answered_ms: sight.answered_ms,
+        last_answer_age_ms: sight.answered_ms,
         refused: sight.refused,
-        tried_ms: sight.tried_ms,
+        last_attempt_age_ms: sight.tried_ms,
     })
 }
 
-fn probe_in(probe: Option<v1::Probe>) -> Result<Probe, Invalid> {
+fn probe_from_proto(probe: Option<v1::Probe>) -> Result<LoginProbeResult, InvalidField> {
     use v1::probe::Outcome;
     Ok(match probe.and_then(|probe| probe.outcome) {
-        None => Probe::Unknown,
-        Some(Outcome::AnsweredMs(ms)) => Probe::Answered(ms),
+        None => LoginProbeResult::Unknown,
+        Some(Outcome::AnsweredMs(ms)) => LoginProbeResult::Answered(ms),
         Some(Outcome::Failed(v1::ProbeFailed { since_ms, why })) => {
-            Probe::Failed { since_ms, why: text("probe.failed.why", &why)? }
+            LoginProbeResult::Failed { since_ms, reason: parse_text("probe.failed.why", &why)? }
         }
     })
 }

@@ -6,7 +6,7 @@ use tonic::{Response, Status};
 use crate::pb::v1::{self, ListElectionsResponse, ListServicesResponse};
 
 /// An answer that may be one page of several.
-pub trait Listing: Message + Default + 'static {
+pub trait PaginatedResponse: Message + Default + 'static {
     /// The request for a page.
     type Request: Message + 'static;
     /// Points `request` at the next page. False after the last page.
@@ -22,10 +22,10 @@ pub trait Listing: Message + Default + 'static {
 /// Each line names the rows of an answer, its request, and how the last row leads to the next page.
 macro_rules! listings {
     ($($answer:ident.$rows:ident of $request:ident $(by $check:ident)?: $step:expr;)+) => {$(
-        impl Listing for v1::$answer {
+        impl PaginatedResponse for v1::$answer {
             type Request = v1::$request;
             fn advance(&self, request: &mut Self::Request) -> bool {
-                step(request, self.$rows.last().filter(|_| self.more), $step)
+                advance_request(request, self.$rows.last().filter(|_| self.more), $step)
             }
             fn append(&mut self, page: Self) {
                 self.more = page.more && !page.$rows.is_empty();
@@ -38,14 +38,14 @@ macro_rules! listings {
     )+};
 }
 
-fn step<Q, Row>(request: &mut Q, last: Option<&Row>, step: fn(&mut Q, &Row)) -> bool {
+fn advance_request<Q, Row>(request: &mut Q, last: Option<&Row>, step: fn(&mut Q, &Row)) -> bool {
     last.inspect(|last| step(request, last)).is_some()
 }
 
 listings! {
-    ListElectionsResponse.elections of ListElectionsRequest by gets_on:
+    ListElectionsResponse.elections of ListElectionsRequest by check_page_advances:
         |next, last| next.after = last.name.clone();
-    ListServicesResponse.services of ListServicesRequest by gets_on:
+    ListServicesResponse.services of ListServicesRequest by check_page_advances:
         |next, last| next.after = last.spec.as_ref().map_or("", |spec| &spec.name).to_owned();
     ListOperationsResponse.operations of ListOperationsRequest:
         |next, last| (next.after_service, next.after) = (last.service.clone(), last.id);
@@ -56,18 +56,18 @@ listings! {
 }
 
 /// A page of a list.
-pub trait Page {
+pub trait NameOrderedPage {
     /// Whether it says that there are more, and the last name on it.
     fn end(&self) -> (bool, Option<&str>);
 }
 
-impl Page for ListElectionsResponse {
+impl NameOrderedPage for ListElectionsResponse {
     fn end(&self) -> (bool, Option<&str>) {
         (self.more, self.elections.last().map(|row| row.name.as_str()))
     }
 }
 
-impl Page for ListServicesResponse {
+impl NameOrderedPage for ListServicesResponse {
     fn end(&self) -> (bool, Option<&str>) {
         let spec = self.services.last().and_then(|row| row.spec.as_ref());
         (self.more, spec.map(|spec| spec.name.as_str()))
@@ -79,7 +79,10 @@ impl Page for ListServicesResponse {
 ///
 /// # Errors
 /// INTERNAL when the page says that there are more rows, and has no name above `after`.
-pub fn gets_on<P: Page>(after: &str, page: Response<P>) -> Result<Response<P>, Status> {
+pub fn check_page_advances<P: NameOrderedPage>(
+    after: &str,
+    page: Response<P>,
+) -> Result<Response<P>, Status> {
     match page.get_ref().end() {
         (true, last) if last.is_none_or(|last| last <= after) => Err(Status::internal(format!(
             "the coordinator reported more results after {after:?}, but returned none"
@@ -118,13 +121,13 @@ mod tests {
             let elections = names.iter().map(row).collect();
             Response::new(ListElectionsResponse { elections, more, ..Default::default() })
         };
-        assert!(gets_on("", page(&["a", "b"], true)).is_ok());
-        assert!(gets_on("b", page(&["c"], true)).is_ok());
-        assert!(gets_on("b", page(&[], false)).is_ok());
+        assert!(check_page_advances("", page(&["a", "b"], true)).is_ok());
+        assert!(check_page_advances("b", page(&["c"], true)).is_ok());
+        assert!(check_page_advances("b", page(&[], false)).is_ok());
         for stuck in [page(&[], true), page(&["b"], true), page(&["a"], true)] {
-            assert!(gets_on("b", stuck).is_err());
+            assert!(check_page_advances("b", stuck).is_err());
         }
         let nameless = ListServicesResponse { more: true, ..Default::default() };
-        assert!(gets_on("", Response::new(nameless)).is_err());
+        assert!(check_page_advances("", Response::new(nameless)).is_err());
     }
 }

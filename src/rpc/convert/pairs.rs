@@ -1,24 +1,24 @@
 //! Pairs, for the wire.
 
 use regent_core::id::ServiceName;
-use regent_core::site::{Export, Side, Stream};
+use regent_core::site::{LostTransactionExport, PairSide, SiteReplicationState};
 use regent_core::spec::{PairSpec, PartitionSpec};
-use regent_core::state::State;
-use regent_core::state::pair::row::{HandOver, HandOverStage, Pair, Takeover, TakeoverStage};
+use regent_core::state::ReplicatedState;
+use regent_core::state::pair::row::{HandOver, HandOverStage, PairRow, Takeover, TakeoverStage};
 
-use super::Invalid;
-use super::common::{epoch_out, partition_name, service_name};
-use super::operation::approval_out;
-use super::words::{HandOverStep, OperationKind, Phase, SiteState};
+use super::InvalidField;
+use super::common::{epoch_to_proto, partition_name, service_name};
+use super::operation::approval_to_proto;
+use super::string_enums::{HandOverStep, OperationKind, Phase, SiteState};
 use crate::pb::v1;
 
 /// A declaration from the wire. The core judges whether it makes sense.
 ///
 /// # Errors
 /// [`Invalid`] names the field.
-pub fn pair_spec_in(spec: v1::PairSpec) -> Result<PairSpec, Invalid> {
+pub fn pair_spec_from_proto(spec: v1::PairSpec) -> Result<PairSpec, InvalidField> {
     let [first, second] = &spec.sites[..] else {
-        return Err(Invalid::new(
+        return Err(InvalidField::new(
             "spec.sites",
             "a pair must have exactly two",
             "specify two services",
@@ -34,19 +34,19 @@ pub fn pair_spec_in(spec: v1::PairSpec) -> Result<PairSpec, Invalid> {
     Ok(PairSpec {
         name: service_name("spec.name", &spec.name)?,
         sites: [service_name("spec.sites", first)?, service_name("spec.sites", second)?],
-        partitions: spec.partitions.iter().map(partition).collect::<Result<_, Invalid>>()?,
+        partitions: spec.partitions.iter().map(partition).collect::<Result<_, InvalidField>>()?,
         description: spec.description,
         database: spec.database,
         column: spec.column,
         shared: spec.shared,
         local: spec.local,
-        drain_ms: if spec.drain_ms == 0 { PairSpec::USUAL_DRAIN_MS } else { spec.drain_ms },
+        drain_ms: if spec.drain_ms == 0 { PairSpec::DEFAULT_DRAIN_MS } else { spec.drain_ms },
         routers_ms: spec.routers_ms,
     })
 }
 
 /// A declaration for the wire.
-pub fn pair_spec_out(spec: &PairSpec) -> v1::PairSpec {
+pub fn pair_spec_to_proto(spec: &PairSpec) -> v1::PairSpec {
     let partition = |one: &PartitionSpec| v1::PartitionSpec {
         name: one.name.to_string(),
         value: one.value,
@@ -67,48 +67,50 @@ pub fn pair_spec_out(spec: &PairSpec) -> v1::PairSpec {
 }
 
 /// A pair as it stands in `state`.
-pub fn pair_out(state: &State, pair: &Pair) -> v1::Pair {
+pub fn pair_to_proto(state: &ReplicatedState, pair: &PairRow) -> v1::Pair {
     let owner = |one: &PartitionSpec| {
         let grant = pair.grants.get(&one.name);
         v1::PartitionOwner {
             name: one.name.to_string(),
             owner: grant.map(|it| pair.spec.sites[it.owner].to_string()).unwrap_or_default(),
-            epoch: grant.map(|it| epoch_out(it.epoch)),
+            epoch: grant.map(|it| epoch_to_proto(it.epoch)),
             open: grant.is_some_and(|it| it.is_confirmed) && pair.writer(&one.name).is_some(),
         }
     };
     let lost = pair.exported.clone().map(|(side, takeover, export)| {
-        let Export { transaction_count, row_count, file } = export;
+        let LostTransactionExport { transaction_count, row_count, file } = export;
         let (site, takeover) = (pair.spec.sites[side].to_string(), takeover.0);
         v1::LostTransactions { transaction_count, row_count, file, site, takeover }
     });
     v1::Pair {
-        spec: Some(pair_spec_out(&pair.spec)),
+        spec: Some(pair_spec_to_proto(&pair.spec)),
         declared: pair.declared.0,
         partitions: pair.spec.partitions.iter().map(owner).collect(),
-        sites: Side::BOTH.map(|side| site_out(state, pair, side)).to_vec(),
-        hand_over: pair.hand_over.as_ref().map(|open| hand_over_out(pair, open)),
-        takeover: pair.takeover.as_ref().map(|open| takeover_out(state, pair, open)),
+        sites: PairSide::BOTH.map(|side| site_to_proto(state, pair, side)).to_vec(),
+        hand_over: pair.hand_over.as_ref().map(|open| hand_over_to_proto(pair, open)),
+        takeover: pair.takeover.as_ref().map(|open| takeover_to_proto(state, pair, open)),
         lost,
-        busy: state.why_no_hand_over(pair).unwrap_or_default().to_string(),
-        differs: state.sites_differ(&pair.spec.name).unwrap_or_default().to_string(),
+        busy: state.hand_over_blocker(pair).unwrap_or_default().to_string(),
+        differs: state.pair_data_difference(&pair.spec.name).unwrap_or_default().to_string(),
     }
 }
 
 /// One site of a pair.
-pub fn site_out(state: &State, pair: &Pair, side: Side) -> v1::PairSite {
+pub fn site_to_proto(state: &ReplicatedState, pair: &PairRow, side: PairSide) -> v1::PairSite {
     let (name, site) = (&pair.spec.sites[side], &pair.sites[side]);
     let other = state.roles().get(&pair.spec.sites[side.other()]).map(|role| role.epoch);
     let (word, why) = match state.stream_of(pair, side) {
-        _ if pair.closed() == Some(side) => (SiteState::Lost, ""),
-        _ if pair.is_surveying() && site.survey.is_none() => (SiteState::Unreported, ""),
-        Some(Stream::Stalled { why, .. }) if site.refill.is_some() => {
+        _ if pair.lost_site() == Some(side) => (SiteState::Lost, ""),
+        _ if pair.awaits_inventory() && site.inventory.is_none() => (SiteState::Unreported, ""),
+        Some(SiteReplicationState::Stalled { why, .. }) if site.refill.is_some() => {
             (SiteState::Refilling, why.as_str())
         }
         _ if site.refill.is_some() => (SiteState::Refilling, ""),
-        _ if pair.closed().is_some() => (SiteState::Alone, ""),
-        Some(Stream::Stalled { why, .. }) => (SiteState::Stalled, why.as_str()),
-        Some(Stream::Flows { source }) if Some(*source) == other => (SiteState::Streaming, ""),
+        _ if pair.lost_site().is_some() => (SiteState::Alone, ""),
+        Some(SiteReplicationState::Stalled { why, .. }) => (SiteState::Stalled, why.as_str()),
+        Some(SiteReplicationState::Flows { source }) if Some(*source) == other => {
+            (SiteState::Streaming, "")
+        }
         _ => (SiteState::Attaching, ""),
     };
     let primary = || {
@@ -124,7 +126,7 @@ pub fn site_out(state: &State, pair: &Pair, side: Side) -> v1::PairSite {
     }
 }
 
-fn hand_over_out(pair: &Pair, open: &HandOver) -> v1::HandOver {
+fn hand_over_to_proto(pair: &PairRow, open: &HandOver) -> v1::HandOver {
     let (stage, why) = match &open.stage {
         HandOverStage::Checks => (HandOverStep::Checks, None),
         HandOverStage::Shuts { .. } => (HandOverStep::Shuts, None),
@@ -141,7 +143,11 @@ fn hand_over_out(pair: &Pair, open: &HandOver) -> v1::HandOver {
 }
 
 /// A takeover, in the form of an operation with a question. `out` has the proof, or what it lacks.
-pub fn takeover_out(state: &State, pair: &Pair, open: &Takeover) -> v1::Operation {
+pub fn takeover_to_proto(
+    state: &ReplicatedState,
+    pair: &PairRow,
+    open: &Takeover,
+) -> v1::Operation {
     let (phase, is_taken, over) = match &open.stage {
         TakeoverStage::Asked => (Phase::Approval, false, open.asked.is_denied()),
         TakeoverStage::Fenced => (Phase::Fence, false, false),
@@ -151,7 +157,7 @@ pub fn takeover_out(state: &State, pair: &Pair, open: &Takeover) -> v1::Operatio
         TakeoverStage::Withdrawn(_) => (Phase::GivenUp, false, true),
     };
     let (heir, mut approval) =
-        (pair.spec.sites[open.lost.other()].to_string(), approval_out(&open.asked));
+        (pair.spec.sites[open.lost.other()].to_string(), approval_to_proto(&open.asked));
     if let (TakeoverStage::Withdrawn(why), Some(terms)) = (&open.stage, &mut approval.terms) {
         terms.withdrawn = why.to_string();
     }

@@ -1,61 +1,67 @@
 //! Converts operations and approval requests of any kind for the wire.
 
 use regent_core::id::{Revision, ServiceName};
-use regent_core::state::State;
-use regent_core::state::approvals::{ApprovalRequest, Subject};
+use regent_core::state::ReplicatedState;
+use regent_core::state::approvals::{ApprovalRequest, ApprovalSubject};
 use regent_core::state::operations::{
-    Family, OperationOutcome, OperationRecord, RecordKey, StageBegan,
+    OperationFamily, OperationOutcome, OperationRecord, RecordKey, StageStart,
 };
 
-use super::operation::{approval_out, operation_out};
-use super::pairs::takeover_out;
-use super::reason::reason_out;
-use super::summary::losses_out;
-use super::words::Phase;
+use super::operation::{approval_to_proto, operation_to_proto};
+use super::pairs::takeover_to_proto;
+use super::reason::reason_to_proto;
+use super::string_enums::Phase;
+use super::summary::losses_to_proto;
 use crate::pb::v1;
 
 /// What only the row of the family has: instances, proofs, the loss and the approval request.
-fn details(
-    state: &State,
+fn operation_details(
+    state: &ReplicatedState,
     service: &ServiceName,
     id: Revision,
-    family: Family,
+    family: OperationFamily,
 ) -> Option<v1::Operation> {
     match family {
-        Family::RoleChange => {
+        OperationFamily::RoleChange => {
             let mut outages = state.records().get(service).into_iter().flat_map(|row| &row.outages);
             Some(v1::Operation {
                 outage_ms: outages
                     .find(|it| it.operation == Some(id))
                     .map(|it| it.span.length_ms()),
-                measured_losses: losses_out(state, service, id),
-                ..operation_out(service, id, state.operations().get(&(service.clone(), id))?)
+                measured_losses: losses_to_proto(state, service, id),
+                ..operation_to_proto(service, id, state.operations().get(&(service.clone(), id))?)
             })
         }
-        Family::Takeover => {
+        OperationFamily::Takeover => {
             let pair = state.pairs().get(service)?;
-            Some(takeover_out(state, pair, pair.takeover.as_ref().filter(|it| it.asked.id == id)?))
+            Some(takeover_to_proto(
+                state,
+                pair,
+                pair.takeover.as_ref().filter(|it| it.asked.id == id)?,
+            ))
         }
-        Family::Cutover => {
+        OperationFamily::Cutover => {
             let row = state.cutovers().get(service).filter(|row| row.id == id)?;
             Some(v1::Operation {
-                approval: row.approval.as_deref().map(approval_out),
+                approval: row.approval.as_deref().map(approval_to_proto),
                 ..Default::default()
             })
         }
-        Family::Work | Family::Move | Family::Drill | Family::HandOver | Family::Verification => {
-            None
-        }
+        OperationFamily::Work
+        | OperationFamily::Move
+        | OperationFamily::Drill
+        | OperationFamily::HandOver
+        | OperationFamily::Verification => None,
     }
 }
 
 /// An operation of any kind.
-pub fn record_out(
-    state: &State,
+pub fn record_to_proto(
+    state: &ReplicatedState,
     (service, id): &RecordKey,
     record: &OperationRecord,
 ) -> v1::Operation {
-    let stage = |it: &StageBegan| v1::PhaseBegan {
+    let stage = |it: &StageStart| v1::PhaseBegan {
         phase: it.name.clone(),
         revision: it.revision.0,
         at_ms: it.at.0,
@@ -63,20 +69,20 @@ pub fn record_out(
     let missed = record.end.as_ref().filter(|end| end.outcome == OperationOutcome::Missed);
     let details = service
         .as_ref()
-        .and_then(|service| details(state, service, *id, record.family))
+        .and_then(|service| operation_details(state, service, *id, record.family))
         .unwrap_or_default();
-    let is_role_change = record.family == Family::RoleChange;
+    let is_role_change = record.family == OperationFamily::RoleChange;
     v1::Operation {
         service: service.as_ref().map(ToString::to_string).unwrap_or_default(),
         id: id.0,
         kind: record.kind.clone(),
         by: record.by.clone(),
         reason: record.reason.to_string(),
-        why: reason_out(&record.reason),
-        goal: reason_out(&record.goal),
+        why: reason_to_proto(&record.reason),
+        goal: reason_to_proto(&record.goal),
         phase: record.stage().to_owned(),
         over: record.end.is_some(),
-        end: record.end.as_ref().and_then(|end| reason_out(&end.why)),
+        end: record.end.as_ref().and_then(|end| reason_to_proto(&end.why)),
         // A role change shows a miss as soon as it is granted, and its history ends with its own last phase.
         missed: if is_role_change {
             details.missed.clone()
@@ -93,8 +99,11 @@ pub fn record_out(
 }
 
 /// The takeover of a service that follows an outside primary, or has done so.
-pub fn outside_out(state: &State, service: &ServiceName) -> Option<v1::Outside> {
-    let row = state.annexes().get(service)?.outside.as_ref()?;
+pub fn external_takeover_to_proto(
+    state: &ReplicatedState,
+    service: &ServiceName,
+) -> Option<v1::Outside> {
+    let row = state.extras().get(service)?.outside.as_ref()?;
     let (refused, refusal) =
         row.refused.as_ref().map(|(id, why)| (id.0, why.to_string())).unwrap_or_default();
     Some(v1::Outside {
@@ -102,18 +111,25 @@ pub fn outside_out(state: &State, service: &ServiceName) -> Option<v1::Outside> 
         begun: row.begun.map_or(0, |id| id.0),
         refused,
         refusal,
-        approval: row.request.as_ref().map(|it| approval_out(&it.approval)),
+        approval: row.request.as_ref().map(|it| approval_to_proto(&it.approval)),
     })
 }
 
 /// An approval request, inside the operation that waits for it. A weaker policy has no operation, and gets
 /// the id of its request.
-pub fn request_out(state: &State, request: &ApprovalRequest<'_>) -> v1::Operation {
+pub fn approval_request_to_proto(
+    state: &ReplicatedState,
+    request: &ApprovalRequest<'_>,
+) -> v1::Operation {
     let (service, asked) = (request.service, &request.approval);
     let of_family = match request.subject {
-        Subject::RoleChange(id) => details(state, service, id, Family::RoleChange),
-        Subject::Takeover => details(state, service, asked.id, Family::Takeover),
-        Subject::Cutover(id) => state.cutovers().get(service).map(|row| v1::Operation {
+        ApprovalSubject::RoleChange(id) => {
+            operation_details(state, service, id, OperationFamily::RoleChange)
+        }
+        ApprovalSubject::Takeover => {
+            operation_details(state, service, asked.id, OperationFamily::Takeover)
+        }
+        ApprovalSubject::Cutover(id) => state.cutovers().get(service).map(|row| v1::Operation {
             id: id.0,
             by: row.by.clone(),
             reason: row.reason.to_string(),
@@ -121,7 +137,7 @@ pub fn request_out(state: &State, request: &ApprovalRequest<'_>) -> v1::Operatio
             over: !row.is_open(),
             ..Default::default()
         }),
-        Subject::Source => state.annexes().get(service).and_then(|row| {
+        ApprovalSubject::Source => state.extras().get(service).and_then(|row| {
             let stored = row.outside.as_ref()?.request.as_ref()?;
             Some(v1::Operation {
                 id: asked.id.0,
@@ -132,7 +148,7 @@ pub fn request_out(state: &State, request: &ApprovalRequest<'_>) -> v1::Operatio
                 ..Default::default()
             })
         }),
-        Subject::Policy => None,
+        ApprovalSubject::Policy => None,
     };
     let of_policy = || {
         let first = asked.terms.as_ref().and_then(|terms| terms.votes.first());
@@ -147,7 +163,7 @@ pub fn request_out(state: &State, request: &ApprovalRequest<'_>) -> v1::Operatio
     };
     let mut row = of_family.unwrap_or_else(of_policy);
     (row.service, row.kind) = (service.to_string(), request.kind.to_owned());
-    let approval = row.approval.get_or_insert_with(|| approval_out(asked));
+    let approval = row.approval.get_or_insert_with(|| approval_to_proto(asked));
     if request.candidate().is_none() {
         approval.candidate.clear();
     }

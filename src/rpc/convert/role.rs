@@ -4,41 +4,43 @@ use std::collections::BTreeSet;
 
 use regent_core::id::{Epoch, InstanceName, Nonce, Revision, SessionId};
 use regent_core::limits::MAX_INSTANCES;
-use regent_core::role::lineage::{Branch, HistoryName};
+use regent_core::role::lineage::{HistoryBranch, HistoryName};
 use regent_core::role::{
-    AgentStart, Armed, DataIdentity, Directive, DirectiveNumber, Lsn, Order, Position, Proof,
-    Receipt, SyncSet,
+    AgentStart, DataIdentity, DesiredRole, Directive, DirectiveNumber, FenceAckKind,
+    FencerGuarantee, Lsn, Position, Receipt, SyncSet,
 };
 
-use super::Invalid;
-use super::common::{epoch, epoch_in, epoch_out, instance_name, positive};
+use super::InvalidField;
+use super::common::{
+    epoch_from_proto, epoch_to_proto, instance_name, require_epoch, require_positive,
+};
 use crate::pb::v1;
 
 /// What is not set means "none yet".
 pub(super) fn epoch_or_none(epoch: Option<v1::Epoch>) -> Epoch {
-    epoch.map_or(Epoch::NONE, epoch_in)
+    epoch.map_or(Epoch::NONE, epoch_from_proto)
 }
 
 /// Refuses a list that is longer than `most`.
-pub(super) fn bounded(field: &str, count: usize, most: usize) -> Result<(), Invalid> {
+pub(super) fn check_max_len(field: &str, count: usize, most: usize) -> Result<(), InvalidField> {
     if count > most {
         let problem = format!("it has {count} entries, and the maximum is {most}");
-        return Err(Invalid::new(field, problem, "send fewer entries"));
+        return Err(InvalidField::new(field, problem, "send fewer entries"));
     }
     Ok(())
 }
 
 /// A position for the wire.
-pub fn position_out(position: &Position) -> v1::Position {
+pub fn position_to_proto(position: &Position) -> v1::Position {
     v1::Position {
-        epoch: Some(epoch_out(position.epoch)),
+        epoch: Some(epoch_to_proto(position.epoch)),
         end: position.end.0,
         timeline: position.timeline,
     }
 }
 
 /// A position of the wire.
-pub fn position_in(position: v1::Position) -> Position {
+pub fn position_from_proto(position: v1::Position) -> Position {
     Position {
         epoch: epoch_or_none(position.epoch),
         end: Lsn(position.end),
@@ -47,20 +49,20 @@ pub fn position_in(position: v1::Position) -> Position {
 }
 
 /// A directive's number for the wire.
-pub fn number_out(number: DirectiveNumber) -> v1::DirectiveNumber {
-    v1::DirectiveNumber { epoch: Some(epoch_out(number.epoch)), revision: number.revision.0 }
+pub fn directive_number_to_proto(number: DirectiveNumber) -> v1::DirectiveNumber {
+    v1::DirectiveNumber { epoch: Some(epoch_to_proto(number.epoch)), revision: number.revision.0 }
 }
 
 /// A directive's number; not set: none yet.
-pub fn number_in(number: Option<v1::DirectiveNumber>) -> DirectiveNumber {
+pub fn directive_number_from_proto(number: Option<v1::DirectiveNumber>) -> DirectiveNumber {
     let Some(number) = number else { return DirectiveNumber::default() };
     DirectiveNumber { epoch: epoch_or_none(number.epoch), revision: Revision(number.revision) }
 }
 
 /// A sync set for the wire.
-pub fn set_out(set: &SyncSet) -> v1::SyncSet {
+pub fn sync_set_to_proto(set: &SyncSet) -> v1::SyncSet {
     v1::SyncSet {
-        epoch: Some(epoch_out(set.epoch)),
+        epoch: Some(epoch_to_proto(set.epoch)),
         revision: set.revision.0,
         members: set.members.iter().map(ToString::to_string).collect(),
         k: set.k,
@@ -71,8 +73,8 @@ pub fn set_out(set: &SyncSet) -> v1::SyncSet {
 ///
 /// # Errors
 /// [`Invalid`] names the field.
-pub fn set_in(field: &str, set: v1::SyncSet) -> Result<SyncSet, Invalid> {
-    bounded(&format!("{field}.members"), set.members.len(), MAX_INSTANCES)?;
+pub fn sync_set_from_proto(field: &str, set: v1::SyncSet) -> Result<SyncSet, InvalidField> {
+    check_max_len(&format!("{field}.members"), set.members.len(), MAX_INSTANCES)?;
     let members = set.members.iter().enumerate();
     let members: BTreeSet<InstanceName> = members
         .map(|(at, name)| instance_name(&format!("{field}.members[{at}]"), name))
@@ -82,105 +84,115 @@ pub fn set_in(field: &str, set: v1::SyncSet) -> Result<SyncSet, Invalid> {
 }
 
 /// A directive for the wire.
-pub fn directive_out(directive: &Directive) -> v1::Directive {
+pub fn directive_to_proto(directive: &Directive) -> v1::Directive {
     use v1::directive::Order as O;
     let order = match &directive.order {
-        Order::Wait => O::Wait(v1::Wait {}),
-        Order::Lead { set } => O::Lead(v1::Lead { set: Some(set_out(set)) }),
-        Order::Follow { upstream } => O::Follow(v1::Follow { upstream: upstream.to_string() }),
-        Order::Detach { fence } => O::Detach(v1::Detach { fence: fence.0 }),
-        Order::Fetch { fence, from, upto } => O::Fetch(v1::Fetch {
+        DesiredRole::Wait => O::Wait(v1::Wait {}),
+        DesiredRole::Lead { set } => O::Lead(v1::Lead { set: Some(sync_set_to_proto(set)) }),
+        DesiredRole::Follow { upstream } => {
+            O::Follow(v1::Follow { upstream: upstream.to_string() })
+        }
+        DesiredRole::Detach { fence } => O::Detach(v1::Detach { fence: fence.0 }),
+        DesiredRole::Fetch { fence, from, upto } => O::Fetch(v1::Fetch {
             fence: fence.0,
             from: from.to_string(),
-            upto: Some(position_out(upto)),
+            upto: Some(position_to_proto(upto)),
         }),
-        Order::Stop { fence } => O::Stop(v1::Stop { fence: fence.0 }),
-        Order::Resign { fence } => O::Resign(v1::ResignOrder { fence: fence.0 }),
-        Order::Quarantined => O::Quarantined(v1::Quarantined {}),
+        DesiredRole::Stop { fence } => O::Stop(v1::Stop { fence: fence.0 }),
+        DesiredRole::Resign { fence } => O::Resign(v1::ResignOrder { fence: fence.0 }),
+        DesiredRole::Quarantined => O::Quarantined(v1::Quarantined {}),
     };
-    v1::Directive { number: Some(number_out(directive.number())), order: Some(order) }
+    v1::Directive {
+        number: Some(directive_number_to_proto(directive.number())),
+        order: Some(order),
+    }
 }
 
 /// A directive of the wire.
 ///
 /// # Errors
 /// [`Invalid`] for an order that this version does not know: an agent must not guess.
-pub fn directive_in(field: &str, directive: v1::Directive) -> Result<Directive, Invalid> {
+pub fn directive_from_proto(
+    field: &str,
+    directive: v1::Directive,
+) -> Result<Directive, InvalidField> {
     use v1::directive::Order as O;
     let at = |part: &str| format!("{field}.{part}");
-    let DirectiveNumber { epoch, revision } = number_in(directive.number);
+    let DirectiveNumber { epoch, revision } = directive_number_from_proto(directive.number);
     let order = match directive.order {
         None => {
             let fix = "upgrade to a release that supports it";
-            return Err(Invalid::new(
+            return Err(InvalidField::new(
                 at("order"),
                 "it is not set, or has a value that this \
                 release does not know",
                 fix,
             ));
         }
-        Some(O::Wait(_)) => Order::Wait,
+        Some(O::Wait(_)) => DesiredRole::Wait,
         Some(O::Lead(v1::Lead { set: Some(set) })) => {
-            Order::Lead { set: set_in(&at("lead.set"), set)? }
+            DesiredRole::Lead { set: sync_set_from_proto(&at("lead.set"), set)? }
         }
         Some(O::Lead(v1::Lead { set: None })) => {
-            return Err(Invalid::new(
+            return Err(InvalidField::new(
                 at("lead.set"),
                 "it is not set",
                 "specify the set of synchronous standbys",
             ));
         }
         Some(O::Follow(v1::Follow { upstream })) => {
-            Order::Follow { upstream: instance_name(&at("follow.upstream"), &upstream)? }
+            DesiredRole::Follow { upstream: instance_name(&at("follow.upstream"), &upstream)? }
         }
-        Some(O::Detach(v1::Detach { fence })) => Order::Detach { fence: Revision(fence) },
+        Some(O::Detach(v1::Detach { fence })) => DesiredRole::Detach { fence: Revision(fence) },
         Some(O::Fetch(v1::Fetch { upto: None, .. })) => {
-            return Err(Invalid::new(
+            return Err(InvalidField::new(
                 at("fetch.upto"),
                 "it is not set",
                 "specify the WAL position to fetch up to",
             ));
         }
-        Some(O::Fetch(v1::Fetch { fence, from, upto: Some(upto) })) => Order::Fetch {
+        Some(O::Fetch(v1::Fetch { fence, from, upto: Some(upto) })) => DesiredRole::Fetch {
             fence: Revision(fence),
             from: instance_name(&at("fetch.from"), &from)?,
-            upto: position_in(upto),
+            upto: position_from_proto(upto),
         },
-        Some(O::Stop(v1::Stop { fence })) => Order::Stop { fence: Revision(fence) },
-        Some(O::Resign(v1::ResignOrder { fence })) => Order::Resign { fence: Revision(fence) },
-        Some(O::Quarantined(_)) => Order::Quarantined,
+        Some(O::Stop(v1::Stop { fence })) => DesiredRole::Stop { fence: Revision(fence) },
+        Some(O::Resign(v1::ResignOrder { fence })) => {
+            DesiredRole::Resign { fence: Revision(fence) }
+        }
+        Some(O::Quarantined(_)) => DesiredRole::Quarantined,
     };
     Ok(Directive { epoch, revision, order })
 }
 
 /// What a receipt proves, for the wire.
-pub const fn proof_out(proof: Proof) -> v1::receipt::Proof {
+pub const fn proof_to_proto(proof: FenceAckKind) -> v1::receipt::Proof {
     match proof {
-        Proof::Detached => v1::receipt::Proof::Detached,
-        Proof::Recruited => v1::receipt::Proof::Recruited,
-        Proof::Stopped => v1::receipt::Proof::Stopped,
-        Proof::Resigned => v1::receipt::Proof::Resigned,
+        FenceAckKind::Detached => v1::receipt::Proof::Detached,
+        FenceAckKind::Recruited => v1::receipt::Proof::Recruited,
+        FenceAckKind::Stopped => v1::receipt::Proof::Stopped,
+        FenceAckKind::Resigned => v1::receipt::Proof::Resigned,
     }
 }
 
 /// What a receipt proves; `None` when it is not set or not known.
-pub fn proof_in(proof: i32) -> Option<Proof> {
+pub fn proof_from_proto(proof: i32) -> Option<FenceAckKind> {
     use v1::receipt::Proof as P;
     match P::try_from(proof).ok()? {
         P::Unspecified => None,
-        P::Detached => Some(Proof::Detached),
-        P::Recruited => Some(Proof::Recruited),
-        P::Stopped => Some(Proof::Stopped),
-        P::Resigned => Some(Proof::Resigned),
+        P::Detached => Some(FenceAckKind::Detached),
+        P::Recruited => Some(FenceAckKind::Recruited),
+        P::Stopped => Some(FenceAckKind::Stopped),
+        P::Resigned => Some(FenceAckKind::Resigned),
     }
 }
 
 /// A receipt for the wire. Whose it is the stream says.
-pub fn receipt_out(receipt: &Receipt) -> v1::Receipt {
+pub fn receipt_to_proto(receipt: &Receipt) -> v1::Receipt {
     v1::Receipt {
         fence: receipt.fence.0,
-        proof: proof_out(receipt.proof).into(),
-        position: receipt.position.as_ref().map(position_out),
+        proof: proof_to_proto(receipt.proof).into(),
+        position: receipt.position.as_ref().map(position_to_proto),
         boot: receipt.boot,
         nonce: receipt.nonce.0,
         generation: receipt.generation,
@@ -193,13 +205,13 @@ pub fn receipt_out(receipt: &Receipt) -> v1::Receipt {
 ///
 /// # Errors
 /// [`Invalid`] names the field.
-pub fn receipt_in(
+pub fn receipt_from_proto(
     field: &str,
     instance: &InstanceName,
     receipt: v1::Receipt,
-) -> Result<Receipt, Invalid> {
-    let proof = proof_in(receipt.proof).ok_or_else(|| {
-        Invalid::new(
+) -> Result<Receipt, InvalidField> {
+    let proof = proof_from_proto(receipt.proof).ok_or_else(|| {
+        InvalidField::new(
             format!("{field}.proof"),
             "it is not set, or has a value that this release does not know",
             "specify which kind of fencing this confirmation reports",
@@ -207,48 +219,48 @@ pub fn receipt_in(
     })?;
     Ok(Receipt {
         instance: instance.clone(),
-        fence: Revision(positive(&format!("{field}.fence"), receipt.fence)?),
+        fence: Revision(require_positive(&format!("{field}.fence"), receipt.fence)?),
         proof,
-        position: receipt.position.map(position_in),
-        boot: positive(&format!("{field}.boot"), receipt.boot)?,
-        nonce: Nonce(positive(&format!("{field}.nonce"), receipt.nonce)?),
+        position: receipt.position.map(position_from_proto),
+        boot: require_positive(&format!("{field}.boot"), receipt.boot)?,
+        nonce: Nonce(require_positive(&format!("{field}.nonce"), receipt.nonce)?),
         generation: receipt.generation,
         is_proven: receipt.is_proven,
     })
 }
 
 /// What a data directory is, for the wire.
-pub fn data_out(data: &DataIdentity) -> v1::DataIdentity {
+pub fn data_identity_to_proto(data: &DataIdentity) -> v1::DataIdentity {
     v1::DataIdentity {
         system: data.system,
         generation: data.generation,
-        epoch: Some(epoch_out(data.epoch)),
-        position: data.position.as_ref().map(position_out),
+        epoch: Some(epoch_to_proto(data.epoch)),
+        position: data.position.as_ref().map(position_to_proto),
         out_of_recovery: data.out_of_recovery,
     }
 }
 
 /// What a data directory is.
-pub fn data_in(data: v1::DataIdentity) -> DataIdentity {
+pub fn data_identity_from_proto(data: v1::DataIdentity) -> DataIdentity {
     DataIdentity {
         system: data.system,
         generation: data.generation,
         epoch: epoch_or_none(data.epoch),
-        position: data.position.map(position_in),
+        position: data.position.map(position_from_proto),
         out_of_recovery: data.out_of_recovery,
     }
 }
 
 /// A start for the wire.
-pub fn start_out(start: &AgentStart) -> v1::AgentStart {
+pub fn agent_start_to_proto(start: &AgentStart) -> v1::AgentStart {
     v1::AgentStart {
         session: start.session.0,
         nonce: start.nonce.0,
         boot: start.boot,
         disk: start.disk,
-        seen: Some(number_out(start.seen)),
-        data: start.data.as_ref().map(data_out),
-        armed: start.fencer == Armed::Armed,
+        seen: Some(directive_number_to_proto(start.seen)),
+        data: start.data.as_ref().map(data_identity_to_proto),
+        armed: start.fencer == FencerGuarantee::Armed,
         run: start.run.0,
     }
 }
@@ -257,23 +269,26 @@ pub fn start_out(start: &AgentStart) -> v1::AgentStart {
 ///
 /// # Errors
 /// [`Invalid`] names the field.
-pub fn start_in(field: &str, start: Option<v1::AgentStart>) -> Result<AgentStart, Invalid> {
+pub fn agent_start_from_proto(
+    field: &str,
+    start: Option<v1::AgentStart>,
+) -> Result<AgentStart, InvalidField> {
     let Some(start) = start else {
-        return Err(Invalid::new(
+        return Err(InvalidField::new(
             field,
             "it is not set",
             "send the details that the agent registers when it starts",
         ));
     };
-    let data = start.data.map(data_in);
+    let data = start.data.map(data_identity_from_proto);
     Ok(AgentStart {
-        session: SessionId(positive(&format!("{field}.session"), start.session)?),
-        nonce: Nonce(positive(&format!("{field}.nonce"), start.nonce)?),
+        session: SessionId(require_positive(&format!("{field}.session"), start.session)?),
+        nonce: Nonce(require_positive(&format!("{field}.nonce"), start.nonce)?),
         boot: start.boot,
-        disk: positive(&format!("{field}.disk"), start.disk)?,
-        seen: number_in(start.seen),
+        disk: require_positive(&format!("{field}.disk"), start.disk)?,
+        seen: directive_number_from_proto(start.seen),
         data,
-        fencer: if start.armed { Armed::Armed } else { Armed::Weak },
+        fencer: if start.armed { FencerGuarantee::Armed } else { FencerGuarantee::Weak },
         run: Nonce(start.run),
     })
 }
@@ -282,32 +297,38 @@ pub fn start_in(field: &str, start: Option<v1::AgentStart>) -> Result<AgentStart
 ///
 /// # Errors
 /// [`Invalid`] names the field.
-pub fn covered_in(field: &str, covered: v1::Covered) -> Result<(Epoch, Revision), Invalid> {
-    let epoch = epoch(&format!("{field}.epoch"), covered.epoch)?;
-    Ok((epoch, Revision(positive(&format!("{field}.set"), covered.set)?)))
+pub fn covered_from_proto(
+    field: &str,
+    covered: v1::Covered,
+) -> Result<(Epoch, Revision), InvalidField> {
+    let epoch = require_epoch(&format!("{field}.epoch"), covered.epoch)?;
+    Ok((epoch, Revision(require_positive(&format!("{field}.set"), covered.set)?)))
 }
 
 /// Epoch, timeline and switch position of a `Promoted`.
 ///
 /// # Errors
 /// [`Invalid`] names the field.
-pub fn promoted_in(field: &str, promoted: v1::Promoted) -> Result<(Epoch, u32, Lsn), Invalid> {
-    let epoch = epoch(&format!("{field}.epoch"), promoted.epoch)?;
+pub fn promoted_from_proto(
+    field: &str,
+    promoted: v1::Promoted,
+) -> Result<(Epoch, u32, Lsn), InvalidField> {
+    let epoch = require_epoch(&format!("{field}.epoch"), promoted.epoch)?;
     Ok((epoch, promoted.timeline, Lsn(promoted.switch)))
 }
 
-pub(super) fn branch_out(branch: &Branch) -> v1::Branch {
+pub(super) fn branch_to_proto(branch: &HistoryBranch) -> v1::Branch {
     v1::Branch {
-        epoch: Some(epoch_out(branch.epoch)),
-        base: Some(position_out(&branch.base)),
+        epoch: Some(epoch_to_proto(branch.epoch)),
+        base: Some(position_to_proto(&branch.base)),
         name: branch.name.map(|name| name.0),
     }
 }
 
-pub(super) fn branch_in(branch: v1::Branch) -> Branch {
-    Branch {
+pub(super) fn branch_from_proto(branch: v1::Branch) -> HistoryBranch {
+    HistoryBranch {
         epoch: epoch_or_none(branch.epoch),
-        base: branch.base.map(position_in).unwrap_or_default(),
+        base: branch.base.map(position_from_proto).unwrap_or_default(),
         name: branch.name.map(HistoryName),
     }
 }

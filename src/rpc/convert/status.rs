@@ -11,11 +11,11 @@ use prost::Message;
 use regent_core::id::NodeId;
 use regent_core::reason::Reason;
 use regent_core::reply::{Rejection, RejectionKind, RoleRule};
-use regent_core::state::bindings::NOT_BOUND;
+use regent_core::state::bindings::BINDING_REJECTION_FIELD;
 use tonic::{Code, Status};
 
-use super::reason::{reason_in, without_sentence};
-use super::standard;
+use super::reason::{reason_from_proto, unrendered_reason_to_proto};
+use super::standard_errors;
 use crate::pb::v1;
 
 /// Names of the rules that are not the core's.
@@ -90,7 +90,7 @@ impl Refused {
             retry_after_ms,
             field: self.field,
             hint: self.hint,
-            reason: self.reason.as_ref().map(without_sentence),
+            reason: self.reason.as_ref().map(unrendered_reason_to_proto),
         }
     }
 
@@ -101,7 +101,7 @@ impl Refused {
         }
         // A status begins with a number where this message has a text: neither is taken for the other.
         let details = v1::Refused::decode(status.details()).ok();
-        let details = details.or_else(|| standard::refused_in(status.details()))?;
+        let details = details.or_else(|| standard_errors::refused_from_proto(status.details()))?;
         if details.rule.is_empty() {
             return None;
         }
@@ -117,18 +117,19 @@ impl Refused {
             retry_after,
             field: details.field,
             hint: details.hint,
-            reason: details.reason.map(reason_in),
+            reason: details.reason.map(reason_from_proto),
         })
     }
 }
 
-const SEE_STATUS: &str =
+const SEE_STATUS_HINT: &str =
     "`regent status SERVICE` shows what the role change waits for, and the next step";
 
 /// The status of a command that the core rejected.
 pub fn rejected(rejection: &Rejection) -> Status {
     let code = match rejection.kind() {
-        _ if matches!(rejection, Rejection::Invalid { field, .. } if field == NOT_BOUND) => {
+        _ if matches!(rejection, Rejection::Invalid { field, .. } if field == BINDING_REJECTION_FIELD) =>
+        {
             return not_bound(rejection);
         }
         RejectionKind::Conflict => Code::Aborted,
@@ -158,12 +159,12 @@ pub fn rejected(rejection: &Rejection) -> Status {
         ),
         // `status` suggests only a command that the open role change accepts.
         Rejection::RoleRule { rule: RoleRule::FenceOpen, .. } => {
-            (String::new(), SEE_STATUS.to_owned())
+            (String::new(), SEE_STATUS_HINT.to_owned())
         }
         Rejection::RoleRule { rule: RoleRule::TooLate, why }
             if matches!(why.code(), Some("primary_has_ended" | "primary_has_lapsed")) =>
         {
-            (String::new(), SEE_STATUS.to_owned())
+            (String::new(), SEE_STATUS_HINT.to_owned())
         }
         _ => (String::new(), String::new()),
     };

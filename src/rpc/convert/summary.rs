@@ -1,42 +1,44 @@
 //! Health summaries and measured losses for the wire.
 
 use regent_core::decide::forecast::NextFailover;
-use regent_core::decide::summary::{Exposure, InstanceSummary, Lag, Problem, ServiceSummary};
+use regent_core::decide::summary::{
+    HealthProblem, InstanceSummary, Lag, LossExposure, ServiceSummary,
+};
 use regent_core::id::{Revision, ServiceName};
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 use regent_core::state::recovery::MeasuredLoss;
 use regent_core::time::WallMs;
 
-use super::common::locality_out;
-use super::observe::{discarded_out, restorable_out};
-use super::reason::reason_out;
-use super::words::ExposureKind;
+use super::common::locality_to_proto;
+use super::observe::{discarded_to_proto, restorable_to_proto};
+use super::reason::reason_to_proto;
+use super::string_enums::ExposureKind;
 use crate::pb::v1;
 use crate::pb::v1::service_health as wire;
 
 /// A summary that was made at `now`.
-pub fn summary_out(summary: &ServiceSummary, now: WallMs) -> v1::ServiceHealth {
+pub fn summary_to_proto(summary: &ServiceSummary, now: WallMs) -> v1::ServiceHealth {
     let instance = |it: &InstanceSummary| wire::Instance {
         name: it.name.to_string(),
-        locality: Some(locality_out(&it.locality)),
+        locality: Some(locality_to_proto(&it.locality)),
         sync: it.is_sync,
         state: it.state.as_str().to_owned(),
-        replicates: it.state.replicates(),
+        replicates: it.state.is_working_standby(),
         report_age_ms: it.report_age_ms,
-        lag: it.lag.map(lag_out),
+        lag: it.lag.map(lag_to_proto),
         replay_bytes: it.replay_bytes,
-        stop: it.stop.word().to_owned(),
-        stop_why: reason_out(&it.stop.why()),
+        stop: it.stop_check.as_str().to_owned(),
+        stop_why: reason_to_proto(&it.stop_check.reason()),
         old_primary: it.is_old_primary,
         relay: it.relay.as_ref().map(ToString::to_string).unwrap_or_default(),
         agent_version: it.versions.as_ref().map(|it| it.agent.clone()),
         fencer_version: it.versions.as_ref().map(|it| it.fencer.clone()),
-        bundle: it.bundle.map(|hash| format!("{hash:016x}")).unwrap_or_default(),
+        bundle: it.ca_bundle_hash.map(|hash| format!("{hash:016x}")).unwrap_or_default(),
     };
-    let problem = |it: &Problem| wire::Problem {
+    let problem = |it: &HealthProblem| wire::Problem {
         severity: it.severity.as_str().to_owned(),
-        what: reason_out(&it.what),
-        next: reason_out(&it.next),
+        what: reason_to_proto(&it.what),
+        next: reason_to_proto(&it.next),
         code: it.code.as_str().to_owned(),
         instance: it.instance.as_ref().map(ToString::to_string).unwrap_or_default(),
         operation: it.operation.map(|id| id.0),
@@ -47,7 +49,7 @@ pub fn summary_out(summary: &ServiceSummary, now: WallMs) -> v1::ServiceHealth {
     };
     let region = |(name, lag): (&String, &Option<Lag>)| wire::Region {
         name: name.clone(),
-        lag: lag.map(lag_out),
+        lag: lag.map(lag_to_proto),
     };
     v1::ServiceHealth {
         service: summary.service.to_string(),
@@ -60,52 +62,52 @@ pub fn summary_out(summary: &ServiceSummary, now: WallMs) -> v1::ServiceHealth {
         primary: summary.primary.as_ref().map(ToString::to_string).unwrap_or_default(),
         instances: summary.instances.iter().map(instance).collect(),
         regions: summary.regions.iter().map(region).collect(),
-        primary_loss: Some(exposure_out(summary.primary_loss)),
-        region_loss: Some(exposure_out(summary.region_loss)),
-        restorable: summary.restorable.as_ref().map(restorable_out),
+        primary_loss: Some(exposure_to_proto(summary.primary_loss)),
+        region_loss: Some(exposure_to_proto(summary.region_loss)),
+        restorable: summary.restorable.as_ref().map(restorable_to_proto),
         problems: summary.problems.iter().map(problem).collect(),
         next_failover: None,
     }
 }
 
 /// The forecast for the loss of the primary's host.
-pub fn next_failover_out(
-    NextFailover { forecast, what, checked_ms }: &NextFailover,
+pub fn next_failover_to_proto(
+    NextFailover { forecast, description, check_age_ms }: &NextFailover,
 ) -> wire::NextFailover {
     wire::NextFailover {
-        what: reason_out(what),
-        outcome: forecast.fate.as_str().to_owned(),
-        candidates: forecast.primaries().map(ToString::to_string).collect(),
+        what: reason_to_proto(description),
+        outcome: forecast.role_outcome.as_str().to_owned(),
+        candidates: forecast.possible_primaries().map(ToString::to_string).collect(),
         loss_ms: forecast.loss.ms,
         takes_writes: forecast.takes_writes() && forecast.doubt.is_none(),
         replay_ms: forecast.replay.as_ref().map_or(0, |(_, ms)| *ms),
-        checked_ms: *checked_ms,
+        checked_ms: *check_age_ms,
     }
 }
 
-fn lag_out(lag: Lag) -> wire::Lag {
+fn lag_to_proto(lag: Lag) -> wire::Lag {
     wire::Lag { ms: lag.ms, bytes: lag.bytes, lower_bound: lag.is_lower_bound }
 }
 
-fn exposure_out(exposure: Exposure) -> wire::Exposure {
+fn exposure_to_proto(exposure: LossExposure) -> wire::Exposure {
     let (kind, lag) = match exposure {
-        Exposure::Nothing => (ExposureKind::Nothing, None),
-        Exposure::About(lag) => (ExposureKind::About, Some(lag_out(lag))),
-        Exposure::Unknown => (ExposureKind::Unknown, None),
-        Exposure::NoStandby => (ExposureKind::NoStandby, None),
+        LossExposure::Nothing => (ExposureKind::Nothing, None),
+        LossExposure::About(lag) => (ExposureKind::About, Some(lag_to_proto(lag))),
+        LossExposure::Unknown => (ExposureKind::Unknown, None),
+        LossExposure::NoStandby => (ExposureKind::NoStandby, None),
     };
     wire::Exposure { kind: kind.into(), lag }
 }
 
 /// The losses that rewinds have measured after one operation.
-pub fn losses_out(
-    state: &State,
+pub fn losses_to_proto(
+    state: &ReplicatedState,
     service: &ServiceName,
     operation: Revision,
 ) -> Vec<v1::MeasuredLoss> {
     let out = |it: &MeasuredLoss| v1::MeasuredLoss {
         instance: it.instance.to_string(),
-        discarded: Some(discarded_out(&it.discarded)),
+        discarded: Some(discarded_to_proto(&it.discarded)),
     };
     let all = state.measured_losses(service).iter();
     all.filter(|it| it.operation == Some(operation)).map(out).collect()

@@ -6,17 +6,19 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use prost::Message;
-use regent_core::command::{Command, ElectionCommand, Expect, FullRenewal, Renewal, Request};
+use regent_core::command::{
+    ElectionCommand, Expect, IdempotencyKey, Renewal, RenewalWithReport, StateCommand,
+};
 use regent_core::id::*;
-use regent_core::lease::holder::Answer;
+use regent_core::lease::holder::RenewalReply;
 use regent_core::reason::Reason;
 use regent_core::reply::{Rejection, RenewalOutcome};
 use regent_core::role::{
-    Armed, HolderInstant, HolderReport, Lsn, MachineBoot, Position, Watermark,
+    FencerGuarantee, HolderInstant, HolderReport, Lsn, MachineBoot, Position, Watermark,
 };
 use regent_core::spec::*;
 use regent_core::state::partition::Partition;
-use regent_core::state::service::{Life, Quarantine, Service};
+use regent_core::state::service::{DeclaredService, Quarantine, ServiceLifecycle};
 use regent_core::timing::Timing;
 use tonic::Code;
 
@@ -60,17 +62,17 @@ fn placement() -> impl Strategy<Value = Placement> {
 fn policy() -> impl Strategy<Value = Policy> {
     use proptest::sample::select;
     let choices = (
-        select(vec![Mode::Lease, Mode::Quorum]),
+        select(vec![ReplicationMode::Lease, ReplicationMode::Quorum]),
         select(vec![TooFewSync::Block, TooFewSync::Degrade]),
         select(vec![CoordinatorLoss::Stop, CoordinatorLoss::Hold]),
         select(vec![OnViolation::Refuse, OnViolation::Ask, OnViolation::Accept]),
-        select(vec![Scope::Zone, Scope::Region, Scope::Any]),
-        select(vec![Survive::Instance, Survive::Zone, Survive::Region]),
+        select(vec![FailoverScope::Zone, FailoverScope::Region, FailoverScope::Any]),
+        select(vec![SurvivalTarget::Instance, SurvivalTarget::Zone, SurvivalTarget::Region]),
         select(vec![LoweredSync::Report, LoweredSync::Strict]),
     );
     let numbers = (any::<[u64; 6]>(), any::<[u32; 3]>());
     (choices, numbers, placement()).prop_map(|(c, (n, k), placement)| Policy {
-        approvals: Approvals {
+        approvals: ApprovalPolicy {
             needed: k[2],
             approvers: placement.data_regions.clone(),
             two_person: k[1] % 2 == 0,
@@ -78,7 +80,7 @@ fn policy() -> impl Strategy<Value = Policy> {
             explicit_fence_waiver: (k[0] % 2 == 0).then_some(true),
         },
         tags: vec!["shop".to_owned()],
-        detection: regent_core::spec::Detection {
+        detection: regent_core::spec::DetectionTimeouts {
             silent_host_ms: n[1],
             stalled_disk_ms: n[2],
             no_login_ms: n[3],
@@ -86,11 +88,16 @@ fn policy() -> impl Strategy<Value = Policy> {
         verify: (k[0] % 3 == 0).then(|| regent_core::spec::VerifyPolicy {
             every_ms: n[4],
             after_failover: k[0] % 2 == 0,
-            effort: regent_core::verify::Effort { is_deep: k[0] % 2 == 1, max_mib_s: k[0] },
+            effort: regent_core::verify::VerifyEffort { is_deep: k[0] % 2 == 1, max_mib_s: k[0] },
         }),
         check: (k[0] % 2 == 0).then(|| {
             let [user, database, query] = ["app", "shop", "SELECT true"].map(str::to_owned);
-            Box::new(regent_core::spec::Check { user, database, query, timeout_ms: n[4] })
+            Box::new(regent_core::spec::HealthCheckQuery {
+                user,
+                database,
+                query,
+                timeout_ms: n[4],
+            })
         }),
         read_weights: ReadWeights([("pg1".parse().expect("a name"), k[0])].into()),
         placement,
@@ -123,7 +130,7 @@ pub(super) fn spec() -> impl Strategy<Value = ServiceSpec> {
     let partition = name().prop_map(|name| PartitionName::parse(&name).unwrap());
     (
         (name(), "[ -~]{0,40}"),
-        select(vec![Engine::Postgres, Engine::Exec, Engine::Driver]),
+        select(vec![EngineKind::Postgres, EngineKind::Exec, EngineKind::Driver]),
         select(vec![TopologyKind::ActivePassive, TopologyKind::ActiveActive]),
         prop::collection::vec(instance, 0..5),
         prop::collection::vec(partition, 0..5),
@@ -140,17 +147,17 @@ proptest! {
 
     #[test]
     fn a_declaration_survives_the_wire(spec in spec()) {
-        let bytes = topology::spec_out(&spec).encode_to_vec();
+        let bytes = topology::spec_to_proto(&spec).encode_to_vec();
         let wire = v1::ServiceSpec::decode(bytes.as_slice()).unwrap();
-        prop_assert_eq!(topology::spec_in(wire).unwrap(), spec);
+        prop_assert_eq!(topology::spec_from_proto(wire).unwrap(), spec);
     }
 
     #[test]
     fn a_service_row_survives_the_wire(spec in spec(), at in any::<[u64; 3]>(), q in any::<bool>()) {
         let quarantine = q.then(|| Quarantine { since: Revision(at[2]), why: "broken".into() });
-        let row = Service {
+        let row = DeclaredService {
             spec,
-            life: if q { Life::Unadopted } else { Life::Declared },
+            life: if q { ServiceLifecycle::Unadopted } else { ServiceLifecycle::Declared },
             created: Revision(at[0]),
             changed: Revision(at[1]),
             quarantine,
@@ -158,10 +165,10 @@ proptest! {
         let owner = InstanceName::parse("pg1").unwrap();
         let epoch = Epoch { incarnation: at[0], revision: Revision(at[1]) };
         let part = Partition { epoch, owner: Some(owner), changed: Revision(at[2]) };
-        let mut wire = topology::service_out(&row, [("p1", &part)]);
-        let back = topology::partition_in(wire.partitions.remove(0)).unwrap();
+        let mut wire = topology::service_to_proto(&row, [("p1", &part)]);
+        let back = topology::partition_from_proto(wire.partitions.remove(0)).unwrap();
         prop_assert_eq!(back, (PartitionName::parse("p1").unwrap(), part));
-        prop_assert_eq!(topology::service_in(wire).unwrap(), row);
+        prop_assert_eq!(topology::service_from_proto(wire).unwrap(), row);
     }
 
     /// Whatever a stranger sends, a node answers or refuses; it never panics.
@@ -180,8 +187,8 @@ proptest! {
     ) {
         let request = v1::ApplyServiceRequest {
             request: Some(v1::RequestId { client: 1, serial: 2 }),
-            spec: Some(topology::spec_out(&spec)),
-            expect: common::expect_out(Expect::Absent),
+            spec: Some(topology::spec_to_proto(&spec)),
+            expect: common::expect_to_proto(Expect::Absent),
             dry_run: false,
             settings: None,
         };
@@ -192,8 +199,8 @@ proptest! {
         bytes.truncate(cut.index(bytes.len()));
         convert_everything(&bytes);
         if let Ok(request) = v1::ApplyServiceRequest::decode(bytes.as_slice()) {
-            let _ = topology::applied_spec(request.spec);
-            let _ = common::expect("expect", request.expect);
+            let _ = topology::require_spec(request.spec);
+            let _ = common::parse_precondition("expect", request.expect);
         }
     }
 
@@ -203,7 +210,7 @@ proptest! {
         let epoch = regent_core::id::Epoch { incarnation: n[8], revision: Revision(n[9]) };
         let at = Position { epoch, end: Lsn(n[5]), timeline: 3 };
         let report = HolderReport {
-            armed: if kind == 0 { Armed::Weak } else { Armed::Armed },
+            armed: if kind == 0 { FencerGuarantee::Weak } else { FencerGuarantee::Armed },
             boot: MachineBoot(n[0]),
             sent: HolderInstant(n[1]),
             watermark: (kind != 1).then_some(Watermark { at, sampled: HolderInstant(n[2]) }),
@@ -217,21 +224,21 @@ proptest! {
             acked: RenewalNumber(n[3]),
             known_grant: Revision(n[4]),
         };
-        let full = FullRenewal { renewal, report: (kind < 4).then(|| Box::new(report)) };
-        let wire = v1::KeepAliveRequest { renewals: vec![election::renewal_out(&full)], probe: 0 };
-        prop_assert_eq!(election::renewals(&wire).unwrap(), vec![full]);
+        let full = RenewalWithReport { renewal, report: (kind < 4).then(|| Box::new(report)) };
+        let wire = v1::KeepAliveRequest { renewals: vec![election::renewal_to_proto(&full)], probe: 0 };
+        prop_assert_eq!(election::renewals_from_proto(&wire).unwrap(), vec![full]);
         let answer = match kind {
-            0 => Answer::Resend,
-            1 => Answer::Outcome(RenewalOutcome::SessionGone),
-            2 => Answer::Outcome(RenewalOutcome::NonceStale),
-            3 => Answer::Outcome(RenewalOutcome::NumberStale { have: RenewalNumber(n[3]) }),
-            _ => Answer::Outcome(RenewalOutcome::Extended {
+            0 => RenewalReply::Resend,
+            1 => RenewalReply::Outcome(RenewalOutcome::SessionGone),
+            2 => RenewalReply::Outcome(RenewalOutcome::NonceStale),
+            3 => RenewalReply::Outcome(RenewalOutcome::NumberStale { have: RenewalNumber(n[3]) }),
+            _ => RenewalReply::Outcome(RenewalOutcome::Extended {
                 number: renewal.number,
                 grant: Revision(n[4]),
             }),
         };
-        let wire = election::renewed_out(renewal.session, renewal.number, answer);
-        let back = election::renewed_in(&wire).unwrap();
+        let wire = election::renewal_response_to_proto(renewal.session, renewal.number, answer);
+        let back = election::renewal_response_from_proto(&wire).unwrap();
         prop_assert_eq!(back, (renewal.session, renewal.number, answer));
     }
 }
@@ -241,45 +248,45 @@ fn convert_everything(bytes: &[u8]) {
         M::decode(bytes).ok()
     }
     if let Some(m) = read::<v1::ServiceSpec>(bytes) {
-        let _ = topology::spec_in(m);
+        let _ = topology::spec_from_proto(m);
     }
     if let Some(m) = read::<v1::Service>(bytes) {
-        let _ = topology::service_in(m);
+        let _ = topology::service_from_proto(m);
     }
     if let Some(m) = read::<v1::Policy>(bytes) {
-        let _ = topology::policy_in(&m);
+        let _ = topology::policy_from_proto(&m);
     }
     if let Some(m) = read::<v1::OpenSessionRequest>(bytes) {
-        let _ = election::open_session(&m);
-        let _ = common::request("request", m.request);
+        let _ = election::parse_open_session(&m);
+        let _ = common::parse_request_id("request", m.request);
     }
     if let Some(m) = read::<v1::CampaignRequest>(bytes) {
-        let _ = election::campaign(&m);
+        let _ = election::parse_campaign(&m);
     }
     if let Some(m) = read::<v1::ProclaimRequest>(bytes) {
-        let _ = election::proclaim(&m);
+        let _ = election::parse_proclaim(&m);
     }
     if let Some(m) = read::<v1::KeepAliveRequest>(bytes) {
-        let _ = election::renewals(&m);
+        let _ = election::renewals_from_proto(&m);
     }
     if let Some(m) = read::<v1::KeepAliveResponse>(bytes) {
-        let _: Vec<_> = m.renewed.iter().map(election::renewed_in).collect();
+        let _: Vec<_> = m.renewed.iter().map(election::renewal_response_from_proto).collect();
     }
     if let Some(m) = read::<v1::ObserveRequest>(bytes) {
         let _ = election::ObserveScope::of(&m);
-        let _ = common::watch_from("from", m.from);
+        let _ = common::parse_watch_start("from", m.from);
     }
     if let Some(m) = read::<v1::PutElectionRequest>(bytes) {
-        let _ = election::put_election(&m);
+        let _ = election::parse_put_election(&m);
     }
     if let Some(m) = read::<v1::AddMemberRequest>(bytes) {
-        let _ = cluster::new_member(&m);
+        let _ = cluster::parse_new_member(&m);
     }
     if let Some(m) = read::<v1::Timing>(bytes) {
-        let _ = cluster::timing_in(m);
+        let _ = cluster::timing_from_proto(m);
     }
     if let Some(m) = read::<v1::AuditRecord>(bytes) {
-        let _ = audit::record_in(m);
+        let _ = audit::record_from_proto(m);
     }
     let _ = read::<raft::RaftCall>(bytes);
     let _ = read::<raft::CompareRequest>(bytes);
@@ -300,9 +307,9 @@ fn quorum() -> v1::Policy {
 
 #[test]
 fn what_a_policy_does_not_say_takes_the_default_of_its_mode() {
-    let quorum = topology::policy_in(&quorum()).unwrap();
+    let quorum = topology::policy_from_proto(&quorum()).unwrap();
     // The defaults are the same as those that the CLI gives to a declaration in a file.
-    assert_eq!(quorum, Policy { ttl_ms: 10_000, ..Policy::default_for(Mode::Quorum) });
+    assert_eq!(quorum, Policy { ttl_ms: 10_000, ..Policy::default_for(ReplicationMode::Quorum) });
     assert_eq!((quorum.sync_standbys, quorum.min_sync_standbys), (1, 1));
     assert_eq!(quorum.on_coordinator_loss, CoordinatorLoss::Hold);
     assert_eq!(quorum.on_too_few_sync, TooFewSync::Block);
@@ -312,14 +319,14 @@ fn what_a_policy_does_not_say_takes_the_default_of_its_mode() {
 
     let mut lease = self::quorum();
     lease.mode = v1::policy::Mode::Lease.into();
-    let lease_policy = topology::policy_in(&lease).unwrap();
+    let lease_policy = topology::policy_from_proto(&lease).unwrap();
     assert_eq!(lease_policy.on_coordinator_loss, CoordinatorLoss::Stop);
     assert_eq!(lease_policy.loss_bound.max_ms, 11_000);
     // A larger number would be refused.
     assert_eq!(lease_policy.loss_bound.max_bytes, LossBound::ANY_BYTES);
     // A number that is said is meant, 0 too.
     lease.loss_max_ms = Some(0);
-    assert_eq!(topology::policy_in(&lease).unwrap().loss_bound.max_ms, 0);
+    assert_eq!(topology::policy_from_proto(&lease).unwrap().loss_bound.max_ms, 0);
 }
 
 #[test]
@@ -334,7 +341,7 @@ fn a_wrong_field_is_named_as_the_request_names_it() {
         policy: Some(quorum()),
         ..v1::ServiceSpec::default()
     };
-    let problem = topology::applied_spec(Some(spec.clone())).unwrap_err();
+    let problem = topology::require_spec(Some(spec.clone())).unwrap_err();
     assert_eq!(problem.field, "spec.instances[1].name");
     let status = tonic::Status::from(problem);
     assert_eq!(status.code(), Code::InvalidArgument);
@@ -345,31 +352,41 @@ fn a_wrong_field_is_named_as_the_request_names_it() {
     let mut unknown = spec;
     unknown.instances.clear();
     unknown.policy.as_mut().unwrap().mode = 77;
-    assert_eq!(topology::applied_spec(Some(unknown)).unwrap_err().field, "spec.policy.mode");
-    assert_eq!(topology::applied_spec(None).unwrap_err().field, "spec");
+    assert_eq!(topology::require_spec(Some(unknown)).unwrap_err().field, "spec.policy.mode");
+    assert_eq!(topology::require_spec(None).unwrap_err().field, "spec");
     let renewals = vec![v1::Renewal::default()];
-    let problem = election::renewals(&v1::KeepAliveRequest { renewals, probe: 0 }).unwrap_err();
+    let problem =
+        election::renewals_from_proto(&v1::KeepAliveRequest { renewals, probe: 0 }).unwrap_err();
     assert_eq!(problem.field, "renewals[0].session");
     let half = v1::RequestId { client: 1, serial: 0 };
-    assert_eq!(common::request("request", Some(half)).unwrap_err().field, "request.serial");
+    assert_eq!(
+        common::parse_request_id("request", Some(half)).unwrap_err().field,
+        "request.serial"
+    );
 }
 
 #[test]
 fn conditions_requests_and_places_survive_the_wire() {
     for expect in [Expect::Any, Expect::Absent, Expect::Revision(Revision(7))] {
-        assert_eq!(common::expect("expect", common::expect_out(expect)), Ok(expect));
+        assert_eq!(
+            common::parse_precondition("expect", common::expect_to_proto(expect)),
+            Ok(expect)
+        );
     }
-    let request = Request { client: ClientId(3), serial: Serial(4) };
-    let wire = common::request_out(request);
-    assert_eq!(common::request("request", Some(wire)), Ok(Some(request)));
+    let request = IdempotencyKey { client: ClientId(3), serial: Serial(4) };
+    let wire = common::request_id_to_proto(request);
+    assert_eq!(common::parse_request_id("request", Some(wire)), Ok(Some(request)));
     let here = common::From::After(Incarnation { counter: 2, id: 9 }, Revision(5));
     for from in [common::From::Snapshot, here] {
-        assert_eq!(common::watch_from("from", common::watch_from_out(from)), Ok(from));
+        assert_eq!(common::parse_watch_start("from", common::watch_start_to_proto(from)), Ok(from));
     }
     let bare = v1::WatchFrom { revision: 5, ..v1::WatchFrom::default() };
-    assert_eq!(common::watch_from("from", Some(bare)).unwrap_err().field, "from.incarnation");
+    assert_eq!(
+        common::parse_watch_start("from", Some(bare)).unwrap_err().field,
+        "from.incarnation"
+    );
     for timing in [Timing::LAN, Timing::FAST, Timing::WAN] {
-        assert_eq!(cluster::timing_in(cluster::timing_out(&timing)), Ok(timing));
+        assert_eq!(cluster::timing_from_proto(cluster::timing_to_proto(&timing)), Ok(timing));
     }
 }
 
@@ -382,13 +399,14 @@ fn a_resignation_that_names_an_epoch_is_of_that_epoch_only() {
         ..v1::ResignRequest::default()
     };
     let (name, session, nonce) = ("orders".parse().unwrap(), SessionId(3), Nonce(4));
-    let plain = Command::Election(name, ElectionCommand::Resign { session, nonce });
-    assert_eq!(election::resign(&request).unwrap(), plain);
+    let plain = StateCommand::Election(name, ElectionCommand::Resign { session, nonce });
+    assert_eq!(election::parse_resign(&request).unwrap(), plain);
     let epoch = Epoch { incarnation: 2, revision: Revision(9) };
-    request.epoch = Some(common::epoch_out(epoch));
+    request.epoch = Some(common::epoch_to_proto(epoch));
     let election = "orders".parse().unwrap();
-    let under = Command::Election(election, ElectionCommand::ResignEpoch { session, nonce, epoch });
-    assert_eq!(self::election::resign(&request).unwrap(), under);
+    let under =
+        StateCommand::Election(election, ElectionCommand::ResignEpoch { session, nonce, epoch });
+    assert_eq!(self::election::parse_resign(&request).unwrap(), under);
 }
 
 #[test]

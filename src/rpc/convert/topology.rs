@@ -8,15 +8,16 @@ use std::collections::BTreeMap;
 use regent_core::id::{Revision, ServiceName};
 use regent_core::limits::{MAX_INSTANCES, MAX_PARTITIONS, MAX_TEXT_BYTES};
 use regent_core::spec::{
-    Approvals, Detection, Engine, InstanceSpec, KeyKind, KeyValue, LossBound, Mode, POLICY_KEYS,
-    Policy, PolicyKey, ReadWeights, ServiceSpec, TopologyKind,
+    ApprovalPolicy, DetectionTimeouts, EngineKind, InstanceSpec, KeyKind, KeyValue, LossBound,
+    POLICY_KEYS, Policy, PolicyKey, ReadWeights, ReplicationMode, ServiceSpec, TopologyKind,
 };
 use regent_core::state::partition::Partition;
-use regent_core::state::service::{Life, Quarantine, Service};
+use regent_core::state::service::{DeclaredService, Quarantine, ServiceLifecycle};
 
-use super::Invalid;
+use super::InvalidField;
 use super::common::{
-    epoch_in, epoch_out, instance_name, locality, locality_out, partition_name, service_name, text,
+    epoch_from_proto, epoch_to_proto, instance_name, locality_to_proto, parse_locality, parse_text,
+    partition_name, service_name,
 };
 use crate::pb::v1;
 
@@ -24,46 +25,49 @@ use crate::pb::v1;
 ///
 /// # Errors
 /// [`Invalid`] names the field, `instances[1].address` for example.
-pub fn spec_in(spec: v1::ServiceSpec) -> Result<ServiceSpec, Invalid> {
+pub fn spec_from_proto(spec: v1::ServiceSpec) -> Result<ServiceSpec, InvalidField> {
     use v1::service_spec::{Engine as E, Kind as K};
-    let engine = match known("engine", E::try_from(spec.engine), spec.engine)? {
-        E::Unspecified | E::Postgres => Engine::Postgres,
-        E::Exec => Engine::Exec,
-        E::Driver => Engine::Driver,
+    let engine = match require_known_enum("engine", E::try_from(spec.engine), spec.engine)? {
+        E::Unspecified | E::Postgres => EngineKind::Postgres,
+        E::Exec => EngineKind::Exec,
+        E::Driver => EngineKind::Driver,
     };
-    let topology = match known("topology", K::try_from(spec.topology), spec.topology)? {
+    let topology = match require_known_enum("topology", K::try_from(spec.topology), spec.topology)?
+    {
         K::Unspecified | K::ActivePassive => TopologyKind::ActivePassive,
         K::ActiveActive => TopologyKind::ActiveActive,
     };
-    bounded("instances", spec.instances.len(), MAX_INSTANCES)?;
-    bounded("partitions", spec.partitions.len(), MAX_PARTITIONS)?;
+    check_max_len("instances", spec.instances.len(), MAX_INSTANCES)?;
+    check_max_len("partitions", spec.partitions.len(), MAX_PARTITIONS)?;
     let instances = spec.instances.into_iter().enumerate();
     let partitions = spec.partitions.iter().enumerate();
     let Some(policy) = spec.policy else {
-        return Err(Invalid::new("policy", "it is not set", "specify at least mode and ttl"));
+        return Err(InvalidField::new("policy", "it is not set", "specify at least mode and ttl"));
     };
     Ok(ServiceSpec {
         name: service_name("name", &spec.name)?,
-        description: text("description", &spec.description)?,
+        description: parse_text("description", &spec.description)?,
         engine,
         topology,
         instances: instances
-            .map(|(at, one)| instance_in(one).map_err(|e| e.within(&format!("instances[{at}]"))))
+            .map(|(at, one)| {
+                instance_from_proto(one).map_err(|e| e.within(&format!("instances[{at}]")))
+            })
             .collect::<Result<_, _>>()?,
         partitions: partitions
             .map(|(at, name)| partition_name(&format!("partitions[{at}]"), name))
             .collect::<Result<_, _>>()?,
-        policy: policy_in(&policy).map_err(|e| e.within("policy"))?,
+        policy: policy_from_proto(&policy).map_err(|e| e.within("policy"))?,
     })
 }
 
 /// A declaration for the wire.
-pub fn spec_out(spec: &ServiceSpec) -> v1::ServiceSpec {
+pub fn spec_to_proto(spec: &ServiceSpec) -> v1::ServiceSpec {
     use v1::service_spec::{Engine as E, Kind as K};
     let engine = match spec.engine {
-        Engine::Postgres => E::Postgres,
-        Engine::Exec => E::Exec,
-        Engine::Driver => E::Driver,
+        EngineKind::Postgres => E::Postgres,
+        EngineKind::Exec => E::Exec,
+        EngineKind::Driver => E::Driver,
     };
     let topology = match spec.topology {
         TopologyKind::ActivePassive => K::ActivePassive,
@@ -74,28 +78,28 @@ pub fn spec_out(spec: &ServiceSpec) -> v1::ServiceSpec {
         description: spec.description.clone(),
         engine: engine.into(),
         topology: topology.into(),
-        instances: spec.instances.iter().map(instance_out).collect(),
+        instances: spec.instances.iter().map(instance_to_proto).collect(),
         partitions: spec.partitions.iter().map(ToString::to_string).collect(),
-        policy: Some(policy_out(&spec.policy)),
+        policy: Some(policy_to_proto(&spec.policy)),
     }
 }
 
-fn instance_in(instance: v1::InstanceSpec) -> Result<InstanceSpec, Invalid> {
+fn instance_from_proto(instance: v1::InstanceSpec) -> Result<InstanceSpec, InvalidField> {
     if instance.address.len() > MAX_TEXT_BYTES {
-        return Err(Invalid::new("address", "it is too long", "use <host>:<port>"));
+        return Err(InvalidField::new("address", "it is too long", "use <host>:<port>"));
     }
     Ok(InstanceSpec {
         name: instance_name("name", &instance.name)?,
-        locality: locality("locality", instance.locality)?,
-        address: text("address", &instance.address)?,
+        locality: parse_locality("locality", instance.locality)?,
+        address: parse_text("address", &instance.address)?,
         priority: instance.priority,
     })
 }
 
-fn instance_out(instance: &InstanceSpec) -> v1::InstanceSpec {
+fn instance_to_proto(instance: &InstanceSpec) -> v1::InstanceSpec {
     v1::InstanceSpec {
         name: instance.name.to_string(),
-        locality: Some(locality_out(&instance.locality)),
+        locality: Some(locality_to_proto(&instance.locality)),
         address: instance.address.clone(),
         priority: instance.priority,
     }
@@ -105,35 +109,44 @@ fn instance_out(instance: &InstanceSpec) -> v1::InstanceSpec {
 ///
 /// # Errors
 /// [`Invalid`] for a mode or ttl that is not set: no default suits every service.
-pub fn policy_in(policy: &v1::Policy) -> Result<Policy, Invalid> {
+pub fn policy_from_proto(policy: &v1::Policy) -> Result<Policy, InvalidField> {
     use v1::policy as p;
-    let mode = match known("mode", p::Mode::try_from(policy.mode), policy.mode)? {
-        p::Mode::Lease => Mode::Lease,
-        p::Mode::Quorum => Mode::Quorum,
+    let mode = match require_known_enum("mode", p::Mode::try_from(policy.mode), policy.mode)? {
+        p::Mode::Lease => ReplicationMode::Lease,
+        p::Mode::Quorum => ReplicationMode::Quorum,
         p::Mode::Unspecified => {
             let fix = "use \"quorum\" (synchronous) or \"lease\" (asynchronous)";
-            return Err(Invalid::new("mode", "it is not set", fix));
+            return Err(InvalidField::new("mode", "it is not set", fix));
         }
     };
     let Some(ttl_ms) = policy.ttl_ms else {
-        return Err(Invalid::new("ttl_ms", "it is not set", "set it; 10 s is a typical value"));
+        return Err(InvalidField::new(
+            "ttl_ms",
+            "it is not set",
+            "set it; 10 s is a typical value",
+        ));
     };
-    let mut read = keys_in(policy.clone(), mode)?;
-    if mode == Mode::Lease {
+    let mut read = policy_keys_from_proto(policy.clone(), mode)?;
+    if mode == ReplicationMode::Lease {
         // The default bound follows the lease. Bytes are only an estimate, and have no bound (protocol.md H).
-        read.loss_bound.max_ms = policy.loss_max_ms.unwrap_or(LossBound::usual_ms(ttl_ms));
+        read.loss_bound.max_ms = policy.loss_max_ms.unwrap_or(LossBound::default_max_ms(ttl_ms));
         read.loss_bound.max_bytes = policy.loss_max_bytes.unwrap_or(LossBound::ANY_BYTES);
     }
-    Ok(Policy { read_weights: weights_in(&policy.read_weights)?, ..read })
+    Ok(Policy { read_weights: weights_from_proto(&policy.read_weights)?, ..read })
 }
 
 /// The times of detection, with the default for each one that is not set.
-pub fn detection_in(times: v1::Detection) -> Detection {
+pub fn detection_from_proto(times: v1::Detection) -> DetectionTimeouts {
     let message = v1::Policy { detection: Some(times), ..Default::default() };
-    keys_in(message, Mode::Quorum).map(|it| it.detection).unwrap_or_default()
+    policy_keys_from_proto(message, ReplicationMode::Quorum)
+        .map(|it| it.detection)
+        .unwrap_or_default()
 }
 
-fn keys_in(mut message: v1::Policy, mode: Mode) -> Result<Policy, Invalid> {
+fn policy_keys_from_proto(
+    mut message: v1::Policy,
+    mode: ReplicationMode,
+) -> Result<Policy, InvalidField> {
     let mut policy = Policy::default_for(mode);
     for key in POLICY_KEYS {
         if lacks_table(&message, key) {
@@ -151,19 +164,19 @@ fn keys_in(mut message: v1::Policy, mode: Mode) -> Result<Policy, Invalid> {
             "data_regions" => "placement.data_regions",
             name => name,
         };
-        let Some(field) = field(&mut message, key) else { continue };
+        let Some(field) = field_for_key(&mut message, key) else { continue };
         let value = field.get(key);
         match field {
-            Field::List(items) if name.ends_with("_regions") => {
-                bounded(name, items.len(), MAX_INSTANCES)?
+            PolicyProtoField::List(items) if name.ends_with("_regions") => {
+                check_max_len(name, items.len(), MAX_INSTANCES)?
             }
-            Field::Word(&mut number, _) if number != 0 && value.is_none() => {
-                return known(name, Err(()), number);
+            PolicyProtoField::Word(&mut number, _) if number != 0 && value.is_none() => {
+                return require_known_enum(name, Err(()), number);
             }
             _ => {}
         }
         if value.is_some_and(|value| key.declare(&mut policy, value).is_none()) {
-            return Err(Invalid::new(
+            return Err(InvalidField::new(
                 name,
                 "its value is not valid for this key",
                 "check whether the client is newer than the coordinators",
@@ -173,34 +186,38 @@ fn keys_in(mut message: v1::Policy, mode: Mode) -> Result<Policy, Invalid> {
     Ok(policy)
 }
 
-fn weights_in(weights: &BTreeMap<String, u32>) -> Result<ReadWeights, Invalid> {
-    bounded("read_weights", weights.len(), MAX_INSTANCES)?;
+fn weights_from_proto(weights: &BTreeMap<String, u32>) -> Result<ReadWeights, InvalidField> {
+    check_max_len("read_weights", weights.len(), MAX_INSTANCES)?;
     let weights =
         weights.iter().map(|(name, weight)| Ok((instance_name("read_weights", name)?, *weight)));
     weights.collect::<Result<_, _>>().map(ReadWeights)
 }
 
-pub(super) fn approvals_out(rules: &Approvals) -> v1::Approvals {
-    let Approvals { needed, approvers, two_person, expire_ms, .. } = rules.clone();
+pub(super) fn approvals_to_proto(rules: &ApprovalPolicy) -> v1::Approvals {
+    let ApprovalPolicy { needed, approvers, two_person, expire_ms, .. } = rules.clone();
     let explicit_fence_waiver = rules.needs_explicit_waiver();
     v1::Approvals { needed: Some(needed), approvers, two_person, expire_ms, explicit_fence_waiver }
 }
 
 /// A policy for the wire; everything is set.
-pub fn policy_out(policy: &Policy) -> v1::Policy {
+pub fn policy_to_proto(policy: &Policy) -> v1::Policy {
     let weights = policy.read_weights.0.iter().map(|(name, it)| (name.to_string(), *it));
     let mut message = v1::Policy { read_weights: weights.collect(), ..Default::default() };
     for (key, value) in policy.values() {
-        match (field(&mut message, key), value) {
-            (Some(Field::Number(it)), KeyValue::Number(number)) => *it = number,
-            (Some(Field::MaybeNumber(it)), KeyValue::Number(number)) => *it = Some(number),
-            (Some(Field::Small(it)), KeyValue::Number(number)) => *it = number as u32,
-            (Some(Field::MaybeSmall(it)), KeyValue::Number(number)) => *it = Some(number as u32),
-            (Some(Field::Flag(it)), KeyValue::Flag(flag)) => *it = flag,
-            (Some(Field::Text(it)), KeyValue::Text(text)) => *it = text,
-            (Some(Field::List(it)), KeyValue::List(items)) => *it = items,
-            (Some(Field::Word(it, _)), KeyValue::Text(word)) => {
-                *it = (1..).zip(key.words()).find(|it| *it.1 == word).map_or(0, |it| it.0);
+        match (field_for_key(&mut message, key), value) {
+            (Some(PolicyProtoField::Number(it)), KeyValue::Number(number)) => *it = number,
+            (Some(PolicyProtoField::MaybeNumber(it)), KeyValue::Number(number)) => {
+                *it = Some(number)
+            }
+            (Some(PolicyProtoField::Small(it)), KeyValue::Number(number)) => *it = number as u32,
+            (Some(PolicyProtoField::MaybeSmall(it)), KeyValue::Number(number)) => {
+                *it = Some(number as u32)
+            }
+            (Some(PolicyProtoField::Flag(it)), KeyValue::Flag(flag)) => *it = flag,
+            (Some(PolicyProtoField::Text(it)), KeyValue::Text(text)) => *it = text,
+            (Some(PolicyProtoField::List(it)), KeyValue::List(items)) => *it = items,
+            (Some(PolicyProtoField::Word(it, _)), KeyValue::Text(word)) => {
+                *it = (1..).zip(key.allowed_values()).find(|it| *it.1 == word).map_or(0, |it| it.0);
             }
             _ => debug_assert!(false, "the key {} has no field of its kind in `field`", key.name),
         }
@@ -210,17 +227,19 @@ pub fn policy_out(policy: &Policy) -> v1::Policy {
 
 /// The keys of a message, for output. It refuses nothing, because a node may be of another release.
 /// `None`: the key or the table is not set.
-pub fn policy_shown(mut message: v1::Policy) -> Vec<(&'static PolicyKey, Option<KeyValue>)> {
+pub fn policy_display_values(
+    mut message: v1::Policy,
+) -> Vec<(&'static PolicyKey, Option<KeyValue>)> {
     let shown = |key: &'static PolicyKey| {
         if lacks_table(&message, key) {
             return key.path().0.is_empty().then_some((key, None));
         }
-        let field = field(&mut message, key)?;
+        let field = field_for_key(&mut message, key)?;
         // Output has the default for these keys when an older node omits them, and `null` for others.
         let shows_default = matches!(key.path(), ("detection", _) | (_, "tier" | "needed"));
         let unset = match field {
-            Field::Word(_, unknown) => Some(KeyValue::Text(unknown.to_owned())),
-            _ => key.usual(Mode::Quorum).filter(|_| shows_default),
+            PolicyProtoField::Word(_, unknown) => Some(KeyValue::Text(unknown.to_owned())),
+            _ => key.default_value(ReplicationMode::Quorum).filter(|_| shows_default),
         };
         Some((key, field.get(key).or(unset)))
     };
@@ -228,7 +247,7 @@ pub fn policy_shown(mut message: v1::Policy) -> Vec<(&'static PolicyKey, Option<
 }
 
 /// A field of the message `Policy`.
-enum Field<'a> {
+enum PolicyProtoField<'a> {
     Number(&'a mut u64),
     MaybeNumber(&'a mut Option<u64>),
     Small(&'a mut u32),
@@ -240,7 +259,7 @@ enum Field<'a> {
     Word(&'a mut i32, &'static str),
 }
 
-impl Field<'_> {
+impl PolicyProtoField<'_> {
     /// `None`: the field is not set, or has an unknown number of an enum.
     fn get(&self, key: &PolicyKey) -> Option<KeyValue> {
         Some(match self {
@@ -251,9 +270,9 @@ impl Field<'_> {
             Self::Flag(it) => KeyValue::Flag(**it),
             Self::Text(it) => KeyValue::Text(it.to_string()),
             Self::List(it) => KeyValue::List(it.to_vec()),
-            Self::Word(it, _) => {
-                KeyValue::Text((1..).zip(key.words()).find(|word| word.0 == **it)?.1.to_string())
-            }
+            Self::Word(it, _) => KeyValue::Text(
+                (1..).zip(key.allowed_values()).find(|word| word.0 == **it)?.1.to_string(),
+            ),
         })
     }
 }
@@ -269,9 +288,9 @@ fn lacks_table(message: &v1::Policy, key: &PolicyKey) -> bool {
 }
 
 /// The field of each key. This adds the inner message that holds the field. `None`: the key is a table.
-fn field<'a>(it: &'a mut v1::Policy, key: &PolicyKey) -> Option<Field<'a>> {
-    use Field::{Flag, List, MaybeNumber, MaybeSmall, Number, Small, Text, Word};
-    fn of<T: Default>(inner: &mut Option<T>) -> &mut T {
+fn field_for_key<'a>(it: &'a mut v1::Policy, key: &PolicyKey) -> Option<PolicyProtoField<'a>> {
+    use PolicyProtoField::{Flag, List, MaybeNumber, MaybeSmall, Number, Small, Text, Word};
+    fn get_or_create<T: Default>(inner: &mut Option<T>) -> &mut T {
         inner.get_or_insert_default()
     }
     Some(match key.name {
@@ -288,68 +307,79 @@ fn field<'a>(it: &'a mut v1::Policy, key: &PolicyKey) -> Option<Field<'a>> {
         "survive" => Word(&mut it.survive, "unspecified"),
         "restart_grace_ms" => MaybeNumber(&mut it.restart_grace_ms),
         "failover_cooldown_ms" => MaybeNumber(&mut it.failover_cooldown_ms),
-        "sync_scope" => Word(&mut of(&mut it.placement).sync_scope, "unspecified"),
-        "primary_regions" => List(&mut of(&mut it.placement).primary_regions),
-        "data_regions" => List(&mut of(&mut it.placement).data_regions),
-        "rpo_ms" => Number(&mut of(&mut it.placement).rpo_ms),
-        "on_rpo" => Word(&mut of(&mut it.placement).on_rpo, "unspecified"),
-        "hold_limit_ms" => Number(&mut of(&mut it.placement).hold_limit_ms),
-        "tier" => MaybeSmall(&mut of(&mut it.placement).tier),
+        "sync_scope" => Word(&mut get_or_create(&mut it.placement).sync_scope, "unspecified"),
+        "primary_regions" => List(&mut get_or_create(&mut it.placement).primary_regions),
+        "data_regions" => List(&mut get_or_create(&mut it.placement).data_regions),
+        "rpo_ms" => Number(&mut get_or_create(&mut it.placement).rpo_ms),
+        "on_rpo" => Word(&mut get_or_create(&mut it.placement).on_rpo, "unspecified"),
+        "hold_limit_ms" => Number(&mut get_or_create(&mut it.placement).hold_limit_ms),
+        "tier" => MaybeSmall(&mut get_or_create(&mut it.placement).tier),
         "tags" => List(&mut it.tags),
-        "detection.silent_host_ms" => MaybeNumber(&mut of(&mut it.detection).silent_host_ms),
-        "detection.stalled_disk_ms" => MaybeNumber(&mut of(&mut it.detection).stalled_disk_ms),
-        "detection.no_login_ms" => MaybeNumber(&mut of(&mut it.detection).no_login_ms),
+        "detection.silent_host_ms" => {
+            MaybeNumber(&mut get_or_create(&mut it.detection).silent_host_ms)
+        }
+        "detection.stalled_disk_ms" => {
+            MaybeNumber(&mut get_or_create(&mut it.detection).stalled_disk_ms)
+        }
+        "detection.no_login_ms" => MaybeNumber(&mut get_or_create(&mut it.detection).no_login_ms),
         "loss_bound.max_bytes" => MaybeNumber(&mut it.loss_max_bytes),
         "loss_bound.max_ms" => MaybeNumber(&mut it.loss_max_ms),
         "loss_bound.on_violation" => Word(&mut it.loss_on_violation, "on-violation-unspecified"),
-        "approvals.needed" => MaybeSmall(&mut of(&mut it.approvals).needed),
-        "approvals.approvers" => List(&mut of(&mut it.approvals).approvers),
-        "approvals.two_person" => Flag(&mut of(&mut it.approvals).two_person),
-        "approvals.expire_ms" => Number(&mut of(&mut it.approvals).expire_ms),
-        "approvals.explicit_fence_waiver" => Flag(&mut of(&mut it.approvals).explicit_fence_waiver),
-        "await_routers.percent" => Small(&mut of(&mut it.await_routers).percent),
-        "await_routers.within_ms" => MaybeNumber(&mut of(&mut it.await_routers).within_ms),
-        "check.user" => Text(&mut of(&mut it.check).user),
-        "check.database" => Text(&mut of(&mut it.check).database),
-        "check.query" => Text(&mut of(&mut it.check).query),
-        "check.timeout_ms" => MaybeNumber(&mut of(&mut it.check).timeout_ms),
-        "follow.hosts" => List(&mut of(&mut it.follow).hosts),
-        "follow.user" => Text(&mut of(&mut it.follow).user),
-        "follow.superuser" => Text(&mut of(&mut it.follow).superuser),
-        "follow.slot_prefix" => Text(&mut of(&mut it.follow).slot_prefix),
-        "follow.ca" => Text(&mut of(&mut it.follow).ca),
-        "verify.every_ms" => Number(&mut of(&mut it.verify).every_ms),
-        "verify.after_failover" => Flag(&mut of(&mut it.verify).after_failover),
-        "verify.deep" => Flag(&mut of(&mut it.verify).deep),
-        "verify.max_mib_s" => MaybeSmall(&mut of(&mut it.verify).max_mib_s),
+        "approvals.needed" => MaybeSmall(&mut get_or_create(&mut it.approvals).needed),
+        "approvals.approvers" => List(&mut get_or_create(&mut it.approvals).approvers),
+        "approvals.two_person" => Flag(&mut get_or_create(&mut it.approvals).two_person),
+        "approvals.expire_ms" => Number(&mut get_or_create(&mut it.approvals).expire_ms),
+        "approvals.explicit_fence_waiver" => {
+            Flag(&mut get_or_create(&mut it.approvals).explicit_fence_waiver)
+        }
+        "await_routers.percent" => Small(&mut get_or_create(&mut it.await_routers).percent),
+        "await_routers.within_ms" => {
+            MaybeNumber(&mut get_or_create(&mut it.await_routers).within_ms)
+        }
+        "check.user" => Text(&mut get_or_create(&mut it.check).user),
+        "check.database" => Text(&mut get_or_create(&mut it.check).database),
+        "check.query" => Text(&mut get_or_create(&mut it.check).query),
+        "check.timeout_ms" => MaybeNumber(&mut get_or_create(&mut it.check).timeout_ms),
+        "follow.hosts" => List(&mut get_or_create(&mut it.follow).hosts),
+        "follow.user" => Text(&mut get_or_create(&mut it.follow).user),
+        "follow.superuser" => Text(&mut get_or_create(&mut it.follow).superuser),
+        "follow.slot_prefix" => Text(&mut get_or_create(&mut it.follow).slot_prefix),
+        "follow.ca" => Text(&mut get_or_create(&mut it.follow).ca),
+        "verify.every_ms" => Number(&mut get_or_create(&mut it.verify).every_ms),
+        "verify.after_failover" => Flag(&mut get_or_create(&mut it.verify).after_failover),
+        "verify.deep" => Flag(&mut get_or_create(&mut it.verify).deep),
+        "verify.max_mib_s" => MaybeSmall(&mut get_or_create(&mut it.verify).max_mib_s),
         _ => return None,
     })
 }
 
 /// A service for the wire, with its partitions.
-pub fn service_out<'a>(
-    service: &Service,
+pub fn service_to_proto<'a>(
+    service: &DeclaredService,
     partitions: impl IntoIterator<Item = (&'a str, &'a Partition)>,
 ) -> v1::Service {
     v1::Service {
-        spec: Some(spec_out(&service.spec)),
-        life: life_text(service.life).to_owned(),
+        spec: Some(spec_to_proto(&service.spec)),
+        life: lifecycle_name(service.life).to_owned(),
         created: service.created.0,
         changed: service.changed.0,
         quarantine: service
             .quarantine
             .as_ref()
             .map(|q| v1::Quarantine { since: q.since.0, why: q.why.to_string() }),
-        partitions: partitions.into_iter().map(|(name, row)| partition_out(name, row)).collect(),
+        partitions: partitions
+            .into_iter()
+            .map(|(name, row)| partition_to_proto(name, row))
+            .collect(),
         settings: None,
         work: None,
     }
 }
 
-fn partition_out(name: &str, partition: &Partition) -> v1::Partition {
+fn partition_to_proto(name: &str, partition: &Partition) -> v1::Partition {
     v1::Partition {
         name: name.to_owned(),
-        epoch: Some(epoch_out(partition.epoch)),
+        epoch: Some(epoch_to_proto(partition.epoch)),
         owner: partition.owner.as_ref().map(ToString::to_string).unwrap_or_default(),
         changed: partition.changed.0,
     }
@@ -359,11 +389,11 @@ fn partition_out(name: &str, partition: &Partition) -> v1::Partition {
 ///
 /// # Errors
 /// [`Invalid`] names the field: the other side speaks another version.
-pub fn service_in(service: v1::Service) -> Result<Service, Invalid> {
-    let spec = service.spec.ok_or_else(|| Invalid::new("spec", "it is not set", "set it"))?;
-    Ok(Service {
-        spec: spec_in(spec).map_err(|e| e.within("spec"))?,
-        life: life_in(&service.life)?,
+pub fn service_from_proto(service: v1::Service) -> Result<DeclaredService, InvalidField> {
+    let spec = service.spec.ok_or_else(|| InvalidField::new("spec", "it is not set", "set it"))?;
+    Ok(DeclaredService {
+        spec: spec_from_proto(spec).map_err(|e| e.within("spec"))?,
+        life: parse_lifecycle(&service.life)?,
         created: Revision(service.created),
         changed: Revision(service.changed),
         quarantine: service
@@ -376,9 +406,9 @@ pub fn service_in(service: v1::Service) -> Result<Service, Invalid> {
 ///
 /// # Errors
 /// [`Invalid`] names the field.
-pub fn partition_in(
+pub fn partition_from_proto(
     partition: v1::Partition,
-) -> Result<(regent_core::id::PartitionName, Partition), Invalid> {
+) -> Result<(regent_core::id::PartitionName, Partition), InvalidField> {
     let owner = match partition.owner.as_str() {
         "" => None,
         owner => Some(instance_name("owner", owner)?),
@@ -386,7 +416,7 @@ pub fn partition_in(
     Ok((
         partition_name("name", &partition.name)?,
         Partition {
-            epoch: epoch_in(partition.epoch.unwrap_or_default()),
+            epoch: epoch_from_proto(partition.epoch.unwrap_or_default()),
             owner,
             changed: Revision(partition.changed),
         },
@@ -397,16 +427,17 @@ pub fn partition_in(
 ///
 /// # Errors
 /// [`Invalid`] for a missing `spec`, else as [`spec_in`], with `spec.` before the field.
-pub fn applied_spec(spec: Option<v1::ServiceSpec>) -> Result<ServiceSpec, Invalid> {
-    let spec = spec.ok_or_else(|| Invalid::new("spec", "it is not set", "declare a service"))?;
-    spec_in(spec).map_err(|e| e.within("spec"))
+pub fn require_spec(spec: Option<v1::ServiceSpec>) -> Result<ServiceSpec, InvalidField> {
+    let spec =
+        spec.ok_or_else(|| InvalidField::new("spec", "it is not set", "declare a service"))?;
+    spec_from_proto(spec).map_err(|e| e.within("spec"))
 }
 
 /// A filter by name; empty means all.
 ///
 /// # Errors
 /// [`Invalid`] names `field`.
-pub fn service_filter(field: &str, name: &str) -> Result<Option<ServiceName>, Invalid> {
+pub fn service_filter(field: &str, name: &str) -> Result<Option<ServiceName>, InvalidField> {
     match name {
         "" => Ok(None),
         name => service_name(field, name).map(Some),
@@ -414,28 +445,34 @@ pub fn service_filter(field: &str, name: &str) -> Result<Option<ServiceName>, In
 }
 
 /// One word for a service's life.
-pub fn life_text(life: Life) -> &'static str {
+pub fn lifecycle_name(life: ServiceLifecycle) -> &'static str {
     match life {
-        Life::Declared => "declared",
-        Life::Unadopted => "unadopted",
-        Life::Established => "established",
+        ServiceLifecycle::Declared => "declared",
+        ServiceLifecycle::Unadopted => "unadopted",
+        ServiceLifecycle::Established => "established",
     }
 }
 
-fn life_in(text: &str) -> Result<Life, Invalid> {
+fn parse_lifecycle(text: &str) -> Result<ServiceLifecycle, InvalidField> {
     match text {
-        "declared" => Ok(Life::Declared),
-        "unadopted" => Ok(Life::Unadopted),
-        "established" => Ok(Life::Established),
-        other => {
-            Err(Invalid::new("life", format!("{other:?} is not known"), "upgrade this program"))
-        }
+        "declared" => Ok(ServiceLifecycle::Declared),
+        "unadopted" => Ok(ServiceLifecycle::Unadopted),
+        "established" => Ok(ServiceLifecycle::Established),
+        other => Err(InvalidField::new(
+            "life",
+            format!("{other:?} is not known"),
+            "upgrade this program",
+        )),
     }
 }
 
-fn known<T, E>(field: &str, value: Result<T, E>, number: i32) -> Result<T, Invalid> {
+fn require_known_enum<T, E>(
+    field: &str,
+    value: Result<T, E>,
+    number: i32,
+) -> Result<T, InvalidField> {
     value.map_err(|_| {
-        Invalid::new(
+        InvalidField::new(
             field,
             format!("the value {number} is not known to this release"),
             "check whether the client is newer than the coordinators",
@@ -443,10 +480,10 @@ fn known<T, E>(field: &str, value: Result<T, E>, number: i32) -> Result<T, Inval
     })
 }
 
-fn bounded(field: &str, count: usize, most: usize) -> Result<(), Invalid> {
+fn check_max_len(field: &str, count: usize, most: usize) -> Result<(), InvalidField> {
     if count > most {
         let problem = format!("it has {count} entries, and the maximum is {most}");
-        return Err(Invalid::new(field, problem, "split the service"));
+        return Err(InvalidField::new(field, problem, "split the service"));
     }
     Ok(())
 }

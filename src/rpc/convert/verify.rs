@@ -1,120 +1,123 @@
 //! Verifications for the wire.
 
 use regent_core::id::{Revision, ServiceName};
-use regent_core::state::verification::{Ending, LastRepair, Verification};
+use regent_core::state::verification::{LastRepair, Verification, VerificationOutcome};
 use regent_core::verify::{
-    Aspect, Difference, Effort, Findings, Headway, MAX_LISTED, MAX_WORDS_BYTES, Omission,
-    VerifyOrder, VerifyReport,
+    DatabaseAspect, Difference, MAX_FINDING_TEXT_BYTES, MAX_LISTED, Omission, VerifyEffort,
+    VerifyFindings, VerifyOrder, VerifyProgress, VerifyReport,
 };
 
-use super::Invalid;
-use super::common::{service_name, text};
-use super::observe::clipped_to;
-use super::words::VerificationState;
+use super::InvalidField;
+use super::common::{parse_text, service_name};
+use super::observe::sanitize_text_to;
+use super::string_enums::VerificationState;
 use crate::pb::v1;
 
 /// The keys of a verification, in the order of its differences.
-pub type Keys = Vec<Vec<String>>;
+pub type DifferingRowKeys = Vec<Vec<String>>;
 
 /// The longest key in a message. With all of them an agent's answer stays small.
 const MAX_KEY_BYTES: usize = 120;
 
 /// An effort of the wire; not set: the default.
-pub fn effort_in(effort: Option<v1::VerifyEffort>) -> Effort {
-    effort.map_or_else(Effort::default, |it| Effort { is_deep: it.deep, max_mib_s: it.max_mib_s })
+pub fn effort_from_proto(effort: Option<v1::VerifyEffort>) -> VerifyEffort {
+    effort.map_or_else(VerifyEffort::default, |it| VerifyEffort {
+        is_deep: it.deep,
+        max_mib_s: it.max_mib_s,
+    })
 }
 
-fn effort_out(effort: Effort) -> Option<v1::VerifyEffort> {
+fn effort_to_proto(effort: VerifyEffort) -> Option<v1::VerifyEffort> {
     Some(v1::VerifyEffort { deep: effort.is_deep, max_mib_s: effort.max_mib_s })
 }
 
-pub(super) fn order_out(order: &VerifyOrder) -> v1::VerifyOrder {
+pub(super) fn order_to_proto(order: &VerifyOrder) -> v1::VerifyOrder {
     v1::VerifyOrder {
         id: order.id.0,
         subject: order.subject.to_string(),
-        effort: effort_out(order.effort),
-        own_parameters: order.own_parameters.clone(),
+        effort: effort_to_proto(order.effort),
+        own_parameters: order.per_instance_parameters.clone(),
         other_site: order.other_site.clone(),
     }
 }
 
-pub(super) fn order_in(order: v1::VerifyOrder) -> Result<VerifyOrder, Invalid> {
+pub(super) fn order_from_proto(order: v1::VerifyOrder) -> Result<VerifyOrder, InvalidField> {
     Ok(VerifyOrder {
         id: Revision(order.id),
         subject: service_name("verify.subject", &order.subject)?,
-        effort: effort_in(order.effort),
-        own_parameters: order.own_parameters,
+        effort: effort_from_proto(order.effort),
+        per_instance_parameters: order.own_parameters,
         other_site: order.other_site,
     })
 }
 
 /// A name in a database can hold any character.
-fn words(text: &str) -> String {
-    clipped_to(&text.replace(['\n', '\t'], " "), MAX_WORDS_BYTES)
+fn sanitize_line(text: &str) -> String {
+    sanitize_text_to(&text.replace(['\n', '\t'], " "), MAX_FINDING_TEXT_BYTES)
 }
 
-fn difference_out(it: &Difference) -> v1::Difference {
+fn difference_to_proto(it: &Difference) -> v1::Difference {
     v1::Difference {
-        at: words(&it.at),
+        at: sanitize_line(&it.at),
         aspect: it.aspect.as_str().to_owned(),
-        object: words(&it.object),
-        detail: words(&it.detail),
+        object: sanitize_line(&it.object),
+        detail: sanitize_line(&it.detail),
         ..Default::default()
     }
 }
 
-fn findings_out(it: &Findings) -> v1::Findings {
+fn findings_to_proto(it: &VerifyFindings) -> v1::Findings {
     let omission = |it: &Omission| v1::Omission {
-        at: words(&it.at),
-        object: words(&it.object),
-        why: words(&it.why),
+        at: sanitize_line(&it.at),
+        object: sanitize_line(&it.object),
+        why: sanitize_line(&it.why),
     };
     v1::Findings {
         table_count: it.table_count,
         row_count: it.row_count,
-        differences: it.differences.iter().take(MAX_LISTED).map(difference_out).collect(),
+        differences: it.differences.iter().take(MAX_LISTED).map(difference_to_proto).collect(),
         difference_count: it.difference_count,
         omissions: it.omissions.iter().take(MAX_LISTED).map(omission).collect(),
         omission_count: it.omission_count,
         busy_row_count: it.busy_row_count,
-        delayed: it.delayed.iter().take(MAX_LISTED).map(|it| words(it)).collect(),
+        delayed: it.delayed.iter().take(MAX_LISTED).map(|it| sanitize_line(it)).collect(),
     }
 }
 
-fn findings_in(it: v1::Findings) -> Result<Findings, Invalid> {
+fn findings_from_proto(it: v1::Findings) -> Result<VerifyFindings, InvalidField> {
     let difference = |it: &v1::Difference| {
-        let aspect = Aspect::ALL.into_iter().find(|aspect| aspect.as_str() == it.aspect);
+        let aspect = DatabaseAspect::ALL.into_iter().find(|aspect| aspect.as_str() == it.aspect);
         Ok(Difference {
-            at: text("at", &it.at)?,
+            at: parse_text("at", &it.at)?,
             aspect: aspect.ok_or_else(|| {
-                Invalid::new("aspect", "it is not known", "upgrade the coordinator")
+                InvalidField::new("aspect", "it is not known", "upgrade the coordinator")
             })?,
-            object: text("object", &it.object)?,
-            detail: text("detail", &it.detail)?,
+            object: parse_text("object", &it.object)?,
+            detail: parse_text("detail", &it.detail)?,
         })
     };
     let omission = |it: &v1::Omission| {
-        let (at, object) = (text("at", &it.at)?, text("object", &it.object)?);
-        Ok(Omission { at, object, why: text("why", &it.why)? })
+        let (at, object) = (parse_text("at", &it.at)?, parse_text("object", &it.object)?);
+        Ok(Omission { at, object, why: parse_text("why", &it.why)? })
     };
-    Ok(Findings {
+    Ok(VerifyFindings {
         table_count: it.table_count,
         row_count: it.row_count,
-        differences: it.differences.iter().map(difference).collect::<Result<_, Invalid>>()?,
+        differences: it.differences.iter().map(difference).collect::<Result<_, InvalidField>>()?,
         difference_count: it.difference_count,
-        omissions: it.omissions.iter().map(omission).collect::<Result<_, Invalid>>()?,
+        omissions: it.omissions.iter().map(omission).collect::<Result<_, InvalidField>>()?,
         omission_count: it.omission_count,
         busy_row_count: it.busy_row_count,
-        delayed: it.delayed.iter().map(|it| text("delayed", it)).collect::<Result<_, _>>()?,
+        delayed: it.delayed.iter().map(|it| parse_text("delayed", it)).collect::<Result<_, _>>()?,
     })
 }
 
-pub(super) fn report_out(report: &VerifyReport) -> v1::VerifyReport {
+pub(super) fn report_to_proto(report: &VerifyReport) -> v1::VerifyReport {
     use v1::verify_report::Headway as H;
-    let headway = match &report.headway {
-        Headway::Progress(text) => H::Progress(words(text)),
-        Headway::Done(findings) => H::Done(findings_out(findings)),
-        Headway::Failed(why) => H::Failed(words(why)),
+    let headway = match &report.progress {
+        VerifyProgress::Progress(text) => H::Progress(sanitize_line(text)),
+        VerifyProgress::Done(findings) => H::Done(findings_to_proto(findings)),
+        VerifyProgress::Failed(why) => H::Failed(sanitize_line(why)),
     };
     v1::VerifyReport {
         id: report.id.0,
@@ -123,42 +126,52 @@ pub(super) fn report_out(report: &VerifyReport) -> v1::VerifyReport {
     }
 }
 
-pub(super) fn report_in(report: v1::VerifyReport) -> Result<VerifyReport, Invalid> {
+pub(super) fn report_from_proto(report: v1::VerifyReport) -> Result<VerifyReport, InvalidField> {
     use v1::verify_report::Headway as H;
     let headway = match report.headway {
-        Some(H::Progress(said)) => Headway::Progress(text("progress", &said)?),
-        Some(H::Done(findings)) => Headway::Done(findings_in(findings)?.with_busy_rows_left_out()),
-        Some(H::Failed(why)) => Headway::Failed(text("failed", &why)?),
-        None => return Err(Invalid::new("headway", "it is not known", "upgrade the coordinator")),
+        Some(H::Progress(progress)) => VerifyProgress::Progress(parse_text("progress", &progress)?),
+        Some(H::Done(findings)) => {
+            VerifyProgress::Done(findings_from_proto(findings)?.with_busy_rows_omitted())
+        }
+        Some(H::Failed(why)) => VerifyProgress::Failed(parse_text("failed", &why)?),
+        None => {
+            return Err(InvalidField::new("headway", "it is not known", "upgrade the coordinator"));
+        }
     };
     let subject = service_name("subject", &report.subject)?;
-    Ok(VerifyReport { id: Revision(report.id), subject, headway })
+    Ok(VerifyReport { id: Revision(report.id), subject, progress: headway })
 }
 
 /// The keys of a verification for the wire. Without keys it is the question for them.
-pub fn keys_out(id: Revision, keys: &Keys) -> v1::VerifyKeys {
-    let key = |key: &String| clipped_to(&words(key), MAX_KEY_BYTES);
+pub fn keys_to_proto(id: Revision, keys: &DifferingRowKeys) -> v1::VerifyKeys {
+    let key = |key: &String| sanitize_text_to(&sanitize_line(key), MAX_KEY_BYTES);
     let one = |keys: &Vec<String>| v1::DifferenceKeys { keys: keys.iter().map(key).collect() };
     v1::VerifyKeys { id: id.0, differences: keys.iter().take(MAX_LISTED).map(one).collect() }
 }
 
 /// The keys of the wire.
-pub fn keys_in(keys: v1::VerifyKeys) -> Keys {
+pub fn keys_from_proto(keys: v1::VerifyKeys) -> DifferingRowKeys {
     keys.differences.into_iter().map(|it| it.keys).collect()
 }
 
 /// A verification for the wire, with the keys that its agent has named.
-pub fn verification_out(subject: &ServiceName, row: &Verification, keys: Keys) -> v1::Verification {
+pub fn verification_to_proto(
+    subject: &ServiceName,
+    row: &Verification,
+    keys: DifferingRowKeys,
+) -> v1::Verification {
     let with_repair = |it: &Difference| v1::Difference {
-        repair: row.repair(subject, it).to_string(),
-        ..difference_out(it)
+        repair: row.repair_advice(subject, it).to_string(),
+        ..difference_to_proto(it)
     };
     let (state, summary, found) = match &row.end {
         None => (VerificationState::Open, row.progress.clone(), None),
-        Some((Ending::Aborted(why), _)) => (VerificationState::Aborted, why.to_string(), None),
-        Some((Ending::Finished(found), _)) => {
+        Some((VerificationOutcome::Aborted(why), _)) => {
+            (VerificationState::Aborted, why.to_string(), None)
+        }
+        Some((VerificationOutcome::Finished(found), _)) => {
             // A node of 0.2.0 may have taken the report.
-            let found = found.clone().with_busy_rows_left_out();
+            let found = found.clone().with_busy_rows_omitted();
             let state = match (found.difference_count, found.omission_count) {
                 (0, 0) => VerificationState::Equal,
                 (0, _) => VerificationState::Incomplete,
@@ -172,14 +185,14 @@ pub fn verification_out(subject: &ServiceName, row: &Verification, keys: Keys) -
         let keys = keys.into_iter().chain(std::iter::repeat(Vec::new()));
         let all = found.differences.iter().zip(keys);
         let differences = all.map(|(it, keys)| v1::Difference { keys, ..with_repair(it) });
-        v1::Findings { differences: differences.collect(), ..findings_out(found) }
+        v1::Findings { differences: differences.collect(), ..findings_to_proto(found) }
     });
     let is_earlier = |it: &&Difference| found.is_none_or(|found| !found.differences.contains(it));
     v1::Verification {
         id: row.id.0,
         by: row.by.clone(),
         reason: row.reason.to_string(),
-        effort: effort_out(row.effort),
+        effort: effort_to_proto(row.effort),
         runner: row.runner.to_string(),
         state: state.into(),
         summary,
@@ -200,8 +213,11 @@ mod tests {
     fn the_busy_rows_of_an_older_agent_arrive_as_an_omission() {
         let done = v1::Findings { busy_row_count: 1, ..Default::default() };
         let headway = Some(v1::verify_report::Headway::Done(done));
-        let report = report_in(v1::VerifyReport { id: 7, subject: "shop".into(), headway })
+        let report = report_from_proto(v1::VerifyReport { id: 7, subject: "shop".into(), headway })
             .expect("a report");
-        assert!(matches!(report.headway, Headway::Done(Findings { omission_count: 1, .. })));
+        assert!(matches!(
+            report.progress,
+            VerifyProgress::Done(VerifyFindings { omission_count: 1, .. })
+        ));
     }
 }

@@ -3,7 +3,7 @@
 use regent_core::reason::Value;
 use regent_core::role::condition::ConditionKind;
 
-use super::reason::reason_in;
+use super::reason::reason_from_proto;
 use crate::pb::v1;
 
 /// The subject of a warning.
@@ -28,15 +28,15 @@ pub enum WarningKind {
 }
 
 /// Each warning of a node with its sentence.
-pub fn warnings_in(node: &v1::NodeStatus) -> Vec<(WarningKind, &str)> {
+pub fn warnings_from_proto(node: &v1::NodeStatus) -> Vec<(WarningKind, &str)> {
     if node.warning_reasons.is_empty() {
-        return node.warnings.iter().map(|it| (kind_of_sentence(it), it.as_str())).collect();
+        return node.warnings.iter().map(|it| (classify_by_text(it), it.as_str())).collect();
     }
-    node.warning_reasons.iter().map(|it| (kind(it), it.text.as_str())).collect()
+    node.warning_reasons.iter().map(|it| (classify_by_code(it), it.text.as_str())).collect()
 }
 
-fn kind(warning: &v1::Reason) -> WarningKind {
-    let field = |name| match reason_in(warning.clone()).field(name) {
+fn classify_by_code(warning: &v1::Reason) -> WarningKind {
+    let field = |name| match reason_from_proto(warning.clone()).field(name) {
         Some(Value::Reason(it)) => it.to_string(),
         _ => String::new(),
     };
@@ -55,7 +55,7 @@ fn kind(warning: &v1::Reason) -> WarningKind {
 }
 
 /// Classifies the warning of a node that sends no `warning_reasons`, by the frozen words of 0.2.0.
-fn kind_of_sentence(text: &str) -> WarningKind {
+fn classify_by_text(text: &str) -> WarningKind {
     // A condition reads `SERVICE: INSTANCE: CONDITION: DETAIL`.
     let condition = text.split(": ").nth(2).map_or(ConditionKind::Other, ConditionKind::parse);
     if let Some(when) = text.strip_prefix("its certificate authority ") {
@@ -76,7 +76,7 @@ fn kind_of_sentence(text: &str) -> WarningKind {
 mod tests {
     use regent_core::reason;
 
-    use super::super::reason::reason_out;
+    use super::super::reason::reason_to_proto;
     use super::*;
 
     #[test]
@@ -103,12 +103,15 @@ mod tests {
             "orders: pg1: of_a_later_release: its certificate expires",
             "the disk is full",
         ];
-        let warning_reasons = all.iter().filter_map(reason_out).collect();
+        let warning_reasons = all.iter().filter_map(reason_to_proto).collect();
         let new = v1::NodeStatus { warning_reasons, ..Default::default() };
         let old =
             v1::NodeStatus { warnings: previous.map(str::to_owned).into(), ..Default::default() };
         // The sentences are equal too, because the CLI of the previous release reads them.
-        assert_eq!(warnings_in(&new), warnings_in(&old));
-        assert_eq!(warnings_in(&new).iter().filter(|it| it.0 == WarningKind::Other).count(), 2);
+        assert_eq!(warnings_from_proto(&new), warnings_from_proto(&old));
+        assert_eq!(
+            warnings_from_proto(&new).iter().filter(|it| it.0 == WarningKind::Other).count(),
+            2
+        );
     }
 }

@@ -1,35 +1,39 @@
 //! Windows, for the wire.
 
-use regent_core::calendar::{Span, When};
+use regent_core::calendar::{TimeSpan, WindowSchedule};
 use regent_core::id::{InstanceName, Revision, ServiceName};
 use regent_core::state::drills::schedule::DrillSchedule;
 use regent_core::state::moves::Area;
-use regent_core::state::windows::{SWITCHOVER_WITHIN_MS, Selector, Window, WindowKind, WindowSpec};
+use regent_core::state::windows::{
+    MAX_SWITCHOVER_DELAY_MS, Window, WindowKind, WindowSelector, WindowSpec,
+};
 use regent_core::time::WallMs;
 
-use super::Invalid;
+use super::InvalidField;
 use super::common::service_name;
-use super::drills::{plan_in, plan_out};
-use super::when::{destination_in, destination_out, span_out, weekly_out};
-pub use super::when::{time_zone, weekly_in};
+use super::drills::{plan_from_proto, plan_to_proto};
+use super::schedule::{
+    destination_from_proto, destination_to_proto, span_to_proto, weekly_to_proto,
+};
+pub use super::schedule::{time_zone, weekly_from_proto};
 use crate::pb::v1;
 
 /// The longest time between two runs of a drill.
 const MAX_EVERY_DAYS: u32 = 366;
 /// The clocks of a caller and of a node may differ by this much before a time counts as past.
-const CLOCKS_DIFFER_MS: u64 = 60_000;
+const CLOCK_SKEW_TOLERANCE_MS: u64 = 60_000;
 
 /// A window that is asked for. `primary_of` names the present primary of a service.
 ///
 /// # Errors
 /// [`Invalid`].
-pub fn window_in(
+pub fn window_from_proto(
     spec: v1::WindowSpec,
     now: WallMs,
     primary_of: impl Fn(&ServiceName) -> Option<InstanceName>,
-) -> Result<WindowSpec, Invalid> {
+) -> Result<WindowSpec, InvalidField> {
     if spec.kind == "drill" {
-        return schedule_in(spec, now);
+        return drill_schedule_from_proto(spec, now);
     }
     let services: Vec<_> = spec
         .services
@@ -37,14 +41,15 @@ pub fn window_in(
         .map(|name| service_name("services", name))
         .collect::<Result<_, _>>()?;
     let mut when = match (spec.once, &spec.weekly) {
-        (Some(once), None) => {
-            When::Once(Span { from: WallMs(once.from_ms), until: WallMs(once.until_ms) })
-        }
+        (Some(once), None) => WindowSchedule::Once(TimeSpan {
+            from: WallMs(once.from_ms),
+            until: WallMs(once.until_ms),
+        }),
         (None, Some(weekly)) => {
-            weekly_in(weekly, now).map_err(|invalid| invalid.within("window"))?
+            weekly_from_proto(weekly, now).map_err(|invalid| invalid.within("window"))?
         }
         _ => {
-            return Err(Invalid::new(
+            return Err(InvalidField::new(
                 "window",
                 "exactly one of once and weekly must be set",
                 "set one of the two",
@@ -54,12 +59,12 @@ pub fn window_in(
     let kind = match (spec.kind.as_str(), &mut when) {
         ("freeze", _) => WindowKind::Freeze,
         ("maintenance", _) => WindowKind::Maintenance,
-        ("switchover", When::Once(once))
-            if once.from.0 >= now.0.saturating_sub(CLOCKS_DIFFER_MS) =>
+        ("switchover", WindowSchedule::Once(once))
+            if once.from.0 >= now.0.saturating_sub(CLOCK_SKEW_TOLERANCE_MS) =>
         {
-            *once = Span::of(once.from, SWITCHOVER_WITHIN_MS);
+            *once = TimeSpan::starting_at(once.from, MAX_SWITCHOVER_DELAY_MS);
             let missing = || {
-                Invalid::new(
+                InvalidField::new(
                     "service",
                     "it is not declared, or has no primary",
                     "see `regent status`",
@@ -68,26 +73,26 @@ pub fn window_in(
             let from = services.first().and_then(primary_of).ok_or_else(missing)?;
             WindowKind::Switchover {
                 from,
-                to: destination_in(&spec.to, &spec.to_region)?,
+                to: destination_from_proto(&spec.to, &spec.to_region)?,
                 overrides_freeze: spec.override_freeze,
             }
         }
         ("switchover", _) => {
-            return Err(Invalid::new(
+            return Err(InvalidField::new(
                 "at",
                 "it is not a time in the future",
                 "check the date and the time zone",
             ));
         }
         _ => {
-            return Err(Invalid::new(
+            return Err(InvalidField::new(
                 "kind",
                 "there is no such kind",
                 "use freeze, maintenance, switchover or drill",
             ));
         }
     };
-    let selector = Selector {
+    let selector = WindowSelector {
         services,
         tiers: spec.tiers,
         tags: spec.tags,
@@ -96,10 +101,13 @@ pub fn window_in(
     Ok(WindowSpec { kind, selector, when, reason: spec.reason })
 }
 
-fn schedule_in(spec: v1::WindowSpec, now: WallMs) -> Result<WindowSpec, Invalid> {
-    let plan = plan_in(&spec.drill.unwrap_or_default(), now)?;
+fn drill_schedule_from_proto(
+    spec: v1::WindowSpec,
+    now: WallMs,
+) -> Result<WindowSpec, InvalidField> {
+    let plan = plan_from_proto(&spec.drill.unwrap_or_default(), now)?;
     let missing = || {
-        Invalid::new(
+        InvalidField::new(
             "window",
             "a drill schedule needs a time window",
             "specify its days and hours in the drill plan",
@@ -107,9 +115,10 @@ fn schedule_in(spec: v1::WindowSpec, now: WallMs) -> Result<WindowSpec, Invalid>
     };
     let when = plan.window.clone().ok_or_else(missing)?;
     if spec.every_days > MAX_EVERY_DAYS {
-        return Err(Invalid::new("every_days", "it is more than a year", "use at most 366"));
+        return Err(InvalidField::new("every_days", "it is more than a year", "use at most 366"));
     }
-    let selector = Selector { services: vec![plan.service.clone()], ..Selector::default() };
+    let selector =
+        WindowSelector { services: vec![plan.service.clone()], ..WindowSelector::default() };
     let schedule = DrillSchedule { plan, every_days: spec.every_days, since: now, ran_at: None };
     Ok(WindowSpec {
         kind: WindowKind::Drill(Box::new(schedule)),
@@ -120,16 +129,16 @@ fn schedule_in(spec: v1::WindowSpec, now: WallMs) -> Result<WindowSpec, Invalid>
 }
 
 /// A window as it stands at `now`.
-pub fn window_out(id: Revision, row: &Window, now: WallMs) -> v1::Window {
+pub fn window_to_proto(id: Revision, row: &Window, now: WallMs) -> v1::Window {
     let WindowSpec { kind, selector, when, reason } = row.spec.clone();
     let ((to, to_region), override_freeze) = match &kind {
         WindowKind::Switchover { to, overrides_freeze, .. } => {
-            (destination_out(to), *overrides_freeze)
+            (destination_to_proto(to), *overrides_freeze)
         }
         _ => Default::default(),
     };
     let schedule = if let WindowKind::Drill(it) = &kind { Some(it) } else { None };
-    let (covers, next) = (selector.to_string(), row.next(now));
+    let (covers, next) = (selector.to_string(), row.current_or_next_opening(now));
     let spec = v1::WindowSpec {
         kind: kind.name().to_owned(),
         services: selector.services.iter().map(ToString::to_string).collect(),
@@ -137,13 +146,13 @@ pub fn window_out(id: Revision, row: &Window, now: WallMs) -> v1::Window {
         tags: selector.tags,
         region: selector.area.region,
         zone: selector.area.zone,
-        once: if let When::Once(once) = when { Some(span_out(once)) } else { None },
-        weekly: weekly_out(&when),
+        once: if let WindowSchedule::Once(once) = when { Some(span_to_proto(once)) } else { None },
+        weekly: weekly_to_proto(&when),
         reason,
         to,
         to_region,
         override_freeze,
-        drill: schedule.map(|it| plan_out(&it.plan)),
+        drill: schedule.map(|it| plan_to_proto(&it.plan)),
         every_days: schedule.map_or(0, |it| it.every_days),
     };
     v1::Window {
@@ -151,9 +160,9 @@ pub fn window_out(id: Revision, row: &Window, now: WallMs) -> v1::Window {
         spec: Some(spec),
         by: row.by.clone(),
         covers,
-        next: next.map(span_out),
+        next: next.map(span_to_proto),
         ran_at_ms: schedule.and_then(|it| it.ran_at).map(|at| at.0),
-        missed: row.missed(now).map(span_out),
+        missed: row.missed_opening(now).map(span_to_proto),
         open: next.is_some_and(|it| it.from <= now),
         end: row.end.as_ref().map(|(_, why)| why.clone()).unwrap_or_default().to_string(),
     }
@@ -186,11 +195,12 @@ mod tests {
                 to: "02:15".into(),
                 time_zone: name.into(),
             };
-            let when = weekly_in(&weekly, local(first, 0)).unwrap();
+            let when = weekly_from_proto(&weekly, local(first, 0)).unwrap();
             for day in first.series(1.week()).take(520) {
-                let night = Span { from: local(day, 23), until: local(day.tomorrow().unwrap(), 2) };
+                let night =
+                    TimeSpan { from: local(day, 23), until: local(day.tomorrow().unwrap(), 2) };
                 assert_eq!(
-                    when.next(WallMs(night.from.0 - 3 * DAY_MS)),
+                    when.current_or_next_opening(WallMs(night.from.0 - 3 * DAY_MS)),
                     Some(night),
                     "{name} {day}"
                 );

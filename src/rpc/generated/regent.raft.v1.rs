@@ -623,7 +623,7 @@ pub mod raft_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -1430,7 +1430,7 @@ pub mod peer_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,

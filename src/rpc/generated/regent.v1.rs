@@ -454,7 +454,7 @@ pub mod call_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -2038,7 +2038,7 @@ pub mod topology_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -3570,7 +3570,7 @@ pub mod agent_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -4633,7 +4633,7 @@ pub mod election_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -5544,7 +5544,7 @@ pub mod cluster_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -6012,7 +6012,7 @@ pub mod audit_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -7917,7 +7917,7 @@ pub mod operation_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -8746,7 +8746,7 @@ pub mod move_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -9685,7 +9685,7 @@ pub mod window_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -10243,7 +10243,7 @@ pub mod drill_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -10910,7 +10910,7 @@ pub mod partition_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -11511,7 +11511,7 @@ pub mod cutover_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -11937,7 +11937,7 @@ pub mod verify_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -12358,7 +12358,7 @@ pub mod notify_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -12807,7 +12807,7 @@ pub mod access_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -13419,7 +13419,7 @@ pub mod routing_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,

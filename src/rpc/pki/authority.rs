@@ -20,21 +20,21 @@ use crate::tls::hex;
 const BACKDATE: Duration = Duration::from_secs(5 * 60);
 
 /// A pair in PEM.
-pub(super) struct Pair {
+pub(super) struct PemKeyPair {
     pub cert_pem: String,
     pub key_pem: String,
     pub valid_for: Duration,
 }
 
 /// A CA that can sign.
-pub(super) struct Authority {
+pub(super) struct SigningAuthority {
     pub trust: String,
     issuer: Issuer<'static, KeyPair>,
     not_after: Timestamp,
 }
 
 /// Makes a CA.
-pub(super) fn make(trust: &str, days: u32) -> Result<Pair, PkiError> {
+pub(super) fn generate_ca(trust: &str, days: u32) -> Result<PemKeyPair, PkiError> {
     let mut params = CertificateParams::default();
     // Two CAs of one trust domain must have different names, or a verifier may try the wrong one.
     let (key, serial) = (KeyPair::generate()?, serial());
@@ -44,16 +44,16 @@ pub(super) fn make(trust: &str, days: u32) -> Result<Pair, PkiError> {
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.serial_number = Some(SerialNumber::from_slice(&serial));
-    set_validity(&mut params, super::days_long(days), Timestamp::MAX);
+    set_validity(&mut params, super::days_to_duration(days), Timestamp::MAX);
     let cert = params.self_signed(&key)?;
-    Ok(Pair {
+    Ok(PemKeyPair {
         cert_pem: cert.pem(),
         key_pem: key.serialize_pem(),
-        valid_for: super::days_long(days),
+        valid_for: super::days_to_duration(days),
     })
 }
 
-impl Authority {
+impl SigningAuthority {
     /// Reads `<stem>.crt` and `<stem>.key` of `dir`.
     pub fn read(dir: &Path, stem: &str) -> Result<Self, PkiError> {
         let (cert_path, key_path) =
@@ -91,7 +91,12 @@ impl Authority {
     }
 
     /// Signs a leaf for `spiffe`, valid for `life` but never longer than the CA.
-    pub fn issue(&self, spiffe: &str, names: &[String], life: Duration) -> Result<Pair, PkiError> {
+    pub fn issue(
+        &self,
+        spiffe: &str,
+        names: &[String],
+        life: Duration,
+    ) -> Result<PemKeyPair, PkiError> {
         // A certificate that is renewed gives each address twice: see `addresses_as_names`.
         let names: BTreeSet<String> = names.iter().cloned().collect();
         let mut params = CertificateParams::new(names.into_iter().collect::<Vec<_>>())?;
@@ -107,7 +112,7 @@ impl Authority {
         let valid_for = set_validity(&mut params, life, self.not_after);
         let key = KeyPair::generate()?;
         let cert = params.signed_by(&key, &self.issuer)?;
-        Ok(Pair { cert_pem: cert.pem(), key_pem: key.serialize_pem(), valid_for })
+        Ok(PemKeyPair { cert_pem: cert.pem(), key_pem: key.serialize_pem(), valid_for })
     }
 }
 

@@ -5,14 +5,14 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
-use regent_files::Atomic;
+use regent_files::AtomicWrite;
 
 use super::PkiError;
 
 /// Mode of a key.
-pub(super) const SECRET: u32 = 0o600;
+pub(super) const KEY_FILE_MODE: u32 = 0o600;
 /// Mode of a certificate.
-pub(super) const PUBLIC: u32 = 0o644;
+pub(super) const CERT_FILE_MODE: u32 = 0o644;
 
 pub(super) fn make_dir(dir: &Path) -> Result<(), PkiError> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|source| PkiError::File {
@@ -31,11 +31,11 @@ pub(super) fn read_text(path: &Path) -> Result<String, PkiError> {
 }
 
 /// Two commands may work in one directory at the same time.
-fn atomic(mode: u32) -> Atomic {
-    Atomic { mode, is_shared: true, ..Atomic::PRIVATE }
+fn atomic(mode: u32) -> AtomicWrite {
+    AtomicWrite { mode, has_concurrent_writers: true, ..AtomicWrite::PRIVATE }
 }
 
-fn not_written(path: &Path, source: io::Error) -> PkiError {
+fn write_error(path: &Path, source: io::Error) -> PkiError {
     PkiError::File { what: "write", path: path.to_owned(), source }
 }
 
@@ -43,16 +43,16 @@ fn not_written(path: &Path, source: io::Error) -> PkiError {
 pub(super) fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), PkiError> {
     atomic(mode).create(path, text.as_bytes()).map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => PkiError::Exists { path: path.to_owned() },
-        _ => not_written(path, error),
+        _ => write_error(path, error),
     })
 }
 
 /// Writes a file, replacing the one that is there.
 pub(super) fn write_over(path: &Path, text: &str, mode: u32) -> Result<(), PkiError> {
-    atomic(mode).replace(path, text.as_bytes()).map_err(|error| not_written(path, error))
+    atomic(mode).replace(path, text.as_bytes()).map_err(|error| write_error(path, error))
 }
 
 /// Gives a file another name, replacing what had it.
 pub(super) fn move_over(from: &Path, to: &Path) -> Result<(), PkiError> {
-    regent_files::rename(from, to).map_err(|error| not_written(to, error))
+    regent_files::rename(from, to).map_err(|error| write_error(to, error))
 }

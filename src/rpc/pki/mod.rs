@@ -20,11 +20,11 @@ mod tests;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use regent_core::authz::{Principal, Role};
+use regent_core::authz::{AccessRole, Principal};
 
-pub use rotate::{Rotated, Step, rotate};
+pub use rotate::{CaRotationResult, CaRotationStep, rotate};
 
-use authority::Authority;
+use authority::SigningAuthority;
 use files::{read_text, write_new, write_over};
 
 /// How long a CA is valid: ten years.
@@ -73,7 +73,7 @@ pub enum PkiError {
 
 /// A certificate that was made.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Issued {
+pub struct IssuedCertificate {
     /// The certificate's file.
     pub cert: PathBuf,
     /// The key's file.
@@ -89,27 +89,37 @@ pub struct Issued {
 /// # Errors
 /// [`PkiError::Exists`] when there is one; `force` replaces it, and with it every certificate it
 /// ever signed becomes worthless.
-pub fn init(dir: &Path, trust: &str, days: u32, force: bool) -> Result<Issued, PkiError> {
+pub fn init(
+    dir: &Path,
+    trust: &str,
+    days: u32,
+    force: bool,
+) -> Result<IssuedCertificate, PkiError> {
     check_trust(trust)?;
     files::make_dir(dir)?;
-    let ca = authority::make(trust, days)?;
+    let ca = authority::generate_ca(trust, days)?;
     let (cert, key) = (dir.join("ca.crt"), dir.join("ca.key"));
     if force {
-        write_over(&key, &ca.key_pem, files::SECRET)?;
-        write_over(&cert, &ca.cert_pem, files::PUBLIC)?;
+        write_over(&key, &ca.key_pem, files::KEY_FILE_MODE)?;
+        write_over(&cert, &ca.cert_pem, files::CERT_FILE_MODE)?;
     } else {
-        write_new(&key, &ca.key_pem, files::SECRET)?;
-        write_over(&cert, &ca.cert_pem, files::PUBLIC)?;
+        write_new(&key, &ca.key_pem, files::KEY_FILE_MODE)?;
+        write_over(&cert, &ca.cert_pem, files::CERT_FILE_MODE)?;
     }
-    write_over(&dir.join("bundle.crt"), &ca.cert_pem, files::PUBLIC)?;
-    Ok(Issued { cert, key, spiffe: format!("spiffe://{trust}"), valid_for: days_long(days) })
+    write_over(&dir.join("bundle.crt"), &ca.cert_pem, files::CERT_FILE_MODE)?;
+    Ok(IssuedCertificate {
+        cert,
+        key,
+        spiffe: format!("spiffe://{trust}"),
+        valid_for: days_to_duration(days),
+    })
 }
 
 /// What to issue.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Request {
+pub struct CertificateRequest {
     /// Its role.
-    pub role: Role,
+    pub role: AccessRole,
     /// Its name: a node's id, an agent's `<service>/<instance>`, a person's name.
     pub name: String,
     /// DNS names and IP addresses, for clients in other languages that check them.
@@ -120,9 +130,9 @@ pub struct Request {
     pub force: bool,
 }
 
-impl Request {
+impl CertificateRequest {
     /// A request with the defaults.
-    pub fn new(role: Role, name: impl Into<String>) -> Self {
+    pub fn new(role: AccessRole, name: impl Into<String>) -> Self {
         Self { role, name: name.into(), names: Vec::new(), days: LEAF_DAYS, force: false }
     }
 }
@@ -132,16 +142,20 @@ impl Request {
 /// # Errors
 /// [`PkiError::Exists`] when there is one and `force` is not set; a name that is none; a CA that
 /// is missing or has run out.
-pub fn issue(dir: &Path, request: &Request) -> Result<Issued, PkiError> {
-    issue_for(dir, request, days_long(request.days))
+pub fn issue(dir: &Path, request: &CertificateRequest) -> Result<IssuedCertificate, PkiError> {
+    issue_for(dir, request, days_to_duration(request.days))
 }
 
 /// The same, valid for `life` in place of the request's days.
 ///
 /// # Errors
 /// As [`issue`].
-pub fn issue_for(dir: &Path, request: &Request, life: Duration) -> Result<Issued, PkiError> {
-    let ca = Authority::read(dir, "ca")?;
+pub fn issue_for(
+    dir: &Path,
+    request: &CertificateRequest,
+    life: Duration,
+) -> Result<IssuedCertificate, PkiError> {
+    let ca = SigningAuthority::read(dir, "ca")?;
     let spiffe = format!("spiffe://{}/{}/{}", ca.trust, request.role, request.name);
     check_name(&request.name)?;
     if let Err(problem) = Principal::from_spiffe(&spiffe, &ca.trust) {
@@ -151,20 +165,20 @@ pub fn issue_for(dir: &Path, request: &Request, life: Duration) -> Result<Issued
     let (cert, key) = (dir.join(format!("{stem}.crt")), dir.join(format!("{stem}.key")));
     let leaf = ca.issue(&spiffe, &request.names, life)?;
     if request.force {
-        write_over(&key, &leaf.key_pem, files::SECRET)?;
+        write_over(&key, &leaf.key_pem, files::KEY_FILE_MODE)?;
     } else {
         if cert.exists() {
             return Err(PkiError::Exists { path: cert });
         }
-        write_new(&key, &leaf.key_pem, files::SECRET)?;
+        write_new(&key, &leaf.key_pem, files::KEY_FILE_MODE)?;
     }
     // A process that looks between the two writes finds a key that does not fit, keeps what it
     // has, and looks again.
-    write_over(&cert, &leaf.cert_pem, files::PUBLIC)?;
-    Ok(Issued { cert, key, spiffe, valid_for: leaf.valid_for })
+    write_over(&cert, &leaf.cert_pem, files::CERT_FILE_MODE)?;
+    Ok(IssuedCertificate { cert, key, spiffe, valid_for: leaf.valid_for })
 }
 
-fn days_long(days: u32) -> Duration {
+fn days_to_duration(days: u32) -> Duration {
     Duration::from_secs(u64::from(days) * 86_400)
 }
 

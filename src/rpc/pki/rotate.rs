@@ -9,13 +9,13 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-use super::authority::{self, Authority};
+use super::authority::{self, SigningAuthority};
 use super::files::{self, move_over, read_text, write_new, write_over};
 use super::{CA_DAYS, PkiError};
 
 /// One step of a rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum CaRotationStep {
     /// Makes `next.*` and trusts both. Then give `bundle.crt` to every process.
     Begin,
     /// Signs with the new CA from now on and reissues every leaf in the directory. Then give every
@@ -27,7 +27,7 @@ pub enum Step {
 
 /// What a step did.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rotated {
+pub struct CaRotationResult {
     /// Files that were written and must reach the processes.
     pub written: Vec<PathBuf>,
     /// What to do next.
@@ -38,15 +38,15 @@ pub struct Rotated {
 ///
 /// # Errors
 /// [`PkiError::Order`] out of order; else what failed. Running the step again goes on.
-pub fn rotate(dir: &Path, step: Step) -> Result<Rotated, PkiError> {
+pub fn rotate(dir: &Path, step: CaRotationStep) -> Result<CaRotationResult, PkiError> {
     match step {
-        Step::Begin => begin(dir),
-        Step::Switch => switch(dir),
-        Step::Finish => finish(dir),
+        CaRotationStep::Begin => begin(dir),
+        CaRotationStep::Switch => switch(dir),
+        CaRotationStep::Finish => finish(dir),
     }
 }
 
-fn begin(dir: &Path) -> Result<Rotated, PkiError> {
+fn begin(dir: &Path) -> Result<CaRotationResult, PkiError> {
     let (next_crt, next_key) = (dir.join("next.crt"), dir.join("next.key"));
     let bundle = dir.join("bundle.crt");
     if next_crt.exists() && !next_key.exists() {
@@ -54,38 +54,38 @@ fn begin(dir: &Path) -> Result<Rotated, PkiError> {
             "the switch to the new CA was interrupted: run `regent pki rotate switch` again",
         ));
     }
-    let ca = Authority::read(dir, "ca")?;
+    let ca = SigningAuthority::read(dir, "ca")?;
     let current = read_text(&dir.join("ca.crt"))?;
-    if !next_crt.exists() && count(&read_text(&bundle)?) > 1 {
+    if !next_crt.exists() && count_certificates(&read_text(&bundle)?) > 1 {
         return Err(PkiError::Order(
             "a CA rotation is in progress: run `regent pki rotate finish` first",
         ));
     }
     if !next_crt.exists() {
-        let pair = authority::make(&ca.trust, CA_DAYS)?;
+        let pair = authority::generate_ca(&ca.trust, CA_DAYS)?;
         // A key without its certificate is what a crash right here leaves behind; nothing was
         // signed with it.
         let _ = std::fs::remove_file(&next_key);
-        write_new(&next_key, &pair.key_pem, files::SECRET)?;
-        write_new(&next_crt, &pair.cert_pem, files::PUBLIC)?;
+        write_new(&next_key, &pair.key_pem, files::KEY_FILE_MODE)?;
+        write_new(&next_crt, &pair.cert_pem, files::CERT_FILE_MODE)?;
     }
     let next = read_text(&next_crt)?;
-    write_over(&bundle, &format!("{}\n{next}", current.trim_end()), files::PUBLIC)?;
-    Ok(Rotated {
+    write_over(&bundle, &format!("{}\n{next}", current.trim_end()), files::CERT_FILE_MODE)?;
+    Ok(CaRotationResult {
         written: vec![bundle],
         next: "distribute bundle.crt to every process, wait until all have loaded it, then run \
             `regent pki rotate switch`",
     })
 }
 
-fn switch(dir: &Path) -> Result<Rotated, PkiError> {
+fn switch(dir: &Path) -> Result<CaRotationResult, PkiError> {
     let (next_crt, next_key) = (dir.join("next.crt"), dir.join("next.key"));
     if next_key.exists() && !next_crt.exists() {
         return Err(PkiError::Order(
             "no new CA has been created yet: run `regent pki rotate begin` first",
         ));
     }
-    if !next_crt.exists() && count(&read_text(&dir.join("bundle.crt"))?) < 2 {
+    if !next_crt.exists() && count_certificates(&read_text(&dir.join("bundle.crt"))?) < 2 {
         return Err(PkiError::Order(
             "no new CA has been created yet: run `regent pki rotate begin` first",
         ));
@@ -97,24 +97,24 @@ fn switch(dir: &Path) -> Result<Rotated, PkiError> {
     if next_crt.exists() {
         move_over(&next_crt, &dir.join("ca.crt"))?;
     }
-    let ca = Authority::read(dir, "ca")?;
+    let ca = SigningAuthority::read(dir, "ca")?;
     let mut written = Vec::new();
     for cert in leaves(dir)? {
         let key = cert.with_extension("key");
-        let Some(old) = Leaf::read(&cert)? else { continue };
-        let pair = ca.issue(&old.spiffe, &old.names, super::days_long(old.days))?;
-        write_over(&key, &pair.key_pem, files::SECRET)?;
-        write_over(&cert, &pair.cert_pem, files::PUBLIC)?;
+        let Some(old) = LeafAttributes::read(&cert)? else { continue };
+        let pair = ca.issue(&old.spiffe, &old.names, super::days_to_duration(old.days))?;
+        write_over(&key, &pair.key_pem, files::KEY_FILE_MODE)?;
+        write_over(&cert, &pair.cert_pem, files::CERT_FILE_MODE)?;
         written.extend([cert, key]);
     }
-    Ok(Rotated {
+    Ok(CaRotationResult {
         written,
         next: "give every process its new certificate and key, wait until all have loaded them, \
             then run `regent pki rotate finish`",
     })
 }
 
-fn finish(dir: &Path) -> Result<Rotated, PkiError> {
+fn finish(dir: &Path) -> Result<CaRotationResult, PkiError> {
     if dir.join("next.crt").exists() || dir.join("next.key").exists() {
         return Err(PkiError::Order(
             "certificates are still signed by the old CA: run `regent pki rotate switch` first",
@@ -122,15 +122,15 @@ fn finish(dir: &Path) -> Result<Rotated, PkiError> {
     }
     let current = read_text(&dir.join("ca.crt"))?;
     let bundle = dir.join("bundle.crt");
-    write_over(&bundle, &current, files::PUBLIC)?;
-    Ok(Rotated {
+    write_over(&bundle, &current, files::CERT_FILE_MODE)?;
+    Ok(CaRotationResult {
         written: vec![bundle],
         next: "distribute bundle.crt to every process; connections that use certificates of the \
                old CA are then closed",
     })
 }
 
-fn count(pem: &str) -> usize {
+fn count_certificates(pem: &str) -> usize {
     CertificateDer::pem_slice_iter(pem.as_bytes()).filter(Result::is_ok).count()
 }
 
@@ -153,13 +153,13 @@ fn leaves(dir: &Path) -> Result<Vec<PathBuf>, PkiError> {
 }
 
 /// What a reissued leaf takes over from the one before.
-struct Leaf {
+struct LeafAttributes {
     spiffe: String,
     names: Vec<String>,
     days: u32,
 }
 
-impl Leaf {
+impl LeafAttributes {
     /// `None` when it is not one of ours.
     fn read(path: &Path) -> Result<Option<Self>, PkiError> {
         let bad = |problem: String| PkiError::Content { path: path.to_owned(), problem };

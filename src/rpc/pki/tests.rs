@@ -19,27 +19,29 @@ fn mode(path: &Path) -> u32 {
 #[test]
 fn what_is_issued_can_be_loaded_and_says_who_it_is() {
     let pki = Pki::new();
-    let mut request = Request::new(Role::Agent, "orders/pg1");
+    let mut request = CertificateRequest::new(AccessRole::Agent, "orders/pg1");
     request.names = vec!["pg1.example".to_owned(), "127.0.0.1".to_owned(), "::1".to_owned()];
     let issued = issue(pki.dir(), &request).unwrap();
     assert_eq!(issued.spiffe, format!("spiffe://{TRUST}/agent/orders/pg1"));
     assert_eq!(mode(&issued.key), 0o600);
     assert_eq!(mode(&pki.dir().join("ca.key")), 0o600);
     assert_eq!(mode(pki.dir()), 0o700);
-    let mut files = pki.files(Role::Agent, "orders/pg1");
+    let mut files = pki.files(AccessRole::Agent, "orders/pg1");
     files.trust = None;
     let tls = Tls::load(files).unwrap();
     assert_eq!(tls.trust(), TRUST);
-    assert_eq!(tls.principal(), Principal::new(Role::Agent, "orders/pg1"));
+    assert_eq!(tls.principal(), Principal::new(AccessRole::Agent, "orders/pg1"));
     let left = tls.expires_in();
-    assert!(left.leaf > days_long(LEAF_DAYS - 1) && left.leaf <= days_long(LEAF_DAYS));
-    assert!(left.ca > days_long(CA_DAYS - 1));
+    assert!(
+        left.leaf > days_to_duration(LEAF_DAYS - 1) && left.leaf <= days_to_duration(LEAF_DAYS)
+    );
+    assert!(left.ca > days_to_duration(CA_DAYS - 1));
 }
 
 #[test]
 fn an_address_is_named_as_older_libpq_looks_for_it_once_after_a_rotation_too() {
     let pki = Pki::new();
-    let mut request = Request::new(Role::Agent, "orders/pg1");
+    let mut request = CertificateRequest::new(AccessRole::Agent, "orders/pg1");
     request.names = vec!["127.0.0.1".to_owned(), "pg1.example".to_owned()];
     let issued = issue(pki.dir(), &request).unwrap();
     let names = |at: &Path| {
@@ -55,7 +57,7 @@ fn an_address_is_named_as_older_libpq_looks_for_it_once_after_a_rotation_too() {
     let first = names(&issued.cert);
     assert_eq!(first.len(), 4, "{first:?}");
     assert!(first.contains(&"DNSName(127.0.0.1)".to_owned()), "{first:?}");
-    for step in [Step::Begin, Step::Switch, Step::Finish] {
+    for step in [CaRotationStep::Begin, CaRotationStep::Switch, CaRotationStep::Finish] {
         rotate(pki.dir(), step).unwrap();
     }
     assert_eq!(names(&issued.cert), first);
@@ -65,8 +67,8 @@ fn an_address_is_named_as_older_libpq_looks_for_it_once_after_a_rotation_too() {
 fn a_leaf_never_outlives_its_ca() {
     let pki = Pki::empty();
     init(pki.dir(), TRUST, 10, false).unwrap();
-    let issued = issue(pki.dir(), &Request::new(Role::Node, "1")).unwrap();
-    assert!(issued.valid_for <= days_long(10));
+    let issued = issue(pki.dir(), &CertificateRequest::new(AccessRole::Node, "1")).unwrap();
+    assert!(issued.valid_for <= days_to_duration(10));
 }
 
 #[test]
@@ -77,7 +79,7 @@ fn no_key_is_replaced_unless_asked_to() {
     assert!(matches!(again, Err(PkiError::Exists { .. })), "{again:?}");
     assert_eq!(std::fs::read(pki.dir().join("ca.key")).unwrap(), ca_key);
 
-    let mut request = Request::new(Role::Node, "1");
+    let mut request = CertificateRequest::new(AccessRole::Node, "1");
     let first = issue(pki.dir(), &request).unwrap();
     let key = std::fs::read(&first.key).unwrap();
     assert!(matches!(issue(pki.dir(), &request), Err(PkiError::Exists { .. })));
@@ -89,7 +91,7 @@ fn no_key_is_replaced_unless_asked_to() {
     let left: Vec<_> = std::fs::read_dir(pki.dir())
         .unwrap()
         .map(|e| e.unwrap().file_name().into_string().unwrap())
-        .filter(|name| name.ends_with(regent_files::TEMPORARY))
+        .filter(|name| name.ends_with(regent_files::TEMP_SUFFIX))
         .collect();
     assert!(left.is_empty(), "{left:?}");
 }
@@ -98,7 +100,7 @@ fn no_key_is_replaced_unless_asked_to() {
 fn a_name_that_would_leave_the_directory_or_the_uri_is_refused() {
     let pki = Pki::new();
     for name in ["", "../x", "a b", "a?b", "a\nb", "-x"] {
-        let got = issue(pki.dir(), &Request::new(Role::Client, name));
+        let got = issue(pki.dir(), &CertificateRequest::new(AccessRole::Client, name));
         assert!(matches!(got, Err(PkiError::Request(_))), "{name:?}: {got:?}");
     }
     let got = init(pki.dir(), "Bad Domain", 1, true);
@@ -108,49 +110,49 @@ fn a_name_that_would_leave_the_directory_or_the_uri_is_refused() {
 #[test]
 fn names_that_differ_have_files_that_differ() {
     let pki = Pki::new();
-    let a = issue(pki.dir(), &Request::new(Role::Agent, "a/b")).unwrap();
-    let b = issue(pki.dir(), &Request::new(Role::Agent, "a_b")).unwrap();
+    let a = issue(pki.dir(), &CertificateRequest::new(AccessRole::Agent, "a/b")).unwrap();
+    let b = issue(pki.dir(), &CertificateRequest::new(AccessRole::Agent, "a_b")).unwrap();
     assert_ne!(a.key, b.key);
 }
 
 #[test]
 fn a_rotation_goes_step_by_step_and_no_step_runs_out_of_order() {
     let pki = Pki::new();
-    let files = pki.files(Role::Node, "1");
+    let files = pki.files(AccessRole::Node, "1");
     let order = |step| matches!(rotate(pki.dir(), step), Err(PkiError::Order(_)));
-    assert!(order(Step::Switch));
+    assert!(order(CaRotationStep::Switch));
     let old = std::fs::read(pki.dir().join("ca.crt")).unwrap();
 
-    rotate(pki.dir(), Step::Begin).unwrap();
-    rotate(pki.dir(), Step::Begin).unwrap();
+    rotate(pki.dir(), CaRotationStep::Begin).unwrap();
+    rotate(pki.dir(), CaRotationStep::Begin).unwrap();
     let tls = Tls::load(files.clone()).unwrap();
-    assert!(order(Step::Finish));
+    assert!(order(CaRotationStep::Finish));
 
     let leaf = std::fs::read(&files.cert).unwrap();
-    rotate(pki.dir(), Step::Switch).unwrap();
+    rotate(pki.dir(), CaRotationStep::Switch).unwrap();
     assert_ne!(std::fs::read(&files.cert).unwrap(), leaf);
     assert_ne!(std::fs::read(pki.dir().join("ca.crt")).unwrap(), old);
     assert!(tls.reload().unwrap());
-    assert_eq!(tls.principal(), Principal::new(Role::Node, "1"));
-    assert!(order(Step::Begin));
+    assert_eq!(tls.principal(), Principal::new(AccessRole::Node, "1"));
+    assert!(order(CaRotationStep::Begin));
 
-    rotate(pki.dir(), Step::Finish).unwrap();
+    rotate(pki.dir(), CaRotationStep::Finish).unwrap();
     let bundle = std::fs::read(pki.dir().join("bundle.crt")).unwrap();
     assert_eq!(bundle, std::fs::read(pki.dir().join("ca.crt")).unwrap());
     assert!(tls.reload().unwrap());
     // The next rotation can begin.
-    rotate(pki.dir(), Step::Begin).unwrap();
+    rotate(pki.dir(), CaRotationStep::Begin).unwrap();
 }
 
 #[test]
 fn a_switch_that_was_interrupted_between_its_renames_goes_on() {
     let pki = Pki::new();
-    pki.files(Role::Node, "1");
-    rotate(pki.dir(), Step::Begin).unwrap();
+    pki.files(AccessRole::Node, "1");
+    rotate(pki.dir(), CaRotationStep::Begin).unwrap();
     std::fs::rename(pki.dir().join("next.key"), pki.dir().join("ca.key")).unwrap();
-    let problem = issue(pki.dir(), &Request::new(Role::Node, "2")).unwrap_err();
+    let problem = issue(pki.dir(), &CertificateRequest::new(AccessRole::Node, "2")).unwrap_err();
     assert!(problem.to_string().contains("interrupted"), "{problem}");
-    assert!(matches!(rotate(pki.dir(), Step::Begin), Err(PkiError::Order(_))));
-    rotate(pki.dir(), Step::Switch).unwrap();
-    issue(pki.dir(), &Request::new(Role::Node, "2")).unwrap();
+    assert!(matches!(rotate(pki.dir(), CaRotationStep::Begin), Err(PkiError::Order(_))));
+    rotate(pki.dir(), CaRotationStep::Switch).unwrap();
+    issue(pki.dir(), &CertificateRequest::new(AccessRole::Node, "2")).unwrap();
 }

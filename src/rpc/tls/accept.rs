@@ -21,16 +21,16 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::connection::Connection;
-use super::places::{Places, Shares};
+use super::connection_slots::{PortConnectionSlots, Shares};
 use super::verify::ExpectPeer;
-use super::{Tls, facts};
-use crate::room::{Room, Seat};
+use super::{Tls, parse_certificate};
+use crate::connection_limiter::{ConnectionLimiter, ConnectionSlot};
 
 /// A handshake keeps its place among those that are computed for so long: a round trip to another
 /// continent. It may go on without, and makes room: a first byte costs a stranger nothing.
-const TURN: Duration = Duration::from_millis(200);
+const HANDSHAKE_PERMIT_TIME: Duration = Duration::from_millis(200);
 /// Connections whose handshake is not finished: a quarter of the port's, within these bounds.
-const SEATS: std::ops::RangeInclusive<usize> = 16..=1_024;
+const PENDING_HANDSHAKE_BOUNDS: std::ops::RangeInclusive<usize> = 16..=1_024;
 /// How often a lasting trouble is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -117,24 +117,24 @@ impl TlsStats {
 
 /// Counts a connection among the open ones until it is dropped.
 #[derive(Debug)]
-pub(super) struct Open(Arc<AtomicU64>);
+pub(super) struct OpenConnectionGuard(Arc<AtomicU64>);
 
-impl Open {
+impl OpenConnectionGuard {
     fn count(stats: &TlsStats) -> Self {
         stats.open.fetch_add(1, Ordering::Relaxed);
         Self(Arc::clone(&stats.open))
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenConnectionGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// Connections without an identity that a port with `connections` places lets wait.
-pub fn seats_of(connections: usize) -> usize {
-    (connections / 4).clamp(*SEATS.start(), *SEATS.end())
+pub fn max_pending_handshakes(connections: usize) -> usize {
+    (connections / 4).clamp(*PENDING_HANDSHAKE_BOUNDS.start(), *PENDING_HANDSHAKE_BOUNDS.end())
 }
 
 impl Tls {
@@ -157,7 +157,13 @@ impl Tls {
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
         // A short queue: tonic takes connections at once; the places are what bounds.
         let (tx, rx) = mpsc::channel(64);
-        tokio::spawn(accept_loop(Arc::clone(self), listener, limits, Places::new(shares), tx));
+        tokio::spawn(accept_loop(
+            Arc::clone(self),
+            listener,
+            limits,
+            PortConnectionSlots::new(shares),
+            tx,
+        ));
         ReceiverStream::new(rx)
     }
 
@@ -214,7 +220,7 @@ impl Tls {
         &self,
         stream: TlsStream<TcpStream>,
         addr: SocketAddr,
-        places: Option<&Arc<Places>>,
+        places: Option<&Arc<PortConnectionSlots>>,
     ) -> io::Result<Connection> {
         let chain: Vec<_> = stream
             .get_ref()
@@ -225,7 +231,7 @@ impl Tls {
             .map(|cert| cert.clone().into_owned())
             .collect();
         let leaf = chain.first().ok_or_else(|| io::Error::other("no certificate was presented"))?;
-        let facts = facts(leaf).map_err(io::Error::other)?;
+        let facts = parse_certificate(leaf).map_err(io::Error::other)?;
         // The newest list, not the one of the handshake: a reload in between must not be missed,
         // and one after this line finds the connection in the registry.
         let registered = self.registry.add(chain.clone(), facts.clone());
@@ -236,7 +242,7 @@ impl Tls {
         }
         let peer = facts.peer(&material.trust, addr);
         let place = match places.map(|places| places.take(&peer)).transpose() {
-            Ok(place) => place.map(|place| (place, Open::count(&self.stats))),
+            Ok(place) => place.map(|place| (place, OpenConnectionGuard::count(&self.stats))),
             Err(why) => {
                 self.stats.count_over_limit(&peer.spiffe, addr, &why);
                 return Err(io::Error::new(io::ErrorKind::QuotaExceeded, why));
@@ -250,10 +256,10 @@ async fn accept_loop(
     tls: Arc<Tls>,
     listener: TcpListener,
     limits: AcceptLimits,
-    places: Arc<Places>,
+    places: Arc<PortConnectionSlots>,
     tx: mpsc::Sender<io::Result<Connection>>,
 ) {
-    let room = Room::new(seats_of(limits.connections));
+    let pending_pool = ConnectionLimiter::new(max_pending_handshakes(limits.connections));
     let handshakes = Arc::new(Semaphore::new(limits.handshakes));
     let mut quiet_until = Instant::now();
     loop {
@@ -277,19 +283,19 @@ async fn accept_loop(
             tls.stats.count_over_limit("", addr, &"all connection slots are in use");
             continue;
         }
-        let seat = tokio::select! {
+        let pending_slot = tokio::select! {
             () = tx.closed() => return,
-            seat = room.enter(addr.ip()) => seat,
+            pending_slot = pending_pool.acquire(addr.ip()) => pending_slot,
         };
         let (tls, tx, handshakes) = (Arc::clone(&tls), tx.clone(), Arc::clone(&handshakes));
         let places = Arc::clone(&places);
         tokio::spawn(async move {
-            let shaking = handshake(&tls, &handshakes, tcp, addr, &places, &seat);
+            let shaking = handshake(&tls, &handshakes, tcp, addr, &places, &pending_slot);
             let shaken = tokio::select! {
                 shaken = timeout(limits.deadline, shaking) => shaken.ok(),
-                () = seat.sent_away() => None,
+                () = pending_slot.wait_for_eviction() => None,
             };
-            drop(seat);
+            drop(pending_slot);
             match shaken {
                 Some(Ok(connection)) => {
                     tls.stats.accepted.fetch_add(1, Ordering::Relaxed);
@@ -298,7 +304,7 @@ async fn accept_loop(
                 }
                 Some(Err(problem)) => {
                     tls.stats.failed.fetch_add(1, Ordering::Relaxed);
-                    if problem.kind() != PROBED {
+                    if problem.kind() != PORT_PROBE_ERROR {
                         tracing::info!(%addr, %problem, "a connection was refused");
                     }
                 }
@@ -318,33 +324,33 @@ async fn accept_loop(
 }
 
 /// The error of a connection that only tests the port, as other nodes and load balancers do.
-const PROBED: io::ErrorKind = io::ErrorKind::NotConnected;
+const PORT_PROBE_ERROR: io::ErrorKind = io::ErrorKind::NotConnected;
 
 async fn handshake(
     tls: &Tls,
     handshakes: &Semaphore,
     tcp: TcpStream,
     addr: SocketAddr,
-    places: &Arc<Places>,
-    seat: &Seat,
+    places: &Arc<PortConnectionSlots>,
+    pending_slot: &ConnectionSlot,
 ) -> io::Result<Connection> {
     tcp.set_nodelay(true)?;
     // `readable` may say yes to a socket that has nothing; a byte that can be seen cannot lie.
     if tcp.peek(&mut [0]).await? == 0 {
         return Err(io::Error::new(
-            PROBED,
+            PORT_PROBE_ERROR,
             "the client closed the connection without sending anything",
         ));
     }
-    seat.keep(true);
+    pending_slot.set_protected(true);
     let turn = handshakes.acquire().await.map_err(io::Error::other)?;
     let acceptor = TlsAcceptor::from(Arc::clone(&tls.current().server));
     let mut shaking = std::pin::pin!(acceptor.accept(tcp));
-    let stream = match timeout(TURN, &mut shaking).await {
+    let stream = match timeout(HANDSHAKE_PERMIT_TIME, &mut shaking).await {
         Ok(shaken) => shaken?,
         Err(_) => {
             drop(turn);
-            seat.keep(false);
+            pending_slot.set_protected(false);
             shaking.await?
         }
     };

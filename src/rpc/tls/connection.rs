@@ -13,21 +13,21 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 use tonic::transport::server::Connected;
 
-use super::accept::Open;
-use super::gather::Gather;
+use super::accept::OpenConnectionGuard;
+use super::connection_slots::ConnectionSlotGuard;
 use super::identity::PeerIdentity;
-use super::places::Place;
-use super::registry::Registered;
+use super::registry::ConnectionRegistration;
+use super::write_coalescing::CoalescingStream;
 
 /// Ends one connection. The waker is the reading side's: hyper drives both directions of a
 /// connection from one task, and that task always waits for something to read.
 #[derive(Debug, Default)]
-pub(super) struct Kill {
+pub(super) struct ConnectionKillSwitch {
     killed: AtomicBool,
     waker: AtomicWaker,
 }
 
-impl Kill {
+impl ConnectionKillSwitch {
     pub fn kill(&self) {
         self.killed.store(true, Ordering::Release);
         self.waker.wake();
@@ -47,22 +47,28 @@ impl Kill {
 /// An authenticated connection, accepted or dialled.
 #[derive(Debug)]
 pub struct Connection {
-    stream: Gather<TlsStream<TcpStream>>,
+    stream: CoalescingStream<TlsStream<TcpStream>>,
     peer: PeerIdentity,
-    kill: Arc<Kill>,
-    _registered: Registered,
-    _place: Option<(Place, Open)>,
+    kill: Arc<ConnectionKillSwitch>,
+    _registered: ConnectionRegistration,
+    _place: Option<(ConnectionSlotGuard, OpenConnectionGuard)>,
 }
 
 impl Connection {
     pub(super) fn new(
         stream: TlsStream<TcpStream>,
         peer: PeerIdentity,
-        registered: Registered,
-        place: Option<(Place, Open)>,
+        registered: ConnectionRegistration,
+        place: Option<(ConnectionSlotGuard, OpenConnectionGuard)>,
     ) -> Self {
-        let kill = registered.kill();
-        Self { stream: Gather::new(stream), peer, kill, _registered: registered, _place: place }
+        let kill = registered.kill_switch();
+        Self {
+            stream: CoalescingStream::new(stream),
+            peer,
+            kill,
+            _registered: registered,
+            _place: place,
+        }
     }
 
     /// The identity of the peer.

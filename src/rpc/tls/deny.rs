@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use regent_core::authz::Principal;
 
-use super::identity::Facts;
+use super::identity::CertificateInfo;
 
 /// A serial has at most 20 bytes (RFC 5280, 4.1.2.2), which is also the length of a SHA-1.
 const SHA1_DIGITS: usize = 40;
@@ -14,12 +14,12 @@ const SHA256_DIGITS: usize = 64;
 const MAX_DECIMAL_DIGITS: usize = 49;
 /// A serial with so many digits is random, so no other certificate has it in any notation. A shorter one
 /// has a single meaning: `12` must not deny the serial `0c`, nor an authority that counts from 1 too.
-const UNIQUE_DIGITS: usize = 16;
-const FORMS: &str = "use spiffe://TRUST/ROLE/NAME, serial:HEX or sha256:HEX";
+const MIN_RANDOM_SERIAL_DIGITS: usize = 16;
+const SYNTAX_HINT: &str = "use spiffe://TRUST/ROLE/NAME, serial:HEX or sha256:HEX";
 
 /// What a line names. Digits are hexadecimal and in lower case; a serial has no leading zeros.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Entry {
+enum DenyListEntry {
     Serial(String),
     Sha1(String),
     Sha256(String),
@@ -29,7 +29,7 @@ enum Entry {
 /// What the file `revoked` says.
 #[derive(Clone, Debug, Default)]
 pub struct DenyList {
-    entries: BTreeSet<Entry>,
+    entries: BTreeSet<DenyListEntry>,
     /// One sentence for each line that can deny no certificate. Earlier releases loaded such lines, so they
     /// do not keep a node from starting.
     pub idle: Vec<String>,
@@ -40,34 +40,34 @@ fn hex(text: &str) -> Option<String> {
     (!digits.is_empty() && digits.bytes().all(|it| it.is_ascii_hexdigit())).then_some(digits)
 }
 
-fn serial(hex: &str) -> Entry {
-    Entry::Serial(hex.trim_start_matches('0').to_owned())
+fn serial(hex: &str) -> DenyListEntry {
+    DenyListEntry::Serial(hex.trim_start_matches('0').to_owned())
 }
 
-fn decimal_serial(text: &str) -> Option<Entry> {
+fn decimal_serial(text: &str) -> Option<DenyListEntry> {
     let number = (text.len() <= MAX_DECIMAL_DIGITS && text.bytes().all(|it| it.is_ascii_digit()))
         .then(|| x509_parser::num_bigint::BigUint::parse_bytes(text.as_bytes(), 10))??;
     Some(serial(&number.to_str_radix(16)))
 }
 
 /// The serials that these digits can mean.
-fn serials(text: &str) -> Vec<Entry> {
+fn serials(text: &str) -> Vec<DenyListEntry> {
     let plain = hex(text).filter(|it| it.trim_start_matches('0').len() <= SHA1_DIGITS);
-    let decimal = decimal_serial(text).filter(|_| text.len() >= UNIQUE_DIGITS);
+    let decimal = decimal_serial(text).filter(|_| text.len() >= MIN_RANDOM_SERIAL_DIGITS);
     plain.map(|it| serial(&it)).into_iter().chain(decimal).collect()
 }
 
-fn fingerprint(text: &str) -> Option<Entry> {
+fn fingerprint(text: &str) -> Option<DenyListEntry> {
     let digits = hex(text)?;
     match digits.len() {
-        SHA1_DIGITS => Some(Entry::Sha1(digits)),
-        SHA256_DIGITS => Some(Entry::Sha256(digits)),
+        SHA1_DIGITS => Some(DenyListEntry::Sha1(digits)),
+        SHA256_DIGITS => Some(DenyListEntry::Sha256(digits)),
         _ => None,
     }
 }
 
 /// The entries of a line, and why they deny nothing. No entry: the line cannot be read.
-fn read(line: &str, trust: &str) -> (Vec<Entry>, Option<String>) {
+fn parse_line(line: &str, trust: &str) -> (Vec<DenyListEntry>, Option<String>) {
     let uri = line.strip_prefix("URI:").unwrap_or(line);
     if uri.starts_with("spiffe://") {
         let why = match Principal::from_spiffe(uri, trust) {
@@ -77,7 +77,7 @@ fn read(line: &str, trust: &str) -> (Vec<Entry>, Option<String>) {
             }
             Ok(_) => None,
         };
-        return (vec![Entry::Identity(uri.to_owned())], why);
+        return (vec![DenyListEntry::Identity(uri.to_owned())], why);
     }
     let line = line.to_ascii_lowercase().replace(['"', ' ', '\t'], "");
     let line = line.trim_end_matches(',');
@@ -95,7 +95,7 @@ fn read(line: &str, trust: &str) -> (Vec<Entry>, Option<String>) {
             (None, Some(digits)) => {
                 let why =
                     format!("it has {} digits, but a SHA-256 has {SHA256_DIGITS}", digits.len());
-                return (vec![Entry::Sha256(digits)], Some(why));
+                return (vec![DenyListEntry::Sha256(digits)], Some(why));
             }
             (entry, _) => entry.into_iter().collect(),
         }
@@ -106,11 +106,11 @@ fn read(line: &str, trust: &str) -> (Vec<Entry>, Option<String>) {
 }
 
 /// The entries that name a certificate.
-fn names(facts: &Facts) -> [Entry; 3] {
+fn entries_for(facts: &CertificateInfo) -> [DenyListEntry; 3] {
     [
-        Entry::Serial(facts.serial.clone()),
-        Entry::Sha256(facts.fingerprint.clone()),
-        Entry::Sha1(facts.sha1.clone()),
+        DenyListEntry::Serial(facts.serial.clone()),
+        DenyListEntry::Sha256(facts.fingerprint.clone()),
+        DenyListEntry::Sha1(facts.sha1.clone()),
     ]
 }
 
@@ -124,9 +124,9 @@ impl DenyList {
             if line.is_empty() {
                 continue;
             }
-            let (entries, idle) = read(line, trust);
+            let (entries, idle) = parse_line(line, trust);
             if entries.is_empty() {
-                return Err(format!("line {number}: {line:?} cannot be parsed; {FORMS}"));
+                return Err(format!("line {number}: {line:?} cannot be parsed; {SYNTAX_HINT}"));
             }
             list.idle.extend(
                 idle.map(|why| format!("line {number} cannot match any certificate: {why}")),
@@ -136,31 +136,32 @@ impl DenyList {
         Ok(list)
     }
 
-    fn first_of(&self, names: impl IntoIterator<Item = Entry>) -> Option<String> {
+    fn first_match(&self, names: impl IntoIterator<Item = DenyListEntry>) -> Option<String> {
         names.into_iter().find(|it| self.entries.contains(it)).map(|it| match it {
-            Entry::Serial(digits) => format!("serial:{digits}"),
-            Entry::Sha1(digits) => format!("sha1:{digits}"),
-            Entry::Sha256(digits) => format!("sha256:{digits}"),
-            Entry::Identity(uri) => uri,
+            DenyListEntry::Serial(digits) => format!("serial:{digits}"),
+            DenyListEntry::Sha1(digits) => format!("sha1:{digits}"),
+            DenyListEntry::Sha256(digits) => format!("sha256:{digits}"),
+            DenyListEntry::Identity(uri) => uri,
         })
     }
 
     /// Whether a peer's own certificate is refused, and by which line.
-    pub(super) fn denies(&self, facts: &Facts) -> Option<String> {
-        self.first_of(
-            names(facts).into_iter().chain(facts.uris.iter().cloned().map(Entry::Identity)),
+    pub(super) fn denies(&self, facts: &CertificateInfo) -> Option<String> {
+        self.first_match(
+            entries_for(facts)
+                .into_iter()
+                .chain(facts.uris.iter().cloned().map(DenyListEntry::Identity)),
         )
     }
 
     pub(super) fn denies_identity(&self, uri: String) -> bool {
-        self.entries.contains(&Entry::Identity(uri))
+        self.entries.contains(&DenyListEntry::Identity(uri))
     }
 
     /// Whether a line names this authority, and which one.
-    pub(super) fn denies_authority(&self, facts: &Facts) -> Option<String> {
-        let is_unique =
-            |it: &Entry| !matches!(it, Entry::Serial(digits) if digits.len() < UNIQUE_DIGITS);
-        self.first_of(names(facts).into_iter().filter(is_unique))
+    pub(super) fn denies_authority(&self, facts: &CertificateInfo) -> Option<String> {
+        let is_unique = |it: &DenyListEntry| !matches!(it, DenyListEntry::Serial(digits) if digits.len() < MIN_RANDOM_SERIAL_DIGITS);
+        self.first_match(entries_for(facts).into_iter().filter(is_unique))
     }
 }
 
@@ -172,8 +173,8 @@ mod tests {
 
     const SERIAL: &str = "1a2b3c4d5e6f708192a3b4c5d6e7f801";
 
-    fn facts(serial: &str) -> Facts {
-        Facts {
+    fn facts(serial: &str) -> CertificateInfo {
+        CertificateInfo {
             uris: vec!["spiffe://t/client/x".to_owned()],
             serial: serial.to_owned(),
             fingerprint: "ab".repeat(32),

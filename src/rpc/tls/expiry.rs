@@ -7,21 +7,21 @@ use std::time::Duration;
 use regent_core::reason;
 use regent_core::reason::Reason;
 
-use super::identity::{Facts, until};
-use super::{Expiry, Tls, facts, material};
+use super::identity::{CertificateInfo, time_until};
+use super::{Expiry, Tls, material, parse_certificate};
 
 const DAY: Duration = Duration::from_secs(86_400);
 /// People need this long to notice, plan and renew.
 const WARN_BEFORE: Duration = DAY.saturating_mul(30);
 /// Shorter lives are renewed by machines, which are late when two thirds are over.
-const SHORT_LIFE: Duration = DAY.saturating_mul(7);
+const SHORT_LIFETIME: Duration = DAY.saturating_mul(7);
 
 /// Whether people must hear of a certificate that is valid for `left` more of its `life`.
-fn is_soon(left: Duration, life: Duration) -> bool {
-    left < if life < SHORT_LIFE { life / 3 } else { WARN_BEFORE }
+fn expires_soon(left: Duration, life: Duration) -> bool {
+    left < if life < SHORT_LIFETIME { life / 3 } else { WARN_BEFORE }
 }
 
-fn when(left: Duration) -> Reason {
+fn describe_expiry(left: Duration) -> Reason {
     match left.as_secs() {
         0 => reason!(has_expired),
         seconds if left < 2 * DAY => reason!(expires_in_hours, hours = seconds / 3_600),
@@ -30,9 +30,9 @@ fn when(left: Duration) -> Reason {
 }
 
 /// When the certificate expires, if that is soon.
-fn soon(facts: &Facts) -> Option<Reason> {
-    let left = until(facts.not_after);
-    is_soon(left, facts.life()).then(|| when(left))
+fn upcoming_expiry(facts: &CertificateInfo) -> Option<Reason> {
+    let left = time_until(facts.not_after);
+    expires_soon(left, facts.lifetime()).then(|| describe_expiry(left))
 }
 
 /// Says that the first certificate of a PEM file ends soon; `what` names it. Silent where the file cannot be
@@ -44,7 +44,7 @@ pub fn expiry_of_file(what: &str, path: &Path) -> Option<String> {
 
 /// The same for a certificate in DER.
 pub fn expiry_of_der(what: &str, certificate: &[u8]) -> Option<String> {
-    soon(&facts(certificate).ok()?).map(|when| format!("{what} {when}"))
+    upcoming_expiry(&parse_certificate(certificate).ok()?).map(|when| format!("{what} {when}"))
 }
 
 impl Tls {
@@ -56,8 +56,9 @@ impl Tls {
     /// The same with codes.
     pub fn expiry_reasons(&self) -> Vec<Reason> {
         let Expiry { ca, .. } = self.expires_in();
-        let own = soon(&self.material.load().own).map(|when| reason!(warn_certificate, when));
-        let ca = (ca < WARN_BEFORE).then(|| reason!(warn_authority, when = when(ca)));
+        let own = upcoming_expiry(&self.material.load().own_certificate)
+            .map(|when| reason!(warn_certificate, when));
+        let ca = (ca < WARN_BEFORE).then(|| reason!(warn_authority, when = describe_expiry(ca)));
         own.into_iter().chain(ca).collect()
     }
 
@@ -69,14 +70,17 @@ impl Tls {
     /// The same with codes.
     pub fn peer_expiry_reasons(&self, counts: impl Fn(&str) -> bool) -> Vec<Reason> {
         let mut soon: Vec<(Duration, String)> = Vec::new();
-        self.registry.each(|facts| {
-            let left = until(facts.not_after);
-            let named =
-                facts.uris.first().filter(|name| is_soon(left, facts.life()) && counts(name));
+        self.registry.for_each_certificate(|facts| {
+            let left = time_until(facts.not_after);
+            let named = facts
+                .uris
+                .first()
+                .filter(|name| expires_soon(left, facts.lifetime()) && counts(name));
             soon.extend(named.map(|name| (left, name.clone())));
         });
         soon.sort();
-        let warning = |(left, name)| reason!(warn_peer_certificate, name, when = when(left));
+        let warning =
+            |(left, name)| reason!(warn_peer_certificate, name, when = describe_expiry(left));
         let mut warnings: Vec<_> = soon.into_iter().map(warning).collect();
         warnings.dedup();
         warnings
@@ -97,10 +101,10 @@ mod tests {
             (DAY / 4, DAY, true),
             (Duration::ZERO, DAY, true),
         ] {
-            assert_eq!(is_soon(left, life), soon, "{left:?} of {life:?}");
+            assert_eq!(expires_soon(left, life), soon, "{left:?} of {life:?}");
         }
-        assert_eq!(when(12 * DAY + DAY / 2).to_string(), "expires in 12 days");
-        assert_eq!(when(DAY).to_string(), "expires in 24 hours");
-        assert_eq!(when(Duration::ZERO).to_string(), "has expired");
+        assert_eq!(describe_expiry(12 * DAY + DAY / 2).to_string(), "expires in 12 days");
+        assert_eq!(describe_expiry(DAY).to_string(), "expires in 24 hours");
+        assert_eq!(describe_expiry(Duration::ZERO).to_string(), "has expired");
     }
 }

@@ -51,7 +51,7 @@ pub enum IdentityError {
 
 /// A certificate's facts, read once.
 #[derive(Clone, Debug)]
-pub(super) struct Facts {
+pub(super) struct CertificateInfo {
     /// All URIs among the subject alternative names.
     pub uris: Vec<String>,
     pub serial: String,
@@ -63,7 +63,7 @@ pub(super) struct Facts {
     pub not_after: i64,
 }
 
-impl Facts {
+impl CertificateInfo {
     pub fn read(der: &[u8]) -> Result<Self, IdentityError> {
         let unreadable = |e: &dyn std::fmt::Display| IdentityError::Unreadable(e.to_string());
         let (_, cert) = X509Certificate::from_der(der).map_err(|e| unreadable(&e))?;
@@ -87,7 +87,7 @@ impl Facts {
     }
 
     /// For how long it is valid in all.
-    pub fn life(&self) -> Duration {
+    pub fn lifetime(&self) -> Duration {
         let seconds = self.not_after.saturating_sub(self.not_before);
         Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
     }
@@ -141,6 +141,6 @@ pub(super) fn wall_seconds() -> i64 {
 }
 
 /// Time left until `not_after`; zero when it is past.
-pub(super) fn until(not_after: i64) -> Duration {
+pub(super) fn time_until(not_after: i64) -> Duration {
     Duration::from_secs(u64::try_from(not_after.saturating_sub(wall_seconds())).unwrap_or(0))
 }

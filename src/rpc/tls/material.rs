@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use regent_core::authz::{Principal, Role};
+use regent_core::authz::{AccessRole, Principal};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use sha2::{Digest, Sha256};
@@ -18,22 +18,22 @@ use tokio_rustls::rustls::server::{
 use tokio_rustls::rustls::{CertificateError, Error, RootCertStore, version};
 
 use super::deny::DenyList;
-use super::identity::Facts;
-use super::verify::{ExpectPeer, NodeVerifier, PeerRules};
-use super::{Flaw, TlsError, TlsFiles, facts};
+use super::identity::CertificateInfo;
+use super::verify::{CoordinatorCertVerifier, ExpectPeer, PeerRules};
+use super::{TlsDefect, TlsError, TlsFiles, parse_certificate};
 
 /// Largest file read: a bundle of a few hundred certificates.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
 /// One consistent set of certificates and the rustls configurations made of it.
 #[derive(Debug)]
-pub(super) struct Material {
+pub(super) struct TlsMaterial {
     pub server: Arc<ServerConfig>,
     client: ClientConfig,
-    clients: Arc<dyn ClientCertVerifier>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
     rules: Arc<PeerRules>,
     chain: Vec<CertificateDer<'static>>,
-    pub own: Facts,
+    pub own_certificate: CertificateInfo,
     pub principal: Principal,
     pub trust: Arc<str>,
     /// Seconds since 1970: the CA of the bundle that ends first.
@@ -47,7 +47,7 @@ pub(super) struct Material {
 }
 
 /// The files as they were read. Reading costs little beside making configurations of them.
-pub(super) struct Contents {
+pub(super) struct TlsFileContents {
     cert_pem: Vec<u8>,
     key_pem: Vec<u8>,
     ca_pem: Vec<u8>,
@@ -57,9 +57,9 @@ pub(super) struct Contents {
     pub digest: [u8; 32],
 }
 
-impl Contents {
+impl TlsFileContents {
     /// As [`Material::read`].
-    pub fn read(files: &TlsFiles, before: Option<&Material>) -> Result<Self, TlsError> {
+    pub fn read(files: &TlsFiles, before: Option<&TlsMaterial>) -> Result<Self, TlsError> {
         let (cert_pem, key_pem) = (read(&files.cert)?, read(&files.key)?);
         let ca_pem = read(&files.ca)?;
         let (denied_text, warning) = deny_list(files, before)?;
@@ -73,32 +73,36 @@ impl Contents {
     }
 }
 
-impl Material {
+impl TlsMaterial {
     /// Reads the files. `before` is what is in force: a deny list that was read once must not be
     /// lifted by a file that is gone, only by one that says so.
     pub fn read(files: &TlsFiles, before: Option<&Self>) -> Result<Self, TlsError> {
-        Self::of(files, Contents::read(files, before)?)
+        Self::from_contents(files, TlsFileContents::read(files, before)?)
     }
 
     /// What is made of the files' contents.
-    pub fn of(files: &TlsFiles, contents: Contents) -> Result<Self, TlsError> {
-        let Contents { cert_pem, key_pem, ca_pem, denied_text, digest, .. } = contents;
+    pub fn from_contents(files: &TlsFiles, contents: TlsFileContents) -> Result<Self, TlsError> {
+        let TlsFileContents { cert_pem, key_pem, ca_pem, denied_text, digest, .. } = contents;
         let denied_bytes = denied_text.clone().unwrap_or_default();
         let chain = certificates(&files.cert, &cert_pem)?;
         let key = private_key(&files.key, &key_pem)?;
         let authorities = certificates(&files.ca, &ca_pem)?;
-        let own = facts(&chain[0]).map_err(|e| content(&files.cert, e.to_string()))?;
-        let trust = trust_domain(files, &own)?;
-        let principal = own.principal(&trust).map_err(|e| content(&files.cert, e.to_string()))?;
-        let (roots, ca_not_after) = trusted(&files.ca, &authorities)?;
+        let own_certificate =
+            parse_certificate(&chain[0]).map_err(|e| content_error(&files.cert, e.to_string()))?;
+        let trust = trust_domain(files, &own_certificate)?;
+        let principal = own_certificate
+            .principal(&trust)
+            .map_err(|e| content_error(&files.cert, e.to_string()))?;
+        let (roots, ca_not_after) = build_root_store(&files.ca, &authorities)?;
         let denied = match &files.revoked {
             Some(path) => {
                 // A comment may be in another encoding; an entry never has such letters.
                 let text = String::from_utf8_lossy(&denied_bytes);
                 let mut list = DenyList::parse(text.trim_start_matches('\u{feff}'), &trust)
-                    .map_err(|problem| content(path, problem))?;
-                let trusted =
-                    authorities.iter().find_map(|der| list.denies_authority(&facts(der).ok()?));
+                    .map_err(|problem| content_error(path, problem))?;
+                let trusted = authorities
+                    .iter()
+                    .find_map(|der| list.denies_authority(&parse_certificate(der).ok()?));
                 list.idle.extend(trusted.map(|line| {
                     format!(
                         "{line} matches a CA certificate in {}; to distrust that CA, remove it \
@@ -119,24 +123,24 @@ impl Material {
             denied,
             trust: Arc::clone(&trust),
         });
-        let clients =
+        let client_verifier =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
                 .build()
-                .map_err(|e| content(&files.ca, e.to_string()))?;
+                .map_err(|e| content_error(&files.ca, e.to_string()))?;
         let unusable = |source| TlsError::Unusable {
             cert: files.cert.clone(),
             key: files.key.clone(),
             source,
         };
-        let server = server_config(&provider, &clients, &chain, &key).map_err(unusable)?;
+        let server = server_config(&provider, &client_verifier, &chain, &key).map_err(unusable)?;
         let client = client_config(&provider, &rules, chain.clone(), key).map_err(unusable)?;
         Ok(Self {
             server: Arc::new(server),
             client,
-            clients,
+            client_verifier,
             rules,
             chain,
-            own,
+            own_certificate,
             principal,
             trust,
             ca_not_after,
@@ -149,29 +153,31 @@ impl Material {
     /// The configuration for dialling a peer that must be `expect`.
     pub fn client(&self, expect: &ExpectPeer) -> Arc<ClientConfig> {
         let mut config = self.client.clone();
-        let verifier = NodeVerifier::new(Arc::clone(&self.rules), expect.clone());
+        let verifier = CoordinatorCertVerifier::new(Arc::clone(&self.rules), expect.clone());
         config.dangerous().set_certificate_verifier(Arc::new(verifier));
         Arc::new(config)
     }
 
     /// One sentence for each line of the deny list that denies no certificate.
-    pub fn idle_denials(&self) -> &[String] {
+    pub fn deny_list_warnings(&self) -> &[String] {
         &self.rules.denied.idle
     }
 
     /// What a peer with the same files would hold against the own certificate. A node is a server too.
-    pub fn flaws(&self, files: &TlsFiles) -> Vec<Flaw> {
+    pub fn defects(&self, files: &TlsFiles) -> Vec<TlsDefect> {
         let (leaf, rest, now) = (&self.chain[0], &self.chain[1..], UnixTime::now());
-        let mut verdict = self.clients.verify_client_cert(leaf, rest, now).map(drop);
-        if self.principal.role == Role::Node {
+        let mut verdict = self.client_verifier.verify_client_cert(leaf, rest, now).map(drop);
+        if self.principal.role == AccessRole::Node {
             let (roots, algorithms) = (&self.rules.roots, self.rules.algorithms.all);
             verdict = verdict.and_then(|()| {
                 let leaf = ParsedCertificate::try_from(leaf)?;
                 verify_server_cert_signed_by_trust_anchor(&leaf, roots, rest, now, algorithms)
             });
         }
-        let flaw =
-            |is_certain, why| Flaw { is_certain, text: format!("{}: {why}", files.cert.display()) };
+        let defect = |is_certain, why| TlsDefect {
+            is_certain,
+            text: format!("{}: {why}", files.cert.display()),
+        };
         let chain = verdict.err().map(|error| match error {
             // The nodes may trust more authorities than this process does.
             Error::InvalidCertificate(
@@ -182,13 +188,19 @@ impl Material {
                     "it is not signed by any CA in {ca}, or an intermediate certificate is \
                      missing from its file"
                 );
-                flaw(self.principal.role == Role::Node, why)
+                defect(self.principal.role == AccessRole::Node, why)
             }
-            error => flaw(true, error.to_string()),
+            error => defect(true, error.to_string()),
         });
-        let denied = self.rules.not_denied(&self.own, rest).err().map(|why| flaw(true, why));
-        let idle =
-            self.idle_denials().iter().map(|text| Flaw { is_certain: true, text: text.clone() });
+        let denied = self
+            .rules
+            .check_deny_list(&self.own_certificate, rest)
+            .err()
+            .map(|why| defect(true, why));
+        let idle = self
+            .deny_list_warnings()
+            .iter()
+            .map(|text| TlsDefect { is_certain: true, text: text.clone() });
         // A list that is not written yet is usual. A missing directory is more likely a slip.
         let is_missing = |dir: &&std::path::Path| !dir.as_os_str().is_empty() && !dir.is_dir();
         let lost =
@@ -198,7 +210,7 @@ impl Material {
                      correct the path of the deny list",
                     dir.display()
                 );
-                Flaw { is_certain: false, text }
+                TlsDefect { is_certain: false, text }
             });
         chain.into_iter().chain(denied).chain(idle).chain(lost).collect()
     }
@@ -208,10 +220,14 @@ impl Material {
     }
 
     /// Whether an open connection's peer would still be let in.
-    pub fn accepts(&self, chain: &[CertificateDer<'_>], facts: &Facts) -> Result<(), String> {
+    pub fn accepts(
+        &self,
+        chain: &[CertificateDer<'_>],
+        facts: &CertificateInfo,
+    ) -> Result<(), String> {
         let (leaf, rest) = chain.split_first().ok_or("it presented no certificate")?;
-        self.rules.not_denied(facts, rest)?;
-        self.clients
+        self.rules.check_deny_list(facts, rest)?;
+        self.client_verifier
             .verify_client_cert(leaf, rest, UnixTime::now())
             .map(|_| ())
             .map_err(|e| e.to_string())
@@ -221,7 +237,7 @@ impl Material {
 /// The deny list's text, and what is wrong with its file.
 fn deny_list(
     files: &TlsFiles,
-    before: Option<&Material>,
+    before: Option<&TlsMaterial>,
 ) -> Result<(Option<Vec<u8>>, Option<String>), TlsError> {
     let Some(path) = &files.revoked else { return Ok((None, None)) };
     match read(path) {
@@ -263,7 +279,7 @@ fn client_config(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<ClientConfig, Error> {
-    let verifier = NodeVerifier::new(Arc::clone(rules), ExpectPeer::AnyNode);
+    let verifier = CoordinatorCertVerifier::new(Arc::clone(rules), ExpectPeer::AnyNode);
     let mut config = ClientConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(&[&version::TLS13])?
         .dangerous()
@@ -278,7 +294,7 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     let fail = |source| TlsError::Read { path: path.to_owned(), source };
     let size = std::fs::metadata(path).map_err(fail)?.len();
     if size > MAX_FILE_BYTES {
-        return Err(content(
+        return Err(content_error(
             path,
             format!("it is {size} bytes long, and the maximum is {MAX_FILE_BYTES}"),
         ));
@@ -312,47 +328,47 @@ pub(super) fn private_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'stat
                 .to_owned(),
             false => format!("cannot read a private key: {error}"),
         };
-        content(path, problem)
+        content_error(path, problem)
     })
 }
 
 fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let all: Result<Vec<_>, _> =
         CertificateDer::pem_slice_iter(plain_pem(pem).as_bytes()).collect();
-    let all = all.map_err(|e| content(path, format!("it is not in PEM format: {e}")))?;
+    let all = all.map_err(|e| content_error(path, format!("it is not in PEM format: {e}")))?;
     if all.is_empty() {
-        return Err(content(path, "it contains no certificate".to_owned()));
+        return Err(content_error(path, "it contains no certificate".to_owned()));
     }
     Ok(all)
 }
 
-fn trusted(
+fn build_root_store(
     path: &Path,
     authorities: &[CertificateDer<'static>],
 ) -> Result<(Arc<RootCertStore>, i64), TlsError> {
     let mut roots = RootCertStore::empty();
     let mut first_end = i64::MAX;
     for authority in authorities {
-        let bad = |e: String| content(path, format!("a certificate cannot be trusted: {e}"));
-        let facts = facts(authority).map_err(|e| bad(e.to_string()))?;
+        let bad = |e: String| content_error(path, format!("a certificate cannot be trusted: {e}"));
+        let facts = parse_certificate(authority).map_err(|e| bad(e.to_string()))?;
         first_end = first_end.min(facts.not_after);
         roots.add(authority.clone()).map_err(|e| bad(e.to_string()))?;
     }
     Ok((Arc::new(roots), first_end))
 }
 
-fn trust_domain(files: &TlsFiles, own: &Facts) -> Result<Arc<str>, TlsError> {
+fn trust_domain(files: &TlsFiles, own: &CertificateInfo) -> Result<Arc<str>, TlsError> {
     if let Some(trust) = &files.trust {
         return Ok(Arc::from(trust.as_str()));
     }
-    let uri = own.spiffe().map_err(|e| content(&files.cert, e.to_string()))?;
+    let uri = own.spiffe().map_err(|e| content_error(&files.cert, e.to_string()))?;
     let domain = uri.strip_prefix("spiffe://").and_then(|rest| rest.split('/').next());
     match domain {
         Some(domain) if !domain.is_empty() => Ok(Arc::from(domain)),
-        _ => Err(content(&files.cert, format!("{uri:?} contains no trust domain"))),
+        _ => Err(content_error(&files.cert, format!("{uri:?} contains no trust domain"))),
     }
 }
 
-fn content(path: &Path, problem: String) -> TlsError {
+fn content_error(path: &Path, problem: String) -> TlsError {
     TlsError::Content { path: path.to_owned(), problem }
 }

@@ -15,17 +15,17 @@
 
 mod accept;
 mod connection;
+mod connection_slots;
 mod deny;
 mod expiry;
-mod gather;
 mod identity;
 mod material;
-mod places;
 mod public;
 mod registry;
 #[cfg(test)]
 mod tests;
 mod verify;
+mod write_coalescing;
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
@@ -36,20 +36,20 @@ use arc_swap::ArcSwap;
 use regent_core::authz::Principal;
 use tokio::task::JoinHandle;
 
-pub use accept::{AcceptLimits, TlsStats, seats_of};
+pub use accept::{AcceptLimits, TlsStats, max_pending_handshakes};
 pub use connection::Connection;
+pub use connection_slots::{NoPlace, Shares};
 pub use deny::DenyList;
 pub use expiry::{expiry_of_der, expiry_of_file};
 pub(crate) use identity::hex;
 pub use identity::{IdentityError, PeerIdentity};
 pub use material::{plain_pem, sha256_of_bundle};
-pub use places::{NoPlace, Shares};
 pub use public::{PublicTls, client_trusting};
 pub use verify::ExpectPeer;
 
-use identity::Facts;
-use material::{Contents, Material};
-use registry::Registry;
+use identity::CertificateInfo;
+use material::{TlsFileContents, TlsMaterial};
+use registry::TlsConnectionRegistry;
 
 /// How often [`Tls::watch_files`] looks at the files. A revoked identity must lose its open
 /// connections within a minute, so this leaves room for a few failed looks.
@@ -106,7 +106,7 @@ pub enum TlsError {
 
 /// A fault of files that load. A check refuses them for a certain one; a process warns, and runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Flaw {
+pub struct TlsDefect {
     /// False: the files work if the peers are set up for them.
     pub is_certain: bool,
     /// The file, the fault and its fix.
@@ -126,10 +126,10 @@ pub struct Expiry {
 #[derive(Debug)]
 pub struct Tls {
     files: TlsFiles,
-    material: ArcSwap<Material>,
+    material: ArcSwap<TlsMaterial>,
     /// What was wrong with the files at the last look.
     problem: Mutex<Option<String>>,
-    registry: Registry,
+    registry: TlsConnectionRegistry,
     stats: TlsStats,
     /// The task of [`Tls::keep_fresh`], while a handle on it exists.
     watching: Mutex<Weak<Watching>>,
@@ -156,12 +156,12 @@ impl Tls {
     /// # Errors
     /// [`TlsError`] names the file and what is wrong with it.
     pub fn load(files: TlsFiles) -> Result<Arc<Self>, TlsError> {
-        let material = Material::read(&files, None)?;
+        let material = TlsMaterial::read(&files, None)?;
         Ok(Arc::new(Self {
             files,
             material: ArcSwap::from_pointee(material),
             problem: Mutex::default(),
-            registry: Registry::default(),
+            registry: TlsConnectionRegistry::default(),
             stats: TlsStats::default(),
             watching: Mutex::default(),
             reloading: Mutex::default(),
@@ -178,33 +178,33 @@ impl Tls {
         let _turn = self.reloading.lock().unwrap_or_else(PoisonError::into_inner);
         let in_force = self.material.load_full();
         let mut warning = None;
-        let read = Contents::read(&self.files, Some(&in_force)).and_then(|contents| {
+        let read = TlsFileContents::read(&self.files, Some(&in_force)).and_then(|contents| {
             warning.clone_from(&contents.warning);
             let is_new = contents.digest != in_force.digest;
-            is_new.then(|| Material::of(&self.files, contents)).transpose()
+            is_new.then(|| TlsMaterial::from_contents(&self.files, contents)).transpose()
         });
         let problem = match &read {
             Ok(_) => warning,
             Err(error) => Some(format!(
                 "the new certificate files are not usable, so the old ones remain in use: {}",
-                causes(error)
+                format_error_chain(error)
             )),
         };
         *self.problem.lock().unwrap_or_else(PoisonError::into_inner) = problem;
-        let outcome = self.take(read);
+        let outcome = self.apply_reload(read);
         self.stats.count_reload(&outcome);
         outcome
     }
 
     /// What is wrong with the files; `None` when they are as they should be. For people.
     pub fn problem(&self) -> Option<String> {
-        let last_look = self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        last_look.or_else(|| self.material.load().idle_denials().first().cloned())
+        let last_problem = self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        last_problem.or_else(|| self.material.load().deny_list_warnings().first().cloned())
     }
 
     /// What keeps the files in force from working, by the verifiers of real connections.
-    pub fn flaws(&self) -> Vec<Flaw> {
-        self.material.load().flaws(&self.files)
+    pub fn flaws(&self) -> Vec<TlsDefect> {
+        self.material.load().defects(&self.files)
     }
 
     /// The SHA-256 of the loaded file of authorities, in hex. A rotation waits until each process shows it.
@@ -218,7 +218,7 @@ impl Tls {
     }
 
     /// `None`: the files say what is in force.
-    fn take(&self, read: Result<Option<Material>, TlsError>) -> Result<bool, TlsError> {
+    fn apply_reload(&self, read: Result<Option<TlsMaterial>, TlsError>) -> Result<bool, TlsError> {
         if let Ok(Some(new)) = read {
             let before = self.material.swap(Arc::new(new));
             // A peer knows this process by the certificate of their handshake, for as long as they talk.
@@ -289,14 +289,14 @@ impl Tls {
     pub fn expires_in(&self) -> Expiry {
         let material = self.material.load();
         Expiry {
-            leaf: identity::until(material.own.not_after),
-            ca: identity::until(material.ca_not_after),
+            leaf: identity::time_until(material.own_certificate.not_after),
+            ca: identity::time_until(material.ca_not_after),
         }
     }
 
     /// When the certificate of this process expires.
     pub fn valid_until(&self) -> regent_core::time::WallMs {
-        let seconds = u64::try_from(self.material.load().own.not_after).unwrap_or(0);
+        let seconds = u64::try_from(self.material.load().own_certificate.not_after).unwrap_or(0);
         regent_core::time::WallMs(seconds.saturating_mul(1_000))
     }
 
@@ -326,13 +326,13 @@ impl Tls {
         &self.stats
     }
 
-    fn current(&self) -> Arc<Material> {
+    fn current(&self) -> Arc<TlsMaterial> {
         self.material.load_full()
     }
 }
 
 /// An error and its sources in one line.
-fn causes(error: &dyn std::error::Error) -> String {
+fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
     while let Some(source) = next {
@@ -344,6 +344,6 @@ fn causes(error: &dyn std::error::Error) -> String {
 }
 
 /// What a certificate says that outlives its bytes.
-fn facts(der: &[u8]) -> Result<Facts, IdentityError> {
-    Facts::read(der)
+fn parse_certificate(der: &[u8]) -> Result<CertificateInfo, IdentityError> {
+    CertificateInfo::read(der)
 }

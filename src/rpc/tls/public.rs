@@ -46,12 +46,12 @@ impl PublicTls {
     /// Reads the files. Unusable ones fail only the handshakes, and stop no program.
     pub fn new(cert: &Path, key: &Path) -> Self {
         let it = Self { cert: cert.into(), key: key.into(), loaded: Mutex::default() };
-        it.fresh();
+        it.current_config();
         it
     }
 
     /// Why these files are unusable.
-    pub fn flaw(cert: &Path, key: &Path) -> Option<TlsError> {
+    pub fn config_error(cert: &Path, key: &Path) -> Option<TlsError> {
         configure(cert, key).err()
     }
 
@@ -64,12 +64,12 @@ impl PublicTls {
         stream: S,
     ) -> io::Result<impl AsyncRead + AsyncWrite + Unpin + use<S>> {
         let config = self
-            .fresh()
+            .current_config()
             .ok_or_else(|| io::Error::other("this port has no usable TLS certificate"))?;
         TlsAcceptor::from(config).accept(stream).await
     }
 
-    fn fresh(&self) -> Option<Arc<ServerConfig>> {
+    fn current_config(&self) -> Option<Arc<ServerConfig>> {
         let (config, read_at) = &mut *self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
         if read_at.is_none_or(|at| at.elapsed() >= WATCH_INTERVAL) {
             *read_at = Some(Instant::now());

@@ -7,41 +7,41 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use rustls_pki_types::CertificateDer;
 
-use super::connection::Kill;
-use super::identity::{Facts, wall_seconds};
-use super::material::Material;
+use super::connection::ConnectionKillSwitch;
+use super::identity::{CertificateInfo, wall_seconds};
+use super::material::TlsMaterial;
 
 #[derive(Debug)]
-struct Open {
+struct TrackedConnection {
     chain: Vec<CertificateDer<'static>>,
-    facts: Facts,
-    kill: Arc<Kill>,
+    facts: CertificateInfo,
+    kill: Arc<ConnectionKillSwitch>,
 }
 
-type Table = Mutex<HashMap<u64, Arc<Open>>>;
+type ConnectionTable = Mutex<HashMap<u64, Arc<TrackedConnection>>>;
 
 /// All open connections of a process.
 #[derive(Debug, Default)]
-pub(super) struct Registry {
-    table: Arc<Table>,
+pub(super) struct TlsConnectionRegistry {
+    table: Arc<ConnectionTable>,
     next: AtomicU64,
 }
 
 /// A connection's place in the registry; leaves it when dropped.
 #[derive(Debug)]
-pub(super) struct Registered {
+pub(super) struct ConnectionRegistration {
     id: u64,
-    kill: Arc<Kill>,
-    table: Weak<Table>,
+    kill: Arc<ConnectionKillSwitch>,
+    table: Weak<ConnectionTable>,
 }
 
-impl Registered {
-    pub fn kill(&self) -> Arc<Kill> {
+impl ConnectionRegistration {
+    pub fn kill_switch(&self) -> Arc<ConnectionKillSwitch> {
         Arc::clone(&self.kill)
     }
 }
 
-impl Drop for Registered {
+impl Drop for ConnectionRegistration {
     fn drop(&mut self) {
         if let Some(table) = self.table.upgrade() {
             table.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.id);
@@ -49,28 +49,32 @@ impl Drop for Registered {
     }
 }
 
-impl Registry {
+impl TlsConnectionRegistry {
     pub fn len(&self) -> usize {
         self.table.lock().unwrap_or_else(PoisonError::into_inner).len()
     }
 
-    pub fn add(&self, chain: Vec<CertificateDer<'static>>, facts: Facts) -> Registered {
+    pub fn add(
+        &self,
+        chain: Vec<CertificateDer<'static>>,
+        facts: CertificateInfo,
+    ) -> ConnectionRegistration {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let kill = Arc::new(Kill::default());
-        let open = Arc::new(Open { chain, facts, kill: Arc::clone(&kill) });
+        let kill = Arc::new(ConnectionKillSwitch::default());
+        let open = Arc::new(TrackedConnection { chain, facts, kill: Arc::clone(&kill) });
         self.table.lock().unwrap_or_else(PoisonError::into_inner).insert(id, open);
-        Registered { id, kill, table: Arc::downgrade(&self.table) }
+        ConnectionRegistration { id, kill, table: Arc::downgrade(&self.table) }
     }
 
     /// Calls `see` with the certificate of every open connection.
-    pub fn each(&self, mut see: impl FnMut(&Facts)) {
+    pub fn for_each_certificate(&self, mut see: impl FnMut(&CertificateInfo)) {
         let table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         table.values().for_each(|open| see(&open.facts));
     }
 
     /// Ends every connection that `material` would not let in; returns how many. Signatures are
     /// verified outside the lock, so accepting goes on meanwhile.
-    pub fn end_unaccepted(&self, material: &Material) -> u64 {
+    pub fn end_unaccepted(&self, material: &TlsMaterial) -> u64 {
         self.end(|open| material.accepts(&open.chain, &open.facts))
     }
 
@@ -91,8 +95,8 @@ impl Registry {
         })
     }
 
-    fn end(&self, accepts: impl Fn(&Open) -> Result<(), String>) -> u64 {
-        let all: Vec<Arc<Open>> = {
+    fn end(&self, accepts: impl Fn(&TrackedConnection) -> Result<(), String>) -> u64 {
+        let all: Vec<Arc<TrackedConnection>> = {
             let table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
             table.values().cloned().collect()
         };

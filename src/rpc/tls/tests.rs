@@ -9,14 +9,14 @@ use std::time::Instant;
 
 use futures::StreamExt;
 use rcgen::{CertificateParams, Issuer, KeyPair, SanType};
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use regent_core::id::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::pki::{Request, Step, issue, rotate};
+use crate::pki::{CaRotationStep, CertificateRequest, issue, rotate};
 use crate::testing::{Pki, TRUST, eventually};
 
 /// An echo server behind `tls`. It sends the identity of each peer that got in.
@@ -82,11 +82,11 @@ fn forge(pki: &Pki, stem: &str, sans: &[&str]) -> TlsFiles {
 #[tokio::test]
 async fn a_client_of_the_same_ca_is_let_in_and_named() {
     let pki = Pki::new();
-    let (node, client) = (pki.tls(Role::Node, "1"), pki.tls(Role::Client, "app"));
+    let (node, client) = (pki.tls(AccessRole::Node, "1"), pki.tls(AccessRole::Client, "app"));
     let (addr, mut peers) = serve(&node, AcceptLimits::default()).await;
     talk(&client, addr, &ExpectPeer::Node(NodeId(1))).await.unwrap();
     let peer = peers.recv().await.unwrap();
-    assert_eq!(peer.principal, Ok(Principal::new(Role::Client, "app")));
+    assert_eq!(peer.principal, Ok(Principal::new(AccessRole::Client, "app")));
     assert_eq!(&*peer.spiffe, format!("spiffe://{TRUST}/client/app"));
     assert_eq!(peer.fingerprint.len(), 64);
     assert_eq!(node.stats().accepted(), 1);
@@ -96,12 +96,12 @@ async fn a_client_of_the_same_ca_is_let_in_and_named() {
 #[tokio::test]
 async fn a_peer_of_another_ca_is_refused_by_either_side() {
     let (ours, theirs) = (Pki::new(), Pki::new());
-    let node = ours.tls(Role::Node, "1");
+    let node = ours.tls(AccessRole::Node, "1");
     let (addr, _peers) = serve(&node, AcceptLimits::default()).await;
-    let stranger = theirs.tls(Role::Client, "app");
+    let stranger = theirs.tls(AccessRole::Client, "app");
     assert!(talk(&stranger, addr, &ExpectPeer::AnyNode).await.is_err());
     // One that trusts our CA is stopped by the server.
-    let mut files = theirs.files(Role::Client, "app");
+    let mut files = theirs.files(AccessRole::Client, "app");
     files.ca = ours.dir().join("bundle.crt");
     let stranger = Tls::load(files).unwrap();
     assert!(talk(&stranger, addr, &ExpectPeer::AnyNode).await.is_err());
@@ -112,13 +112,13 @@ async fn a_peer_of_another_ca_is_refused_by_either_side() {
 #[tokio::test]
 async fn only_the_node_that_was_dialled_may_answer() {
     let pki = Pki::new();
-    let client = pki.tls(Role::Node, "2");
-    let (addr, _peers) = serve(&pki.tls(Role::Node, "1"), AcceptLimits::default()).await;
+    let client = pki.tls(AccessRole::Node, "2");
+    let (addr, _peers) = serve(&pki.tls(AccessRole::Node, "1"), AcceptLimits::default()).await;
     assert!(talk(&client, addr, &ExpectPeer::Node(NodeId(1))).await.is_ok());
     assert!(talk(&client, addr, &ExpectPeer::Node(NodeId(3))).await.is_err());
     assert!(talk(&client, addr, &ExpectPeer::Node(NodeId(11))).await.is_err());
     // A client's certificate of the right CA is no node's.
-    let (addr, _peers) = serve(&pki.tls(Role::Client, "1"), AcceptLimits::default()).await;
+    let (addr, _peers) = serve(&pki.tls(AccessRole::Client, "1"), AcceptLimits::default()).await;
     assert!(talk(&client, addr, &ExpectPeer::AnyNode).await.is_err());
 }
 
@@ -132,10 +132,10 @@ async fn a_certificate_with_no_or_two_or_a_foreign_spiffe_uri_is_no_principal() 
         ("foreign", &["spiffe://other.example/admin/x"]),
         ("role", &["spiffe://test.example/king/x"]),
     ];
-    let mut request = Request::new(Role::Node, "1");
+    let mut request = CertificateRequest::new(AccessRole::Node, "1");
     request.names = vec!["localhost".to_owned()];
     issue(pki.dir(), &request).unwrap();
-    let node = pki.tls(Role::Node, "1");
+    let node = pki.tls(AccessRole::Node, "1");
     let (addr, mut peers) = serve(&node, AcceptLimits::default()).await;
     for (stem, sans) in cases {
         let files = forge(&pki, stem, sans);
@@ -179,10 +179,10 @@ async fn without_a_client_certificate_nobody_gets_in() {
     use rustls_pki_types::pem::PemObject;
     use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto::ring, version::TLS13};
     let pki = Pki::new();
-    let mut request = Request::new(Role::Node, "1");
+    let mut request = CertificateRequest::new(AccessRole::Node, "1");
     request.names = vec!["localhost".to_owned()];
     issue(pki.dir(), &request).unwrap();
-    let node = pki.tls(Role::Node, "1");
+    let node = pki.tls(AccessRole::Node, "1");
     let (addr, mut peers) = serve(&node, AcceptLimits::default()).await;
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(pki.dir().join("bundle.crt")).unwrap()).unwrap();
@@ -205,7 +205,7 @@ async fn without_a_client_certificate_nobody_gets_in() {
 #[tokio::test]
 async fn silent_peers_delay_nobody_and_are_dropped_at_the_deadline() {
     let pki = Pki::new();
-    let (node, client) = (pki.tls(Role::Node, "1"), pki.tls(Role::Client, "app"));
+    let (node, client) = (pki.tls(AccessRole::Node, "1"), pki.tls(AccessRole::Client, "app"));
     let deadline = Duration::from_secs(2);
     let limits = AcceptLimits { connections: 100, handshakes: 2, deadline };
     let (addr, _peers) = serve(&node, limits).await;
@@ -225,7 +225,7 @@ async fn silent_peers_delay_nobody_and_are_dropped_at_the_deadline() {
 #[tokio::test]
 async fn peers_that_begin_and_do_not_go_on_delay_nobody_for_long() {
     let pki = Pki::new();
-    let (node, client) = (pki.tls(Role::Node, "1"), pki.tls(Role::Client, "app"));
+    let (node, client) = (pki.tls(AccessRole::Node, "1"), pki.tls(AccessRole::Client, "app"));
     let deadline = Duration::from_secs(20);
     let limits = AcceptLimits { connections: 100, handshakes: 4, deadline };
     let (addr, _peers) = serve(&node, limits).await;
@@ -244,7 +244,7 @@ async fn peers_that_begin_and_do_not_go_on_delay_nobody_for_long() {
 #[tokio::test]
 async fn a_connection_above_the_limit_is_closed_at_once_and_counted() {
     let pki = Pki::new();
-    let (node, client) = (pki.tls(Role::Node, "1"), pki.tls(Role::Client, "app"));
+    let (node, client) = (pki.tls(AccessRole::Node, "1"), pki.tls(AccessRole::Client, "app"));
     let limits = AcceptLimits { connections: 1, ..AcceptLimits::default() };
     let (addr, _peers) = serve(&node, limits).await;
     let first = talk(&client, addr, &ExpectPeer::AnyNode).await.unwrap();
@@ -258,10 +258,10 @@ async fn a_connection_above_the_limit_is_closed_at_once_and_counted() {
 #[tokio::test]
 async fn a_rotation_refuses_no_call_and_then_ends_connections_of_the_old_ca() {
     let pki = Pki::new();
-    let (node, client) = (pki.tls(Role::Node, "1"), pki.tls(Role::Client, "app"));
+    let (node, client) = (pki.tls(AccessRole::Node, "1"), pki.tls(AccessRole::Client, "app"));
     let (addr, _peers) = serve(&node, AcceptLimits::default()).await;
     let mut old = talk(&client, addr, &ExpectPeer::AnyNode).await.unwrap();
-    for step in [Step::Begin, Step::Switch] {
+    for step in [CaRotationStep::Begin, CaRotationStep::Switch] {
         rotate(pki.dir(), step).unwrap();
         // Either may see the files first.
         assert!(node.reload().unwrap());
@@ -270,7 +270,7 @@ async fn a_rotation_refuses_no_call_and_then_ends_connections_of_the_old_ca() {
         talk(&client, addr, &ExpectPeer::AnyNode).await.unwrap();
         echo(&mut old).await.unwrap();
     }
-    rotate(pki.dir(), Step::Finish).unwrap();
+    rotate(pki.dir(), CaRotationStep::Finish).unwrap();
     assert!(node.reload().unwrap());
     assert!(echo(&mut old).await.is_err(), "it was let in by a CA that is gone");
     talk(&client, addr, &ExpectPeer::AnyNode).await.unwrap();
@@ -281,8 +281,8 @@ async fn a_rotation_refuses_no_call_and_then_ends_connections_of_the_old_ca() {
 #[tokio::test]
 async fn a_revoked_identity_loses_its_open_connection_and_gets_no_new_one() {
     let pki = Pki::new();
-    let node = pki.tls(Role::Node, "1");
-    let (eve, bob) = (pki.tls(Role::Client, "eve"), pki.tls(Role::Client, "bob"));
+    let node = pki.tls(AccessRole::Node, "1");
+    let (eve, bob) = (pki.tls(AccessRole::Client, "eve"), pki.tls(AccessRole::Client, "bob"));
     let (addr, _peers) = serve(&node, AcceptLimits::default()).await;
     let mut of_eve = talk(&eve, addr, &ExpectPeer::AnyNode).await.unwrap();
     let mut of_bob = talk(&bob, addr, &ExpectPeer::AnyNode).await.unwrap();
@@ -304,7 +304,7 @@ async fn a_revoked_identity_loses_its_open_connection_and_gets_no_new_one() {
 #[tokio::test]
 async fn the_dialling_side_ends_its_connection_to_a_revoked_node() {
     let pki = Pki::new();
-    let (one, two) = (pki.tls(Role::Node, "1"), pki.tls(Role::Node, "2"));
+    let (one, two) = (pki.tls(AccessRole::Node, "1"), pki.tls(AccessRole::Node, "2"));
     let (addr, _peers) = serve(&one, AcceptLimits::default()).await;
     let mut open = talk(&two, addr, &ExpectPeer::Node(NodeId(1))).await.unwrap();
     std::fs::write(pki.dir().join("revoked"), format!("spiffe://{TRUST}/node/1\n")).unwrap();
@@ -316,12 +316,14 @@ async fn the_dialling_side_ends_its_connection_to_a_revoked_node() {
 #[tokio::test]
 async fn a_corrected_identity_ends_open_connections_and_a_renewed_one_does_not() {
     let pki = Pki::new();
-    let (node, eve) = (pki.tls(Role::Node, "1"), pki.tls(Role::Client, "eve"));
+    let (node, eve) = (pki.tls(AccessRole::Node, "1"), pki.tls(AccessRole::Client, "eve"));
     let (addr, _peers) = serve(&node, AcceptLimits::default()).await;
     let mut open = talk(&eve, addr, &ExpectPeer::AnyNode).await.unwrap();
     let issue = |name: &str| {
-        let request =
-            crate::pki::Request { force: true, ..crate::pki::Request::new(Role::Client, name) };
+        let request = crate::pki::CertificateRequest {
+            force: true,
+            ..crate::pki::CertificateRequest::new(AccessRole::Client, name)
+        };
         crate::pki::issue(pki.dir(), &request).unwrap()
     };
     let own = issue("eve");
@@ -338,7 +340,7 @@ async fn a_corrected_identity_ends_open_connections_and_a_renewed_one_does_not()
 #[tokio::test]
 async fn a_deny_list_that_goes_away_lifts_nothing_and_is_missed() {
     let pki = Pki::new();
-    let (node, eve) = (pki.tls(Role::Node, "1"), pki.tls(Role::Client, "eve"));
+    let (node, eve) = (pki.tls(AccessRole::Node, "1"), pki.tls(AccessRole::Client, "eve"));
     let (addr, _peers) = serve(&node, AcceptLimits::default()).await;
     assert!(!node.reload().unwrap() && node.problem().is_none(), "it need not be there");
     let list = pki.dir().join("revoked");
@@ -360,8 +362,8 @@ async fn a_deny_list_that_goes_away_lifts_nothing_and_is_missed() {
 #[tokio::test]
 async fn files_that_cannot_be_used_change_nothing() {
     let pki = Pki::new();
-    let files = pki.files(Role::Node, "1");
-    let (node, client) = (pki.tls(Role::Node, "1"), pki.tls(Role::Client, "app"));
+    let files = pki.files(AccessRole::Node, "1");
+    let (node, client) = (pki.tls(AccessRole::Node, "1"), pki.tls(AccessRole::Client, "app"));
     let (addr, _peers) = serve(&node, AcceptLimits::default()).await;
     let mut open = talk(&client, addr, &ExpectPeer::AnyNode).await.unwrap();
     let good = |path: &Path| std::fs::read(path).unwrap();
@@ -370,14 +372,14 @@ async fn files_that_cannot_be_used_change_nothing() {
     for path in [&files.cert, &files.key, &files.ca, &revoked] {
         let before = good(path);
         std::fs::write(path, "not a thing\n").unwrap();
-        let problem = causes(&node.reload().unwrap_err());
+        let problem = format_error_chain(&node.reload().unwrap_err());
         assert!(problem.contains(&path.display().to_string()), "{problem}");
         talk(&client, addr, &ExpectPeer::AnyNode).await.unwrap();
         echo(&mut open).await.unwrap();
         std::fs::write(path, before).unwrap();
     }
     // A key that does not fit, as between the two writes of a reissue.
-    let other = pki.files(Role::Node, "2");
+    let other = pki.files(AccessRole::Node, "2");
     let before = good(&files.key);
     std::fs::copy(&other.key, &files.key).unwrap();
     assert!(matches!(node.reload(), Err(TlsError::Unusable { .. })));
@@ -408,7 +410,7 @@ fn below_intermediate(
         .subject_alt_names
         .push(SanType::URI(format!("spiffe://{TRUST}/client/x").try_into().unwrap()));
     change(&mut params);
-    let files = pki.files(Role::Client, "x");
+    let files = pki.files(AccessRole::Client, "x");
     std::fs::write(&files.cert, params.signed_by(&key, &issuer).unwrap().pem() + &middle.pem())
         .unwrap();
     std::fs::write(&files.key, key.serialize_pem()).unwrap();
@@ -419,11 +421,15 @@ fn below_intermediate(
 async fn a_denied_intermediate_authority_denies_the_certificates_below_it() {
     let pki = Pki::new();
     let (files, middle) = below_intermediate(&pki, |_| {});
-    let (node, client) = (pki.tls(Role::Node, "1"), Tls::load(files).unwrap());
+    let (node, client) = (pki.tls(AccessRole::Node, "1"), Tls::load(files).unwrap());
     let (addr, _peers) = serve(&node, AcceptLimits::default()).await;
     talk(&client, addr, &ExpectPeer::AnyNode).await.unwrap();
-    let root = facts(&material::chain(&pki.dir().join("ca.crt")).unwrap()[0]).unwrap();
-    let list = format!("serial={}\n{}\n", facts(middle.der()).unwrap().serial, root.fingerprint);
+    let root = parse_certificate(&material::chain(&pki.dir().join("ca.crt")).unwrap()[0]).unwrap();
+    let list = format!(
+        "serial={}\n{}\n",
+        parse_certificate(middle.der()).unwrap().serial,
+        root.fingerprint
+    );
     std::fs::write(pki.dir().join("revoked"), list).unwrap();
     assert!(node.reload().unwrap());
     assert!(talk(&client, addr, &ExpectPeer::AnyNode).await.is_err());
@@ -435,14 +441,14 @@ fn a_certificate_that_peers_would_refuse_has_a_flaw() {
     let pki = Pki::new();
     let flaws = |files| Tls::load(files).unwrap().flaws();
     let with = |change: fn(&mut CertificateParams)| flaws(below_intermediate(&pki, change).0);
-    assert_eq!((with(|_| {}), flaws(pki.files(Role::Node, "1"))), (vec![], vec![]));
+    assert_eq!((with(|_| {}), flaws(pki.files(AccessRole::Node, "1"))), (vec![], vec![]));
     let expired = with(|it| it.not_after = rcgen::date_time_ymd(2020, 1, 1));
     assert!(expired[0].is_certain && expired[0].text.contains("expired"), "{expired:?}");
     let server =
         with(|it| it.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth]);
     assert!(server[0].is_certain && server[0].text.contains("key usage"), "{server:?}");
     let other = Pki::new();
-    for (role, is_certain) in [(Role::Node, true), (Role::Client, false)] {
+    for (role, is_certain) in [(AccessRole::Node, true), (AccessRole::Client, false)] {
         let foreign =
             flaws(TlsFiles { ca: pki.dir().join("bundle.crt"), ..other.files(role, "1") });
         assert!(
@@ -455,7 +461,7 @@ fn a_certificate_that_peers_would_refuse_has_a_flaw() {
 fn pem_files_are_read_as_editors_save_them_and_an_encrypted_key_is_named() {
     let (pki, other) = (Pki::new(), Pki::new());
     let (files, read) =
-        (pki.files(Role::Node, "1"), |path: &Path| std::fs::read_to_string(path).unwrap());
+        (pki.files(AccessRole::Node, "1"), |path: &Path| std::fs::read_to_string(path).unwrap());
     let joined = read(&other.dir().join("ca.crt")).trim_end().to_owned() + &read(&files.ca);
     std::fs::write(&files.ca, joined).unwrap();
     for path in [&files.cert, &files.key, &files.ca] {
@@ -470,12 +476,12 @@ fn pem_files_are_read_as_editors_save_them_and_an_encrypted_key_is_named() {
 #[tokio::test]
 async fn a_public_port_serves_a_certificate_that_comes_late_and_outlasts_a_broken_renewal() {
     let pki = Pki::new();
-    let mut request = Request::new(Role::Node, "1");
+    let mut request = CertificateRequest::new(AccessRole::Node, "1");
     request.names = vec!["localhost".to_owned()];
     issue(pki.dir(), &request).unwrap();
-    let (files, cert) = (pki.files(Role::Node, "1"), pki.dir().join("late.crt"));
+    let (files, cert) = (pki.files(AccessRole::Node, "1"), pki.dir().join("late.crt"));
     let tls = PublicTls::new(&cert, &files.key);
-    assert!(PublicTls::flaw(&cert, &files.key).is_some());
+    assert!(PublicTls::config_error(&cert, &files.key).is_some());
     assert!(tls.accept(tokio::io::duplex(64).0).await.is_err());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     for text in [std::fs::read(&files.cert).unwrap(), b"half a file".to_vec()] {

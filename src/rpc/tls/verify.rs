@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use regent_core::id::NodeId;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::client::danger::{
@@ -22,8 +22,8 @@ use tokio_rustls::rustls::{
 };
 
 use super::deny::DenyList;
-use super::facts;
-use super::identity::Facts;
+use super::identity::CertificateInfo;
+use super::parse_certificate;
 
 /// The peer that must answer at the other end.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,13 +45,16 @@ pub(super) struct PeerRules {
 
 impl PeerRules {
     /// Whether the deny list lets this certificate in, with the authorities of its chain.
-    pub fn not_denied(
+    pub fn check_deny_list(
         &self,
-        own: &Facts,
+        own: &CertificateInfo,
         authorities: &[CertificateDer<'_>],
     ) -> Result<(), String> {
-        let above =
-            || authorities.iter().find_map(|der| self.denied.denies_authority(&facts(der).ok()?));
+        let above = || {
+            authorities
+                .iter()
+                .find_map(|der| self.denied.denies_authority(&parse_certificate(der).ok()?))
+        };
         match self.denied.denies(own).or_else(above) {
             Some(line) => Err(format!("it is revoked by {line:?}")),
             None => Ok(()),
@@ -61,21 +64,21 @@ impl PeerRules {
 
 /// Verifies a node's certificate by CA and SPIFFE URI.
 #[derive(Debug)]
-pub(super) struct NodeVerifier {
+pub(super) struct CoordinatorCertVerifier {
     rules: Arc<PeerRules>,
     expect: ExpectPeer,
 }
 
-impl NodeVerifier {
+impl CoordinatorCertVerifier {
     pub fn new(rules: Arc<PeerRules>, expect: ExpectPeer) -> Self {
         Self { rules, expect }
     }
 
     fn check_identity(&self, der: &[u8], authorities: &[CertificateDer<'_>]) -> Result<(), String> {
-        let facts = facts(der).map_err(|e| e.to_string())?;
-        self.rules.not_denied(&facts, authorities)?;
+        let facts = parse_certificate(der).map_err(|e| e.to_string())?;
+        self.rules.check_deny_list(&facts, authorities)?;
         let principal = facts.principal(&self.rules.trust).map_err(|e| e.to_string())?;
-        if principal.role != Role::Node {
+        if principal.role != AccessRole::Node {
             return Err(format!("{principal} is not a coordinator's identity"));
         }
         match &self.expect {
@@ -88,7 +91,7 @@ impl NodeVerifier {
     }
 }
 
-impl ServerCertVerifier for NodeVerifier {
+impl ServerCertVerifier for CoordinatorCertVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

@@ -1,19 +1,19 @@
 //! `regent bindings` and `regent can`: rights by resource.
 
-use regent_core::authz::Verb as Right;
-use regent_core::state::version::RIGHTS_LEVEL;
+use regent_core::authz::Permission as Right;
+use regent_core::state::version::ACCESS_CONTROL_LEVEL;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
 use crate::render::json;
-use crate::render::table::Table;
+use crate::render::table::TextTable;
 
 /// The verbs that need each right.
-const VERBS: [(Right, &str); 13] = [
+const COMMANDS_BY_PERMISSION: [(Right, &str); 13] = [
     (Right::StatusRead, "status"),
     (Right::MembersWrite, "members bindings"),
     (Right::ServicesRead, "show routes"),
@@ -99,14 +99,14 @@ pub struct Can {
     identity: Option<String>,
 }
 
-async fn open(context: &Context, what: &str) -> Outcome<Cluster> {
-    let cluster = Cluster::open(&context.globals)?;
-    crate::level::needs_level(&cluster, what, RIGHTS_LEVEL).await?;
+async fn open(context: &CommandContext, what: &str) -> CliResult<ClusterClient> {
+    let cluster = ClusterClient::open(&context.globals)?;
+    crate::level::require_level(&cluster, what, ACCESS_CONTROL_LEVEL).await?;
     Ok(cluster)
 }
 
 /// A certificate and the deny list have `spiffe://TRUST_DOMAIN/` before the identity.
-fn short(identity: &str) -> String {
+fn strip_spiffe_prefix(identity: &str) -> String {
     let path = identity.strip_prefix("spiffe://").and_then(|it| it.split_once('/'));
     path.map_or(identity, |(_, rest)| rest).to_owned()
 }
@@ -121,8 +121,8 @@ fn as_json(binding: &v1::Binding) -> Value {
     })
 }
 
-fn as_table(bindings: &[v1::Binding]) -> Table {
-    let mut table = Table::new(["identity", "services", "tags", "elections"]).fitted();
+fn as_table(bindings: &[v1::Binding]) -> TextTable {
+    let mut table = TextTable::new(["identity", "services", "tags", "elections"]).fit_to_screen();
     for one in bindings {
         let elections: Vec<_> = one.election_prefixes.iter().map(|it| format!("{it}*")).collect();
         table.row([
@@ -136,7 +136,7 @@ fn as_table(bindings: &[v1::Binding]) -> Table {
 }
 
 /// Runs a verb of `bindings`.
-pub async fn run(context: &Context, verb: Verb) -> Outcome {
+pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     let cluster = open(context, "bindings").await?;
     match verb {
         Verb::Set(args) => set(context, &cluster, args).await,
@@ -152,12 +152,14 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
             Ok(())
         }
         Verb::Remove { identity } => {
-            let identity = short(&identity);
-            let request =
-                v1::RemoveBindingRequest { request: cluster.request(), identity: identity.clone() };
+            let identity = strip_spiffe_prefix(&identity);
+            let request = v1::RemoveBindingRequest {
+                request: cluster.next_request_id(),
+                identity: identity.clone(),
+            };
             let answer = cluster.call("remove the binding", method::REMOVE_BINDING, &request);
             let stamp = answer.await?.stamp;
-            context.out.value(
+            context.out.print(
                 || json!({ "stamp": json::stamp(&stamp), "removed": identity }),
                 || format!(
                     "the binding is removed: {identity} is now unrestricted, unless it matches the \
@@ -168,17 +170,19 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
     }
 }
 
-async fn set(context: &Context, cluster: &Cluster, args: Set) -> Outcome {
+async fn set(context: &CommandContext, cluster: &ClusterClient, args: Set) -> CliResult {
     let prefixes =
         args.election_prefix.iter().map(|it| it.strip_suffix('*').unwrap_or(it).to_owned());
     let binding = v1::Binding {
-        identity: short(&args.identity),
+        identity: strip_spiffe_prefix(&args.identity),
         election_prefixes: prefixes.collect(),
         services: args.service,
         tags: args.tag,
     };
-    let request =
-        v1::SetBindingRequest { request: cluster.request(), binding: Some(binding.clone()) };
+    let request = v1::SetBindingRequest {
+        request: cluster.next_request_id(),
+        binding: Some(binding.clone()),
+    };
     let answer = cluster.call("set the binding", method::SET_BINDING, &request);
     let v1::BindingsResponse { stamp, changed, .. } = answer.await?;
     context.out.table(
@@ -188,19 +192,20 @@ async fn set(context: &Context, cluster: &Cluster, args: Set) -> Outcome {
     Ok(())
 }
 
-fn right_of(verb: &str) -> Outcome<Right> {
+fn required_permission(verb: &str) -> CliResult<Right> {
     let named = Right::ALL.into_iter().find(|right| right.as_str() == verb);
-    let needed = VERBS.iter().find(|(_, verbs)| verbs.split(' ').any(|it| it == verb));
+    let needed =
+        COMMANDS_BY_PERMISSION.iter().find(|(_, verbs)| verbs.split(' ').any(|it| it == verb));
     named.or(needed.map(|(right, _)| *right)).ok_or_else(|| {
-        let verbs = VERBS.map(|(_, verbs)| verbs).join(" ").replace(' ', ", ");
+        let verbs = COMMANDS_BY_PERMISSION.map(|(_, verbs)| verbs).join(" ").replace(' ', ", ");
         CliError::usage(format!("{verb:?} is not a known command or right"))
             .hint(format!("use one of {verbs}"))
     })
 }
 
 /// Runs `can`.
-pub async fn can(context: &Context, args: Can) -> Outcome {
-    let right = right_of(&args.verb)?.as_str();
+pub async fn can(context: &CommandContext, args: Can) -> CliResult {
+    let right = required_permission(&args.verb)?.as_str();
     if args.verb == "evacuate" && !args.resource.is_empty() {
         return Err(CliError::usage(
             "the permission to evacuate applies to the whole cluster, not to one resource",
@@ -212,11 +217,11 @@ pub async fn can(context: &Context, args: Can) -> Outcome {
         right: right.to_owned(),
         deletes: args.verb == "delete",
         resource: args.resource.clone(),
-        identity: args.identity.as_deref().map(short).unwrap_or_default(),
+        identity: args.identity.as_deref().map(strip_spiffe_prefix).unwrap_or_default(),
     };
     let answer = cluster.call("check the permission", method::CAN, &request);
     let v1::CanResponse { stamp, identity, allowed, why } = answer.await?;
-    context.out.value(
+    context.out.print(
         || {
             json!({
                 "stamp": json::stamp(&stamp),
@@ -244,7 +249,7 @@ mod tests {
     #[test]
     fn a_renamed_verb_needs_the_same_right_under_both_names() {
         for verb in ["backup-state", "backup"] {
-            assert_eq!(right_of(verb), Ok(Right::Backup));
+            assert_eq!(required_permission(verb), Ok(Right::Backup));
         }
     }
 }

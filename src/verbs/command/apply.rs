@@ -5,20 +5,22 @@ use std::path::{Path, PathBuf};
 
 use regent_core::id::ServiceName;
 use regent_core::spec::PairSpec;
-use regent_core::state::version::{DETECTION_LEVEL, DRILLS_LEVEL, REGIONS_LEVEL, RIGHTS_LEVEL};
+use regent_core::state::version::{
+    ACCESS_CONTROL_LEVEL, DETECTION_LEVEL, DRILLS_LEVEL, REGIONS_LEVEL,
+};
+use regent_rpc::convert::maintenance::settings_to_proto;
 use regent_rpc::convert::topology;
-use regent_rpc::convert::upkeep::settings_out;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use super::declaration::text_of;
+use super::declaration::read_file_or_stdin;
 use super::pairs;
-use crate::connect::Cluster;
-use crate::context::Context;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
 use crate::declare::{self, Declaration};
-use crate::error::{CliError, Context as _, Kind, Outcome};
-use crate::render::diff::{self, Difference};
+use crate::error::{CliError, CliErrorKind, CliResult, ErrorContext as _};
+use crate::render::diff::{self, FieldDifference};
 use crate::render::json;
 
 /// Ends the search in directories whose links form a circle.
@@ -42,14 +44,14 @@ pub struct Apply {
     pub expect_revision: Option<u64>,
 }
 
-enum Declared {
+enum ParsedDeclaration {
     Service(Box<Declaration>),
     Pair(Box<PairSpec>),
 }
 
-impl Declared {
-    fn read(path: &Path) -> Outcome<Self> {
-        let (file, text) = (path.display().to_string(), text_of(path)?);
+impl ParsedDeclaration {
+    fn read(path: &Path) -> CliResult<Self> {
+        let (file, text) = (path.display().to_string(), read_file_or_stdin(path)?);
         Ok(match declare::pair::parse(&file, &text)? {
             Some(pair) => Self::Pair(Box::new(pair)),
             None => Self::Service(Box::new(declare::parse(&file, &text)?)),
@@ -64,18 +66,28 @@ impl Declared {
     }
 
     /// Returns whether the declaration differs from the stored one.
-    async fn apply(self, context: &Context, cluster: &Cluster, args: &Apply) -> Outcome<bool> {
+    async fn apply(
+        self,
+        context: &CommandContext,
+        cluster: &ClusterClient,
+        args: &Apply,
+    ) -> CliResult<bool> {
         match self {
             Self::Service(declared) => apply_service(context, cluster, args, *declared).await,
             Self::Pair(pair) => {
-                pairs::declared::declare(context, &pair, expect(args.expect_revision), args.dry_run)
-                    .await
+                pairs::declared::declare(
+                    context,
+                    &pair,
+                    revision_precondition(args.expect_revision),
+                    args.dry_run,
+                )
+                .await
             }
         }
     }
 }
 
-pub(super) fn expect(revision: Option<u64>) -> Option<v1::Expect> {
+pub(super) fn revision_precondition(revision: Option<u64>) -> Option<v1::Expect> {
     use v1::expect::Condition;
     let condition = match revision? {
         0 => Condition::Absent(true),
@@ -84,12 +96,13 @@ pub(super) fn expect(revision: Option<u64>) -> Option<v1::Expect> {
     Some(v1::Expect { condition: Some(condition) })
 }
 
-pub(super) async fn apply(context: &Context, args: Apply) -> Outcome {
+pub(super) async fn apply(context: &CommandContext, args: Apply) -> CliResult {
     let changed = match args.file.is_dir() {
         true => apply_directory(context, &args).await?,
         false => {
-            let declared = Declared::read(&args.file)?;
-            let (name, cluster) = (declared.name().to_string(), Cluster::open(&context.globals)?);
+            let declared = ParsedDeclaration::read(&args.file)?;
+            let (name, cluster) =
+                (declared.name().to_string(), ClusterClient::open(&context.globals)?);
             Vec::from_iter(declared.apply(context, &cluster, &args).await?.then_some(name))
         }
     };
@@ -105,7 +118,7 @@ pub(super) async fn apply(context: &Context, args: Apply) -> Outcome {
 }
 
 /// The `*.toml` files below `dir`. Names that begin with a dot belong to Git, editors and mounts.
-fn find_files(dir: &Path, depth: u32, found: &mut Vec<PathBuf>) -> Outcome {
+fn find_files(dir: &Path, depth: u32, found: &mut Vec<PathBuf>) -> CliResult {
     let failed = || format!("cannot read {}", dir.display());
     if depth > MAX_DEPTH {
         return Err(CliError::usage(failed())
@@ -126,13 +139,13 @@ fn find_files(dir: &Path, depth: u32, found: &mut Vec<PathBuf>) -> Outcome {
 }
 
 /// All declarations below `dir`, with the services before the pairs that name them.
-fn read_directory(dir: &Path) -> Outcome<Vec<Declared>> {
+fn read_directory(dir: &Path) -> CliResult<Vec<ParsedDeclaration>> {
     let mut files = Vec::new();
     find_files(dir, 0, &mut files)?;
     files.sort();
     let (mut all, mut places, mut problems) = (Vec::new(), BTreeMap::new(), Vec::new());
     for file in &files {
-        match Declared::read(file) {
+        match ParsedDeclaration::read(file) {
             Ok(declared) => {
                 if let Some(first) = places.insert(declared.name().clone(), file.display()) {
                     problems.push(format!(
@@ -151,25 +164,25 @@ fn read_directory(dir: &Path) -> Outcome<Vec<Declared>> {
         let error = CliError::usage(format!("no declaration in {} was applied", dir.display()));
         return Err(CliError { causes: problems, ..error });
     }
-    all.sort_by_key(|declared| matches!(declared, Declared::Pair(_)));
+    all.sort_by_key(|declared| matches!(declared, ParsedDeclaration::Pair(_)));
     Ok(all)
 }
 
 /// A refused declaration does not hold back the others. Returns the names of those that differ.
-async fn apply_directory(context: &Context, args: &Apply) -> Outcome<Vec<String>> {
+async fn apply_directory(context: &CommandContext, args: &Apply) -> CliResult<Vec<String>> {
     if args.expect_revision.is_some() {
         return Err(CliError::usage("--expect-revision needs a single file").because(
             "each service has its own revision, so one number cannot apply to a whole \
                 directory",
         ));
     }
-    let (all, cluster) = (read_directory(&args.file)?, Cluster::open(&context.globals)?);
+    let (all, cluster) = (read_directory(&args.file)?, ClusterClient::open(&context.globals)?);
     let (count, mut changed, mut refused) = (all.len(), Vec::new(), Vec::new());
     for declared in all {
         let name = declared.name().to_string();
         match declared.apply(context, &cluster, args).await {
             Ok(differs) => changed.extend(differs.then_some(name)),
-            Err(error) if error.kind == Kind::Unreachable => return Err(error),
+            Err(error) if error.kind == CliErrorKind::Unreachable => return Err(error),
             Err(error) => {
                 context.out.error(&error);
                 refused.push((name, error.kind));
@@ -185,11 +198,11 @@ async fn apply_directory(context: &Context, args: &Apply) -> Outcome<Vec<String>
 }
 
 async fn apply_service(
-    context: &Context,
-    cluster: &Cluster,
+    context: &CommandContext,
+    cluster: &ClusterClient,
     args: &Apply,
     declared: Declaration,
-) -> Outcome<bool> {
+) -> CliResult<bool> {
     let Declaration { spec, settings } = declared;
     for warning in spec.warnings() {
         context.out.note(&format!("warning: {warning}"));
@@ -199,27 +212,27 @@ async fn apply_service(
             "warning: `access = []` rejects all clients; omit the key to keep each host's own rules",
         );
     }
-    if spec.engine == regent_core::spec::Engine::Driver {
-        crate::level::needs_level(cluster, "drivers", regent_core::state::version::ENGINES_LEVEL)
+    if spec.engine == regent_core::spec::EngineKind::Driver {
+        crate::level::require_level(cluster, "drivers", regent_core::state::version::ENGINES_LEVEL)
             .await?;
     }
-    if settings.has_markers() {
-        crate::level::needs_level(cluster, "secrets in settings", RIGHTS_LEVEL).await?;
+    if settings.has_secret_markers() {
+        crate::level::require_level(cluster, "secrets in settings", ACCESS_CONTROL_LEVEL).await?;
     }
-    if spec.policy.level_to_obey() > spec.policy.level().max(REGIONS_LEVEL) {
+    if spec.policy.level_to_enforce() > spec.policy.level().max(REGIONS_LEVEL) {
         let what = "on_rpo = \"block\" and on_coordinator_loss = \"hold\" in lease mode";
-        crate::level::needs_level(cluster, what, spec.policy.level_to_obey()).await?;
+        crate::level::require_level(cluster, what, spec.policy.level_to_enforce()).await?;
     } else if let Some(key) =
         spec.policy.newest_key().filter(|_| spec.policy.level() > DETECTION_LEVEL)
     {
         let what = format!("policy.{}", key.name);
-        crate::level::needs_level(cluster, &what, spec.policy.level()).await?;
+        crate::level::require_level(cluster, &what, spec.policy.level()).await?;
     } else if spec.policy.level() >= DETECTION_LEVEL {
-        crate::level::needs_level(cluster, "detection and check", DETECTION_LEVEL).await?;
+        crate::level::require_level(cluster, "detection and check", DETECTION_LEVEL).await?;
     } else if !spec.policy.tags.is_empty() {
-        crate::level::needs_level(cluster, "tags", DRILLS_LEVEL).await?;
-    } else if spec.policy.level_to_obey() >= REGIONS_LEVEL {
-        crate::level::needs_level(
+        crate::level::require_level(cluster, "tags", DRILLS_LEVEL).await?;
+    } else if spec.policy.level_to_enforce() >= REGIONS_LEVEL {
+        crate::level::require_level(
             cluster,
             "approvals, read_weights and hold_limit_ms",
             REGIONS_LEVEL,
@@ -227,23 +240,23 @@ async fn apply_service(
         .await?;
     }
     let request = v1::ApplyServiceRequest {
-        request: cluster.request(),
-        spec: Some(topology::spec_out(&spec)),
-        expect: expect(args.expect_revision),
+        request: cluster.next_request_id(),
+        spec: Some(topology::spec_to_proto(&spec)),
+        expect: revision_precondition(args.expect_revision),
         dry_run: args.dry_run,
-        settings: Some(settings_out(&settings)),
+        settings: Some(settings_to_proto(&settings)),
     };
-    let before = present(cluster, spec.name.as_str()).await;
+    let before = current_declaration(cluster, spec.name.as_str()).await;
     let answer = cluster
         .call(&format!("declare service {}", spec.name), method::APPLY_SERVICE, &request)
         .await?;
     let changed = answer.changed;
     let after = answer.service.as_ref().map(json::service);
     let differences = match (&before, &after) {
-        (Some(before), Some(after)) if changed => diff::services(before, after),
+        (Some(before), Some(after)) if changed => diff::compare_services(before, after),
         _ => Vec::new(),
     };
-    let mut lines: Vec<_> = differences.iter().map(Difference::line).collect();
+    let mut lines: Vec<_> = differences.iter().map(FieldDifference::to_line).collect();
     if changed && before.is_some() && lines.is_empty() {
         lines.push(
             "~ changed: a secret, the partitions or the order of the instances (this diff \
@@ -259,13 +272,13 @@ async fn apply_service(
              settings; if it rejects a setting later, `regent explain` will show that",
         );
     }
-    context.out.value(
+    context.out.print(
         || {
             json!({
                 "stamp": json::stamp(&answer.stamp),
                 "dry_run": args.dry_run,
                 "changed": changed,
-                "differences": differences.iter().map(Difference::to_json).collect::<Vec<_>>(),
+                "differences": differences.iter().map(FieldDifference::to_json).collect::<Vec<_>>(),
                 "checked_by": answer.checked_by,
                 "service": answer.service.as_ref().map(json::service),
             })
@@ -289,7 +302,7 @@ async fn apply_service(
 }
 
 /// The service as it is declared now, if it is.
-async fn present(cluster: &Cluster, name: &str) -> Option<Value> {
+async fn current_declaration(cluster: &ClusterClient, name: &str) -> Option<Value> {
     let request = v1::GetServiceRequest { name: name.to_owned(), read: None };
     let answer = cluster.call("read the current declaration", method::GET_SERVICE, &request);
     answer.await.ok()?.service.as_ref().map(json::service)

@@ -3,21 +3,21 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use regent_rpc::convert::topology::spec_out;
-use regent_rpc::convert::upkeep::settings_out;
-use regent_rpc::convert::words::{OperationKind, Phase};
+use regent_rpc::convert::maintenance::settings_to_proto;
+use regent_rpc::convert::string_enums::{OperationKind, Phase};
+use regent_rpc::convert::topology::spec_to_proto;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
 use super::database;
-use super::election::Read;
+use super::election::ReadOptions;
 use super::{declaration, explanation, pairs};
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
-use crate::render::table::Table;
-use crate::render::{json, question, role};
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
+use crate::render::table::TextTable;
+use crate::render::{approval_request, json, role};
 
 /// What may follow `approvals`. Operators look for `approve` and `deny` there too.
 #[derive(Debug, clap::Subcommand)]
@@ -46,7 +46,7 @@ pub enum Verb {
         #[arg(long)]
         all: bool,
         #[command(flatten)]
-        read: Read,
+        read: ReadOptions,
     },
     /// Show a service's approval request: the cause, the risks, and the effect of each answer
     Show {
@@ -99,25 +99,27 @@ pub struct VoteArgs {
 }
 
 /// Runs a verb of `approvals`.
-pub async fn run(context: &Context, verb: Verb) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
+pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
     let (service, all, read) = match verb {
         Verb::List { service, all, read } => (service, all, read),
         Verb::Show { service } => return show(context, &cluster, &service).await,
         Verb::Withdraw(args) => return withdraw(context, &cluster, args).await,
-        Verb::Allow { file, reason } => return allow(context, &cluster, &file, reason).await,
+        Verb::Allow { file, reason } => {
+            return approve_declaration(context, &cluster, &file, reason).await;
+        }
     };
     let answer =
         list(&cluster, v1::ListApprovalsRequest { service, read: read.to_wire(), all }).await?;
-    context.out.value(
+    context.out.print(
         || {
             json!({
                 "stamp": json::stamp(&answer.stamp),
-                "operations": answer.operations.iter().map(role::operation).collect::<Vec<_>>(),
+                "operations": answer.operations.iter().map(role::operation_json).collect::<Vec<_>>(),
                 "more": answer.more,
             })
         },
-        || listing(&answer.operations),
+        || render_request_list(&answer.operations),
     );
     if answer.more {
         context.out.note("the list is incomplete; specify a service to see its approval requests");
@@ -126,30 +128,33 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
 }
 
 async fn list(
-    cluster: &Cluster,
+    cluster: &ClusterClient,
     request: v1::ListApprovalsRequest,
-) -> Outcome<v1::ListApprovalsResponse> {
+) -> CliResult<v1::ListApprovalsResponse> {
     cluster.call("list the approvals", method::LIST_APPROVALS, &request).await
 }
 
 /// The screens of the open requests that belong to no role change.
-async fn other_screens(cluster: &Cluster, rows: &[v1::Operation]) -> Outcome<Vec<String>> {
+async fn render_other_requests(
+    cluster: &ClusterClient,
+    rows: &[v1::Operation],
+) -> CliResult<Vec<String>> {
     let mut screens = Vec::new();
     for (row, asked) in rows.iter().filter_map(|row| Some((row, row.approval.as_ref()?))) {
         let notes = match row.kind() {
             OperationKind::Policy | OperationKind::SourceTakeover => Vec::new(),
-            _ => database::newest(cluster, &row.service).await?.notes,
+            _ => database::fetch_latest_cutover(cluster, &row.service).await?.notes,
         };
-        screens.push(question::plain_screen(row, asked, &notes));
+        screens.push(approval_request::operation_screen(row, asked, &notes));
     }
     Ok(screens)
 }
 
-async fn show(context: &Context, cluster: &Cluster, service: &str) -> Outcome {
+async fn show(context: &CommandContext, cluster: &ClusterClient, service: &str) -> CliResult {
     if let [pair] = &pairs::find(cluster, service, None).await[..] {
-        return pairs::show::question(context, pair);
+        return pairs::show::print_approval_request(context, pair);
     }
-    let seen = explanation::ask(cluster, service).await?;
+    let seen = explanation::fetch(cluster, service).await?;
     let open = seen.operation.as_ref().filter(|row| !row.over && row.to.is_empty());
     let asked = open.and_then(|row| row.approval.as_ref());
     let request = v1::ListApprovalsRequest { service: service.to_owned(), ..Default::default() };
@@ -159,23 +164,30 @@ async fn show(context: &Context, cluster: &Cluster, service: &str) -> Outcome {
         return Err(CliError::refused(format!("{service} has no open approval request"))
             .hint("`regent explain` shows what the service is waiting for"));
     }
-    let screens = other_screens(cluster, &others).await?;
+    let screens = render_other_requests(cluster, &others).await?;
     let value = || {
         let mut value = explanation::as_json(&seen);
-        value["other_requests"] = others.iter().map(role::operation).collect();
+        value["other_requests"] = others.iter().map(role::operation_json).collect();
         value
     };
-    let first = asked.map(|asked| question::screen(service, &seen, asked));
-    context.out.screen(value, || first.into_iter().chain(screens).collect::<Vec<_>>().join("\n"));
+    let first = asked.map(|asked| approval_request::role_change_screen(service, &seen, asked));
+    context
+        .out
+        .print_styled(value, || first.into_iter().chain(screens).collect::<Vec<_>>().join("\n"));
     Ok(())
 }
 
 /// Shows the request of a failover that was just announced. The failover has begun, so nothing here is an
 /// error.
-pub async fn show_if_asked(context: &Context, cluster: &Cluster, service: &str, operation: u64) {
-    const LOOKS: u32 = 40;
-    for _ in 0..LOOKS {
-        let Ok(seen) = explanation::ask(cluster, service).await else { return };
+pub async fn show_pending_request(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    service: &str,
+    operation: u64,
+) {
+    const MAX_POLLS: u32 = 40;
+    for _ in 0..MAX_POLLS {
+        let Ok(seen) = explanation::fetch(cluster, service).await else { return };
         let Some(row) = seen
             .operation
             .as_ref()
@@ -184,18 +196,19 @@ pub async fn show_if_asked(context: &Context, cluster: &Cluster, service: &str, 
             return;
         };
         if let Some(asked) = &row.approval {
-            return context
-                .out
-                .value(|| explanation::as_json(&seen), || question::screen(service, &seen, asked));
+            return context.out.print(
+                || explanation::as_json(&seen),
+                || approval_request::role_change_screen(service, &seen, asked),
+            );
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
 /// One row for each request, and below them the texts of the requests.
-fn listing(rows: &[v1::Operation]) -> String {
-    let mut texts = Table::pairs().fitted();
-    let mut table = Table::new([
+fn render_request_list(rows: &[v1::Operation]) -> String {
+    let mut texts = TextTable::pairs().fit_to_screen();
+    let mut table = TextTable::new([
         "service",
         "approval",
         "operation",
@@ -204,12 +217,12 @@ fn listing(rows: &[v1::Operation]) -> String {
         "loss at most",
         "answer",
     ])
-    .fitted();
+    .fit_to_screen();
     for row in rows {
         let Some(approval) = &row.approval else { continue };
         let answer = approval.answer.as_ref().map(|answer| {
-            let said = if answer.granted { "granted" } else { "denied" };
-            format!("{said} by {}", answer.by)
+            let verdict = if answer.granted { "granted" } else { "denied" };
+            format!("{verdict} by {}", answer.by)
         });
         table.row([
             row.service.clone(),
@@ -220,7 +233,7 @@ fn listing(rows: &[v1::Operation]) -> String {
             if row.from.is_empty() && row.kind() != OperationKind::SourceTakeover {
                 String::new()
             } else {
-                question::loss_text(approval.loss.as_ref())
+                approval_request::loss_text(approval.loss.as_ref())
             },
             answer
                 .or((row.over || !row.to.is_empty()).then(|| "obsolete".to_owned()))
@@ -235,22 +248,27 @@ fn listing(rows: &[v1::Operation]) -> String {
 }
 
 /// Runs `approve`.
-pub async fn approve(context: &Context, args: Approve) -> Outcome {
-    answer(context, args.answer, true, args.unproven_fence).await
+pub async fn approve(context: &CommandContext, args: Approve) -> CliResult {
+    submit_vote(context, args.answer, true, args.unproven_fence).await
 }
 
 /// Runs `deny`.
-pub async fn deny(context: &Context, args: VoteArgs) -> Outcome {
-    answer(context, args, false, false).await
+pub async fn deny(context: &CommandContext, args: VoteArgs) -> CliResult {
+    submit_vote(context, args, false, false).await
 }
 
-async fn answer(context: &Context, args: VoteArgs, granted: bool, unproven_fence: bool) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
+async fn submit_vote(
+    context: &CommandContext,
+    args: VoteArgs,
+    granted: bool,
+    unproven_fence: bool,
+) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
     if granted && !unproven_fence {
         warn_of_waiver(context, &cluster, &args).await;
     }
     let request = v1::AnswerApprovalRequest {
-        request: cluster.request(),
+        request: cluster.next_request_id(),
         service: args.service.clone(),
         approval: args.approval,
         granted,
@@ -261,11 +279,11 @@ async fn answer(context: &Context, args: VoteArgs, granted: bool, unproven_fence
     let answered = cluster
         .call(&format!("answer approval request {approval}"), method::ANSWER_APPROVAL, &request)
         .await?;
-    answered_so(context, approval, granted, &answered);
-    if let Some(asked) = answered.approval.as_ref().filter(|it| promotes(it)) {
+    print_vote_result(context, approval, granted, &answered);
+    if let Some(asked) = answered.approval.as_ref().filter(|it| is_promotion_request(it)) {
         // The vote has counted, so a failure to fetch the advice is no error.
-        let seen = explanation::ask(&cluster, &args.service).await.ok();
-        if let Some(note) = after_vote(asked, seen.and_then(|it| it.health).as_ref()) {
+        let seen = explanation::fetch(&cluster, &args.service).await.ok();
+        if let Some(note) = advice_after_vote(asked, seen.and_then(|it| it.health).as_ref()) {
             context.out.note(&note);
         }
     }
@@ -273,7 +291,7 @@ async fn answer(context: &Context, args: VoteArgs, granted: bool, unproven_fence
 }
 
 /// What follows the vote that has decided a failover. `health` is from after that vote.
-fn after_vote(asked: &v1::Approval, health: Option<&v1::ServiceHealth>) -> Option<String> {
+fn advice_after_vote(asked: &v1::Approval, health: Option<&v1::ServiceHealth>) -> Option<String> {
     let step = |code: &str| {
         let mut steps = health?.problems.iter().filter_map(|it| it.next.as_ref());
         steps.find(|it| it.code == code).map(|it| format!("Next: {}", it.text))
@@ -281,8 +299,9 @@ fn after_vote(asked: &v1::Approval, health: Option<&v1::ServiceHealth>) -> Optio
     if !asked.answer.as_ref()?.granted {
         return step("next_fail_over_again");
     }
-    if asked.without_out && question::plain_answers(asked).is_none() {
-        let limit = question::goes_on(&asked.terms.clone().unwrap_or_default());
+    if asked.without_out && approval_request::effects_without_waiver(asked).is_none() {
+        let limit =
+            approval_request::describe_commit_time_limit(&asked.terms.clone().unwrap_or_default());
         return Some(format!(
             "Regent does not wait for proof that the old primary has stopped; {limit}"
         ));
@@ -292,7 +311,7 @@ fn after_vote(asked: &v1::Approval, health: Option<&v1::ServiceHealth>) -> Optio
 
 /// Prints the risk before an approval that waives the fence although the approver did not pass the flag. If
 /// the requests cannot be listed, the vote itself reports the problem.
-async fn warn_of_waiver(context: &Context, cluster: &Cluster, args: &VoteArgs) {
+async fn warn_of_waiver(context: &CommandContext, cluster: &ClusterClient, args: &VoteArgs) {
     let request = v1::ListApprovalsRequest { service: args.service.clone(), ..Default::default() };
     let Ok(listed) = list(cluster, request).await else { return };
     let is_answered = |row: &&v1::Operation| row.approval.iter().any(|it| it.id == args.approval);
@@ -317,56 +336,73 @@ fn waiver_risk(row: &v1::Operation) -> Option<String> {
 }
 
 /// Says where the request stands. An older node does not tell: there each answer decides.
-fn answered_so(context: &Context, id: u64, said_yes: bool, answered: &v1::AnswerApprovalResponse) {
+fn print_vote_result(
+    context: &CommandContext,
+    id: u64,
+    voted_yes: bool,
+    answered: &v1::AnswerApprovalResponse,
+) {
     let asked = answered.approval.as_ref();
-    let decided = asked.map_or(Some(said_yes), |asked| asked.answer.as_ref().map(|it| it.granted));
+    let decided = asked.map_or(Some(voted_yes), |asked| asked.answer.as_ref().map(|it| it.granted));
     let terms = asked.and_then(|asked| asked.terms.clone()).unwrap_or_default();
     let value = || {
         json!({
             "approval": id,
             "granted": decided == Some(true),
-            "question": asked.map(question::as_json),
+            "question": asked.map(approval_request::as_json),
             "stamp": json::stamp(&answered.stamp),
         })
     };
-    context.out.value(value, || match decided {
+    context.out.print(value, || match decided {
         Some(true) => format!("approval {id} is granted"),
         Some(false) => format!("approval {id} is denied"),
         None if !terms.withdrawn.is_empty() => format!("approval {id} is withdrawn"),
         None => format!(
             "approval {id} needs {}",
-            question::needs_of(asked.unwrap_or(&Default::default()), &terms)
+            approval_request::approval_progress_for_request(
+                asked.unwrap_or(&Default::default()),
+                &terms
+            )
         ),
     });
 }
 
 /// Whether a yes makes another primary after a fence. An older node sends no code, and asks nothing else.
-fn promotes(asked: &v1::Approval) -> bool {
+fn is_promotion_request(asked: &v1::Approval) -> bool {
     asked.question_reason.as_ref().is_none_or(|it| {
         !matches!(it.code.as_str(), "ask_cutover" | "ask_policy" | "ask_source_stopped")
     })
 }
 
-async fn withdraw(context: &Context, cluster: &Cluster, args: VoteArgs) -> Outcome {
+async fn withdraw(context: &CommandContext, cluster: &ClusterClient, args: VoteArgs) -> CliResult {
     let VoteArgs { service, approval, reason } = args;
-    let request =
-        v1::WithdrawApprovalRequest { request: cluster.request(), service, approval, reason };
+    let request = v1::WithdrawApprovalRequest {
+        request: cluster.next_request_id(),
+        service,
+        approval,
+        reason,
+    };
     let answered = cluster.call("withdraw the approval", method::WITHDRAW_APPROVAL, &request);
-    answered_so(context, approval, false, &answered.await?);
+    print_vote_result(context, approval, false, &answered.await?);
     Ok(())
 }
 
-async fn allow(context: &Context, cluster: &Cluster, file: &Path, reason: String) -> Outcome {
-    let crate::declare::Declaration { spec, settings } = declaration::declaration(file)?;
+async fn approve_declaration(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    file: &Path,
+    reason: String,
+) -> CliResult {
+    let crate::declare::Declaration { spec, settings } = declaration::read_declaration(file)?;
     let request = v1::AllowPolicyRequest {
-        request: cluster.request(),
-        spec: Some(spec_out(&spec)),
+        request: cluster.next_request_id(),
+        spec: Some(spec_to_proto(&spec)),
         reason,
-        settings: Some(settings_out(&settings)),
+        settings: Some(settings_to_proto(&settings)),
     };
     let answer = cluster.call("allow the change", method::ALLOW_POLICY, &request).await?;
-    let asked = || answer.approval.as_ref().map(question::as_json);
-    context.out.value(
+    let asked = || answer.approval.as_ref().map(approval_request::as_json);
+    context.out.print(
         || json!({ "weaker": answer.weaker, "question": asked(), "stamp": json::stamp(&answer.stamp) }),
         || {
             format!(
@@ -393,7 +429,11 @@ async fn allow(context: &Context, cluster: &Cluster, file: &Path, reason: String
             services apply`",
             asked.id
         ),
-        None => format!("approval {} needs {}", asked.id, question::needs_of(asked, terms)),
+        None => format!(
+            "approval {} needs {}",
+            asked.id,
+            approval_request::approval_progress_for_request(asked, terms)
+        ),
     });
     Ok(())
 }
@@ -401,7 +441,7 @@ async fn allow(context: &Context, cluster: &Cluster, file: &Path, reason: String
 #[cfg(test)]
 mod tests {
     use regent_core::reason;
-    use regent_rpc::convert::reason::reason_out;
+    use regent_rpc::convert::reason::reason_to_proto;
 
     use super::*;
 
@@ -413,7 +453,7 @@ mod tests {
             id: 1_570_001,
             candidate: "pg4".into(),
             question: text.to_string(),
-            question_reason: reason_out(&text),
+            question_reason: reason_to_proto(&text),
             ..Default::default()
         };
         v1::Operation {
@@ -434,8 +474,8 @@ mod tests {
         for rows in ["orders".to_owned(), "s".repeat(63)].map(|name| [failover(&name)]) {
             let request = &rows[0].approval.as_ref().expect("a request").question;
             for (text, whole) in [
-                (listing(&rows), request),
-                (role::operations(&rows).to_string(), &rows[0].reason),
+                (render_request_list(&rows), request),
+                (role::operations_table(&rows).to_string(), &rows[0].reason),
                 (role::operation_text(&rows[0]), request),
             ] {
                 assert!(text.lines().all(|line| line.len() <= 100), "{text}");
@@ -449,7 +489,8 @@ mod tests {
     fn the_list_says_which_approval_waives_the_fence() {
         let mut row = failover("orders");
         let words = |row: &v1::Operation| {
-            Vec::from_iter(listing(std::slice::from_ref(row)).split_whitespace()).join(" ")
+            Vec::from_iter(render_request_list(std::slice::from_ref(row)).split_whitespace())
+                .join(" ")
         };
         assert!(!words(&row).contains("two primaries"));
         row.approval.as_mut().expect("a request").without_out = true;
@@ -461,18 +502,19 @@ mod tests {
         let mut asked = failover("orders").approval.expect("a request");
         asked.answer.get_or_insert_default().granted = true;
         let mut health = v1::ServiceHealth::default();
-        assert_eq!(after_vote(&asked, Some(&health)), None);
+        assert_eq!(advice_after_vote(&asked, Some(&health)), None);
         let next =
-            reason_out(&reason!(next_waive_proof, service = "orders", id = 7_u64, old = "a"));
+            reason_to_proto(&reason!(next_waive_proof, service = "orders", id = 7_u64, old = "a"));
         health.problems.push(v1::service_health::Problem { next, ..Default::default() });
-        let note = after_vote(&asked, Some(&health)).expect("a note");
+        let note = advice_after_vote(&asked, Some(&health)).expect("a note");
         assert!(note.contains("regent approve orders 7 --unproven-fence"), "{note}");
     }
 
     #[test]
     fn the_screen_of_a_request_takes_proofs_and_loss_from_its_fields() {
         let asked = failover("orders").approval.expect("a request");
-        let text = question::screen("orders", &v1::ExplainResponse::default(), &asked);
+        let text =
+            approval_request::role_change_screen("orders", &v1::ExplainResponse::default(), &asked);
         assert!(text.contains("because       pg1 may still be serving clients"), "{text}");
         assert!(text.contains("likely loss   If the old primary is still running"), "{text}");
         assert!(text.contains("622"), "{text}");

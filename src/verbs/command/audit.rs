@@ -7,18 +7,18 @@ use std::io::{BufRead, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use regent_core::id::Revision;
-use regent_core::state::audit::{AuditHash, AuditRecord, Walk};
+use regent_core::state::audit::{AuditChainVerifier, AuditHash, AuditRecord};
 use regent_core::time::WallMs;
 use regent_rpc::convert::audit;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
 use crate::audit::{head, stream};
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Context as _, Outcome};
-use crate::private::Draft;
-use crate::render::table::Table;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult, ErrorContext as _};
+use crate::private_file::StagedFile;
+use crate::render::table::TextTable;
 use crate::render::{json, progress, text};
 
 /// The verbs.
@@ -86,11 +86,11 @@ pub struct Range {
 }
 
 /// Runs one of them.
-pub async fn run(context: &Context, verb: Verb) -> Outcome {
+pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     if let Verb::Verify { file: Some(path), from } = &verb {
         return verify_file(context, path, *from);
     }
-    let cluster = Cluster::open(&context.globals)?;
+    let cluster = ClusterClient::open(&context.globals)?;
     match verb {
         Verb::List(range) => list(context, &cluster, range).await,
         Verb::Verify { from, .. } => verify(context, &cluster, from).await,
@@ -98,7 +98,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
     }
 }
 
-async fn list(context: &Context, cluster: &Cluster, range: Range) -> Outcome {
+async fn list(context: &CommandContext, cluster: &ClusterClient, range: Range) -> CliResult {
     let request = match range.from {
         Some(from) => v1::ListAuditRequest { from, limit: range.limit, last: 0 },
         None => v1::ListAuditRequest { from: 0, limit: 0, last: range.last },
@@ -112,11 +112,11 @@ async fn list(context: &Context, cluster: &Cluster, range: Range) -> Outcome {
     context.out.table(
         || json!(records.iter().map(json::audit).collect::<Vec<_>>()),
         || {
-            let mut table = Table::new(["number", "at", "who", "what", "on", "outcome", "why"]);
+            let mut table = TextTable::new(["number", "at", "who", "what", "on", "outcome", "why"]);
             for record in &records {
                 table.row([
                     record.number.to_string(),
-                    when(record.at_ms),
+                    format_timestamp(record.at_ms),
                     record.who.clone(),
                     record.what.clone(),
                     record.resource.clone(),
@@ -126,7 +126,7 @@ async fn list(context: &Context, cluster: &Cluster, range: Range) -> Outcome {
             }
             // In a pipe each record is one line, for grep.
             if std::io::IsTerminal::is_terminal(&std::io::stdout()) {
-                table.fitted()
+                table.fit_to_screen()
             } else {
                 table
             }
@@ -136,11 +136,16 @@ async fn list(context: &Context, cluster: &Cluster, range: Range) -> Outcome {
 }
 
 /// Changes of the membership are Raft's own entries and carry no wall clock.
-fn when(at_ms: u64) -> String {
-    if at_ms == 0 { String::new() } else { text::instant(at_ms) }
+fn format_timestamp(at_ms: u64) -> String {
+    if at_ms == 0 { String::new() } else { text::timestamp(at_ms) }
 }
 
-async fn export(context: &Context, cluster: &Cluster, from: u64, file: Option<PathBuf>) -> Outcome {
+async fn export(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    from: u64,
+    file: Option<PathBuf>,
+) -> CliResult {
     let request = v1::ListAuditRequest { from, limit: 0, last: 0 };
     let what = || match &file {
         Some(path) => format!("cannot write {}", path.display()),
@@ -150,17 +155,17 @@ async fn export(context: &Context, cluster: &Cluster, from: u64, file: Option<Pa
     let bar = match &file {
         Some(_) => {
             let head = head(cluster).await?.number;
-            progress::count(context.out, "records", (head + 1).saturating_sub(from.max(1)))
+            progress::count_bar(context.out, "records", (head + 1).saturating_sub(from.max(1)))
         }
         None => progress::hidden(),
     };
     // An earlier export may be the only copy of its records, and half an export verifies like a whole one.
-    let draft = file.as_deref().map(Draft::of).transpose().or_usage(what)?;
-    let mut sink: Box<dyn Write + Send> = match &draft {
-        Some(draft) => Box::new(BufWriter::new(draft.file())),
+    let staged_file = file.as_deref().map(StagedFile::for_path).transpose().or_usage(what)?;
+    let mut sink: Box<dyn Write + Send> = match &staged_file {
+        Some(staged_file) => Box::new(BufWriter::new(staged_file.file())),
         None => Box::new(BufWriter::new(std::io::stdout())),
     };
-    let (mut count, mut gaps) = (0u64, Gaps::new(from));
+    let (mut count, mut gaps) = (0u64, RecordGaps::new(from));
     let written = stream(cluster, request, |record| {
         count += 1;
         gaps.add(record.number);
@@ -172,62 +177,65 @@ async fn export(context: &Context, cluster: &Cluster, from: u64, file: Option<Pa
     written?;
     sink.flush().or_internal(what)?;
     drop(sink);
-    draft.map_or(Ok(()), Draft::finish).or_internal(what)?;
-    let kept_from = kept_from(cluster, &gaps.missing).await;
+    staged_file.map_or(Ok(()), StagedFile::finish).or_internal(what)?;
+    let kept_from = first_retained_record(cluster, &gaps.missing).await;
     let deleted = if from == 0 { gaps.take_deleted(kept_from) } else { None };
     if let Some(last) = deleted {
         let first = last + 1;
-        context.out.note(&format!("the export starts at record {first}: {}", retention(first)));
+        context
+            .out
+            .note(&format!("the export starts at record {first}: {}", retention_message(first)));
     }
     if let Some((first, _)) = gaps.missing.first() {
         let why = match *first < kept_from {
-            true => retention(kept_from),
+            true => retention_message(kept_from),
             false => "none of the reachable coordinators has these records".to_owned(),
         };
-        context
-            .out
-            .note(&format!("warning: the export is missing {}: {why}", named(&gaps.missing)));
+        context.out.note(&format!(
+            "warning: the export is missing {}: {why}",
+            describe_gaps(&gaps.missing)
+        ));
     }
     if let Some(path) = &file {
         let result = || {
             json!({ "records": count, "file": path, "missing": gaps.missing,
                    "kept_from": deleted.map_or(kept_from, |last| last + 1) })
         };
-        context.out.value(result, || format!("{count} records in {}", path.display()));
+        context.out.print(result, || format!("{count} records in {}", path.display()));
     }
     Ok(())
 }
 
 /// The number before which `missing` records were deleted and not lost. It is asked for after the records,
 /// because the retention moves on while they are read. Without an answer they count as lost.
-async fn kept_from(cluster: &Cluster, missing: &[(u64, u64)]) -> u64 {
+async fn first_retained_record(cluster: &ClusterClient, missing: &[(u64, u64)]) -> u64 {
     if missing.is_empty() {
         return 1;
     }
     head(cluster).await.map_or(1, |head| head.kept_from.max(1))
 }
 
-fn retention(kept_from: u64) -> String {
+fn retention_message(kept_from: u64) -> String {
     format!("the retention limit (audit.keep_records) has deleted the records before {kept_from}")
 }
 
 /// The numbers that an export has passed over.
-struct Gaps {
-    next: u64,
+struct RecordGaps {
+    next_expected: u64,
     /// First and last number of each gap.
     missing: Vec<(u64, u64)>,
 }
 
-impl Gaps {
+impl RecordGaps {
     fn new(from: u64) -> Self {
-        Self { next: from.max(1), missing: Vec::new() }
+        Self { next_expected: from.max(1), missing: Vec::new() }
     }
 
     fn add(&mut self, number: u64) {
-        if number > self.next {
-            self.missing.push((self.next, number - 1));
+        if number > self.next_expected {
+            self.missing.push((self.next_expected, number - 1));
         }
-        self.next = number.saturating_add(1);
+        self.next_expected = number.saturating_add(1);
     }
 
     /// Forgets the part of a leading gap that lies before `kept_from`, and returns its last number.
@@ -241,7 +249,7 @@ impl Gaps {
 }
 
 /// Names the records of `gaps`.
-pub fn named(gaps: &[(u64, u64)]) -> String {
+pub fn describe_gaps(gaps: &[(u64, u64)]) -> String {
     let one = |(first, last): &(u64, u64)| match first == last {
         true => format!("record {first}"),
         false => format!("records {first} to {last}"),
@@ -249,42 +257,46 @@ pub fn named(gaps: &[(u64, u64)]) -> String {
     gaps.iter().map(one).collect::<Vec<_>>().join(", ")
 }
 
-async fn verify(context: &Context, cluster: &Cluster, asked: Option<u64>) -> Outcome {
+async fn verify(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    asked: Option<u64>,
+) -> CliResult {
     let from = asked.unwrap_or(1).max(1);
     // The head first: records may be added meanwhile, but none may be missing.
     let head = head(cluster).await?;
-    let bar = progress::count(context.out, "records", head.number);
-    let mut chain = Chain { watched: head.number, ..Chain::new(Some(from)) };
+    let bar = progress::count_bar(context.out, "records", head.number);
+    let mut chain = ChainVerifier { head_number: head.number, ..ChainVerifier::new(Some(from)) };
     let request = v1::ListAuditRequest { from, ..v1::ListAuditRequest::default() };
     let followed = stream(cluster, request, |record| {
         bar.set_position(record.number);
-        chain.add(record_in(record)?)
+        chain.add(record_from_proto(record)?)
     })
     .await;
     bar.finish_and_clear();
     followed?;
-    chain.must_reach(head.number, &head.hash)?;
-    chain.kept_from = kept_from(cluster, chain.walk.missing()).await;
+    chain.check_reaches_head(head.number, &head.hash)?;
+    chain.first_retained = first_retained_record(cluster, chain.walk.gaps()).await;
     if asked.is_none() {
-        chain.walk.excuse(chain.kept_from);
+        chain.walk.ignore_gaps_before(chain.first_retained);
     }
-    chain.must_be_whole()?;
+    chain.check_no_gaps()?;
     chain.report(context);
     Ok(())
 }
 
 /// Verifies an export, without any cluster.
-fn verify_file(context: &Context, path: &Path, from: Option<u64>) -> Outcome {
+fn verify_file(context: &CommandContext, path: &Path, from: Option<u64>) -> CliResult {
     let what = || format!("cannot read {}", path.display());
     let file = std::fs::File::open(path).or_usage(what)?;
-    let mut chain = Chain::new(from);
+    let mut chain = ChainVerifier::new(from);
     for (at, line) in std::io::BufReader::new(file).lines().enumerate() {
         let line = line.or_usage(what)?;
         let line = line.trim_start_matches('\u{feff}').trim();
         if line.is_empty() {
             continue;
         }
-        let record = exported(line).ok_or_else(|| {
+        let record = parse_exported_record(line).ok_or_else(|| {
             CliError::usage(format!("line {} of {} is not an audit record", at + 1, path.display()))
                 .hint("specify a file that was written by `regent audit export`")
         })?;
@@ -296,19 +308,19 @@ fn verify_file(context: &Context, path: &Path, from: Option<u64>) -> Outcome {
                 "a failed export can leave an empty file: export again, and check the exit code",
             ));
     }
-    chain.must_be_whole()?;
+    chain.check_no_gaps()?;
     chain.report(context);
     Ok(())
 }
 
 /// A record that a node has sent.
-pub fn record_in(record: v1::AuditRecord) -> Outcome<AuditRecord> {
-    audit::record_in(record)
+pub fn record_from_proto(record: v1::AuditRecord) -> CliResult<AuditRecord> {
+    audit::record_from_proto(record)
         .or_internal(|| "the coordinator sent a malformed audit record".to_owned())
 }
 
 /// Reads a line that [`json::audit`] wrote.
-fn exported(line: &str) -> Option<AuditRecord> {
+fn parse_exported_record(line: &str) -> Option<AuditRecord> {
     let value: Value = serde_json::from_str(line).ok()?;
     let number = |name: &str| value.get(name)?.as_u64();
     let text = |name: &str| value.get(name)?.as_str().map(str::to_owned);
@@ -330,34 +342,34 @@ fn exported(line: &str) -> Option<AuditRecord> {
 
 /// The chain as far as it was followed.
 #[derive(Default)]
-struct Chain {
-    walk: Walk,
+struct ChainVerifier {
+    walk: AuditChainVerifier,
     /// The node says that a retention has deleted the records before this one.
-    kept_from: u64,
+    first_retained: u64,
     /// The record whose hash is compared with the head that was asked for before.
-    watched: u64,
-    watched_hash: Option<AuditHash>,
+    head_number: u64,
+    head_hash: Option<AuditHash>,
 }
 
-impl Chain {
+impl ChainVerifier {
     /// `from` is the record that it must begin with; `None`: any, as in an export of what is new.
     fn new(from: Option<u64>) -> Self {
-        Self { walk: Walk::new(from), ..Self::default() }
+        Self { walk: AuditChainVerifier::new(from), ..Self::default() }
     }
 
-    fn add(&mut self, record: AuditRecord) -> Outcome {
+    fn add(&mut self, record: AuditRecord) -> CliResult {
         self.walk.add(&record).map_err(|fault| {
             CliError::refused("the hash chain of the audit log is broken").caused_by(fault).hint(
                 "compare with the other coordinators (--endpoints) and with an earlier export",
             )
         })?;
-        if record.number == self.watched {
-            self.watched_hash = Some(record.hash);
+        if record.number == self.head_number {
+            self.head_hash = Some(record.hash);
         }
         Ok(())
     }
 
-    fn must_reach(&self, number: u64, hash: &[u8]) -> Outcome {
+    fn check_reaches_head(&self, number: u64, hash: &[u8]) -> CliResult {
         if self.walk.end().number < number {
             return Err(CliError::refused("the audit log is incomplete").because(format!(
                 "the last record received is {}, but the log should end at record {number} or \
@@ -365,7 +377,7 @@ impl Chain {
                 self.walk.end().number
             )));
         }
-        match self.watched_hash {
+        match self.head_hash {
             Some(seen) if seen[..] != *hash => Err(CliError::refused(
                 "the hash chain of the audit log is broken",
             )
@@ -378,12 +390,12 @@ impl Chain {
         }
     }
 
-    fn must_be_whole(&self) -> Outcome {
-        let Some((first, _)) = self.walk.missing().first() else { return Ok(()) };
+    fn check_no_gaps(&self) -> CliResult {
+        let Some((first, _)) = self.walk.gaps().first() else { return Ok(()) };
         let error = CliError::refused("the audit log is incomplete")
-            .because(format!("missing: {}", named(self.walk.missing())));
-        if *first < self.kept_from {
-            return Err(error.because(retention(self.kept_from)).hint(
+            .because(format!("missing: {}", describe_gaps(self.walk.gaps())));
+        if *first < self.first_retained {
+            return Err(error.because(retention_message(self.first_retained)).hint(
                 "omit --from to verify the remaining records, or use --endpoints to query a \
                  coordinator that retains more",
             ));
@@ -394,13 +406,13 @@ impl Chain {
         ))
     }
 
-    fn report(&self, context: &Context) {
+    fn report(&self, context: &CommandContext) {
         let (anchor, end) = (self.walk.anchor(), self.walk.end());
         let (first, last) = (anchor.map_or(0, |it| it.number + 1), end.number);
         let count = anchor.map_or(0, |it| last - it.number);
         let anchor = anchor.filter(|it| it.number > 0).map(|it| (it.number, text::hex(&it.hash)));
         let hash = text::hex(&end.hash);
-        context.out.value(
+        context.out.print(
             || {
                 let anchor = anchor.as_ref().map(|it| json!({ "number": it.0, "hash": it.1 }));
                 json!({ "verified": true, "records": count, "first": first, "last": last,
@@ -411,7 +423,7 @@ impl Chain {
                     Some(format!(
                         "the audit log's hash chain verifies: {count} records, {first} to {last}"
                     )),
-                    (self.kept_from > 1).then(|| retention(first)),
+                    (self.first_retained > 1).then(|| retention_message(first)),
                     anchor
                         .as_ref()
                         .map(|(number, hash)| format!("anchor {hash} (record {number})")),
@@ -425,12 +437,12 @@ impl Chain {
 
 #[cfg(test)]
 mod tests {
-    use regent_core::state::audit::Anchor;
+    use regent_core::state::audit::AuditAnchor;
 
     use super::*;
 
     fn records(count: u64) -> Vec<AuditRecord> {
-        let mut end = Anchor::default();
+        let mut end = AuditAnchor::default();
         (1..=count)
             .map(|number| {
                 let mut record = AuditRecord {
@@ -447,7 +459,7 @@ mod tests {
                     hash: [0; 32],
                 };
                 record.hash = record.computed_hash();
-                end = Anchor { number, hash: record.hash };
+                end = AuditAnchor { number, hash: record.hash };
                 record
             })
             .collect()
@@ -455,10 +467,10 @@ mod tests {
 
     #[test]
     fn an_exported_record_comes_back_as_it_was_and_still_verifies() {
-        let mut chain = Chain::default();
+        let mut chain = ChainVerifier::default();
         for record in records(3) {
-            let line = json::audit(&audit::record_out(&record)).to_string();
-            let back = exported(&line).expect("our own line");
+            let line = json::audit(&audit::record_to_proto(&record)).to_string();
+            let back = parse_exported_record(&line).expect("our own line");
             assert_eq!(back, record);
             chain.add(back).expect("it follows");
         }
@@ -468,10 +480,11 @@ mod tests {
     /// docs/internals/formats.md
     #[test]
     fn formats_of_exports_are_read_and_written_as_each_release_did() {
-        let encode =
-            |record: &AuditRecord| json::audit(&audit::record_out(record)).to_string().into_bytes();
+        let encode = |record: &AuditRecord| {
+            json::audit(&audit::record_to_proto(record)).to_string().into_bytes()
+        };
         let decode = |bytes: &[u8]| {
-            let record = std::str::from_utf8(bytes).ok().and_then(exported);
+            let record = std::str::from_utf8(bytes).ok().and_then(parse_exported_record);
             let record = record.filter(|record| record.computed_hash() == record.hash);
             record.ok_or_else(|| "no audit record, or one that does not give its hash".to_owned())
         };
@@ -488,22 +501,22 @@ mod tests {
         let mut missing = all.clone();
         missing.remove(1);
         for wrong in [changed, missing] {
-            let mut chain = Chain::default();
+            let mut chain = ChainVerifier::default();
             let found = wrong.into_iter().try_for_each(|record| chain.add(record));
-            let found = found.and_then(|()| chain.must_be_whole());
+            let found = found.and_then(|()| chain.check_no_gaps());
             assert_eq!(found.expect_err("noticed").kind.exit_code(), 1);
         }
-        let mut chain = Chain { watched: 4, ..Chain::default() };
+        let mut chain = ChainVerifier { head_number: 4, ..ChainVerifier::default() };
         all[..3].iter().try_for_each(|record| chain.add(record.clone())).expect("so far good");
-        assert!(chain.must_reach(4, &all[3].hash).is_err());
+        assert!(chain.check_reaches_head(4, &all[3].hash).is_err());
     }
 
     #[test]
     fn an_export_names_the_records_that_it_lacks() {
         let lacks = |from, numbers: &[u64]| {
-            let mut gaps = Gaps::new(from);
+            let mut gaps = RecordGaps::new(from);
             numbers.iter().for_each(|number| gaps.add(*number));
-            named(&gaps.missing)
+            describe_gaps(&gaps.missing)
         };
         assert_eq!(lacks(0, &[4, 5, 7]), "records 1 to 3, record 6");
         assert_eq!([lacks(0, &[1, 2]), lacks(4, &[4, 5]), lacks(9, &[])], ["", "", ""]);
@@ -511,19 +524,19 @@ mod tests {
 
     #[test]
     fn an_export_may_begin_anywhere_but_the_chain_of_a_cluster_with_its_first_record() {
-        let mut chain = Chain::default();
+        let mut chain = ChainVerifier::default();
         records(5)[2..].iter().try_for_each(|record| chain.add(record.clone())).expect("good");
-        chain.must_be_whole().expect("an export of what is new");
-        let mut chain = Chain::new(Some(1));
+        chain.check_no_gaps().expect("an export of what is new");
+        let mut chain = ChainVerifier::new(Some(1));
         let mut some = records(9);
         some.drain(4..6);
         some[2..].iter().try_for_each(|record| chain.add(record.clone())).expect("good, each part");
-        assert_eq!(chain.walk.missing(), [(1, 2), (5, 6)]);
-        let why = chain.must_be_whole().expect_err("incomplete");
+        assert_eq!(chain.walk.gaps(), [(1, 2), (5, 6)]);
+        let why = chain.check_no_gaps().expect_err("incomplete");
         assert_eq!(why.kind.exit_code(), 1);
         let mut first = records(1).remove(0);
         first.before = [7; 32];
         first.hash = first.computed_hash();
-        assert!(Chain::default().add(first).is_err(), "record 1 follows nothing");
+        assert!(ChainVerifier::default().add(first).is_err(), "record 1 follows nothing");
     }
 }

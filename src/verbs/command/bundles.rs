@@ -4,14 +4,14 @@ use std::path::Path;
 
 use regent_rpc::tls::sha256_of_bundle;
 
-use super::status::gather::Status;
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use super::status::gather::ClusterStatus;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
 
 /// The processes of a cluster, by name.
 #[derive(Default)]
-pub struct Loaded {
+pub struct BundleRollout {
     pub loaded: Vec<String>,
     /// They have another bundle.
     pub lacking: Vec<String>,
@@ -19,25 +19,26 @@ pub struct Loaded {
     pub unknown: Vec<String>,
 }
 
-impl Loaded {
+impl BundleRollout {
     /// Asks the nodes, and through their leader the agents.
-    pub async fn ask(context: &Context, bundle: &Path) -> Outcome<Self> {
+    pub async fn fetch(context: &CommandContext, bundle: &Path) -> CliResult<Self> {
         let bytes = std::fs::read(bundle).map_err(|error| {
             CliError::refused(format!("cannot read {}", bundle.display()))
                 .because(error.to_string())
         })?;
-        let (wanted, mut all) = (sha256_of_bundle(&bytes), Self::default());
-        let status = Status::gather(&Cluster::open(&context.globals)?, None, true).await?;
+        let (expected_hash, mut all) = (sha256_of_bundle(&bytes), Self::default());
+        let status =
+            ClusterStatus::gather(&ClusterClient::open(&context.globals)?, None, true).await?;
         let mut add = |name: String, has: &str| match has {
             "" => all.unknown.push(name),
-            _ if wanted.starts_with(has) => all.loaded.push(name),
+            _ if expected_hash.starts_with(has) => all.loaded.push(name),
             _ => all.lacking.push(name),
         };
-        for member in &status.best.members {
+        for member in &status.newest_view.members {
             let answer = status
                 .views
                 .iter()
-                .find(|it| it.is_of(member.id))
+                .find(|it| it.is_from(member.id))
                 .and_then(|it| it.answer.as_ref().ok());
             let own = answer.and_then(|it| it.node.as_ref());
             add(format!("node {}", member.id), own.map_or("", |it| &it.bundle_sha256));
@@ -51,7 +52,7 @@ impl Loaded {
     }
 
     /// Why the next step of a rotation could cut a process off.
-    pub fn risk(&self) -> Option<String> {
+    pub fn rotation_risk(&self) -> Option<String> {
         let parts = [
             ("have not loaded bundle.crt", &self.lacking),
             ("have not reported which CA bundle they use", &self.unknown),

@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-use regent_rpc::convert::words::CutoverState;
+use regent_rpc::convert::string_enums::CutoverState;
 use regent_rpc::pb::v1;
 
 pub use super::explanation::as_json;
-use super::explanation::ask;
-use super::status::gather::Status;
+use super::explanation::fetch;
+use super::status::gather::ClusterStatus;
 use super::status::{self, screen};
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::Outcome;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::CliResult;
 use crate::render::{health, role, text};
 
 /// After this long without an answer, the verb checks whether there can be a leader.
-const PATIENCE: Duration = Duration::from_millis(500);
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Options of `explain`.
 #[derive(Debug, clap::Args)]
@@ -30,17 +30,17 @@ pub struct Args {
 }
 
 /// Runs it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
     let answer = tokio::select! {
-        answer = ask(&cluster, &args.service) => answer?,
-        seen = without_quorum(&cluster, &args.service) => {
+        answer = fetch(&cluster, &args.service) => answer?,
+        seen = wait_for_quorum_loss(&cluster, &args.service) => {
             context.out.note(&screen::as_text(&seen));
             return Err(status::no_leader());
         }
     };
-    context.out.screen(|| as_json(&answer), || as_text(&args.service, &answer));
-    let cutover = super::database::newest(&cluster, &args.service).await;
+    context.out.print_styled(|| as_json(&answer), || as_text(&args.service, &answer));
+    let cutover = super::database::fetch_latest_cutover(&cluster, &args.service).await;
     if let Some(open) =
         cutover.ok().filter(|it| !it.due.is_empty() || it.state() == CutoverState::Open)
     {
@@ -50,18 +50,20 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
 }
 
 /// Returns once a majority of the coordinators is missing. A mere election is worth the wait.
-async fn without_quorum(cluster: &Cluster, service: &str) -> Status {
+async fn wait_for_quorum_loss(cluster: &ClusterClient, service: &str) -> ClusterStatus {
     loop {
-        tokio::time::sleep(PATIENCE).await;
-        match Status::gather(cluster, Some(service), false).await {
-            Ok(status) if status.best.leader == 0 && status.lacks_majority() => return status,
+        tokio::time::sleep(QUORUM_CHECK_INTERVAL).await;
+        match ClusterStatus::gather(cluster, Some(service), false).await {
+            Ok(status) if status.newest_view.leader == 0 && status.lacks_majority() => {
+                return status;
+            }
             _ => {}
         }
     }
 }
 
 /// The summary without the advice to run this verb.
-fn summary(mut it: v1::ServiceHealth) -> String {
+fn health_summary(mut it: v1::ServiceHealth) -> String {
     for problem in &mut it.problems {
         problem.next.take_if(|next| matches!(&*next.code, "next_explain" | "next_wait_or_explain"));
     }
@@ -69,23 +71,23 @@ fn summary(mut it: v1::ServiceHealth) -> String {
 }
 
 fn as_text(service: &str, answer: &v1::ExplainResponse) -> String {
-    let mut parts = Vec::from_iter(answer.health.clone().map(summary));
+    let mut parts = Vec::from_iter(answer.health.clone().map(health_summary));
     match &answer.role {
         None => parts.push(format!("{service}: no agent of this service has been started yet\n")),
         Some(found) => {
-            parts.push(role::roles(std::slice::from_ref(found)).to_string());
+            parts.push(role::roles_table(std::slice::from_ref(found)).to_string());
             if let Some(fence) = &found.fence {
-                parts.push(role::receipts(fence).to_string());
+                parts.push(role::fence_acks_table(fence).to_string());
             }
         }
     }
-    parts.push(role::instances(&answer.instances).to_string());
-    parts.extend(Some(role::notes(&answer.instances)).filter(|lines| !lines.is_empty()));
+    parts.push(role::instances_table(&answer.instances).to_string());
+    parts.extend(Some(role::instance_notes(&answer.instances)).filter(|lines| !lines.is_empty()));
     if answer.health.is_none() {
-        parts.extend(role::conditions(&answer.instances).map(|table| table.to_string()));
+        parts.extend(role::conditions_table(&answer.instances).map(|table| table.to_string()));
     }
     if let Some(said) = &answer.said {
-        parts.push(role::said_text(said));
+        parts.push(role::last_renewal_text(said));
     }
     if let Some(row) = answer.operation.as_ref().filter(|row| !row.over) {
         parts.push(role::operation_text(row));
@@ -95,7 +97,7 @@ fn as_text(service: &str, answer: &v1::ExplainResponse) -> String {
     } else {
         let line = |it: &v1::ReportLine| {
             let did = if it.acted { "acted at" } else { "has reported since" };
-            format!("The leader {did} {}: {}\n", text::second(it.at_ms), it.text)
+            format!("The leader {did} {}: {}\n", text::timestamp_to_second(it.at_ms), it.text)
         };
         parts.push(answer.report.iter().map(line).collect());
     }
@@ -105,7 +107,7 @@ fn as_text(service: &str, answer: &v1::ExplainResponse) -> String {
 #[cfg(test)]
 mod tests {
     use regent_core::reason;
-    use regent_rpc::convert::reason::reason_out;
+    use regent_rpc::convert::reason::reason_to_proto;
 
     use super::*;
 
@@ -117,7 +119,10 @@ mod tests {
             reason!(next_wait_or_explain, service, kind = "failover"),
             reason!(next_resume, service),
         ]
-        .map(|next| v1::service_health::Problem { next: reason_out(&next), ..Default::default() });
+        .map(|next| v1::service_health::Problem {
+            next: reason_to_proto(&next),
+            ..Default::default()
+        });
         let health = Some(v1::ServiceHealth { problems: problems.into(), ..Default::default() });
         let text = as_text(service, &v1::ExplainResponse { health, ..Default::default() });
         assert!(text.contains("regent resume") && !text.contains("regent explain"), "{text}");

@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-use regent_rpc::convert::words::Writes;
+use regent_rpc::convert::string_enums::WriteAvailability;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use crate::connect::Cluster;
-use crate::error::Outcome;
+use crate::connect::ClusterClient;
+use crate::error::CliResult;
 use crate::render::{health, json, role};
 
 /// Asks the leader.
 ///
 /// # Errors
 /// No node answered, or there is no such service.
-pub async fn ask(cluster: &Cluster, service: &str) -> Outcome<v1::ExplainResponse> {
+pub async fn fetch(cluster: &ClusterClient, service: &str) -> CliResult<v1::ExplainResponse> {
     let request = v1::ExplainRequest { service: service.to_owned() };
     let what = format!("explain {service:?}");
     cluster.call(&what, method::EXPLAIN, &request).await
@@ -23,7 +23,7 @@ pub async fn ask(cluster: &Cluster, service: &str) -> Outcome<v1::ExplainRespons
 
 /// Whether the primary accepts writes, proven by a test commit that is younger than `within`. Open routes do
 /// not prove that, because commits can wait for a standby or for a hard RPO.
-pub(super) fn has_committed(answer: &v1::ExplainResponse, within: Duration) -> bool {
+pub(super) fn has_recent_commit(answer: &v1::ExplainResponse, within: Duration) -> bool {
     let Some(role) = answer.role.as_ref().filter(|it| it.holder_live && it.routes_open) else {
         return false;
     };
@@ -35,14 +35,14 @@ pub(super) fn has_committed(answer: &v1::ExplainResponse, within: Duration) -> b
     });
     // The oldest releases send no health summary.
     age_ms.is_some_and(|ms| u128::from(ms) < within.as_millis())
-        && answer.health.as_ref().is_none_or(|it| it.writes() == Some(Writes::Ok))
+        && answer.health.as_ref().is_none_or(|it| it.writes() == Some(WriteAvailability::Ok))
 }
 
 /// Why [`has_committed`] is false.
-pub(super) fn why_no_commit(answer: &v1::ExplainResponse) -> String {
-    let down = answer.health.as_ref().filter(|it| it.writes() != Some(Writes::Ok));
+pub(super) fn no_commit_reason(answer: &v1::ExplainResponse) -> String {
+    let down = answer.health.as_ref().filter(|it| it.writes() != Some(WriteAvailability::Ok));
     match down.and_then(|it| it.problems.first()) {
-        Some(cause) => health::fact(cause),
+        Some(cause) => health::problem_text(cause),
         None => "no test commit has succeeded since this command began".to_owned(),
     }
 }
@@ -57,10 +57,10 @@ pub fn as_json(answer: &v1::ExplainResponse) -> Value {
         "stamp": json::stamp(&answer.stamp),
         "life": answer.life,
         "health": answer.health.as_ref().map(health::as_json),
-        "role": answer.role.as_ref().map(role::role),
-        "operation": answer.operation.as_ref().map(role::operation),
-        "said": answer.said.as_ref().map(role::said),
-        "instances": answer.instances.iter().map(role::instance).collect::<Vec<_>>(),
+        "role": answer.role.as_ref().map(role::role_json),
+        "operation": answer.operation.as_ref().map(role::operation_json),
+        "said": answer.said.as_ref().map(role::last_renewal_json),
+        "instances": answer.instances.iter().map(role::instance_json).collect::<Vec<_>>(),
         "report": report.collect::<Vec<_>>(),
     })
 }

@@ -15,20 +15,20 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
-use super::routes::follow::{Follower, Wanted, own_name};
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{Kind, Outcome};
+use super::routes::follow::{RouteFollower, RouteSubscription, default_router_name};
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliErrorKind, CliResult};
 use crate::render::text;
 
 /// HAProxy answers its socket in its event loop.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between two tries to reach a HAProxy that does not answer.
-const AGAIN_AFTER: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// HAProxy's answer for a server that its configuration does not have.
 const UNKNOWN_SERVER: &str = "No such server.";
 /// Most bytes of an answer: it is empty if all went well.
-const MAX_ANSWER: u64 = 4_096;
+const MAX_RESPONSE_BYTES: u64 = 4_096;
 
 /// Options of `haproxy-sync`.
 #[derive(Debug, clap::Args)]
@@ -55,29 +55,29 @@ pub struct Args {
 }
 
 /// Runs it until it is told to end.
-pub async fn run(context: &Context, args: Args) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
-    let mut stop = crate::context::Stop::listen()?;
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
+    let mut stop = crate::context::ShutdownSignals::listen()?;
     let backend = args.backend.unwrap_or_else(|| match args.service.parse() {
-        Ok(service) => format!("{}-write", haproxy::section(&service)),
+        Ok(service) => format!("{}-write", haproxy::section_name(&service)),
         Err(_) => format!("{}-write", args.service),
     });
-    let wanted = Wanted {
+    let subscription = RouteSubscription {
         service: args.service,
         client: None,
-        router: Some(args.name.unwrap_or_else(|| own_name("haproxy-sync"))),
+        router: Some(args.name.unwrap_or_else(|| default_router_name("haproxy-sync"))),
     };
-    let mut follower = Follower::new(&cluster, wanted);
+    let mut follower = RouteFollower::new(&cluster, subscription);
     // Weights are set only while some differ, and once after that: a site may have set its own.
     let mut weighed = false;
     // The newest table, while HAProxy was not told of it.
-    let mut waits: Option<v1::Routes> = None;
+    let mut pending_routes: Option<v1::Routes> = None;
     loop {
         tokio::select! {
             next = follower.next() => match next {
-                Ok((_, routes)) => waits = Some(routes),
+                Ok((_, routes)) => pending_routes = Some(routes),
                 // This process goes on without the nodes, as HAProxy does.
-                Err(error) if error.kind == Kind::Unreachable => {
+                Err(error) if error.kind == CliErrorKind::Unreachable => {
                     tracing::warn!(%error,
                         "no coordinator is reachable; HAProxy relies on its own health checks \
                          meanwhile");
@@ -85,38 +85,38 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
                 }
                 Err(error) => return Err(error),
             },
-            () = tokio::time::sleep(AGAIN_AFTER), if waits.is_some() => {}
-            () = stop.told() => return Ok(()),
+            () = tokio::time::sleep(RETRY_DELAY), if pending_routes.is_some() => {}
+            () = stop.recv() => return Ok(()),
         }
-        let Some(routes) = waits.take() else { continue };
-        let Some(commands) = commands(&backend, &routes) else { continue };
-        if commands == Commands::default() {
-            follower.applied(&routes).await;
+        let Some(routes) = pending_routes.take() else { continue };
+        let Some(commands) = health_commands(&backend, &routes) else { continue };
+        if commands == HealthCommands::default() {
+            follower.acknowledge(&routes).await;
             continue;
         }
         if let Err(why) = commands.push(&args.socket).await {
             // HAProxy's own checks decide meanwhile.
             tracing::warn!(why, "could not send the new routes to HAProxy; retrying");
-            waits = Some(routes);
+            pending_routes = Some(routes);
             continue;
         }
-        follower.applied(&routes).await;
-        told(context, &routes);
+        follower.acknowledge(&routes).await;
+        print_primary(context, &routes);
         if let Some(weights) =
-            weights(&routes).filter(|now| std::mem::replace(&mut weighed, now.1) || now.1)
+            weight_commands(&routes).filter(|now| std::mem::replace(&mut weighed, now.1) || now.1)
         {
             // The configuration need not have a section for reads, so the answer does not matter.
-            if say(&args.socket, &weights.0).await.is_err() {
-                (weighed, waits) = (true, Some(routes));
+            if send_commands(&args.socket, &weights.0).await.is_err() {
+                (weighed, pending_routes) = (true, Some(routes));
             }
         }
     }
 }
 
-fn told(context: &Context, routes: &v1::Routes) {
+fn print_primary(context: &CommandContext, routes: &v1::Routes) {
     let epoch = routes.epoch.as_ref().map(text::epoch).unwrap_or_default();
     let primary = routes.write.as_ref().map(|one| &one.instance);
-    context.out.value(
+    context.out.print(
         || json!({ "epoch": epoch, "primary": primary }),
         || match primary {
             Some(primary) => format!("epoch {epoch}: {primary} accepts writes"),
@@ -127,35 +127,35 @@ fn told(context: &Context, routes: &v1::Routes) {
 
 /// What HAProxy is told.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Commands {
+struct HealthCommands {
     /// For the servers that take no writes, joined by semicolons.
     down: String,
     /// For the primary, if there is one.
     up: Option<String>,
 }
 
-impl Commands {
+impl HealthCommands {
     /// Down before up: while two servers are up, HAProxy rejects all sessions. HAProxy may lack a server
     /// that takes no writes, such as one that was added later. It must have the primary.
     async fn push(&self, socket: &Path) -> Result<(), String> {
-        let refused = |said: &str| format!("{}: {said}", socket.display());
+        let refused = |response: &str| format!("{}: {response}", socket.display());
         if !self.down.is_empty() {
-            let said = say(socket, &self.down).await?;
-            let mut lines = said.lines().map(str::trim).filter(|line| !line.is_empty());
+            let response = send_commands(socket, &self.down).await?;
+            let mut lines = response.lines().map(str::trim).filter(|line| !line.is_empty());
             if let Some(line) = lines.find(|line| *line != UNKNOWN_SERVER) {
                 return Err(refused(line));
             }
         }
         let Some(up) = &self.up else { return Ok(()) };
-        match say(socket, up).await?.trim() {
+        match send_commands(socket, up).await?.trim() {
             "" => Ok(()),
-            said => Err(refused(said)),
+            response => Err(refused(response)),
         }
     }
 }
 
 /// The commands for HAProxy; `None`: none, so HAProxy keeps its state.
-fn commands(backend: &str, routes: &v1::Routes) -> Option<Commands> {
+fn health_commands(backend: &str, routes: &v1::Routes) -> Option<HealthCommands> {
     if routes.write.is_none() && routes.holds {
         return None;
     }
@@ -163,7 +163,7 @@ fn commands(backend: &str, routes: &v1::Routes) -> Option<Commands> {
         // HAProxy could hold its clients only in a way that would last even if this process died.
         // Sessions go on until the fence ends them. Nothing is to be done before the fence, so it
         // need not wait.
-        return Some(Commands::default());
+        return Some(HealthCommands::default());
     }
     let primary = routes.write.as_ref().map(|one| one.instance.as_str());
     let set =
@@ -171,12 +171,12 @@ fn commands(backend: &str, routes: &v1::Routes) -> Option<Commands> {
     let others = routes.instances.iter().map(|one| one.instance.as_str());
     let down = others.filter(|one| Some(*one) != primary).map(|one| set(one, "down"));
     let up = primary.map(|one| set(one, "up"));
-    Some(Commands { down: down.collect::<Vec<_>>().join(";"), up })
+    Some(HealthCommands { down: down.collect::<Vec<_>>().join(";"), up })
 }
 
 /// The commands that set the weights of the read section, and whether any weight is below the full one.
-fn weights(routes: &v1::Routes) -> Option<(String, bool)> {
-    let section = haproxy::section(&routes.service.parse().ok()?);
+fn weight_commands(routes: &v1::Routes) -> Option<(String, bool)> {
+    let section = haproxy::section_name(&routes.service.parse().ok()?);
     let set = |one: &v1::RouteEndpoint| {
         format!("set server {section}-read/{} weight {}", one.instance, one.weight)
     };
@@ -185,18 +185,18 @@ fn weights(routes: &v1::Routes) -> Option<(String, bool)> {
 }
 
 /// Sends these commands to HAProxy. It answers only what went wrong, a line for each.
-async fn say(socket: &Path, commands: &str) -> Result<String, String> {
+async fn send_commands(socket: &Path, commands: &str) -> Result<String, String> {
     let at = |error: std::io::Error| format!("{}: {error}", socket.display());
-    let told = async {
+    let exchange = async {
         let mut stream = UnixStream::connect(socket).await.map_err(at)?;
         stream.write_all(format!("{commands}\n").as_bytes()).await.map_err(at)?;
         let mut answer = String::new();
-        stream.take(MAX_ANSWER).read_to_string(&mut answer).await.map_err(at)?;
+        stream.take(MAX_RESPONSE_BYTES).read_to_string(&mut answer).await.map_err(at)?;
         Ok(answer)
     };
-    match tokio::time::timeout(ANSWER_WITHIN, told).await {
-        Ok(told) => told,
-        Err(_) => Err(format!("{}: no answer within {ANSWER_WITHIN:?}", socket.display())),
+    match tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await {
+        Ok(exchange) => exchange,
+        Err(_) => Err(format!("{}: no answer within {RESPONSE_TIMEOUT:?}", socket.display())),
     }
 }
 
@@ -215,10 +215,10 @@ mod tests {
 
     #[test]
     fn the_others_are_down_before_the_primary_is_up() {
-        let told = commands("w", &routes(Some("b"))).expect("something to say");
-        assert_eq!(told.down, "set server w/a health down;set server w/c health down");
-        assert_eq!(told.up.as_deref(), Some("set server w/b health up"));
-        let none = commands("w", &routes(None)).expect("something to say");
+        let exchange = health_commands("w", &routes(Some("b"))).expect("something to say");
+        assert_eq!(exchange.down, "set server w/a health down;set server w/c health down");
+        assert_eq!(exchange.up.as_deref(), Some("set server w/b health up"));
+        let none = health_commands("w", &routes(None)).expect("something to say");
         assert!(none.up.is_none() && none.down.matches("down").count() == 3, "{none:?}");
     }
 
@@ -234,19 +234,20 @@ mod tests {
                 let read = stream.read(&mut asked).await.unwrap_or(0);
                 let asked = String::from_utf8_lossy(&asked[..read]).into_owned();
                 let unknown = asked.split(';').filter(|one| one.contains("w/c "));
-                let said = unknown.map(|_| "No such server.\n\n").collect::<String>();
-                let _ = stream.write_all(said.as_bytes()).await;
+                let response = unknown.map(|_| "No such server.\n\n").collect::<String>();
+                let _ = stream.write_all(response.as_bytes()).await;
             }
         });
-        let told = |primary| commands("w", &routes(Some(primary))).expect("something to say");
-        assert_eq!(told("b").push(&path).await, Ok(()));
-        let error = told("c").push(&path).await.expect_err("it lacks the primary");
+        let exchange =
+            |primary| health_commands("w", &routes(Some(primary))).expect("something to say");
+        assert_eq!(exchange("b").push(&path).await, Ok(()));
+        let error = exchange("c").push(&path).await.expect_err("it lacks the primary");
         assert!(error.contains("No such server"), "{error}");
         std::fs::remove_file(&path).expect("ours");
     }
 
     #[test]
     fn what_a_node_cannot_prove_is_not_taken_back_from_a_primary_that_holds() {
-        assert_eq!(commands("w", &v1::Routes { holds: true, ..routes(None) }), None);
+        assert_eq!(health_commands("w", &v1::Routes { holds: true, ..routes(None) }), None);
     }
 }

@@ -7,21 +7,21 @@ use std::time::{Duration, Instant};
 use regent_core::id::{InstanceName, Locality};
 use regent_core::reason;
 use regent_core::reason::Value;
-use regent_core::spec::{InstanceSpec, ServiceSpec, Settings};
-use regent_rpc::convert::topology::{service_in, spec_out};
-use regent_rpc::convert::upkeep::{settings_in, settings_out};
+use regent_core::spec::{InstanceSpec, ServiceSettings, ServiceSpec};
+use regent_rpc::convert::maintenance::{settings_from_proto, settings_to_proto};
+use regent_rpc::convert::topology::{service_from_proto, spec_to_proto};
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Context as _, Outcome};
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::render::json;
 
 /// A change of the sync set takes milliseconds, unless no other standby can take the place.
-const LEAVES_WITHIN: Duration = Duration::from_secs(10);
-const LOOK_AGAIN: Duration = Duration::from_millis(250);
+const SYNC_REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
@@ -34,7 +34,7 @@ Examples:
 Afterwards, start the agent of the new instance with an empty data directory. The agent then
 clones the database.
 ")]
-    Add(Add),
+    Add(AddInstanceArgs),
     /// Remove an instance from a service
     #[command(after_help = "\
 Examples:
@@ -80,7 +80,7 @@ Until the new standby streams, the primary may be the only instance that has all
 
 /// Options of `add`.
 #[derive(Debug, clap::Args)]
-pub struct Add {
+pub struct AddInstanceArgs {
     /// Name of the service
     pub service: String,
     /// Name of the new instance
@@ -103,7 +103,7 @@ pub struct Add {
 }
 
 /// Runs one of them.
-pub async fn run(context: &Context, verb: Verb) -> Outcome {
+pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     match verb {
         Verb::Add(args) => add(context, args).await,
         Verb::Remove { instance, yes: false, .. } => {
@@ -129,13 +129,13 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
     }
 }
 
-fn parse(instance: &str) -> Outcome<InstanceName> {
+fn parse_instance_name(instance: &str) -> CliResult<InstanceName> {
     instance.parse().or_usage(|| format!("{instance:?} is not a valid instance name"))
 }
 
-async fn add(context: &Context, args: Add) -> Outcome {
+async fn add(context: &CommandContext, args: AddInstanceArgs) -> CliResult {
     let instance = InstanceSpec {
-        name: parse(&args.instance)?,
+        name: parse_instance_name(&args.instance)?,
         locality: Locality { region: args.region, zone: args.zone, host: args.host },
         address: args.address,
         priority: args.priority,
@@ -147,10 +147,10 @@ async fn add(context: &Context, args: Add) -> Outcome {
          no primary now, do not delete data that the instance already has, because it may hold the \
          last commits"
     );
-    edit(context, &args.service, &format!("add {name}"), change, done).await
+    update_and_print(context, &args.service, &format!("add {name}"), change, done).await
 }
 
-fn known(spec: &ServiceSpec, instance: &str) -> Outcome<usize> {
+fn instance_index(spec: &ServiceSpec, instance: &str) -> CliResult<usize> {
     let found = spec.instances.iter().position(|one| one.name.as_str() == instance);
     found.ok_or_else(|| {
         let names: Vec<_> = spec.instances.iter().map(|one| one.name.as_str()).collect();
@@ -159,17 +159,17 @@ fn known(spec: &ServiceSpec, instance: &str) -> Outcome<usize> {
     })
 }
 
-async fn remove(context: &Context, service: &str, instance: &str) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
-    let before = read(&cluster, service).await?;
-    let name = before.spec.instances[known(&before.spec, instance)?].name.clone();
+async fn remove(context: &CommandContext, service: &str, instance: &str) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
+    let before = fetch_declaration(&cluster, service).await?;
+    let name = before.spec.instances[instance_index(&before.spec, instance)?].name.clone();
     let what = format!("remove {instance}");
     let remove = || {
         let change = |spec: &mut ServiceSpec| spec.instances.retain(|one| one.name != name);
         let done = format!("{instance} is removed: stop its agent, then its server");
-        edit(context, service, &what, change, done)
+        update_and_print(context, service, &what, change, done)
     };
-    let is_counted = |done: &Outcome| done.as_ref().is_err_and(is_in_sync_set);
+    let is_counted = |done: &CliResult| done.as_ref().is_err_and(is_in_sync_set);
     let mut done = remove().await;
     if !is_counted(&done) {
         return done;
@@ -177,18 +177,27 @@ async fn remove(context: &Context, service: &str, instance: &str) -> Outcome {
     // The leader keeps each standby that streams in the sync set, unless the declaration forbids that.
     let mut settings = before.settings.clone();
     settings.instances.entry(name.clone()).or_default().never_sync = true;
-    apply(&cluster, &what, &before.spec, Some(&settings), before.revision, false).await?;
+    apply_at_revision(&cluster, &what, &before.spec, Some(&settings), before.revision, false)
+        .await?;
     context.out.note(&format!("removing {instance} from the synchronous standbys first"));
-    let deadline = Instant::now() + LEAVES_WITHIN;
+    let deadline = Instant::now() + SYNC_REMOVAL_TIMEOUT;
     while is_counted(&done) && Instant::now() < deadline {
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         done = remove().await;
     }
     if done.is_err() {
-        let now = read(&cluster, service).await?;
+        let now = fetch_declaration(&cluster, service).await?;
         if now.settings == settings {
             let undo = format!("reset never_sync of {instance}");
-            apply(&cluster, &undo, &now.spec, Some(&before.settings), now.revision, false).await?;
+            apply_at_revision(
+                &cluster,
+                &undo,
+                &now.spec,
+                Some(&before.settings),
+                now.revision,
+                false,
+            )
+            .await?;
         }
     }
     let hint = "commits still need this standby as a synchronous standby: start another standby, \
@@ -203,22 +212,22 @@ fn is_in_sync_set(error: &CliError) -> bool {
 }
 
 async fn replace(
-    context: &Context,
+    context: &CommandContext,
     service: &str,
     instance: &str,
     address: Option<String>,
     reason: String,
-) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
-    let at = known(&read(&cluster, service).await?.spec, instance)?;
+) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
+    let at = instance_index(&fetch_declaration(&cluster, service).await?.spec, instance)?;
     let what = format!("replace the host of {instance}");
     if let Some(address) = address.clone() {
         // Approvers may guard the address, and a refusal must not come after the replacement.
         let change = |spec: &mut ServiceSpec| spec.instances[at].address = address;
-        send(&cluster, service, &what, change, true).await?;
+        update_declaration(&cluster, service, &what, change, true).await?;
     }
     let request = v1::ReplaceInstanceRequest {
-        request: cluster.request(),
+        request: cluster.next_request_id(),
         service: service.to_owned(),
         instance: instance.to_owned(),
         reason,
@@ -229,21 +238,21 @@ async fn replace(
     );
     if let Some(address) = address {
         let change = |spec: &mut ServiceSpec| spec.instances[at].address = address;
-        return edit(context, service, &what, change, done).await;
+        return update_and_print(context, service, &what, change, done).await;
     }
     let result = || json!({ "service": service, "stamp": json::stamp(&answer.stamp) });
-    context.out.value(result, || done);
+    context.out.print(result, || done);
     Ok(())
 }
 
 /// A declaration, and the revision of its last change.
-struct Stored {
+struct StoredDeclaration {
     spec: ServiceSpec,
-    settings: Settings,
+    settings: ServiceSettings,
     revision: u64,
 }
 
-async fn read(cluster: &Cluster, service: &str) -> Outcome<Stored> {
+async fn fetch_declaration(cluster: &ClusterClient, service: &str) -> CliResult<StoredDeclaration> {
     let request = v1::GetServiceRequest { name: service.to_owned(), read: None };
     let answer = cluster
         .call(&format!("read the declaration of {service:?}"), method::GET_SERVICE, &request)
@@ -252,53 +261,59 @@ async fn read(cluster: &Cluster, service: &str) -> Outcome<Stored> {
     let unreadable = |error| {
         CliError::internal(format!("the declaration of {service} cannot be read")).caused_by(error)
     };
-    let settings = row.settings.take().map(settings_in).transpose().map_err(unreadable)?;
+    let settings = row.settings.take().map(settings_from_proto).transpose().map_err(unreadable)?;
     let (settings, revision) = (settings.unwrap_or_default(), row.changed);
-    Ok(Stored { spec: service_in(row).map_err(unreadable)?.spec, settings, revision })
+    Ok(StoredDeclaration {
+        spec: service_from_proto(row).map_err(unreadable)?.spec,
+        settings,
+        revision,
+    })
 }
 
 /// Applies the present declaration with a change.
-async fn send(
-    cluster: &Cluster,
+async fn update_declaration(
+    cluster: &ClusterClient,
     service: &str,
     what: &str,
     change: impl FnOnce(&mut ServiceSpec),
     dry_run: bool,
-) -> Outcome<v1::ApplyServiceResponse> {
-    let Stored { mut spec, revision, .. } = read(cluster, service).await?;
+) -> CliResult<v1::ApplyServiceResponse> {
+    let StoredDeclaration { mut spec, revision, .. } = fetch_declaration(cluster, service).await?;
     change(&mut spec);
-    apply(cluster, what, &spec, None, revision, dry_run).await
+    apply_at_revision(cluster, what, &spec, None, revision, dry_run).await
 }
 
 /// Applies a declaration if the stored one has this revision. Without `settings` the stored ones stay.
-async fn apply(
-    cluster: &Cluster,
+async fn apply_at_revision(
+    cluster: &ClusterClient,
     what: &str,
     spec: &ServiceSpec,
-    settings: Option<&Settings>,
+    settings: Option<&ServiceSettings>,
     revision: u64,
     dry_run: bool,
-) -> Outcome<v1::ApplyServiceResponse> {
+) -> CliResult<v1::ApplyServiceResponse> {
     let request = v1::ApplyServiceRequest {
-        request: cluster.request(),
-        spec: Some(spec_out(spec)),
+        request: cluster.next_request_id(),
+        spec: Some(spec_to_proto(spec)),
         expect: Some(v1::Expect { condition: Some(v1::expect::Condition::Revision(revision)) }),
         dry_run,
-        settings: settings.map(settings_out),
+        settings: settings.map(settings_to_proto),
     };
     cluster.call(what, method::APPLY_SERVICE, &request).await
 }
 
-async fn edit(
-    context: &Context,
+async fn update_and_print(
+    context: &CommandContext,
     service: &str,
     what: &str,
     change: impl FnOnce(&mut ServiceSpec),
     done: String,
-) -> Outcome {
-    let answer = send(&Cluster::open(&context.globals)?, service, what, change, false).await?;
+) -> CliResult {
+    let answer =
+        update_declaration(&ClusterClient::open(&context.globals)?, service, what, change, false)
+            .await?;
     let service = answer.service.as_ref().map(json::service);
     let result = || json!({ "stamp": json::stamp(&answer.stamp), "service": service });
-    context.out.value(result, || done);
+    context.out.print(result, || done);
     Ok(())
 }

@@ -8,15 +8,15 @@ use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
-use crate::connect::{Cluster, from_status};
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use crate::connect::{ClusterClient, error_from_status};
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
 use crate::render::health;
-use crate::render::table::Table;
+use crate::render::table::TextTable;
 
 /// A node sends two messages, and waits up to 15 s for each.
-const TEST_WITHIN: Duration = Duration::from_secs(35);
-const ADD_ONE: &str = "add [[notify.receivers]] to the configuration file of every coordinator, \
+const TEST_TIMEOUT: Duration = Duration::from_secs(35);
+const ADD_RECEIVER_HINT: &str = "add [[notify.receivers]] to the configuration file of every coordinator, \
     and restart the coordinators one at a time";
 
 /// The verbs of `notify`.
@@ -33,26 +33,32 @@ pub enum Verb {
 }
 
 /// Runs it.
-pub async fn run(context: &Context, verb: Verb) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
+pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
     match verb {
         Verb::Test { receiver } => test(context, &cluster, receiver).await,
         Verb::Status => status(context, &cluster).await,
     }
 }
 
-async fn test(context: &Context, cluster: &Cluster, receiver: Option<String>) -> Outcome {
+async fn test(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    receiver: Option<String>,
+) -> CliResult {
     let members =
         cluster.call("list the coordinators", method::STATUS, &v1::StatusRequest {}).await?.members;
     context.out.note("Every coordinator sends a test alert. A receiver has 15 s to answer.");
-    let wanted = receiver.as_deref().unwrap_or_default();
-    let tests = Vec::from_iter(members.iter().map(|it| test_node(cluster, &it.address, wanted)));
+    let receiver_name = receiver.as_deref().unwrap_or_default();
+    let tests = Vec::from_iter(
+        members.iter().map(|it| test_from_coordinator(cluster, &it.address, receiver_name)),
+    );
     let answers = join_all(tests).await;
     let names: BTreeSet<_> = answers.iter().flatten().flat_map(BTreeMap::keys).cloned().collect();
     if names.is_empty() {
         let what = receiver.map_or("a receiver".to_owned(), |it| format!("the receiver {it}"));
-        let none =
-            CliError::refused(format!("no coordinator is configured with {what}")).hint(ADD_ONE);
+        let none = CliError::refused(format!("no coordinator is configured with {what}"))
+            .hint(ADD_RECEIVER_HINT);
         return Err(answers.into_iter().find_map(Result::err).unwrap_or(none));
     }
     let (mut rows, mut lines, mut failed_count) = (Vec::new(), Vec::new(), 0);
@@ -74,7 +80,7 @@ async fn test(context: &Context, cluster: &Cluster, receiver: Option<String>) ->
             );
         }
     }
-    context.out.screen(|| json!({ "tests": rows }), || lines.join("\n"));
+    context.out.print_styled(|| json!({ "tests": rows }), || lines.join("\n"));
     match failed_count {
         0 => Ok(()),
         _ => Err(CliError::refused(format!("{failed_count} of {} tests failed", rows.len())).hint(
@@ -84,25 +90,28 @@ async fn test(context: &Context, cluster: &Cluster, receiver: Option<String>) ->
     }
 }
 
-async fn test_node(
-    cluster: &Cluster,
+async fn test_from_coordinator(
+    cluster: &ClusterClient,
     address: &str,
     receiver: &str,
-) -> Outcome<BTreeMap<String, String>> {
+) -> CliResult<BTreeMap<String, String>> {
     let (endpoint, channel) = cluster.node_at(address)?;
     let request = v1::TestReceiversRequest { receiver: receiver.to_owned() };
-    let answer = method::TEST_RECEIVERS.call_within(channel, &request, Some(TEST_WITHIN)).await;
-    Ok(answer.map_err(|it| from_status("run the test", &endpoint, &it))?.into_inner().problems)
+    let answer = method::TEST_RECEIVERS.call_within(channel, &request, Some(TEST_TIMEOUT)).await;
+    Ok(answer
+        .map_err(|it| error_from_status("run the test", &endpoint, &it))?
+        .into_inner()
+        .problems)
 }
 
 /// The open alerts and the receivers.
-pub async fn fetch(cluster: &Cluster) -> Outcome<v1::ListAlertsResponse> {
+pub async fn fetch_alerts(cluster: &ClusterClient) -> CliResult<v1::ListAlertsResponse> {
     cluster.call("list the alerts", method::LIST_ALERTS, &v1::ListAlertsRequest {}).await
 }
 
-async fn status(context: &Context, cluster: &Cluster) -> Outcome {
-    let found = fetch(cluster).await?;
-    context.out.screen(|| as_json(&found), || as_text(&found));
+async fn status(context: &CommandContext, cluster: &ClusterClient) -> CliResult {
+    let found = fetch_alerts(cluster).await?;
+    context.out.print_styled(|| as_json(&found), || as_text(&found));
     Ok(())
 }
 
@@ -124,11 +133,11 @@ pub fn as_json(found: &v1::ListAlertsResponse) -> serde_json::Value {
 fn as_text(found: &v1::ListAlertsResponse) -> String {
     if found.receivers.is_empty() {
         return format!(
-            "No notification receiver is configured, so Regent raises no alerts.\nNext: {ADD_ONE}"
+            "No notification receiver is configured, so Regent raises no alerts.\nNext: {ADD_RECEIVER_HINT}"
         );
     }
     let ago = |at_ms: u64| {
-        format!("{} ago", health::span(crate::instant::now_ms().saturating_sub(at_ms)))
+        format!("{} ago", health::format_duration(crate::instant::now_ms().saturating_sub(at_ms)))
     };
     let line = |it: &v1::OpenAlert| {
         format!("{}, {}: {}", it.severity.to_uppercase(), ago(it.opened_at_ms), it.title)
@@ -137,7 +146,7 @@ fn as_text(found: &v1::ListAlertsResponse) -> String {
     if lines.is_empty() {
         lines.push("No alert is open.".to_owned());
     }
-    let mut table = Table::new(["RECEIVER", "PENDING", "OLDEST", "DROPPED"]);
+    let mut table = TextTable::new(["RECEIVER", "PENDING", "OLDEST", "DROPPED"]);
     for it in &found.receivers {
         let oldest = it.oldest_at_ms.map_or("-".to_owned(), ago);
         table.row([it.name.clone(), it.pending.to_string(), oldest, it.dropped.to_string()]);

@@ -4,28 +4,28 @@
 use std::time::Duration;
 
 use regent_core::limits::AGENT_GRACE_MS;
-use regent_core::spec::{Mode, Policy};
-use regent_rpc::convert::topology::service_in;
+use regent_core::spec::{Policy, ReplicationMode};
+use regent_rpc::convert::topology::service_from_proto;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::observation::{Run, WithoutAgent};
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::Outcome;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::CliResult;
 use crate::render::json;
 
 /// A fencer is disarmed after the next renewal, so a longer wait means trouble with the primary's agent.
-const DISARMED_WITHIN: Duration = Duration::from_secs(10);
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const DISARM_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// An agent whose last report is older is not expected to hear of the pause.
-const SILENT_MS: u64 = 3_000;
+const MAX_REPORT_AGE_MS: u64 = 3_000;
 
 /// Options of `pause` and `resume`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = super::windows::COMPARISON)]
+#[command(after_help = super::windows::COMPARISON_HELP)]
 pub struct Args {
     /// Name of the service
     pub service: String,
@@ -36,7 +36,7 @@ pub struct Args {
 
 /// What is known about the fencer of a paused primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Fencer {
+enum PausedFencerState {
     /// No primary runs, so there is nothing to disarm.
     NoPrimary,
     Disarmed,
@@ -49,13 +49,13 @@ enum Fencer {
     Pending,
     AgentSilent,
     /// The agent or the leader is of a release that does not report the fencer's state.
-    OlderRelease(Mode),
+    OlderRelease(ReplicationMode),
     /// The coordinators could not be asked, for this reason.
     Unknown(String),
 }
 
-impl Fencer {
-    fn of(policy: &Policy, answer: &v1::ExplainResponse) -> Self {
+impl PausedFencerState {
+    fn from_explanation(policy: &Policy, answer: &v1::ExplainResponse) -> Self {
         let Some(role) = answer.role.as_ref().filter(|role| !role.holder.is_empty()) else {
             return Self::NoPrimary;
         };
@@ -72,7 +72,8 @@ impl Fencer {
                 Self::KeepsDeadline { key, is_degraded: role.unprotected }
             }
             (WithoutAgent::Unspecified, _)
-                if role.fence.is_none() && (is_recorded || policy.mode == Mode::Quorum) =>
+                if role.fence.is_none()
+                    && (is_recorded || policy.mode == ReplicationMode::Quorum) =>
             {
                 Self::OlderRelease(policy.mode)
             }
@@ -106,14 +107,14 @@ impl Fencer {
                      kills the server within seconds, so switch over first. {others}"
                 ));
             }
-            Self::OlderRelease(Mode::Lease) => {
+            Self::OlderRelease(ReplicationMode::Lease) => {
                 return Some(format!(
                     "The agent of primary {primary} has received the pause. That agent or the \
                      leading coordinator runs an older release, so `regent resume` may restart the \
                      primary if the agent was stopped for a long time"
                 ));
             }
-            Self::OlderRelease(Mode::Quorum) => {
+            Self::OlderRelease(ReplicationMode::Quorum) => {
                 format!(
                     "The agent of primary {primary} or the leading coordinator runs an older \
                      release"
@@ -130,15 +131,15 @@ impl Fencer {
     }
 }
 
-fn primary_fact(answer: &v1::ExplainResponse) -> Option<&v1::Fact> {
+fn primary_agent_status(answer: &v1::ExplainResponse) -> Option<&v1::Fact> {
     let primary = &answer.role.as_ref()?.holder;
     answer.instances.iter().find(|it| it.instance == *primary)?.fact.as_ref()
 }
 
 /// The recent report of the primary's agent.
 fn primary_report(answer: &v1::ExplainResponse) -> Option<&v1::Observation> {
-    let fact = primary_fact(answer)?;
-    fact.observation.as_ref().filter(|_| fact.lost_ms.is_none() && fact.age_ms <= SILENT_MS)
+    let fact = primary_agent_status(answer)?;
+    fact.observation.as_ref().filter(|_| fact.lost_ms.is_none() && fact.age_ms <= MAX_REPORT_AGE_MS)
 }
 
 /// The last committed renewal of the present primary.
@@ -147,45 +148,49 @@ fn last_renewal(answer: &v1::ExplainResponse) -> Option<&v1::HolderReport> {
     answer.said.as_ref().filter(|said| said.epoch == *epoch)?.report.as_ref()
 }
 
-async fn explain(cluster: &Cluster, service: &str) -> Outcome<v1::ExplainResponse> {
+async fn explain(cluster: &ClusterClient, service: &str) -> CliResult<v1::ExplainResponse> {
     let request = v1::ExplainRequest { service: service.to_owned() };
     cluster.call("read the state of the primary", method::EXPLAIN, &request).await
 }
 
 /// Waits until the primary's fencer has obeyed the pause, or will not. Returns the primary too.
-async fn await_fencer(cluster: &Cluster, service: &str) -> Result<(Fencer, String), String> {
+async fn await_fencer(
+    cluster: &ClusterClient,
+    service: &str,
+) -> Result<(PausedFencerState, String), String> {
     let request = v1::GetServiceRequest { name: service.to_owned(), read: None };
     let found = cluster.call("read the policy", method::GET_SERVICE, &request).await;
     let row =
         found.map_err(|error| error.to_string())?.service.ok_or("the service no longer exists")?;
-    let policy = service_in(row).map_err(|error| error.to_string())?.spec.policy;
-    let end = Instant::now() + DISARMED_WITHIN;
+    let policy = service_from_proto(row).map_err(|error| error.to_string())?.spec.policy;
+    let end = Instant::now() + DISARM_TIMEOUT;
     loop {
         let answer = explain(cluster, service).await.map_err(|error| error.to_string())?;
-        let fencer = Fencer::of(&policy, &answer);
-        if fencer != Fencer::Pending || Instant::now() >= end {
+        let fencer = PausedFencerState::from_explanation(&policy, &answer);
+        if fencer != PausedFencerState::Pending || Instant::now() >= end {
             return Ok((fencer, answer.role.map(|role| role.holder).unwrap_or_default()));
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Runs `pause`. The pause is in force whatever the fencer does, so its state never fails the command.
-pub async fn pause(context: &Context, Args { service, reason }: Args) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
-    let request = v1::PauseRequest { request: cluster.request(), service: service.clone(), reason };
+pub async fn pause(context: &CommandContext, Args { service, reason }: Args) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
+    let request =
+        v1::PauseRequest { request: cluster.next_request_id(), service: service.clone(), reason };
     let stamp = cluster.call(&format!("pause {service:?}"), method::PAUSE, &request).await?.stamp;
     let (fencer, primary) = await_fencer(&cluster, &service)
         .await
-        .unwrap_or_else(|why| (Fencer::Unknown(why), String::new()));
+        .unwrap_or_else(|why| (PausedFencerState::Unknown(why), String::new()));
     let paused = format!("{service} is paused: no automatic failover until `regent resume`");
-    context.out.value(
+    context.out.print(
         || {
             let (stamp, disarmed) = (json::stamp(&stamp), fencer.is_disarmed());
             json!({ "service": service, "paused": true, "fencer_disarmed": disarmed, "stamp": stamp })
         },
         || match fencer {
-            Fencer::Disarmed => format!(
+            PausedFencerState::Disarmed => format!(
                 "{paused}\nprimary {primary} keeps running if you stop the agents or the coordinators"
             ),
             _ => paused.clone(),
@@ -196,12 +201,12 @@ pub async fn pause(context: &Context, Args { service, reason }: Args) -> Outcome
 }
 
 /// Runs `resume`.
-pub async fn resume(context: &Context, Args { service, reason }: Args) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
+pub async fn resume(context: &CommandContext, Args { service, reason }: Args) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
     let request =
-        v1::ResumeRequest { request: cluster.request(), service: service.clone(), reason };
+        v1::ResumeRequest { request: cluster.next_request_id(), service: service.clone(), reason };
     let stamp = cluster.call(&format!("resume {service:?}"), method::RESUME, &request).await?.stamp;
-    context.out.value(
+    context.out.print(
         || json!({ "service": service, "paused": false, "stamp": json::stamp(&stamp) }),
         || format!("{service} is resumed: automatic failover is enabled again"),
     );
@@ -210,17 +215,21 @@ pub async fn resume(context: &Context, Args { service, reason }: Args) -> Outcom
 }
 
 /// Warns if the primary outlives its lease, in a pause or a grace period, and Regent cannot reach its agent.
-pub(super) async fn warn_if_unstoppable(context: &Context, cluster: &Cluster, service: &str) {
+pub(super) async fn warn_if_unstoppable(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    service: &str,
+) {
     /// A failover must not wait for a warning.
-    const WITHIN: Duration = Duration::from_millis(300);
-    if let Ok(Ok(answer)) = tokio::time::timeout(WITHIN, explain(cluster, service)).await {
-        unstoppable(&answer).inspect(|warning| context.out.note(warning));
+    const CHECK_TIMEOUT: Duration = Duration::from_millis(300);
+    if let Ok(Ok(answer)) = tokio::time::timeout(CHECK_TIMEOUT, explain(cluster, service)).await {
+        unstoppable_warning(&answer).inspect(|warning| context.out.note(warning));
     }
 }
 
-fn unstoppable(answer: &v1::ExplainResponse) -> Option<String> {
+fn unstoppable_warning(answer: &v1::ExplainResponse) -> Option<String> {
     let primary = &answer.role.as_ref().filter(|_| primary_report(answer).is_none())?.holder;
-    let is_in_grace = primary_fact(answer).is_some_and(|fact| {
+    let is_in_grace = primary_agent_status(answer).is_some_and(|fact| {
         let seen = fact.observation.as_ref();
         fact.age_ms < AGENT_GRACE_MS
             && seen.is_some_and(|it| it.without_agent() == WithoutAgent::KilledAfterGrace)
@@ -271,28 +280,35 @@ mod tests {
     #[test]
     fn only_a_connected_agent_that_has_obeyed_this_pause_counts_as_disarmed() {
         use WithoutAgent::{KeepsRunning, KilledAtDeadline, Unspecified};
-        let mut policy = Policy::default_for(Mode::Quorum);
+        let mut policy = Policy::default_for(ReplicationMode::Quorum);
         for (answer, wanted) in [
-            (answer(9, KeepsRunning, None), Fencer::Disarmed),
-            (answer(9, KilledAtDeadline, None), Fencer::Pending),
-            (answer(5, KeepsRunning, None), Fencer::Pending),
-            (answer(9, KeepsRunning, Some(1)), Fencer::AgentSilent),
-            (answer(0, Unspecified, None), Fencer::OlderRelease(Mode::Quorum)),
+            (answer(9, KeepsRunning, None), PausedFencerState::Disarmed),
+            (answer(9, KilledAtDeadline, None), PausedFencerState::Pending),
+            (answer(5, KeepsRunning, None), PausedFencerState::Pending),
+            (answer(9, KeepsRunning, Some(1)), PausedFencerState::AgentSilent),
+            (
+                answer(0, Unspecified, None),
+                PausedFencerState::OlderRelease(ReplicationMode::Quorum),
+            ),
         ] {
-            let found = Fencer::of(&policy, &answer);
+            let found = PausedFencerState::from_explanation(&policy, &answer);
             let warns = found.warning("pg1").is_some_and(|text| text.contains("kill"));
-            assert_eq!((warns, &found), (wanted != Fencer::Disarmed, &wanted));
+            assert_eq!((warns, &found), (wanted != PausedFencerState::Disarmed, &wanted));
         }
         policy.placement.hold_limit_ms = 9_000;
         let mut limited = answer(0, KilledAtDeadline, None);
-        let wanted = Fencer::KeepsDeadline { key: "hold_limit_ms", is_degraded: false };
-        assert_eq!(Fencer::of(&policy, &limited), wanted);
+        let wanted = PausedFencerState::KeepsDeadline { key: "hold_limit_ms", is_degraded: false };
+        assert_eq!(PausedFencerState::from_explanation(&policy, &limited), wanted);
         limited
             .said
             .iter_mut()
             .flat_map(|it| &mut it.report)
             .for_each(|it| it.hold_limit_ms = 9_000);
-        assert_eq!(Fencer::of(&policy, &limited), Fencer::Pending, "the limit still binds");
+        assert_eq!(
+            PausedFencerState::from_explanation(&policy, &limited),
+            PausedFencerState::Pending,
+            "the limit still binds"
+        );
     }
 
     #[test]
@@ -304,6 +320,9 @@ mod tests {
             answer(9, KeepsRunning, None),
             answer(0, KilledAtDeadline, Some(1)),
         ];
-        assert_eq!(answers.map(|it| unstoppable(&it).is_some()), [true, true, false, false]);
+        assert_eq!(
+            answers.map(|it| unstoppable_warning(&it).is_some()),
+            [true, true, false, false]
+        );
     }
 }

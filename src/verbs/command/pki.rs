@@ -6,21 +6,21 @@
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use regent_rpc::pki;
 use serde_json::{Value, json};
 use x509_parser::pem::Pem;
 use x509_parser::prelude::{GeneralName, ParsedExtension, X509Certificate};
 
-use super::bundles::Loaded;
-use crate::context::Context;
+use super::bundles::BundleRollout;
+use crate::context::CommandContext;
 use crate::duration;
-use crate::error::{CliError, Context as _, Outcome};
-use crate::render::table::Table;
+use crate::error::{CliError, CliResult, ErrorContext as _};
+use crate::render::table::TextTable;
 use crate::render::text;
 
-const BUNDLE: &str = "bundle.crt";
-const COPY_FIRST: &str =
+const BUNDLE_FILE: &str = "bundle.crt";
+const COPY_BUNDLE_HINT: &str =
     "copy bundle.crt to the hosts of these processes; they reload it automatically within seconds";
 
 /// The verbs.
@@ -62,7 +62,7 @@ Examples:
     Issue {
         /// Role of the certificate, which determines its permissions
         #[arg(value_parser = parse_role)]
-        role: Role,
+        role: AccessRole,
         /// Name of the person or process that will use the certificate
         name: String,
         /// Directory of the certificate authority
@@ -91,7 +91,7 @@ not loaded the current bundle.crt. If a step is interrupted, you can run it agai
     Rotate {
         /// Step of the CA replacement to run
         #[arg(value_enum)]
-        step: Step,
+        step: RotationStep,
         /// Directory of the certificate authority
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
@@ -105,7 +105,7 @@ not loaded the current bundle.crt. If a step is interrupted, you can run it agai
 
 /// A step of a rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Step {
+pub enum RotationStep {
     /// Create the new CA, and trust both the old and the new one.
     Begin,
     /// Reissue all certificates with the new CA.
@@ -116,12 +116,12 @@ pub enum Step {
     Check,
 }
 
-fn parse_role(text: &str) -> Result<Role, String> {
+fn parse_role(text: &str) -> Result<AccessRole, String> {
     text.parse().map_err(|error: regent_core::authz::UnknownRole| error.to_string())
 }
 
 /// Runs one of them.
-pub async fn run(context: &Context, verb: Verb) -> Outcome {
+pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     match verb {
         Verb::Init { dir, days, force } => {
             let Some(trust) = &context.globals.trust_domain else {
@@ -134,30 +134,30 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
                 ));
             };
             let made = pki::init(&dir, trust, days, force)
-                .map_err(|error| refused("cannot create the certificate authority", error))?;
-            report(context, &made);
+                .map_err(|error| to_cli_error("cannot create the certificate authority", error))?;
+            print_issued(context, &made);
             Ok(())
         }
         Verb::Issue { role, name, dir, name_also, days, force } => {
             let what = format!("cannot issue a certificate for {role}/{name}");
-            let request = pki::Request { role, name, names: name_also, days, force };
-            let made = pki::issue(&dir, &request).map_err(|error| refused(&what, error))?;
-            report(context, &made);
+            let request = pki::CertificateRequest { role, name, names: name_also, days, force };
+            let made = pki::issue(&dir, &request).map_err(|error| to_cli_error(&what, error))?;
+            print_issued(context, &made);
             Ok(())
         }
         Verb::Rotate { step, dir } => {
             let step = match step {
-                Step::Begin => pki::Step::Begin,
-                Step::Switch => pki::Step::Switch,
-                Step::Finish => pki::Step::Finish,
-                Step::Check => return check(context, &dir).await,
+                RotationStep::Begin => pki::CaRotationStep::Begin,
+                RotationStep::Switch => pki::CaRotationStep::Switch,
+                RotationStep::Finish => pki::CaRotationStep::Finish,
+                RotationStep::Check => return check_bundle_rollout(context, &dir).await,
             };
-            if !matches!(step, pki::Step::Begin) {
+            if !matches!(step, pki::CaRotationStep::Begin) {
                 warn_of_missed_step(context, &dir).await;
             }
             let done = pki::rotate(&dir, step)
-                .map_err(|error| refused("cannot rotate the certificate authority", error))?;
-            context.out.value(
+                .map_err(|error| to_cli_error("cannot rotate the certificate authority", error))?;
+            context.out.print(
                 || json!({ "written": done.written, "next": done.next }),
                 || {
                     let written: Vec<String> = done
@@ -174,30 +174,33 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
     }
 }
 
-async fn check(context: &Context, dir: &Path) -> Outcome {
-    let all = Loaded::ask(context, &dir.join(BUNDLE)).await?;
-    context.out.value(
+async fn check_bundle_rollout(context: &CommandContext, dir: &Path) -> CliResult {
+    let all = BundleRollout::fetch(context, &dir.join(BUNDLE_FILE)).await?;
+    context.out.print(
         || json!({"loaded": all.loaded, "lacking": all.lacking, "unknown": all.unknown}),
-        || format!("{} coordinators and agents have loaded {BUNDLE}", all.loaded.len()),
+        || format!("{} coordinators and agents have loaded {BUNDLE_FILE}", all.loaded.len()),
     );
-    match all.risk() {
+    match all.rotation_risk() {
         None => Ok(()),
         Some(risk) => Err(CliError::refused("the next step of the CA rotation is not safe yet")
             .because(risk)
-            .hint(COPY_FIRST)),
+            .hint(COPY_BUNDLE_HINT)),
     }
 }
 
 /// The authority's host may have no way to the nodes, so this never refuses a step.
-async fn warn_of_missed_step(context: &Context, dir: &Path) {
-    let note = match Loaded::ask(context, &dir.join(BUNDLE)).await.map(|all| all.risk()) {
+async fn warn_of_missed_step(context: &CommandContext, dir: &Path) {
+    let note = match BundleRollout::fetch(context, &dir.join(BUNDLE_FILE))
+        .await
+        .map(|all| all.rotation_risk())
+    {
         Ok(None) => return,
         Ok(Some(risk)) => format!(
             "warning: {risk}. Do not distribute the files of this step until these processes have \
-             loaded the {BUNDLE} of the previous step"
+             loaded the {BUNDLE_FILE} of the previous step"
         ),
         Err(error) => format!(
-            "note: cannot check which processes have loaded {BUNDLE} ({}); run `regent pki rotate \
+            "note: cannot check which processes have loaded {BUNDLE_FILE} ({}); run `regent pki rotate \
              check` on a host that can reach the coordinators",
             error.what
         ),
@@ -205,7 +208,7 @@ async fn warn_of_missed_step(context: &Context, dir: &Path) {
     context.out.note(&note);
 }
 
-pub fn refused(what: &str, error: pki::PkiError) -> CliError {
+pub fn to_cli_error(what: &str, error: pki::PkiError) -> CliError {
     use pki::PkiError as E;
     let base = match &error {
         E::Exists { .. } | E::Order(_) => CliError::refused(what),
@@ -218,9 +221,9 @@ pub fn refused(what: &str, error: pki::PkiError) -> CliError {
     base.caused_by(error)
 }
 
-fn report(context: &Context, made: &pki::Issued) {
+fn print_issued(context: &CommandContext, made: &pki::IssuedCertificate) {
     let valid_ms = u64::try_from(made.valid_for.as_millis()).unwrap_or(u64::MAX);
-    context.out.value(
+    context.out.print(
         || {
             json!({
                 "spiffe": made.spiffe,
@@ -230,37 +233,37 @@ fn report(context: &Context, made: &pki::Issued) {
             })
         },
         || {
-            let mut table = Table::pairs();
+            let mut table = TextTable::pairs();
             table.pair("identity", &made.spiffe);
             table.pair("certificate", made.cert.display());
             table.pair("key", made.key.display());
-            table.pair("valid for", duration::human(valid_ms));
+            table.pair("valid for", duration::format_rounded(valid_ms));
             table.to_string()
         },
     );
 }
 
 /// What one certificate says.
-struct Shown {
+struct CertificateSummary {
     uris: Vec<String>,
     subject: String,
     issuer: String,
     serial: String,
-    authority: bool,
+    is_ca: bool,
     not_before_ms: u64,
     not_after_ms: u64,
 }
 
-fn show(context: &Context, file: PathBuf) -> Outcome {
+fn show(context: &CommandContext, file: PathBuf) -> CliResult {
     let what = || format!("cannot read {} as certificates", file.display());
-    let bytes = std::fs::File::open(&file).and_then(regent_rpc::text::bytes).or_usage(what)?;
+    let bytes = std::fs::File::open(&file).and_then(regent_rpc::text::read_bytes).or_usage(what)?;
     let pem = regent_rpc::tls::plain_pem(&bytes);
     let mut all = Vec::new();
     for part in Pem::iter_from_buffer(pem.as_bytes()) {
         let part = part.or_usage(what)?;
         if part.label == "CERTIFICATE" {
             let certificate = part.parse_x509().or_usage(what)?;
-            all.push(read(&certificate));
+            all.push(summarize_certificate(&certificate));
         }
     }
     if all.is_empty() {
@@ -269,14 +272,14 @@ fn show(context: &Context, file: PathBuf) -> Outcome {
     let now_ms = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
-    context.out.value(
+    context.out.print(
         || json!(all.iter().map(|one| as_json(one, now_ms)).collect::<Vec<_>>()),
         || all.iter().map(|one| as_text(one, now_ms)).collect::<Vec<_>>().join("\n"),
     );
     Ok(())
 }
 
-fn read(certificate: &X509Certificate<'_>) -> Shown {
+fn summarize_certificate(certificate: &X509Certificate<'_>) -> CertificateSummary {
     let ms = |at: x509_parser::time::ASN1Time| {
         u64::try_from(at.timestamp()).unwrap_or(0).saturating_mul(1_000)
     };
@@ -289,42 +292,42 @@ fn read(certificate: &X509Certificate<'_>) -> Shown {
             }));
         }
     }
-    Shown {
+    CertificateSummary {
         uris,
         subject: certificate.subject().to_string(),
         issuer: certificate.issuer().to_string(),
         serial: text::hex(certificate.raw_serial()),
-        authority: certificate.is_ca(),
+        is_ca: certificate.is_ca(),
         not_before_ms: ms(certificate.validity().not_before),
         not_after_ms: ms(certificate.validity().not_after),
     }
 }
 
-fn as_json(one: &Shown, now_ms: u64) -> Value {
+fn as_json(one: &CertificateSummary, now_ms: u64) -> Value {
     json!({
         "uris": one.uris,
         "subject": one.subject,
         "issuer": one.issuer,
         "serial": one.serial,
-        "authority": one.authority,
-        "not_before": text::instant(one.not_before_ms),
-        "not_after": text::instant(one.not_after_ms),
+        "authority": one.is_ca,
+        "not_before": text::timestamp(one.not_before_ms),
+        "not_after": text::timestamp(one.not_after_ms),
         "expires_in_ms": one.not_after_ms.saturating_sub(now_ms),
     })
 }
 
-fn as_text(one: &Shown, now_ms: u64) -> String {
-    let mut table = Table::pairs();
+fn as_text(one: &CertificateSummary, now_ms: u64) -> String {
+    let mut table = TextTable::pairs();
     table.pair("identity", one.uris.join(", "));
     table.pair("subject", &one.subject);
     table.pair("issuer", &one.issuer);
     table.pair("serial", &one.serial);
-    table.pair("is a CA", if one.authority { "yes" } else { "no" });
-    table.pair("valid from", text::instant(one.not_before_ms));
+    table.pair("is a CA", if one.is_ca { "yes" } else { "no" });
+    table.pair("valid from", text::timestamp(one.not_before_ms));
     let left = match one.not_after_ms.saturating_sub(now_ms) {
         0 => "EXPIRED".to_owned(),
-        left => format!("in {}", duration::human(left)),
+        left => format!("in {}", duration::format_rounded(left)),
     };
-    table.pair("valid until", format!("{} ({left})", text::instant(one.not_after_ms)));
+    table.pair("valid until", format!("{} ({left})", text::timestamp(one.not_after_ms)));
     table.to_string()
 }

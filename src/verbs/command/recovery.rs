@@ -1,16 +1,16 @@
 //! `regent slo`: the targets of tiers, and how each service has met them.
 
-use regent_core::state::recovery::ALWAYS_PPM;
+use regent_core::state::recovery::FULL_AVAILABILITY_PPM;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::duration::{human, parse_ms};
-use crate::error::Outcome;
-use crate::level::with_drills;
-use crate::render::table::Table;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::duration::{format_rounded, parse_ms};
+use crate::error::CliResult;
+use crate::level::connect_for_drills;
+use crate::render::table::TextTable;
 use crate::render::text;
 
 /// The verbs of `slo`.
@@ -37,7 +37,7 @@ pub enum Verb {
         #[arg(long, value_name = "DURATION", value_parser = parse_ms)]
         rpo: Option<u64>,
         /// Percentage of the time in which a service must accept writes, such as 99.95
-        #[arg(long, value_name = "PERCENT", value_parser = ppm)]
+        #[arg(long, value_name = "PERCENT", value_parser = parse_percent_as_ppm)]
         availability: Option<u32>,
         /// Maximum time since the last successful drill, such as 90d
         #[arg(long, value_name = "DURATION", value_parser = parse_ms)]
@@ -45,20 +45,22 @@ pub enum Verb {
     },
 }
 
-fn ppm(text: &str) -> Result<u32, &'static str> {
+fn parse_percent_as_ppm(text: &str) -> Result<u32, &'static str> {
     match text.trim_end_matches('%').parse::<f64>() {
-        Ok(percent @ 0.0..=100.0) => Ok((percent * f64::from(ALWAYS_PPM / 100)).round() as u32),
+        Ok(percent @ 0.0..=100.0) => {
+            Ok((percent * f64::from(FULL_AVAILABILITY_PPM / 100)).round() as u32)
+        }
         _ => Err("write a percentage from 0 to 100, such as 99.95"),
     }
 }
 
-fn percent(ppm: u32) -> f64 {
-    f64::from(ppm) / f64::from(ALWAYS_PPM / 100)
+fn ppm_to_percent(ppm: u32) -> f64 {
+    f64::from(ppm) / f64::from(FULL_AVAILABILITY_PPM / 100)
 }
 
 /// Runs a verb of `slo`.
-pub async fn run(context: &Context, verb: Verb) -> Outcome {
-    let cluster = with_drills(context, "recovery").await?;
+pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+    let cluster = connect_for_drills(context, "recovery").await?;
     match verb {
         Verb::Report { service, days } => report(context, &cluster, &service, days).await,
         Verb::SetTargets { tier, rto, rpo, availability, max_drill_age } => {
@@ -69,8 +71,10 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
                 availability_ppm: availability,
                 max_drill_age_ms: max_drill_age,
             };
-            let request =
-                v1::SetTargetsRequest { request: cluster.request(), targets: Some(targets) };
+            let request = v1::SetTargetsRequest {
+                request: cluster.next_request_id(),
+                targets: Some(targets),
+            };
             cluster.call("set the targets", method::SET_TARGETS, &request).await?;
             context.out.table(|| targets_json(targets), || targets_table([targets]));
             Ok(())
@@ -79,21 +83,30 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
 }
 
 /// The outages of one service, or of all, in the last `days`.
-pub async fn fetch(cluster: &Cluster, service: &str, days: u32) -> Outcome<Vec<v1::Recovery>> {
+pub async fn fetch(
+    cluster: &ClusterClient,
+    service: &str,
+    days: u32,
+) -> CliResult<Vec<v1::Recovery>> {
     let request = v1::ShowRecoveryRequest { service: service.into(), days, after: String::new() };
     Ok(cluster.list("read the outages", method::SHOW_RECOVERY, request).await?.services)
 }
 
-async fn report(context: &Context, cluster: &Cluster, service: &str, days: u32) -> Outcome {
+async fn report(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    service: &str,
+    days: u32,
+) -> CliResult {
     let all = fetch(cluster, service, days).await?;
     let mut tiers: Vec<_> = all.iter().filter_map(|it| it.targets).collect();
     tiers.sort_by_key(|it| it.tier);
     tiers.dedup();
     let head = format!("{}\n{}", targets_table(tiers), table(&all));
-    context.out.value(
+    context.out.print(
         || json!({ "days": days, "services": Value::from_iter(all.iter().map(as_json)) }),
         || match &all[..] {
-            [one] if !one.outages.is_empty() => format!("{head}\n{}", outages(one)),
+            [one] if !one.outages.is_empty() => format!("{head}\n{}", outages_table(one)),
             _ => head,
         },
     );
@@ -107,12 +120,12 @@ async fn report(context: &Context, cluster: &Cluster, service: &str, days: u32) 
     Ok(())
 }
 
-fn length_ms(outage: &v1::recovery::Outage) -> u64 {
+fn outage_duration_ms(outage: &v1::recovery::Outage) -> u64 {
     outage.time.map_or(0, |time| time.until_ms.saturating_sub(time.from_ms))
 }
 
-fn time(ms: Option<u64>) -> String {
-    ms.map(human).unwrap_or_default()
+fn format_duration(ms: Option<u64>) -> String {
+    ms.map(format_rounded).unwrap_or_default()
 }
 
 fn targets_json(it: v1::TierTargets) -> Value {
@@ -121,24 +134,25 @@ fn targets_json(it: v1::TierTargets) -> Value {
         "tier": it.tier,
         "rto_ms": recovery.rto_ms,
         "rpo_ms": recovery.rpo_ms,
-        "availability_percent": it.availability_ppm.map(percent),
+        "availability_percent": it.availability_ppm.map(ppm_to_percent),
         "max_drill_age_ms": it.max_drill_age_ms,
     })
 }
 
-fn targets_table(all: impl IntoIterator<Item = v1::TierTargets>) -> Table {
-    let mut table = Table::new(["tier", "rto", "rpo", "availability", "max drill age"]).fitted();
+fn targets_table(all: impl IntoIterator<Item = v1::TierTargets>) -> TextTable {
+    let mut table =
+        TextTable::new(["tier", "rto", "rpo", "availability", "max drill age"]).fit_to_screen();
     for it in all {
         let (recovery, share) = (
             it.recovery.unwrap_or_default(),
-            it.availability_ppm.map(|ppm| format!("{} %", percent(ppm))),
+            it.availability_ppm.map(|ppm| format!("{} %", ppm_to_percent(ppm))),
         );
         table.row([
             it.tier.to_string(),
-            time(recovery.rto_ms),
-            time(recovery.rpo_ms),
+            format_duration(recovery.rto_ms),
+            format_duration(recovery.rpo_ms),
             share.unwrap_or_default(),
-            time(it.max_drill_age_ms),
+            format_duration(it.max_drill_age_ms),
         ]);
     }
     table
@@ -149,7 +163,7 @@ pub fn as_json(it: &v1::Recovery) -> Value {
         json!({
             "began_at_ms": it.time.map(|time| time.from_ms),
             "detect_ms": it.detect_ms,
-            "recover_ms": length_ms(it),
+            "recover_ms": outage_duration_ms(it),
             "cause": it.cause,
             "operation": (it.operation > 0).then_some(it.operation),
             "lost_ms": it.lost_ms,
@@ -162,9 +176,9 @@ pub fn as_json(it: &v1::Recovery) -> Value {
     json!({
         "service": it.service,
         "targets": it.targets.map(targets_json),
-        "availability_percent": percent(it.availability_ppm),
+        "availability_percent": ppm_to_percent(it.availability_ppm),
         "down_ms": it.down_ms,
-        "approval_ms": approval_ms(it),
+        "approval_ms": approval_wait_ms(it),
         "observed_ms": it.observed_ms,
         "budget_ms": it.budget_ms,
         "partial": it.partial,
@@ -175,12 +189,12 @@ pub fn as_json(it: &v1::Recovery) -> Value {
 }
 
 /// The part of the outages in which an approval request waited.
-fn approval_ms(of: &v1::Recovery) -> u64 {
+fn approval_wait_ms(of: &v1::Recovery) -> u64 {
     of.outages.iter().map(|it| it.approval_ms).sum()
 }
 
-fn table(all: &[v1::Recovery]) -> Table {
-    let mut table = Table::new([
+fn table(all: &[v1::Recovery]) -> TextTable {
+    let mut table = TextTable::new([
         "service",
         "tier",
         "outages",
@@ -192,23 +206,25 @@ fn table(all: &[v1::Recovery]) -> Table {
         "budget left",
         "last drill",
     ])
-    .fitted();
+    .fit_to_screen();
     for it in all {
-        let left =
-            it.budget_ms.map(|ms| ms.checked_sub(it.down_ms).map_or("none".to_owned(), human));
-        let drill = it.drill_age_ms.map_or("never".to_owned(), |ms| format!("{} ago", human(ms)));
+        let left = it
+            .budget_ms
+            .map(|ms| ms.checked_sub(it.down_ms).map_or("none".to_owned(), format_rounded));
+        let drill =
+            it.drill_age_ms.map_or("never".to_owned(), |ms| format!("{} ago", format_rounded(ms)));
         table.row([
             it.service.clone(),
             it.targets.unwrap_or_default().tier.to_string(),
             it.outages.len().to_string(),
             it.outages.iter().filter(|it| !it.missed.is_empty()).count().to_string(),
-            human(it.down_ms),
-            time(Some(approval_ms(it)).filter(|ms| *ms > 0)),
+            format_rounded(it.down_ms),
+            format_duration(Some(approval_wait_ms(it)).filter(|ms| *ms > 0)),
             match it.observed_ms {
                 Some(0) => "unknown".to_owned(),
-                _ => format!("{} %", percent(it.availability_ppm)),
+                _ => format!("{} %", ppm_to_percent(it.availability_ppm)),
             },
-            time(it.observed_ms),
+            format_duration(it.observed_ms),
             left.unwrap_or_default(),
             drill + if it.drill_due { ": due" } else { "" },
         ]);
@@ -216,8 +232,8 @@ fn table(all: &[v1::Recovery]) -> Table {
     table
 }
 
-fn outages(of: &v1::Recovery) -> Table {
-    let mut table = Table::new([
+fn outages_table(of: &v1::Recovery) -> TextTable {
+    let mut table = TextTable::new([
         "began",
         "cause",
         "detected",
@@ -228,18 +244,18 @@ fn outages(of: &v1::Recovery) -> Table {
         "maintenance",
         "missed",
     ])
-    .fitted();
+    .fit_to_screen();
     for it in &of.outages {
         table.row([
-            text::second(it.time.unwrap_or_default().from_ms),
+            text::timestamp_to_second(it.time.unwrap_or_default().from_ms),
             it.cause.clone(),
             // A leader that was elected during the outage has not seen it begin.
-            if it.detect_ms == 0 { "unknown".to_owned() } else { human(it.detect_ms) },
-            human(length_ms(it)),
-            time(Some(it.approval_ms).filter(|ms| *ms > 0)),
-            it.lost_ms.map_or("unknown".to_owned(), human),
+            if it.detect_ms == 0 { "unknown".to_owned() } else { format_rounded(it.detect_ms) },
+            format_rounded(outage_duration_ms(it)),
+            format_duration(Some(it.approval_ms).filter(|ms| *ms > 0)),
+            it.lost_ms.map_or("unknown".to_owned(), format_rounded),
             it.discarded_count.map(|count| format!("{count} commits")).unwrap_or_default(),
-            time(Some(it.planned_ms).filter(|ms| *ms > 0)),
+            format_duration(Some(it.planned_ms).filter(|ms| *ms > 0)),
             it.missed.join("; "),
         ]);
     }

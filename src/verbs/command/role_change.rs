@@ -6,19 +6,19 @@ use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::preview_role_change_request::Change;
 use serde_json::json;
 
-use super::election::Read;
-use super::goal::{self, Follow};
+use super::election::ReadOptions;
+use super::role_change_result::{self, WaitOptions};
 use super::windows;
-use super::work::{UNLOGGED, may_have_unlogged};
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use super::work::{UNLOGGED_TABLES_NOTE, may_have_unlogged};
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
 use crate::instant;
-use crate::level::needs_level;
+use crate::level::require_level;
 use crate::render::json;
 
 /// The reason of a dry run that names none.
-const DRY_RUN: &str = "a dry run";
+const DRY_RUN_REASON: &str = "a dry run";
 
 /// Options of `switchover`.
 #[derive(Debug, clap::Args)]
@@ -33,7 +33,7 @@ Examples:
 The old primary runs a checkpoint and shuts down before a standby is promoted, so no acknowledged
 commit is lost. Unlogged tables are empty afterwards, because they are not replicated.
 ")]
-pub struct Switchover {
+pub struct SwitchoverArgs {
     /// Name of the service
     pub service: String,
     /// Instance to make primary; default: the best candidate
@@ -61,7 +61,7 @@ pub struct Switchover {
     #[arg(long, alias = "override")]
     pub override_freeze: bool,
     #[command(flatten)]
-    follow: Follow,
+    follow: WaitOptions,
 }
 
 /// Options of `failover`.
@@ -80,7 +80,7 @@ quorum mode, a failover to another region that could lose commits waits for appr
 primary is fenced. If only quarantined (untrusted) instances are left, promoting one also needs
 approval.
 ")]
-pub struct Failover {
+pub struct FailoverArgs {
     /// Name of the service
     pub service: String,
     /// Instance to make primary, if possible; default: the best candidate
@@ -105,26 +105,26 @@ pub struct Failover {
     #[arg(long, alias = "override")]
     pub override_freeze: bool,
     #[command(flatten)]
-    follow: Follow,
+    follow: WaitOptions,
 }
 
 /// An older node would overlook the region, and choose an instance anywhere.
-async fn knows_regions(cluster: &Cluster, region: &str) -> Outcome {
+async fn require_region_support(cluster: &ClusterClient, region: &str) -> CliResult {
     if region.is_empty() {
         return Ok(());
     }
-    needs_level(cluster, "--to-region", PLACEMENT_LEVEL).await
+    require_level(cluster, "--to-region", PLACEMENT_LEVEL).await
 }
 
 /// Runs `switchover`.
-pub async fn switchover(context: &Context, args: Switchover) -> Outcome {
+pub async fn switchover(context: &CommandContext, args: SwitchoverArgs) -> CliResult {
     if let Some(at) = &args.at {
-        context.out.note(UNLOGGED);
+        context.out.note(UNLOGGED_TABLES_NOTE);
         let once = Some(v1::TimeSpan {
             from_ms: instant::parse(at, args.time_zone.as_deref(), instant::now_ms())?,
             until_ms: 0,
         });
-        let Switchover { service, to, to_region, reason, override_freeze, .. } = args;
+        let SwitchoverArgs { service, to, to_region, reason, override_freeze, .. } = args;
         let spec = v1::WindowSpec {
             kind: "switchover".to_owned(),
             services: vec![service],
@@ -138,39 +138,39 @@ pub async fn switchover(context: &Context, args: Switchover) -> Outcome {
         return windows::add(context, spec).await;
     }
 
-    let cluster = Cluster::open(&context.globals)?;
+    let cluster = ClusterClient::open(&context.globals)?;
     if may_have_unlogged(&cluster, &args.service).await {
-        context.out.note(UNLOGGED);
+        context.out.note(UNLOGGED_TABLES_NOTE);
     }
-    knows_regions(&cluster, &args.to_region).await?;
+    require_region_support(&cluster, &args.to_region).await?;
     super::pause::warn_if_unstoppable(context, &cluster, &args.service).await;
     let request = v1::SwitchoverRequest {
-        request: cluster.request(),
+        request: cluster.next_request_id(),
         service: args.service.clone(),
         to: args.to,
-        reason: args.reason.unwrap_or_else(|| DRY_RUN.to_owned()),
+        reason: args.reason.unwrap_or_else(|| DRY_RUN_REASON.to_owned()),
         seen: None,
         to_region: args.to_region,
         override_freeze: args.override_freeze,
     };
     if args.follow.dry_run {
-        return goal::preview(context, &cluster, Change::Switchover(request)).await;
+        return role_change_result::preview(context, &cluster, Change::Switchover(request)).await;
     }
     let answer = cluster
         .call(&format!("switch {} over", args.service), method::SWITCHOVER, &request)
         .await?;
     if args.follow.wait {
         let begun = (args.service.as_str(), answer.operation, &answer.stamp);
-        return goal::wait(context, &cluster, begun, args.follow.within).await;
+        return role_change_result::wait(context, &cluster, begun, args.follow.within).await;
     }
-    begun(context, &args.service, answer.operation, &answer.stamp);
+    print_started(context, &args.service, answer.operation, &answer.stamp);
     Ok(())
 }
 
 /// Runs `failover`.
-pub async fn failover(context: &Context, args: Failover) -> Outcome {
+pub async fn failover(context: &CommandContext, args: FailoverArgs) -> CliResult {
     if !args.yes && !args.follow.dry_run {
-        context.out.note(UNLOGGED);
+        context.out.note(UNLOGGED_TABLES_NOTE);
         return Err(CliError::usage(format!("no failover of {:?} was started", args.service))
             .because(
                 "a failover needs confirmation, because it forcibly stops the primary even if it \
@@ -178,40 +178,46 @@ pub async fn failover(context: &Context, args: Failover) -> Outcome {
             )
             .hint("add --yes to confirm; if the primary is healthy, use `regent switchover`"));
     }
-    let cluster = Cluster::open(&context.globals)?;
+    let cluster = ClusterClient::open(&context.globals)?;
     if may_have_unlogged(&cluster, &args.service).await {
-        context.out.note(UNLOGGED);
+        context.out.note(UNLOGGED_TABLES_NOTE);
     }
-    knows_regions(&cluster, &args.to_region).await?;
+    require_region_support(&cluster, &args.to_region).await?;
     super::pause::warn_if_unstoppable(context, &cluster, &args.service).await;
     let may_ask = !(args.to.is_empty() && args.to_region.is_empty() || context.out.is_json());
     let request = v1::FailoverRequest {
-        request: cluster.request(),
+        request: cluster.next_request_id(),
         service: args.service.clone(),
         to: args.to,
-        reason: args.reason.unwrap_or_else(|| DRY_RUN.to_owned()),
+        reason: args.reason.unwrap_or_else(|| DRY_RUN_REASON.to_owned()),
         seen: None,
         to_region: args.to_region,
         override_freeze: args.override_freeze,
     };
     if args.follow.dry_run {
-        return goal::preview(context, &cluster, Change::Failover(request)).await;
+        return role_change_result::preview(context, &cluster, Change::Failover(request)).await;
     }
     let answer =
         cluster.call(&format!("fail {} over", args.service), method::FAILOVER, &request).await?;
     if args.follow.wait {
         let begun = (args.service.as_str(), answer.operation, &answer.stamp);
-        return goal::wait(context, &cluster, begun, args.follow.within).await;
+        return role_change_result::wait(context, &cluster, begun, args.follow.within).await;
     }
-    begun(context, &args.service, answer.operation, &answer.stamp);
+    print_started(context, &args.service, answer.operation, &answer.stamp);
     if may_ask {
-        super::approvals::show_if_asked(context, &cluster, &args.service, answer.operation).await;
+        super::approvals::show_pending_request(context, &cluster, &args.service, answer.operation)
+            .await;
     }
     Ok(())
 }
 
-fn begun(context: &Context, service: &str, operation: u64, stamp: &Option<v1::Stamp>) {
-    context.out.value(
+fn print_started(
+    context: &CommandContext,
+    service: &str,
+    operation: u64,
+    stamp: &Option<v1::Stamp>,
+) {
+    context.out.print(
         || json!({ "service": service, "operation": operation, "stamp": json::stamp(stamp) }),
         || format!("operation {operation} has started; see `regent operations watch {service}`"),
     );
@@ -219,7 +225,11 @@ fn begun(context: &Context, service: &str, operation: u64, stamp: &Option<v1::St
 
 /// The roles of all services, or of one, for verbs whose own answer is another: `None` when they
 /// cannot be had (an older node, a certificate without the right), which must not spoil that answer.
-pub async fn roles(cluster: &Cluster, service: &str, read: &Read) -> Option<Vec<v1::Role>> {
+pub async fn try_fetch_roles(
+    cluster: &ClusterClient,
+    service: &str,
+    read: &ReadOptions,
+) -> Option<Vec<v1::Role>> {
     let (service, after) = (service.to_owned(), String::new());
     let request = v1::ListRolesRequest { service, read: read.to_wire(), after };
     Some(cluster.list("list the roles", method::LIST_ROLES, request).await.ok()?.roles)

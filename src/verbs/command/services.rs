@@ -5,27 +5,27 @@ use std::ops::ControlFlow;
 use regent_core::decide::roles::verdict::SILENT_AFTER;
 use regent_core::reason;
 use regent_core::reply::Rejection;
-use regent_rpc::convert::pairs::pair_spec_in;
+use regent_rpc::convert::maintenance::settings_from_proto;
+use regent_rpc::convert::pairs::pair_spec_from_proto;
 use regent_rpc::convert::status::rejected;
-use regent_rpc::convert::topology::spec_in;
-use regent_rpc::convert::upkeep::settings_in;
+use regent_rpc::convert::topology::spec_from_proto;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::watch_services_response::Event;
 use serde_json::{Value, json};
 
 pub use super::apply::Apply;
-use super::apply::{apply, expect};
-use super::election::Read;
+use super::apply::{apply, revision_precondition};
+use super::election::ReadOptions;
 use super::{pairs, role_change};
-use crate::connect::{Cluster, from_status};
-use crate::context::Context;
+use crate::connect::{ClusterClient, error_from_status};
+use crate::context::CommandContext;
 use crate::declare::{self, Declaration};
-use crate::error::{CliError, Context as _, Kind, Outcome};
-use crate::follow::{Mark, Step, follow};
+use crate::error::{CliError, CliErrorKind, CliResult, ErrorContext as _};
+use crate::follow::{FollowEvent, ResumeMark, follow};
 use crate::render::diff;
-use crate::render::table::Table;
-use crate::render::{Format, json, role, text};
+use crate::render::table::TextTable;
+use crate::render::{OutputFormat, json, role, text};
 
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
@@ -46,14 +46,14 @@ the line, the key and how to fix it.
     /// List services
     List {
         #[command(flatten)]
-        read: Read,
+        read: ReadOptions,
     },
     /// Show one service; `-o toml` prints its declaration as a file that you can apply again
     Show {
         /// Name of the service
         name: String,
         #[command(flatten)]
-        read: Read,
+        read: ReadOptions,
     },
     /// Delete a service from Regent. This does not stop its PostgreSQL servers
     Delete {
@@ -87,7 +87,7 @@ the line, the key and how to fix it.
 }
 
 /// Runs one of them.
-pub async fn run(context: &Context, verb: Verb) -> Outcome {
+pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     match verb {
         Verb::Apply(args) => apply(context, args).await,
         Verb::List { read } => list(context, read).await,
@@ -102,7 +102,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
         }
         Verb::Delete { name, expect_revision, .. } => delete(context, name, expect_revision).await,
         Verb::Watch { name } => watch(context, name).await,
-        Verb::Release { name, reason } => release(context, name, reason).await,
+        Verb::Release { name, reason } => lift_quarantine(context, name, reason).await,
         Verb::Template => {
             print!("{}", declare::TEMPLATE);
             Ok(())
@@ -114,14 +114,17 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
 ///
 /// # Errors
 /// No node answered.
-pub async fn all(cluster: &Cluster, read: &Read) -> Outcome<v1::ListServicesResponse> {
+pub async fn fetch_all(
+    cluster: &ClusterClient,
+    read: &ReadOptions,
+) -> CliResult<v1::ListServicesResponse> {
     let request = v1::ListServicesRequest { read: read.to_wire(), after: String::new() };
     cluster.list("list the services", method::LIST_SERVICES, request).await
 }
 
-async fn list(context: &Context, read: Read) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
-    let answer = all(&cluster, &read).await?;
+async fn list(context: &CommandContext, read: ReadOptions) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
+    let answer = fetch_all(&cluster, &read).await?;
     context.out.table(
         || {
             json!({
@@ -130,16 +133,23 @@ async fn list(context: &Context, read: Read) -> Outcome {
             })
         },
         || {
-            let mut table =
-                Table::new(["service", "mode", "topology", "instances", "life", "changed", "note"])
-                    .fitted();
+            let mut table = TextTable::new([
+                "service",
+                "mode",
+                "topology",
+                "instances",
+                "life",
+                "changed",
+                "note",
+            ])
+            .fit_to_screen();
             for row in &answer.services {
                 let spec = row.spec.clone().unwrap_or_default();
                 let policy = spec.policy.clone().unwrap_or_default();
                 table.row([
                     spec.name.clone(),
-                    text::word(policy.mode().as_str_name()),
-                    text::word(spec.topology().as_str_name()),
+                    text::kebab_case(policy.mode().as_str_name()),
+                    text::kebab_case(spec.topology().as_str_name()),
                     spec.instances.len().to_string(),
                     row.life.clone(),
                     row.changed.to_string(),
@@ -155,49 +165,50 @@ async fn list(context: &Context, read: Read) -> Outcome {
     Ok(())
 }
 
-async fn show(context: &Context, name: String, read: Read) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
+async fn show(context: &CommandContext, name: String, read: ReadOptions) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
     let request = v1::GetServiceRequest { name: name.clone(), read: read.to_wire() };
     let what = format!("show service {name:?}");
     let answer = cluster.call(&what, method::GET_SERVICE, &request).await?;
     let unreadable = || format!("the declaration of {name} cannot be read");
     let Some(row) = answer.service else {
         if let pairs @ [pair] = &pairs::find(&cluster, &name, read.to_wire()).await[..] {
-            if context.out.format == Format::Toml {
-                let spec =
-                    pair_spec_in(pair.spec.clone().unwrap_or_default()).or_internal(unreadable)?;
-                context.out.verbatim(Value::default, || declare::writer::pair(&spec));
+            if context.out.format == OutputFormat::Toml {
+                let spec = pair_spec_from_proto(pair.spec.clone().unwrap_or_default())
+                    .or_internal(unreadable)?;
+                context.out.print_verbatim(Value::default, || declare::writer::pair(&spec));
                 return Ok(());
             }
-            pairs::show::pairs(context, pairs);
+            pairs::show::print_pairs(context, pairs);
             return Ok(());
         }
         return Err(CliError::refused(format!("cannot {what}"))
             .because("there is no such service")
             .hint("`regent services list` lists the existing services"));
     };
-    if context.out.format == Format::Toml {
-        let spec = spec_in(row.spec.unwrap_or_default()).or_internal(unreadable)?;
-        let settings = settings_in(row.settings.unwrap_or_default()).or_internal(unreadable)?;
-        context
-            .out
-            .verbatim(Value::default, || declare::writer::service(&Declaration { spec, settings }));
+    if context.out.format == OutputFormat::Toml {
+        let spec = spec_from_proto(row.spec.unwrap_or_default()).or_internal(unreadable)?;
+        let settings =
+            settings_from_proto(row.settings.unwrap_or_default()).or_internal(unreadable)?;
+        context.out.print_verbatim(Value::default, || {
+            declare::writer::service(&Declaration { spec, settings })
+        });
         // A terminal, as that of `kubectl exec -t`, mixes this into the file.
         context.out.note(&format!("# {name} is at revision {}", row.changed));
         return Ok(());
     }
-    let roles = role_change::roles(&cluster, &name, &read).await.unwrap_or_default();
-    context.out.value(
+    let roles = role_change::try_fetch_roles(&cluster, &name, &read).await.unwrap_or_default();
+    context.out.print(
         || {
             json!({
                 "stamp": json::stamp(&answer.stamp),
                 "service": json::service(&row),
-                "role": roles.first().map(role::role),
+                "role": roles.first().map(role::role_json),
             })
         },
         || match roles.as_slice() {
             [] => as_text(&row),
-            roles => format!("{}\n{}", as_text(&row), role::roles(roles)),
+            roles => format!("{}\n{}", as_text(&row), role::roles_table(roles)),
         },
     );
     Ok(())
@@ -205,7 +216,7 @@ async fn show(context: &Context, name: String, read: Read) -> Outcome {
 
 fn as_text(row: &v1::Service) -> String {
     let value = json::service(row);
-    let mut head = Table::pairs();
+    let mut head = TextTable::pairs();
     for key in ["name", "description", "engine", "topology", "life"] {
         head.pair(key, value[key].as_str().unwrap_or_default());
     }
@@ -222,7 +233,8 @@ fn as_text(row: &v1::Service) -> String {
             head.pair(&format!("policy.{key}"), text);
         }
     }
-    let mut instances = Table::new(["instance", "address", "where", "priority"]).fitted();
+    let mut instances =
+        TextTable::new(["instance", "address", "where", "priority"]).fit_to_screen();
     for instance in row.spec.iter().flat_map(|spec| &spec.instances) {
         instances.row([
             instance.name.clone(),
@@ -240,14 +252,14 @@ fn as_text(row: &v1::Service) -> String {
             ("", why) => format!("waits ({why})"),
             (end, _) => end.to_owned(),
         };
-        let (kind, done) = (text::word(work.kind().as_str_name()), work.done.len());
+        let (kind, done) = (text::kebab_case(work.kind().as_str_name()), work.done.len());
         let of = work.instances.len();
         head.pair("work", format!("{kind} {}: {end}, {done} of {of} instances", work.id));
     }
     if row.partitions.is_empty() {
         return format!("{head}\n{instances}");
     }
-    let mut partitions = Table::new(["partition", "owner", "epoch", "changed"]);
+    let mut partitions = TextTable::new(["partition", "owner", "epoch", "changed"]);
     for partition in &row.partitions {
         partitions.row([
             partition.name.clone(),
@@ -262,25 +274,31 @@ fn as_text(row: &v1::Service) -> String {
 /// The settings, a line each.
 fn settings_lines(settings: &Value) -> Vec<(String, String)> {
     let nothing = json!({});
-    let all = diff::services(&nothing, &json!({ "postgresql": settings }));
+    let all = diff::compare_services(&nothing, &json!({ "postgresql": settings }));
     all.into_iter().map(|it| (it.field, it.to)).collect()
 }
 
-async fn delete(context: &Context, name: String, expect_revision: Option<u64>) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
+async fn delete(context: &CommandContext, name: String, expect_revision: Option<u64>) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
     if !name.is_empty() && !pairs::find(&cluster, &name, None).await.is_empty() {
-        return pairs::declared::delete(context, &cluster, name, expect(expect_revision)).await;
+        return pairs::declared::delete(
+            context,
+            &cluster,
+            name,
+            revision_precondition(expect_revision),
+        )
+        .await;
     }
     let what = format!("delete service {name:?}");
-    let holder = former_primary(&cluster, &name, &what).await?;
+    let holder = check_primary_before_delete(&cluster, &name, &what).await?;
     let request = v1::DeleteServiceRequest {
-        request: cluster.request(),
+        request: cluster.next_request_id(),
         name: name.clone(),
-        expect: expect(expect_revision),
+        expect: revision_precondition(expect_revision),
     };
     let answer = cluster.call(&what, method::DELETE_SERVICE, &request).await?;
     let result = || json!({ "deleted": name, "stamp": json::stamp(&answer.stamp) });
-    context.out.value(result, || format!("{name} is deleted"));
+    context.out.print(result, || format!("{name} is deleted"));
     if let Some(holder) = holder {
         context.out.note(&format!(
             "Deleting a service does not stop its servers. Check that {holder} has stopped before \
@@ -292,12 +310,18 @@ async fn delete(context: &Context, name: String, expect_revision: Option<u64>) -
 
 /// The primary of a service that is about to be deleted. An expired lease does not prove that it has stopped,
 /// because it may be holding (protocol.md K), so this fails while a standby still streams from it.
-async fn former_primary(cluster: &Cluster, service: &str, what: &str) -> Outcome<Option<String>> {
+async fn check_primary_before_delete(
+    cluster: &ClusterClient,
+    service: &str,
+    what: &str,
+) -> CliResult<Option<String>> {
     let request = v1::ExplainRequest { service: service.to_owned() };
     let seen = match cluster.call(what, method::EXPLAIN, &request).await {
         Ok(seen) => seen,
         // The deletion gives its own reason for an unknown service, an invalid name or a missing right.
-        Err(error) if matches!(error.kind, Kind::Refused | Kind::Usage) => return Ok(None),
+        Err(error) if matches!(error.kind, CliErrorKind::Refused | CliErrorKind::Usage) => {
+            return Ok(None);
+        }
         Err(error) => return Err(error),
     };
     let Some(role) = seen.role.filter(|role| !role.holder.is_empty()) else { return Ok(None) };
@@ -312,7 +336,7 @@ async fn former_primary(cluster: &Cluster, service: &str, what: &str) -> Outcome
         // The coordinators would give the same answer, unless the lease expired before they were asked.
         let by = reason!(lease_held, holder = role.holder);
         let in_use = Rejection::InUse { what: "service".to_owned(), name: service.to_owned(), by };
-        return Err(from_status(what, "the coordinators", &rejected(&in_use)));
+        return Err(error_from_status(what, "the coordinators", &rejected(&in_use)));
     }
     Err(CliError::refused(format!(
         "the lease of {} has expired, but it is still running and streaming to {}, so it may still \
@@ -322,20 +346,23 @@ async fn former_primary(cluster: &Cluster, service: &str, what: &str) -> Outcome
     .hint("stop the primary first: see \"Release a service\" in docs/postgres-adopt.md"))
 }
 
-async fn release(context: &Context, name: String, reason: String) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
-    let request =
-        v1::ReleaseQuarantineRequest { request: cluster.request(), service: name.clone(), reason };
+async fn lift_quarantine(context: &CommandContext, name: String, reason: String) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
+    let request = v1::ReleaseQuarantineRequest {
+        request: cluster.next_request_id(),
+        service: name.clone(),
+        reason,
+    };
     let answer = cluster
         .call(&format!("lift the quarantine of {name:?}"), method::RELEASE_QUARANTINE, &request)
         .await?;
     let result = || json!({ "released": name, "stamp": json::stamp(&answer.stamp) });
-    context.out.value(result, || format!("{name} is no longer quarantined"));
+    context.out.print(result, || format!("{name} is no longer quarantined"));
     Ok(())
 }
 
-async fn watch(context: &Context, name: String) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
+async fn watch(context: &CommandContext, name: String) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
     let watch = follow(
         &cluster,
         "watch services",
@@ -344,24 +371,24 @@ async fn watch(context: &Context, name: String) -> Outcome {
             method::WATCH_SERVICES.open(channel, &request)
         },
         |message: &v1::WatchServicesResponse| match &message.event {
-            Some(Event::Change(change)) => Mark::Change(change.revision),
-            Some(Event::SnapshotEnd(stamp)) => Mark::SnapshotEnd(*stamp),
-            Some(Event::Bookmark(stamp)) => Mark::Bookmark(*stamp),
-            None => Mark::None,
+            Some(Event::Change(change)) => ResumeMark::Change(change.revision),
+            Some(Event::SnapshotEnd(stamp)) => ResumeMark::SnapshotEnd(*stamp),
+            Some(Event::Bookmark(stamp)) => ResumeMark::Bookmark(*stamp),
+            None => ResumeMark::None,
         },
         |step| {
             match step {
-                Step::Begin { why } if !why.is_empty() => {
+                FollowEvent::Begin { why } if !why.is_empty() => {
                     let text = format!("the watch restarts from the current state: {why}");
-                    context.out.value(|| json!({ "event": "restarted", "why": why }), || text);
+                    context.out.print(|| json!({ "event": "restarted", "why": why }), || text);
                 }
-                Step::Message(
+                FollowEvent::Message(
                     v1::WatchServicesResponse { event: Some(Event::Change(change)) },
                     snapshot,
                 ) => {
-                    print(context, &change, snapshot);
+                    print_change(context, &change, snapshot);
                 }
-                Step::Begin { .. } | Step::Message(..) => {}
+                FollowEvent::Begin { .. } | FollowEvent::Message(..) => {}
             }
             Ok(ControlFlow::Continue(()))
         },
@@ -372,11 +399,11 @@ async fn watch(context: &Context, name: String) -> Outcome {
     }
 }
 
-fn print(context: &Context, change: &v1::ServiceChange, snapshot: bool) {
+fn print_change(context: &CommandContext, change: &v1::ServiceChange, snapshot: bool) {
     // A row of the snapshot is no change: what counts is when it last was one.
     let changed = change.service.as_ref().map_or(0, |row| row.changed);
     let revision = if change.revision == 0 { changed } else { change.revision };
-    context.out.value(
+    context.out.print(
         || {
             json!({
                 "event": if snapshot { "snapshot" } else { "change" },

@@ -4,12 +4,12 @@ use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use crate::context::Context;
+use crate::context::CommandContext;
 use crate::duration;
-use crate::error::Outcome;
-use crate::level::with_drills;
-use crate::render::question;
-use crate::render::table::Table;
+use crate::error::CliResult;
+use crate::level::connect_for_drills;
+use crate::render::approval_request;
+use crate::render::table::TextTable;
 
 /// Options of `simulate`.
 #[derive(Debug, clap::Args)]
@@ -43,19 +43,19 @@ pub struct Args {
     #[arg(long, value_name = "REGION", value_delimiter = ',', group = "faults")]
     region_down: Vec<String>,
     /// Simulate replication lag on a standby, such as pg2=30s
-    #[arg(long, value_name = "INSTANCE=TIME", value_delimiter = ',', value_parser = lag, group = "faults")]
+    #[arg(long, value_name = "INSTANCE=TIME", value_delimiter = ',', value_parser = parse_lag, group = "faults")]
     lag: Vec<(String, u64)>,
 }
 
-fn lag(text: &str) -> Result<(String, u64), String> {
+fn parse_lag(text: &str) -> Result<(String, u64), String> {
     let (name, time) =
         text.split_once('=').ok_or("write an instance and a time, such as pg2=30s")?;
     Ok((name.to_owned(), duration::parse_ms(time)?))
 }
 
 /// Runs `simulate`.
-pub async fn run(context: &Context, args: Args) -> Outcome {
-    let cluster = with_drills(context, "simulate").await?;
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+    let cluster = connect_for_drills(context, "simulate").await?;
     let zones = args.zone_down.iter().map(|it| it.split_once('/').unwrap_or(("", it)));
     let areas = zones.chain(args.region_down.iter().map(|it| (it.as_str(), "")));
     let down = areas
@@ -77,11 +77,11 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let answer = cluster.list("simulate", method::SIMULATE, request).await?;
     let (all, has_majority) = (answer.forecasts, answer.nodes_keep_majority);
     let services = || Value::from_iter(all.iter().map(as_json));
-    context.out.value(
+    context.out.print(
         || json!({ "nodes_keep_majority": has_majority, "services": services() }),
         || match &all[..] {
             [] => "no service is affected".to_owned(),
-            [one] => screen(one),
+            [one] => forecast_text(one),
             all => table(all).to_string(),
         },
     );
@@ -96,7 +96,7 @@ pub fn as_json(it: &v1::Forecast) -> Value {
         (it.loss.unwrap_or_default(), it.question.as_ref().and_then(|asked| asked.terms.as_ref()));
     let approvals = terms.map(|terms| {
         json!({
-            "rules": question::rules_json(terms.rules.as_ref()),
+            "rules": approval_request::rules_json(terms.rules.as_ref()),
             "overrides": terms.overrides,
             "likely_loss_ms": terms.likely_ms,
         })
@@ -117,15 +117,19 @@ pub fn as_json(it: &v1::Forecast) -> Value {
     })
 }
 
-fn cells(it: &v1::Forecast) -> [String; 6] {
+fn forecast_cells(it: &v1::Forecast) -> [String; 6] {
     let terms = it.question.as_ref().and_then(|asked| asked.terms.as_ref());
     let approvals = terms.map(|terms| {
-        format!("{}, overriding {}", question::approvers(terms), terms.overrides.join(", "))
+        format!(
+            "{}, overriding {}",
+            approval_request::required_approvers(terms),
+            terms.overrides.join(", ")
+        )
     });
     let loss = if it.candidates.is_empty() {
         String::new()
     } else {
-        question::loss_text(it.loss.as_ref())
+        approval_request::loss_text(it.loss.as_ref())
     };
     let writes = match (it.takes_writes, it.pause_ms) {
         (false, _) => "stop".to_owned(),
@@ -143,20 +147,24 @@ fn cells(it: &v1::Forecast) -> [String; 6] {
     ]
 }
 
-const HEAD: [&str; 6] = ["service", "outcome", "primary", "lost at most", "writes", "approvals"];
+const COLUMNS: [&str; 6] = ["service", "outcome", "primary", "lost at most", "writes", "approvals"];
 
-fn table(all: &[v1::Forecast]) -> Table {
-    let mut table = Table::new(HEAD).fitted();
-    all.iter().for_each(|it| table.row(cells(it)));
+fn table(all: &[v1::Forecast]) -> TextTable {
+    let mut table = TextTable::new(COLUMNS).fit_to_screen();
+    all.iter().for_each(|it| table.row(forecast_cells(it)));
     table
 }
 
-pub(super) fn screen(it: &v1::Forecast) -> String {
-    let (mut head, mut plan) =
-        (Table::pairs().fitted(), Table::new(["after", "the leader"]).fitted());
-    for (name, cell) in HEAD.into_iter().zip(cells(it)) {
+pub(super) fn forecast_text(it: &v1::Forecast) -> String {
+    let (mut head, mut plan) = (
+        TextTable::pairs().fit_to_screen(),
+        TextTable::new(["after", "the leader"]).fit_to_screen(),
+    );
+    for (name, cell) in COLUMNS.into_iter().zip(forecast_cells(it)) {
         head.pair(name, if name == "outcome" { &it.summary } else { &cell });
     }
-    it.plan.iter().for_each(|line| plan.row([duration::human(line.after_ms), line.text.clone()]));
+    it.plan
+        .iter()
+        .for_each(|line| plan.row([duration::format_rounded(line.after_ms), line.text.clone()]));
     if it.plan.is_empty() { head.to_string() } else { format!("{head}\n{plan}") }
 }

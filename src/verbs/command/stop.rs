@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use regent_rpc::convert::words::Stop;
+use regent_rpc::convert::string_enums::Stop;
 use regent_rpc::method;
 use regent_rpc::pb::v1::check_shutdown_response::Verdict;
 use regent_rpc::pb::v1::service_health::Instance;
@@ -11,19 +11,19 @@ use regent_rpc::pb::v1::{self, CheckShutdownRequest, CheckShutdownResponse, List
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Kind, Outcome};
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliErrorKind, CliResult};
 
-const LOOK_EVERY: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// A standby on a slow link looks current for a moment after a burst of writes, so one good answer is not
 /// enough.
-const CONFIRMED_FOR: Duration = Duration::from_secs(2);
+const CONFIRMATION_PERIOD: Duration = Duration::from_secs(2);
 
 /// The costs of a stop, the lesser one first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
-pub enum Cost {
+pub enum StopImpact {
     /// Accept that no standby has the newest commits during the stop, or that no failover is
     /// possible
     Unprotected,
@@ -33,7 +33,7 @@ pub enum Cost {
 
 /// What is to stop.
 #[derive(Clone, Copy, Debug)]
-pub enum Target<'t> {
+pub enum StopTarget<'t> {
     /// One instance, together with a coordinator on its host.
     Instance { service: &'t str, name: &'t str },
     /// Everything on a host, given as `[[REGION/]ZONE/]HOST`.
@@ -41,7 +41,10 @@ pub enum Target<'t> {
 }
 
 /// The instances of a service with their answers, and the name of the primary.
-pub async fn ask(cluster: &Cluster, service: &str) -> Outcome<(Vec<Instance>, String)> {
+pub async fn fetch_stop_verdicts(
+    cluster: &ClusterClient,
+    service: &str,
+) -> CliResult<(Vec<Instance>, String)> {
     let request = ListHealthRequest { service: service.to_owned(), after: String::new() };
     let answer =
         cluster.call("check whether it is safe to stop", method::LIST_HEALTH, &request).await?;
@@ -51,66 +54,68 @@ pub async fn ask(cluster: &Cluster, service: &str) -> Outcome<(Vec<Instance>, St
 }
 
 /// The cost or the obstacle of a stop, as a sentence.
-pub fn why(instance: &Instance) -> &str {
+pub fn verdict_reason(instance: &Instance) -> &str {
     instance.stop_why.as_ref().map_or("", |why| &why.text)
 }
 
 /// Succeeds as soon as the target can stop at no more than the allowed cost.
 pub async fn wait(
-    context: &Context,
-    cluster: &Cluster,
-    target: Target<'_>,
-    allowed: Option<Cost>,
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    target: StopTarget<'_>,
+    allowed: Option<StopImpact>,
     within: Duration,
-) -> Outcome {
-    let (began, mut told, mut allowed_since) = (Instant::now(), Vec::new(), None);
+) -> CliResult {
+    let (began, mut printed, mut allowed_since) = (Instant::now(), Vec::new(), None);
     loop {
         let since = allowed_since.take().unwrap_or_else(Instant::now);
         let waits_for = match target.check(cluster).await {
-            Ok(answer) if is_allowed(&answer, allowed) && since.elapsed() < CONFIRMED_FOR => {
+            Ok(answer) if is_allowed(&answer, allowed) && since.elapsed() < CONFIRMATION_PERIOD => {
                 allowed_since = Some(since);
-                told.clone()
+                printed.clone()
             }
-            Ok(answer) if began.elapsed() >= within || worst(&answer) != Stop::Waits => {
-                return target.conclude(context, &answer, allowed);
+            Ok(answer)
+                if began.elapsed() >= within || strictest_verdict(&answer) != Stop::Waits =>
+            {
+                return target.report_result(context, &answer, allowed);
             }
-            Ok(answer) => target.lines(&answer, |stop| stop == Stop::Waits),
+            Ok(answer) => target.verdict_lines(&answer, |stop| stop == Stop::Waits),
             // The reboot of the previous host may have caused an election.
-            Err(error) if error.kind == Kind::Unreachable && began.elapsed() < within => {
+            Err(error) if error.kind == CliErrorKind::Unreachable && began.elapsed() < within => {
                 vec![error.what]
             }
             Err(error) => return Err(error),
         };
-        if waits_for != told {
+        if waits_for != printed {
             context.out.note(&format!("waiting: {}", waits_for.join("; ")));
-            told = waits_for;
+            printed = waits_for;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// The strictest verdict. A word of a later release is the strictest of all.
-fn worst(answer: &CheckShutdownResponse) -> Stop {
+fn strictest_verdict(answer: &CheckShutdownResponse) -> Stop {
     let order = [Stop::Other, Stop::Waits, Stop::Pauses, Stop::Unprotected];
     let found = order.into_iter().find(|stop| answer.verdicts.iter().any(|it| it.stop() == *stop));
     found.unwrap_or(Stop::Safe)
 }
 
-fn is_allowed(answer: &CheckShutdownResponse, allowed: Option<Cost>) -> bool {
-    match worst(answer) {
+fn is_allowed(answer: &CheckShutdownResponse, allowed: Option<StopImpact>) -> bool {
+    match strictest_verdict(answer) {
         Stop::Safe => true,
-        Stop::Unprotected => allowed >= Some(Cost::Unprotected),
-        Stop::Pauses => allowed >= Some(Cost::Pause),
+        Stop::Unprotected => allowed >= Some(StopImpact::Unprotected),
+        Stop::Pauses => allowed >= Some(StopImpact::Pause),
         Stop::Waits | Stop::Other => false,
     }
 }
 
-fn text(verdict: &Verdict) -> &str {
+fn verdict_text(verdict: &Verdict) -> &str {
     verdict.why.as_ref().map_or("", |why| &why.text)
 }
 
-impl Target<'_> {
-    async fn check(self, cluster: &Cluster) -> Outcome<CheckShutdownResponse> {
+impl StopTarget<'_> {
+    async fn check(self, cluster: &ClusterClient) -> CliResult<CheckShutdownResponse> {
         let request = match self {
             Self::Instance { service, name } => {
                 CheckShutdownRequest { service: service.into(), instance: name.into(), host: None }
@@ -141,50 +146,52 @@ impl Target<'_> {
                 let hint = "until it is upgraded, use `regent wait SERVICE --can-stop INSTANCE`";
                 Err(error.hint(hint))
             }
-            (Self::Instance { service, name }, None) => as_instance(answer?, service, name),
+            (Self::Instance { service, name }, None) => {
+                assume_no_switchover(answer?, service, name)
+            }
             _ => answer,
         }
     }
 
     /// One line for each verdict with a wanted answer.
-    fn lines(
+    fn verdict_lines(
         self,
         answer: &CheckShutdownResponse,
-        is_wanted: impl Fn(Stop) -> bool,
+        should_include: impl Fn(Stop) -> bool,
     ) -> Vec<String> {
         let line = |it: &Verdict| match (self, it.service.as_str(), &it.instances[..]) {
-            (_, "", _) => format!("coordinators: {}", text(it)),
-            (Self::Instance { .. }, ..) => text(it).to_owned(),
-            (Self::Host(_), service, []) => format!("{service}: {}", text(it)),
+            (_, "", _) => format!("coordinators: {}", verdict_text(it)),
+            (Self::Instance { .. }, ..) => verdict_text(it).to_owned(),
+            (Self::Host(_), service, []) => format!("{service}: {}", verdict_text(it)),
             (Self::Host(_), service, names) => {
-                format!("{service}/{}: {}", names.join(","), text(it))
+                format!("{service}/{}: {}", names.join(","), verdict_text(it))
             }
         };
-        answer.verdicts.iter().filter(|it| is_wanted(it.stop())).map(line).collect()
+        answer.verdicts.iter().filter(|it| should_include(it.stop())).map(line).collect()
     }
 
-    fn conclude(
+    fn report_result(
         self,
-        context: &Context,
+        context: &CommandContext,
         answer: &CheckShutdownResponse,
-        allowed: Option<Cost>,
-    ) -> Outcome {
-        let stop = worst(answer);
+        allowed: Option<StopImpact>,
+    ) -> CliResult {
+        let stop = strictest_verdict(answer);
         if !is_allowed(answer, allowed) {
-            return Err(self.refusal(answer));
+            return Err(self.unsafe_stop_error(answer));
         }
-        let lines = self.lines(answer, |_| true);
+        let lines = self.verdict_lines(answer, |_| true);
         let word =
             answer.verdicts.iter().find(|it| it.stop() == stop).map_or("safe", |it| &it.stop);
         match self {
             Self::Instance { service, name } => {
-                let why = self.lines(answer, |it| it == stop).pop().unwrap_or_default();
-                context.out.value(
+                let why = self.verdict_lines(answer, |it| it == stop).pop().unwrap_or_default();
+                context.out.print(
                     || json!({ "service": service, "instance": name, "stop": word, "why": why }),
                     || format!("{name} can stop: {why}"),
                 );
             }
-            Self::Host(host) => context.out.value(
+            Self::Host(host) => context.out.print(
                 || as_json(host, word, answer),
                 || {
                     [format!("{host} can reboot")]
@@ -212,8 +219,8 @@ impl Target<'_> {
         Ok(())
     }
 
-    fn refusal(self, answer: &CheckShutdownResponse) -> CliError {
-        let stop = worst(answer);
+    fn unsafe_stop_error(self, answer: &CheckShutdownResponse) -> CliError {
+        let stop = strictest_verdict(answer);
         let what = match self {
             Self::Instance { name, .. } => format!("{name} cannot be stopped safely"),
             Self::Host(host) => format!("{host} cannot be rebooted safely"),
@@ -251,24 +258,24 @@ impl Target<'_> {
                     .to_owned()
             }
         };
-        let causes = self.lines(answer, |it| it == stop);
+        let causes = self.verdict_lines(answer, |it| it == stop);
         CliError { causes, ..CliError::refused(what) }.hint(hint)
     }
 }
 
 /// `--can-stop` does not know how the script stops a primary, so it never counts on a switchover.
-fn as_instance(
+fn assume_no_switchover(
     mut answer: CheckShutdownResponse,
     service: &str,
     name: &str,
-) -> Outcome<CheckShutdownResponse> {
+) -> CliResult<CheckShutdownResponse> {
     let Some(own) = answer.verdicts.iter_mut().find(|it| it.service == service) else {
         return Err(CliError::refused(format!("there is no service {service:?} with a primary")));
     };
     if own.has_primary && matches!(own.stop(), Stop::Safe | Stop::Unprotected) {
         let primary = if own.instances.len() == 1 { name } else { "an instance on its host" };
         "pauses".clone_into(&mut own.stop);
-        own.why = regent_rpc::convert::reason::reason_out(&regent_core::reason!(
+        own.why = regent_rpc::convert::reason::reason_to_proto(&regent_core::reason!(
             stop_of_primary,
             primary
         ));
@@ -277,11 +284,11 @@ fn as_instance(
 }
 
 async fn check_instance_only(
-    cluster: &Cluster,
+    cluster: &ClusterClient,
     service: &str,
     name: &str,
-) -> Outcome<CheckShutdownResponse> {
-    let (instances, primary) = ask(cluster, service).await?;
+) -> CliResult<CheckShutdownResponse> {
+    let (instances, primary) = fetch_stop_verdicts(cluster, service).await?;
     let has_primary = name == primary && instances.len() > 1;
     let Some(instance) = instances.into_iter().find(|it| it.name == name) else {
         return Err(CliError::refused(format!("{service} has no instance {name:?}")));
@@ -299,7 +306,7 @@ fn as_json(host: &str, stop: &str, answer: &CheckShutdownResponse) -> Value {
             "instances": it.instances,
             "has_primary": it.has_primary,
             "stop": it.stop,
-            "why": text(it),
+            "why": verdict_text(it),
         })
     };
     let checks = Value::from_iter(answer.verdicts.iter().map(verdict));

@@ -2,22 +2,22 @@
 
 use std::time::Duration;
 
-use regent_core::state::version::RECOVERY_LEVEL;
+use regent_core::state::version::DISASTER_RECOVERY_LEVEL;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::json;
 use tokio::time::Instant;
 
 use super::explanation;
-use crate::connect::Cluster;
-use crate::context::Context;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
 use crate::duration;
-use crate::error::{CliError, Kind, Outcome};
-use crate::level::needs_level;
+use crate::error::{CliError, CliErrorKind, CliResult};
+use crate::level::require_level;
 
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A takeover that takes longer says what it waits for.
-const TELL_AFTER: Duration = Duration::from_secs(1);
+const PROGRESS_DELAY: Duration = Duration::from_secs(1);
 
 /// Options of `takeover`.
 #[derive(Debug, clap::Args)]
@@ -46,12 +46,12 @@ pub struct Args {
 }
 
 /// Runs it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let Args { service, reason, prepare, within } = args;
-    let cluster = Cluster::open(&context.globals)?;
-    needs_level(&cluster, "regent takeover", RECOVERY_LEVEL).await?;
+    let cluster = ClusterClient::open(&context.globals)?;
+    require_level(&cluster, "regent takeover", DISASTER_RECOVERY_LEVEL).await?;
     let request = v1::TakeOverSourceRequest {
-        request: cluster.request(),
+        request: cluster.next_request_id(),
         service: service.clone(),
         reason,
         prepare,
@@ -63,16 +63,16 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         .stamp
         .unwrap_or_default()
         .revision;
-    let (began, mut told) = (Instant::now(), String::new());
+    let (began, mut printed) = (Instant::now(), String::new());
     while began.elapsed() < within {
-        match explanation::ask(&cluster, &service).await {
+        match explanation::fetch(&cluster, &service).await {
             Ok(answer) if answer.stamp.as_ref().is_some_and(|it| it.revision >= id) => {
                 let outside = answer.outside.clone().unwrap_or_default();
                 let asked = outside.approval.unwrap_or_default();
                 if prepare {
-                    context.out.value(
+                    context.out.print(
                         || json!({ "service": service, "approval": asked.id }),
-                        || question(&service, &asked),
+                        || approval_text(&service, &asked),
                     );
                     return Ok(());
                 }
@@ -91,7 +91,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
                     let (primary, approval) = (&role.holder, asked.id);
                     let value =
                         || json!({ "service": service, "primary": primary, "approval": approval });
-                    context.out.value(value, || {
+                    context.out.print(value, || {
                         format!("{} is the primary of {service}, and takes writes", role.holder)
                     });
                     return Ok(());
@@ -99,25 +99,25 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
                 let step = answer.report.last().map(|it| it.text.clone()).unwrap_or_default();
                 let awaits_approval = asked.id != 0 && asked.answer.is_none();
                 let progress = match awaits_approval {
-                    true => format!("{step}\n{}", question(&service, &asked)),
+                    true => format!("{step}\n{}", approval_text(&service, &asked)),
                     false => step,
                 };
-                if progress != told && began.elapsed() >= TELL_AFTER {
+                if progress != printed && began.elapsed() >= PROGRESS_DELAY {
                     context.out.note(&progress);
-                    told = progress;
+                    printed = progress;
                 }
             }
-            Err(error) if error.kind != Kind::Unreachable => return Err(error),
+            Err(error) if error.kind != CliErrorKind::Unreachable => return Err(error),
             _ => {}
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Err(CliError::refused(format!("{service} is not accepting writes after {within:?}")).hint(
         format!("the takeover continues; `regent explain {service}` shows what it is waiting for"),
     ))
 }
 
-fn question(service: &str, asked: &v1::Approval) -> String {
+fn approval_text(service: &str, asked: &v1::Approval) -> String {
     let v1::Approval { id, question, .. } = asked;
     match asked.answer.as_ref().filter(|it| it.granted) {
         Some(answer) => format!("approval {id} is granted by {}", answer.by),

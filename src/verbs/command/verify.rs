@@ -3,23 +3,23 @@
 use std::time::{Duration, Instant};
 
 use regent_core::state::version::VERIFY_LEVEL;
-use regent_core::verify::Aspect;
-use regent_rpc::convert::words::VerificationState;
+use regent_core::verify::DatabaseAspect;
+use regent_rpc::convert::string_enums::VerificationState;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Kind, Outcome};
-use crate::level::needs_level;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliErrorKind, CliResult};
+use crate::level::require_level;
 use crate::render::text;
 
 /// Between two looks: at first, and at most.
-const LOOK: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(250)];
+const POLL_INTERVAL_RANGE: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(250)];
 /// The command ends when no node has answered for this long. The verification goes on without it.
-const NODES_AWAY: Duration = Duration::from_secs(60);
-const NEW_BACKUP: &str = "the earlier differences are repaired, but existing backups may still contain \
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
+const NEW_BACKUP_HINT: &str = "the earlier differences are repaired, but existing backups may still contain \
     them: take a new backup, with `regent agent backup` on the primary's host";
 
 /// Options of `verify`.
@@ -55,15 +55,15 @@ pub struct Args {
 }
 
 /// Runs it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
-    let (cluster, service) = (Cluster::open(&context.globals)?, &args.service);
-    needs_level(&cluster, "a verification", VERIFY_LEVEL).await?;
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+    let (cluster, service) = (ClusterClient::open(&context.globals)?, &args.service);
+    require_level(&cluster, "a verification", VERIFY_LEVEL).await?;
     let mut now = match args.show {
-        true => newest(&cluster, service, false).await?,
+        true => fetch_latest(&cluster, service, false).await?,
         false => begin(&cluster, &args).await?,
     };
     if !args.no_wait {
-        now = follow(context, &cluster, service, now).await?;
+        now = wait_for_result(context, &cluster, service, now).await?;
     }
     // Nodes and agents of 0.2.0 call a report with busy rows equal.
     if now.state() == VerificationState::Equal
@@ -73,13 +73,13 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     }
     let mut no_keys = None;
     if now.state() == VerificationState::Differs {
-        match newest(&cluster, service, true).await {
+        match fetch_latest(&cluster, service, true).await {
             Ok(with_keys) if with_keys.id == now.id => now = with_keys,
             Ok(_) => {}
             Err(error) => no_keys = error.causes.first().cloned(),
         }
     }
-    context.out.value(|| as_json(service, &now), || as_text(service, &now, no_keys.as_deref()));
+    context.out.print(|| as_json(service, &now), || as_text(service, &now, no_keys.as_deref()));
     let id = now.id;
     match now.state() {
         VerificationState::Open => Ok(()),
@@ -96,9 +96,9 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     }
 }
 
-async fn begin(cluster: &Cluster, args: &Args) -> Outcome<v1::Verification> {
+async fn begin(cluster: &ClusterClient, args: &Args) -> CliResult<v1::Verification> {
     let request = v1::BeginVerificationRequest {
-        request: cluster.request(),
+        request: cluster.next_request_id(),
         service: args.service.clone(),
         effort: Some(v1::VerifyEffort { deep: args.deep, max_mib_s: args.max_mib_s.unwrap_or(0) }),
         reason: args.reason.clone(),
@@ -107,7 +107,11 @@ async fn begin(cluster: &Cluster, args: &Args) -> Outcome<v1::Verification> {
     Ok(answer.await?.verification.unwrap_or_default())
 }
 
-async fn newest(cluster: &Cluster, service: &str, with_keys: bool) -> Outcome<v1::Verification> {
+async fn fetch_latest(
+    cluster: &ClusterClient,
+    service: &str,
+    with_keys: bool,
+) -> CliResult<v1::Verification> {
     let method = if with_keys { method::SHOW_VERIFICATION_KEYS } else { method::SHOW_VERIFICATION };
     let request = v1::ShowVerificationRequest { service: service.to_owned() };
     let answer = cluster.call("show the verification", method, &request);
@@ -117,29 +121,34 @@ async fn newest(cluster: &Cluster, service: &str, with_keys: bool) -> Outcome<v1
     })
 }
 
-async fn follow(
-    context: &Context,
-    cluster: &Cluster,
+async fn wait_for_result(
+    context: &CommandContext,
+    cluster: &ClusterClient,
     service: &str,
     mut now: v1::Verification,
-) -> Outcome<v1::Verification> {
-    let (id, begun, mut said) = (now.id, Instant::now(), String::new());
-    let mut heard = begun;
+) -> CliResult<v1::Verification> {
+    let (id, begun, mut printed) = (now.id, Instant::now(), String::new());
+    let mut last_response = begun;
     while now.state() == VerificationState::Open {
-        if now.summary != said {
-            said.clone_from(&now.summary);
-            context.out.note(&format!("verification {id}: {said}"));
+        if now.summary != printed {
+            printed.clone_from(&now.summary);
+            context.out.note(&format!("verification {id}: {printed}"));
         }
-        tokio::time::sleep((begun.elapsed() / 20).clamp(LOOK[0], LOOK[1])).await;
-        match newest(cluster, service, false).await {
-            Ok(next) if next.id == id => (now, heard) = (next, Instant::now()),
+        tokio::time::sleep(
+            (begun.elapsed() / 20).clamp(POLL_INTERVAL_RANGE[0], POLL_INTERVAL_RANGE[1]),
+        )
+        .await;
+        match fetch_latest(cluster, service, false).await {
+            Ok(next) if next.id == id => (now, last_response) = (next, Instant::now()),
             Ok(_) => {
                 return Err(CliError::refused(format!(
                     "a newer verification has started since verification {id}"
                 ))
                 .hint(format!("`regent operations show {service} {id}` has the result")));
             }
-            Err(error) if error.kind == Kind::Unreachable && heard.elapsed() < NODES_AWAY => {}
+            Err(error)
+                if error.kind == CliErrorKind::Unreachable
+                    && last_response.elapsed() < UNREACHABLE_TIMEOUT => {}
             Err(error) => {
                 return Err(error.hint(format!(
                     "the verification continues without this command; follow it with `regent \
@@ -166,7 +175,7 @@ fn as_json(service: &str, it: &v1::Verification) -> Value {
     json!({
         "service": service, "id": it.id, "state": it.state, "summary": it.summary, "by": it.by,
         "reason": it.reason, "primary": it.runner, "deep": it.effort.is_some_and(|it| it.deep),
-        "began": text::instant(it.began_ms), "took_ms": it.ended_ms.checked_sub(it.began_ms),
+        "began": text::timestamp(it.began_ms), "took_ms": it.ended_ms.checked_sub(it.began_ms),
         "tables": found.table_count, "rows": found.row_count, "busy_rows": found.busy_row_count,
         "difference_count": found.difference_count, "differences": differences(&found.differences),
         "left_out_count": found.omission_count,
@@ -180,7 +189,7 @@ fn as_json(service: &str, it: &v1::Verification) -> Value {
 fn as_text(service: &str, it: &v1::Verification, no_keys: Option<&str>) -> String {
     let took = it.ended_ms.checked_sub(it.began_ms).map(|ms| ms as f64 / 1e3);
     let took = took.map(|seconds| format!(" after {seconds:.1} s")).unwrap_or_default();
-    let (id, at, by) = (it.id, text::second(it.began_ms), &it.by);
+    let (id, at, by) = (it.id, text::timestamp_to_second(it.began_ms), &it.by);
     let mut lines = vec![
         format!("verification {id} of {service}, requested by {by} at {at}: {}", it.reason),
         format!("{}{took}: {}", it.state, it.summary).trim_end_matches([':', ' ']).to_owned(),
@@ -191,7 +200,7 @@ fn as_text(service: &str, it: &v1::Verification, no_keys: Option<&str>) -> Strin
     for (at, (when, one)) in all.iter().enumerate() {
         lines.push(format!("{when}{} on {}: {}: {}", one.aspect, one.at, one.object, one.detail));
         lines.extend(one.keys.iter().map(|key| format!("  {key}")));
-        if one.aspect() == Some(Aspect::Rows) && one.keys.is_empty() && when.is_empty() {
+        if one.aspect() == Some(DatabaseAspect::Rows) && one.keys.is_empty() && when.is_empty() {
             let gone = "the table has no key, or the agent has restarted since";
             lines.push(format!(
                 "  cannot list the keys of the differing rows: {}",
@@ -226,7 +235,7 @@ fn as_text(service: &str, it: &v1::Verification, no_keys: Option<&str>) -> Strin
         ));
     }
     if it.confirms_repair {
-        lines.push(NEW_BACKUP.to_owned());
+        lines.push(NEW_BACKUP_HINT.to_owned());
     }
     lines.join("\n")
 }

@@ -12,16 +12,16 @@ use regent_rpc::pb::v1::observation::Run;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::causes::Causes;
+use super::stall_reporter::StallReporter;
 use super::{explanation, stop};
-use crate::connect::Cluster;
-use crate::context::Context;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
 use crate::duration;
-use crate::error::{CliError, Kind, Outcome};
+use crate::error::{CliError, CliErrorKind, CliResult};
 
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// What is missing is printed at most this often.
-const TELL_EVERY: Duration = Duration::from_secs(2);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Options of `wait`.
 #[derive(Debug, clap::Args)]
@@ -61,34 +61,34 @@ pub struct Args {
     /// With --can-stop or --can-reboot: consider the stop safe despite this impact, if waiting
     /// cannot avoid it (for example, with only two instances)
     #[arg(long, value_name = "IMPACT", requires = "stop")]
-    allow: Option<stop::Cost>,
+    allow: Option<stop::StopImpact>,
 }
 
 /// Runs it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
     let target = match (&args.can_stop, &args.services[..]) {
-        (None, _) => args.can_reboot.as_deref().map(stop::Target::Host),
-        (Some(name), [service]) => Some(stop::Target::Instance { service, name }),
+        (None, _) => args.can_reboot.as_deref().map(stop::StopTarget::Host),
+        (Some(name), [service]) => Some(stop::StopTarget::Instance { service, name }),
         (Some(_), _) => return Err(CliError::usage("--can-stop needs exactly one service")),
     };
     if let Some(target) = target {
         return stop::wait(context, &cluster, target, args.allow, args.within).await;
     }
     let began = Instant::now();
-    let (mut goal, mut told) = (None, (Vec::new(), began));
+    let (mut goal, mut printed) = (None, (Vec::new(), began));
     loop {
-        let mut missing = of_nodes(&cluster, &mut goal).await;
+        let mut missing = cluster_blockers(&cluster, &mut goal).await;
         for service in args.services.iter().filter(|_| goal.is_some()) {
             let waited = began.elapsed();
-            match explanation::ask(&cluster, service).await {
-                Ok(answer) => missing.extend(of_service(service, &answer, waited)),
-                Err(error) if error.kind == Kind::Unreachable => missing.push(error.what),
+            match explanation::fetch(&cluster, service).await {
+                Ok(answer) => missing.extend(service_blockers(service, &answer, waited)),
+                Err(error) if error.kind == CliErrorKind::Unreachable => missing.push(error.what),
                 Err(error) => return Err(error),
             }
         }
         if missing.is_empty() {
-            context.out.value(|| json!({ "ready": true }), || "ready".to_owned());
+            context.out.print(|| json!({ "ready": true }), || "ready".to_owned());
             return Ok(());
         }
         if began.elapsed() >= args.within {
@@ -96,35 +96,38 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
             let error = CliError { causes: missing, ..error };
             return Err(error.hint("see `regent status` and `regent explain SERVICE` for details"));
         }
-        if missing != told.0 && told.1.elapsed() >= TELL_EVERY {
+        if missing != printed.0 && printed.1.elapsed() >= PROGRESS_INTERVAL {
             context.out.note(&format!("waiting: {}", missing.join("; ")));
-            told = (missing, Instant::now());
+            printed = (missing, Instant::now());
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits until the service has a primary that takes writes.
 pub(super) async fn for_primary(
-    context: &Context,
-    cluster: &Cluster,
+    context: &CommandContext,
+    cluster: &ClusterClient,
     service: &str,
     within: Duration,
-) -> Outcome {
-    let (began, mut causes) = (Instant::now(), Causes::new());
+) -> CliResult {
+    let (began, mut causes) = (Instant::now(), StallReporter::new());
     while began.elapsed() < within {
-        let (waited, answer) = (began.elapsed(), explanation::ask(cluster, service).await);
-        if answer.is_ok_and(|answer| explanation::has_committed(&answer, waited)) {
+        let (waited, answer) = (began.elapsed(), explanation::fetch(cluster, service).await);
+        if answer.is_ok_and(|answer| explanation::has_recent_commit(&answer, waited)) {
             return Ok(());
         }
-        causes.tell(context, cluster, service).await;
-        tokio::time::sleep(LOOK_EVERY).await;
+        causes.report_if_stalled(context, cluster, service).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Err(CliError::refused(format!("{service} still does not accept writes after {within:?}"))
         .hint(format!("`regent explain {service}` shows the reason")))
 }
 
-async fn status(cluster: &Cluster, address: &str) -> Result<v1::StatusResponse, String> {
+async fn fetch_coordinator_status(
+    cluster: &ClusterClient,
+    address: &str,
+) -> Result<v1::StatusResponse, String> {
     let (_, channel) = cluster.node_at(address).map_err(|error| error.what)?;
     let asked = method::STATUS.call(channel, &v1::StatusRequest {});
     match tokio::time::timeout(cluster.settings().timeout, asked).await {
@@ -135,26 +138,28 @@ async fn status(cluster: &Cluster, address: &str) -> Result<v1::StatusResponse, 
 }
 
 /// What the nodes lack. `goal` becomes the most that a member has applied at the first look.
-async fn of_nodes(cluster: &Cluster, goal: &mut Option<u64>) -> Vec<String> {
-    let given = cluster.nodes().iter().map(|(address, _)| status(cluster, address));
+async fn cluster_blockers(cluster: &ClusterClient, goal: &mut Option<u64>) -> Vec<String> {
+    let given =
+        cluster.nodes().iter().map(|(address, _)| fetch_coordinator_status(cluster, address));
     let given = futures::future::join_all(given).await;
     let led = given.iter().flatten().filter(|it| it.leader != 0);
     let Some(newest) = led.max_by_key(|it| it.term) else {
         let silent = given.into_iter().filter_map(Result::err);
         return silent.chain(["no coordinator knows of a leader".to_owned()]).collect();
     };
-    let members = newest.members.iter().map(|member| status(cluster, &member.address));
+    let members =
+        newest.members.iter().map(|member| fetch_coordinator_status(cluster, &member.address));
     let members = futures::future::join_all(members).await;
     let applied = members.iter().flatten().filter_map(|it| Some(it.node.as_ref()?.applied)).max();
     let goal = *goal.get_or_insert(applied.unwrap_or_default());
     let lacks = |answer: Result<v1::StatusResponse, String>| match answer {
-        Ok(answer) => of_node(&answer, newest.leader, goal),
+        Ok(answer) => coordinator_blocker(&answer, newest.leader, goal),
         Err(why) => Some(why),
     };
     members.into_iter().filter_map(lacks).collect()
 }
 
-fn of_node(answer: &v1::StatusResponse, leader: u64, goal: u64) -> Option<String> {
+fn coordinator_blocker(answer: &v1::StatusResponse, leader: u64, goal: u64) -> Option<String> {
     let v1::NodeStatus { id, applied, storage_problem, .. } = answer.node.clone()?;
     if answer.leader != leader {
         Some(format!("coordinator {id} does not recognize coordinator {leader} as the leader"))
@@ -166,17 +171,19 @@ fn of_node(answer: &v1::StatusResponse, leader: u64, goal: u64) -> Option<String
 }
 
 /// What a service lacks, by reports that are no older than `waited`.
-fn of_service(service: &str, answer: &v1::ExplainResponse, waited: Duration) -> Vec<String> {
+fn service_blockers(service: &str, answer: &v1::ExplainResponse, waited: Duration) -> Vec<String> {
     let role = answer.role.clone().unwrap_or_default();
     let instances = answer.instances.iter();
     let mut missing: Vec<_> = instances
-        .filter_map(|it| Some(format!("{service}/{} {}", it.instance, lack(it, &role, waited)?)))
+        .filter_map(|it| {
+            Some(format!("{service}/{} {}", it.instance, instance_blocker(it, &role, waited)?))
+        })
         .collect();
     let follows = answer.outside.as_ref().is_some_and(|it| !it.taken && it.begun == 0);
     if !follows && (!role.holder_live || !role.routes_open) {
         missing.push(format!("{service} has no primary that accepts writes"));
-    } else if !follows && missing.is_empty() && !explanation::has_committed(answer, waited) {
-        missing.push(format!("{service}: {}", explanation::why_no_commit(answer)));
+    } else if !follows && missing.is_empty() && !explanation::has_recent_commit(answer, waited) {
+        missing.push(format!("{service}: {}", explanation::no_commit_reason(answer)));
     } else if role.set.is_some() && (role.unprotected || !role.covered) {
         missing.push(format!(
             "not all commits of {service} are protected by synchronous standbys yet"
@@ -188,7 +195,7 @@ fn of_service(service: &str, answer: &v1::ExplainResponse, waited: Duration) -> 
     missing
 }
 
-fn lack(view: &v1::InstanceView, role: &v1::Role, waited: Duration) -> Option<String> {
+fn instance_blocker(view: &v1::InstanceView, role: &v1::Role, waited: Duration) -> Option<String> {
     let is_fresh =
         |it: &&v1::Fact| it.lost_ms.is_none() && u128::from(it.age_ms) < waited.as_millis();
     let Some(seen) = view.fact.as_ref().filter(is_fresh).and_then(|it| it.observation.as_ref())
@@ -204,9 +211,9 @@ fn lack(view: &v1::InstanceView, role: &v1::Role, waited: Duration) -> Option<St
         (seen.run() == Run::Standby && (streams || waits || seen.has_no_data), "does not stream")
     };
     let source = seen.conditions.iter().filter(|it| it.kind() == Some(ConditionKind::SourceFault));
-    let said =
+    let detail =
         source.map(|it| &it.detail).chain([&seen.problem, &seen.doing]).find(|it| !it.is_empty());
-    (!works).then(|| said.map_or(lack.to_owned(), |said| format!("{lack} ({said})")))
+    (!works).then(|| detail.map_or(lack.to_owned(), |detail| format!("{lack} ({detail})")))
 }
 
 #[cfg(test)]
@@ -235,7 +242,7 @@ mod tests {
         let missing = |change: fn(&mut v1::ExplainResponse) -> Option<()>| {
             let mut answer = whole();
             change(&mut answer).expect("the part is there");
-            of_service("s", &answer, Duration::from_secs(1)).join("; ")
+            service_blockers("s", &answer, Duration::from_secs(1)).join("; ")
         };
         assert_eq!(missing(|_| Some(())), "");
         let old = missing(|it| it.instances[0].fact.as_mut().map(|it| it.age_ms = 1_001));
@@ -267,13 +274,13 @@ mod tests {
     fn a_node_is_ready_when_it_follows_the_leader_and_has_caught_up() {
         let node = Some(v1::NodeStatus { id: 2, applied: 9, ..Default::default() });
         let answer = v1::StatusResponse { node, leader: 1, ..Default::default() };
-        assert_eq!(of_node(&answer, 1, 9), None);
+        assert_eq!(coordinator_blocker(&answer, 1, 9), None);
         assert_eq!(
-            of_node(&answer, 1, 10).as_deref(),
+            coordinator_blocker(&answer, 1, 10).as_deref(),
             Some("coordinator 2 is still catching up with the leader")
         );
         assert_eq!(
-            of_node(&answer, 3, 9).as_deref(),
+            coordinator_blocker(&answer, 3, 9).as_deref(),
             Some("coordinator 2 does not recognize coordinator 3 as the leader")
         );
     }

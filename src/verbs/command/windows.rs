@@ -1,20 +1,20 @@
 //! `regent freeze` and `regent maintenance`. Scheduled switchovers are listed with the times of maintenance.
 
-use regent_rpc::convert::words::WindowKind;
+use regent_rpc::convert::string_enums::WindowKind;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
 use crate::instant;
-use crate::level::with_drills;
-use crate::render::table::Table;
+use crate::level::connect_for_drills;
+use crate::render::table::TextTable;
 use crate::render::text;
 
 /// Ends the help of `pause`, `freeze` and `maintenance`, which are easy to confuse.
-pub(super) const COMPARISON: &str = "\
+pub(super) const COMPARISON_HELP: &str = "\
 How pause, freeze and maintenance differ:
   pause        Turns off automatic failover for one service until `regent resume`. Use it before you
                stop agents or coordinators: the primary keeps running, unless the command warns you.
@@ -27,10 +27,10 @@ How pause, freeze and maintenance differ:
 
 /// The verbs of `freeze` and of `maintenance`.
 #[derive(Debug, clap::Subcommand)]
-#[command(after_help = COMPARISON)]
+#[command(after_help = COMPARISON_HELP)]
 pub enum Verb {
     /// Add a one-time or weekly time window
-    Add(Box<Add>),
+    Add(Box<AddWindowArgs>),
     /// List the current and future windows
     List {
         /// Also list the windows that have ended
@@ -59,7 +59,7 @@ If you combine several options that select services, the window applies only to 
 match all of them.
 ")]
 #[command(group = clap::ArgGroup::new("selector").required(true).multiple(true))]
-pub struct Add {
+pub struct AddWindowArgs {
     /// Apply to these services
     #[arg(long, value_delimiter = ',', group = "selector")]
     service: Vec<String>,
@@ -98,8 +98,8 @@ pub struct Add {
     reason: String,
 }
 
-impl Add {
-    fn spec(self, kind: &str) -> Outcome<v1::WindowSpec> {
+impl AddWindowArgs {
+    fn into_spec(self, kind: &str) -> CliResult<v1::WindowSpec> {
         let (once, weekly) = if self.days.is_empty() {
             let (zone, now_ms) = (self.time_zone.as_deref(), instant::now_ms());
             let from_ms =
@@ -137,7 +137,7 @@ impl Add {
 }
 
 /// The verb that lists and removes this window.
-pub fn verb_of(window: &v1::Window) -> &'static str {
+pub fn managing_command(window: &v1::Window) -> &'static str {
     match window.spec.as_ref().map(v1::WindowSpec::kind) {
         Some(WindowKind::Freeze) => "freeze",
         Some(WindowKind::Drill) => "drill",
@@ -146,26 +146,31 @@ pub fn verb_of(window: &v1::Window) -> &'static str {
 }
 
 /// Runs a verb of `kind`, which is `freeze` or `maintenance`.
-pub async fn run(context: &Context, kind: &str, verb: Verb) -> Outcome {
+pub async fn run(context: &CommandContext, kind: &str, verb: Verb) -> CliResult {
     let windows = match verb {
         Verb::Add(args) => {
-            if let Some(warning) = instant::unknown_zone(args.time_zone.as_deref()) {
+            if let Some(warning) = instant::unknown_zone_warning(args.time_zone.as_deref()) {
                 context.out.note(&warning);
             }
-            return add(context, args.spec(kind)?).await;
+            return add(context, args.into_spec(kind)?).await;
         }
         Verb::List { all } => {
-            let mut windows = list(&with_drills(context, kind).await?, None).await?;
-            windows.retain(|it| verb_of(it) == kind && (all || it.next.is_some()));
+            let mut windows = list(&connect_for_drills(context, kind).await?, None).await?;
+            windows.retain(|it| managing_command(it) == kind && (all || it.next.is_some()));
             windows
         }
         Verb::Remove { id, reason } => {
-            let cluster = with_drills(context, kind).await?;
-            if !list(&cluster, None).await?.iter().any(|it| it.id == id && verb_of(it) == kind) {
+            let cluster = connect_for_drills(context, kind).await?;
+            if !list(&cluster, None)
+                .await?
+                .iter()
+                .any(|it| it.id == id && managing_command(it) == kind)
+            {
                 return Err(CliError::refused(format!("there is no {kind} {id}"))
                     .hint(format!("see `regent {kind} list`")));
             }
-            let request = v1::RemoveWindowRequest { request: cluster.request(), id, reason };
+            let request =
+                v1::RemoveWindowRequest { request: cluster.next_request_id(), id, reason };
             cluster.call("end the window", method::REMOVE_WINDOW, &request).await?.windows
         }
     };
@@ -174,16 +179,16 @@ pub async fn run(context: &Context, kind: &str, verb: Verb) -> Outcome {
 }
 
 /// Adds a window, and shows it.
-pub async fn add(context: &Context, spec: v1::WindowSpec) -> Outcome {
+pub async fn add(context: &CommandContext, spec: v1::WindowSpec) -> CliResult {
     let (cluster, what) =
-        (with_drills(context, "a window").await?, format!("add the {}", spec.kind));
-    let request = v1::AddWindowRequest { request: cluster.request(), spec: Some(spec) };
+        (connect_for_drills(context, "a window").await?, format!("add the {}", spec.kind));
+    let request = v1::AddWindowRequest { request: cluster.next_request_id(), spec: Some(spec) };
     let windows = cluster.call(&what, method::ADD_WINDOW, &request).await?.windows;
     context.out.table(|| json!({ "windows": as_json(&windows) }), || table(&windows));
     for window in &windows {
         context.out.note(&format!(
             "to cancel this, use `regent {} remove {}`",
-            verb_of(window),
+            managing_command(window),
             window.id
         ));
     }
@@ -191,7 +196,7 @@ pub async fn add(context: &Context, spec: v1::WindowSpec) -> Outcome {
 }
 
 /// All windows that are kept.
-pub async fn list(cluster: &Cluster, read: Option<v1::Read>) -> Outcome<Vec<v1::Window>> {
+pub async fn list(cluster: &ClusterClient, read: Option<v1::Read>) -> CliResult<Vec<v1::Window>> {
     let answer =
         cluster.call("list the windows", method::LIST_WINDOWS, &v1::ListWindowsRequest { read });
     Ok(answer.await?.windows)
@@ -213,7 +218,7 @@ pub fn as_json(windows: &[v1::Window]) -> Value {
             "to": spec.to,
             "to_region": spec.to_region,
             "once": spec.once.map(span),
-            "weekly": spec.weekly.as_ref().map(text::weekly),
+            "weekly": spec.weekly.as_ref().map(text::weekly_window),
             "open": window.open,
             "next": window.next.map(span),
             "by": window.by,
@@ -221,7 +226,7 @@ pub fn as_json(windows: &[v1::Window]) -> Value {
             "end": window.end,
             "drill": spec.drill.as_ref().map(|plan| json!({
                 "name": plan.name,
-                "steps": crate::render::drill::steps(plan),
+                "steps": crate::render::drill::describe_steps(plan),
                 "every_days": spec.every_days,
                 "ran_at_ms": window.ran_at_ms,
                 "missed": window.missed.map(span),
@@ -232,15 +237,22 @@ pub fn as_json(windows: &[v1::Window]) -> Value {
 }
 
 /// For people.
-pub fn table(windows: &[v1::Window]) -> Table {
+pub fn table(windows: &[v1::Window]) -> TextTable {
     let mut table =
-        Table::new(["window", "kind", "covers", "state", "each week", "by", "reason"]).fitted();
+        TextTable::new(["window", "kind", "covers", "state", "each week", "by", "reason"])
+            .fit_to_screen();
     for window in windows {
         let spec = window.spec.clone().unwrap_or_default();
         let state = match window.next {
-            Some(next) if window.open => format!("open until {}", text::second(next.until_ms)),
+            Some(next) if window.open => {
+                format!("open until {}", text::timestamp_to_second(next.until_ms))
+            }
             Some(next) => {
-                format!("{} to {}", text::second(next.from_ms), text::second(next.until_ms))
+                format!(
+                    "{} to {}",
+                    text::timestamp_to_second(next.from_ms),
+                    text::timestamp_to_second(next.until_ms)
+                )
             }
             None if window.end.is_empty() => "over".to_owned(),
             None => format!("over: {}", window.end),
@@ -251,9 +263,10 @@ pub fn table(windows: &[v1::Window]) -> Table {
             None if to.is_empty() => spec.kind,
             None => format!("{} to {to}", spec.kind),
         };
-        let missed = window.missed.map(|it| format!("; missed {}", text::second(it.from_ms)));
+        let missed =
+            window.missed.map(|it| format!("; missed {}", text::timestamp_to_second(it.from_ms)));
         let state = state + &missed.unwrap_or_default();
-        let weekly = spec.weekly.as_ref().map(text::weekly).unwrap_or_default();
+        let weekly = spec.weekly.as_ref().map(text::weekly_window).unwrap_or_default();
         table.row([
             window.id.to_string(),
             kind,

@@ -4,28 +4,28 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use regent_core::state::version::PERMITS_LEVEL;
-use regent_rpc::convert::sentences;
-use regent_rpc::convert::words::Stop;
+use regent_rpc::convert::legacy_text;
+use regent_rpc::convert::string_enums::Stop;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::service_spec::Engine;
 use serde_json::json;
 
 use super::stop;
-use super::work_progress::Progress;
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
-use crate::level::needs_level;
+use super::work_progress::ProgressFilter;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
+use crate::level::require_level;
 use crate::render::json;
 
 /// How often the work is looked at.
-const LOOK: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Conditions that say how far work is, or why it does not get on.
-const TOLD: [&str; 3] = ["copying", "copy_failed", "starts_fail"];
-const PENDING: &str = "restart_pending";
+const PROGRESS_CONDITIONS: [&str; 3] = ["copying", "copy_failed", "starts_fail"];
+const RESTART_PENDING_CONDITION: &str = "restart_pending";
 /// Conditions under which an instance goes on with its former settings.
-const REFUSED: [&str; 2] = ["config_invalid", "settings_differ"];
+const STALE_SETTINGS_CONDITIONS: [&str; 2] = ["config_invalid", "settings_differ"];
 
 /// Options of `restart`.
 #[derive(Debug, clap::Args)]
@@ -44,7 +44,7 @@ waits, and the command shows why.
 The command shows the progress until the restart is done. The restart continues if you interrupt
 the command. To stop it, run `regent operations abort orders --reason ...`.
 ")]
-pub struct Restart {
+pub struct RestartArgs {
     /// Name of the service
     pub service: String,
     /// Instances to restart; default: all
@@ -58,18 +58,18 @@ pub struct Restart {
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]
-    pub common: Common,
+    pub common: MaintenanceOptions,
 }
 
 /// Options of `reload`.
 #[derive(Debug, clap::Args)]
-pub struct Reload {
+pub struct ReloadArgs {
     /// Name of the service
     pub service: String,
     /// Instances to reload; default: all
     pub instances: Vec<String>,
     #[command(flatten)]
-    pub common: Common,
+    pub common: MaintenanceOptions,
 }
 
 /// Options of `reinit`.
@@ -82,7 +82,7 @@ Regent keeps the old data directory until the new clone is complete. If the disk
 both, it deletes the old one first, but only if the primary and another standby have the data.
 With --discard, it deletes the old one even without that protection.
 ")]
-pub struct Reinit {
+pub struct ReinitArgs {
     /// Name of the service
     pub service: String,
     /// The standby to clone again
@@ -98,12 +98,12 @@ pub struct Reinit {
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]
-    pub common: Common,
+    pub common: MaintenanceOptions,
 }
 
 /// What all of them have.
 #[derive(Debug, clap::Args)]
-pub struct Common {
+pub struct MaintenanceOptions {
     /// Reason for this action, which is recorded in the audit log
     #[arg(long)]
     pub reason: String,
@@ -113,7 +113,7 @@ pub struct Common {
 }
 
 /// Runs `restart`.
-pub async fn restart(context: &Context, args: Restart) -> Outcome {
+pub async fn restart(context: &CommandContext, args: RestartArgs) -> CliResult {
     let request = v1::BeginWorkRequest {
         kind: v1::work::Kind::Restart.into(),
         service: args.service,
@@ -126,7 +126,7 @@ pub async fn restart(context: &Context, args: Restart) -> Outcome {
 }
 
 /// Runs `reload`.
-pub async fn reload(context: &Context, args: Reload) -> Outcome {
+pub async fn reload(context: &CommandContext, args: ReloadArgs) -> CliResult {
     let request = v1::BeginWorkRequest {
         kind: v1::work::Kind::Reload.into(),
         service: args.service,
@@ -137,7 +137,7 @@ pub async fn reload(context: &Context, args: Reload) -> Outcome {
 }
 
 /// Runs `reinit`.
-pub async fn reinit(context: &Context, args: Reinit) -> Outcome {
+pub async fn reinit(context: &CommandContext, args: ReinitArgs) -> CliResult {
     if !args.yes {
         return Err(CliError::usage(format!("{} was not cloned again", args.instance))
             .because(
@@ -157,7 +157,7 @@ pub async fn reinit(context: &Context, args: Reinit) -> Outcome {
     begin(context, request, args.common).await
 }
 
-fn name(kind: i32) -> &'static str {
+fn kind_name(kind: i32) -> &'static str {
     match v1::work::Kind::try_from(kind) {
         Ok(v1::work::Kind::Restart) => "restart",
         Ok(v1::work::Kind::Reload) => "reload",
@@ -165,37 +165,44 @@ fn name(kind: i32) -> &'static str {
     }
 }
 
-async fn begin(context: &Context, request: v1::BeginWorkRequest, common: Common) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
-    let request =
-        v1::BeginWorkRequest { request: cluster.request(), reason: common.reason, ..request };
-    let what = format!("{} {}", name(request.kind), request.service);
+async fn begin(
+    context: &CommandContext,
+    request: v1::BeginWorkRequest,
+    common: MaintenanceOptions,
+) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
+    let request = v1::BeginWorkRequest {
+        request: cluster.next_request_id(),
+        reason: common.reason,
+        ..request
+    };
+    let what = format!("{} {}", kind_name(request.kind), request.service);
     if request.kind() != v1::work::Kind::Reload {
-        announce(context, &cluster, &request).await?;
+        announce_impact(context, &cluster, &request).await?;
     }
-    let before = newest(&cluster, &request.service).await.unwrap_or_default();
+    let before = fetch_latest(&cluster, &request.service).await.unwrap_or_default();
     let answer = cluster.call(&what, method::BEGIN_WORK, &request).await?;
     if let Some(old) = before.filter(|old| old.end.is_empty() && !old.waits_for.is_empty()) {
-        let (kind, id) = (name(old.kind), old.id);
+        let (kind, id) = (kind_name(old.kind), old.id);
         context.out.note(&format!(
             "note: this replaces {kind} {id}, which was waiting; run that operation again later"
         ));
     }
     let (service, id) = (request.service.as_str(), answer.work);
     if common.no_wait {
-        context.out.value(
+        context.out.print(
             || json!({ "service": service, "work": id, "stamp": json::stamp(&answer.stamp) }),
             || {
                 format!(
                     "{} {id} has started; see `regent services show {service}`",
-                    name(request.kind)
+                    kind_name(request.kind)
                 )
             },
         );
         return Ok(());
     }
-    let work = follow(context, &cluster, service, id).await?;
-    if !sentences::is_done(&work) {
+    let work = wait_for_result(context, &cluster, service, id).await?;
+    if !legacy_text::is_done(&work) {
         return Err(
             CliError::refused(format!("{what} did not complete successfully")).because(work.end)
         );
@@ -203,31 +210,36 @@ async fn begin(context: &Context, request: v1::BeginWorkRequest, common: Common)
     for warning in settings_warnings(explain(&cluster, service).await.ok().as_ref(), &work) {
         context.out.note(&format!("warning: {warning}"));
     }
-    context.out.value(
+    context.out.print(
         || json!({ "service": service, "work": json::work(&work) }),
-        || format!("{} {id} is done: {}", name(work.kind), work.done.join(", ")),
+        || format!("{} {id} is done: {}", kind_name(work.kind), work.done.join(", ")),
     );
     Ok(())
 }
 
 /// Says beforehand what the work costs, or what it will wait for. The nodes decide again at each step, and
 /// refuse what is wrong with the request.
-async fn announce(context: &Context, cluster: &Cluster, request: &v1::BeginWorkRequest) -> Outcome {
+async fn announce_impact(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    request: &v1::BeginWorkRequest,
+) -> CliResult {
     if request.force {
-        needs_level(cluster, "--force", PERMITS_LEVEL).await?;
+        require_level(cluster, "--force", PERMITS_LEVEL).await?;
     }
-    let (instances, primary) = stop::ask(cluster, &request.service).await.unwrap_or_default();
+    let (instances, primary) =
+        stop::fetch_stop_verdicts(cluster, &request.service).await.unwrap_or_default();
     let is_named = |name| request.instances.is_empty() || request.instances.contains(name);
     let is_clone = request.kind() == v1::work::Kind::Reinit;
     for one in instances.iter().filter(|it| is_named(&it.name)) {
-        let (why, is_primary) = (stop::why(one), one.name == primary);
+        let (why, is_primary) = (stop::verdict_reason(one), one.name == primary);
         if is_primary
             && !is_clone
             && !request.in_place
             && instances.len() > 1
             && may_have_unlogged(cluster, &request.service).await
         {
-            context.out.note(&format!("{UNLOGGED}; --in-place keeps them"));
+            context.out.note(&format!("{UNLOGGED_TABLES_NOTE}; --in-place keeps them"));
         }
         match one.stop() {
             Stop::Safe | Stop::Other => {}
@@ -255,26 +267,26 @@ async fn announce(context: &Context, cluster: &Cluster, request: &v1::BeginWorkR
 }
 
 /// Gives up the work that is under way, if it has this number or none is named. Returns whether it did.
-pub async fn give_up(
-    context: &Context,
-    cluster: &Cluster,
+pub async fn abort_running(
+    context: &CommandContext,
+    cluster: &ClusterClient,
     service: &str,
     number: u64,
     reason: &str,
-) -> Outcome<bool> {
-    let work = newest(cluster, service).await?.filter(|work| work.end.is_empty());
+) -> CliResult<bool> {
+    let work = fetch_latest(cluster, service).await?.filter(|work| work.end.is_empty());
     let Some(work) = work.filter(|work| number == 0 || work.id == number) else {
         return Ok(false);
     };
     let request = v1::EndWorkRequest {
-        request: cluster.request(),
+        request: cluster.next_request_id(),
         service: service.to_owned(),
         work: work.id,
         reason: reason.to_owned(),
     };
-    let what = format!("{} {} of {service}", name(work.kind), work.id);
+    let what = format!("{} {} of {service}", kind_name(work.kind), work.id);
     let answer = cluster.call(&format!("abort {what}"), method::END_WORK, &request).await?;
-    context.out.value(
+    context.out.print(
         || json!({ "service": service, "work": work.id, "stamp": json::stamp(&answer.stamp) }),
         || format!("{what} is aborted; the steps that were already completed are not undone"),
     );
@@ -282,7 +294,7 @@ pub async fn give_up(
 }
 
 /// The engine that the agents run. Earlier releases let PostgreSQL run under `engine = "exec"`.
-pub async fn engine(cluster: &Cluster, service: &str) -> Outcome<Engine> {
+pub async fn fetch_engine(cluster: &ClusterClient, service: &str) -> CliResult<Engine> {
     let (what, name) = ("read the service", service.to_owned());
     let request = v1::GetServiceRequest { name: name.clone(), read: None };
     let row = cluster.call(what, method::GET_SERVICE, &request).await?.service;
@@ -297,14 +309,14 @@ pub async fn engine(cluster: &Cluster, service: &str) -> Outcome<Engine> {
 }
 
 /// Whether [`UNLOGGED`] may apply. A slow node must not delay the command for a note.
-pub(super) async fn may_have_unlogged(cluster: &Cluster, service: &str) -> bool {
+pub(super) async fn may_have_unlogged(cluster: &ClusterClient, service: &str) -> bool {
     let engine =
-        tokio::time::timeout(std::time::Duration::from_millis(300), engine(cluster, service));
+        tokio::time::timeout(std::time::Duration::from_millis(300), fetch_engine(cluster, service));
     !matches!(engine.await, Ok(Ok(Engine::Driver | Engine::Exec)))
 }
 
 /// The newest work of a service.
-async fn newest(cluster: &Cluster, service: &str) -> Outcome<Option<v1::Work>> {
+async fn fetch_latest(cluster: &ClusterClient, service: &str) -> CliResult<Option<v1::Work>> {
     let request = v1::GetServiceRequest { name: service.to_owned(), read: None };
     let row =
         cluster.call("read the progress of the operation", method::GET_SERVICE, &request).await?;
@@ -312,10 +324,15 @@ async fn newest(cluster: &Cluster, service: &str) -> Outcome<Option<v1::Work>> {
 }
 
 /// Shows how the work gets on, until it ends. It goes on if this command ends first.
-async fn follow(context: &Context, cluster: &Cluster, service: &str, id: u64) -> Outcome<v1::Work> {
-    let (mut done, mut progress) = (BTreeSet::new(), Progress::default());
+async fn wait_for_result(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    service: &str,
+    id: u64,
+) -> CliResult<v1::Work> {
+    let (mut done, mut progress) = (BTreeSet::new(), ProgressFilter::default());
     loop {
-        let work = newest(cluster, service).await?.filter(|work| work.id == id);
+        let work = fetch_latest(cluster, service).await?.filter(|work| work.id == id);
         let Some(work) = work else {
             return Err(CliError::refused(format!(
                 "cannot follow operation {id}, because a newer one has started on this service"
@@ -330,29 +347,33 @@ async fn follow(context: &Context, cluster: &Cluster, service: &str, id: u64) ->
             return Ok(work);
         }
         // Another node may lead a moment later: this is only for people who watch.
-        if let Ok(lines) = news(cluster, service, &work).await {
+        if let Ok(lines) = fetch_progress_lines(cluster, service, &work).await {
             let is_blocked = !work.waits_for.is_empty();
             for line in progress.select(&lines, &work.instances, is_blocked, Instant::now()) {
                 context.out.note(&line);
             }
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// What the leader and the instances say of the work.
-async fn news(cluster: &Cluster, service: &str, work: &v1::Work) -> Outcome<Vec<String>> {
+async fn fetch_progress_lines(
+    cluster: &ClusterClient,
+    service: &str,
+    work: &v1::Work,
+) -> CliResult<Vec<String>> {
     let answer = explain(cluster, service).await?;
     let mut lines: Vec<_> = answer.report.iter().map(|line| line.text.clone()).collect();
     // The leader's line may be about the fault instead.
     if !work.waits_for.is_empty() && !lines.iter().any(|line| line.ends_with(&work.waits_for)) {
-        lines.push(format!("{} {} waits: {}", name(work.kind), work.id, work.waits_for));
+        lines.push(format!("{} {} waits: {}", kind_name(work.kind), work.id, work.waits_for));
     }
-    lines.extend(conditions(&answer, work, &TOLD));
+    lines.extend(condition_lines(&answer, work, &PROGRESS_CONDITIONS));
     Ok(lines)
 }
 
-async fn explain(cluster: &Cluster, service: &str) -> Outcome<v1::ExplainResponse> {
+async fn explain(cluster: &ClusterClient, service: &str) -> CliResult<v1::ExplainResponse> {
     let request = v1::ExplainRequest { service: service.to_owned() };
     cluster.call("read the state of the service", method::EXPLAIN, &request).await
 }
@@ -376,30 +397,31 @@ fn settings_warnings(answer: Option<&v1::ExplainResponse>, work: &v1::Work) -> V
     let Some(answer) = answer else { return warnings };
     if work.kind() == v1::work::Kind::Restart {
         // A standby that starts before its primary keeps a higher value that the primary still has.
-        for line in conditions(answer, work, &[PENDING]) {
+        for line in condition_lines(answer, work, &[RESTART_PENDING_CONDITION]) {
             warnings.push(format!("another restart may be needed for {line}"));
         }
     }
-    for line in conditions(answer, work, &REFUSED) {
+    for line in condition_lines(answer, work, &STALE_SETTINGS_CONDITIONS) {
         warnings.push(format!("changed settings are not in effect on {line}"));
     }
     warnings
 }
 
 /// The conditions of these kinds on the instances of the work.
-fn conditions(answer: &v1::ExplainResponse, work: &v1::Work, kinds: &[&str]) -> Vec<String> {
+fn condition_lines(answer: &v1::ExplainResponse, work: &v1::Work, kinds: &[&str]) -> Vec<String> {
     let mut found = Vec::new();
     for one in answer.instances.iter().filter(|one| work.instances.contains(&one.instance)) {
         let all =
             one.fact.iter().flat_map(|fact| &fact.observation).flat_map(|seen| &seen.conditions);
-        let told = all.filter(|condition| kinds.contains(&condition.kind.as_str()));
-        found.extend(told.map(|condition| format!("{}: {}", one.instance, condition.detail)));
+        let matching = all.filter(|condition| kinds.contains(&condition.kind.as_str()));
+        found.extend(matching.map(|condition| format!("{}: {}", one.instance, condition.detail)));
     }
     found
 }
 
 /// Each verb that moves a primary says this before it acts.
-pub const UNLOGGED: &str = "note: unlogged tables are empty after a change of the primary";
+pub const UNLOGGED_TABLES_NOTE: &str =
+    "note: unlogged tables are empty after a change of the primary";
 
 #[cfg(test)]
 mod tests {

@@ -8,19 +8,19 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// A line with a counter, such as the size of a clone, is printed at most this often.
-const COUNT_EACH: Duration = Duration::from_secs(5);
+const COUNTER_PRINT_INTERVAL: Duration = Duration::from_secs(5);
 /// After this time without output, blocked work repeats what its instances report.
 const REPEAT_AFTER: Duration = Duration::from_secs(10);
 
 /// What has been printed so far.
 #[derive(Default)]
-pub struct Progress {
-    seen: BTreeSet<String>,
+pub struct ProgressFilter {
+    seen_lines: BTreeSet<String>,
     /// The last printed line without its digits, and when it was printed.
-    last: Option<(String, Instant)>,
+    last_printed: Option<(String, Instant)>,
 }
 
-impl Progress {
+impl ProgressFilter {
     /// Returns those of the current `lines` that should be printed now. A line about one of the
     /// `instances` starts with its name and a colon.
     pub fn select(
@@ -34,17 +34,18 @@ impl Progress {
             line.split_once(": ").is_some_and(|(name, _)| instances.iter().any(|it| it == name))
         };
         let mut selected = Vec::new();
-        for line in lines.iter().filter(|line| self.seen.insert((*line).clone())) {
+        for line in lines.iter().filter(|line| self.seen_lines.insert((*line).clone())) {
             let (subject, rest) = line.split_once(": ").unwrap_or_default();
             let shape = subject.to_owned() + &rest.replace(|c: char| c.is_ascii_digit(), "");
-            let is_recent =
-                |(last, at): &(String, Instant)| *last == shape && now - *at < COUNT_EACH;
-            if !(is_of_instance(&line) && self.last.as_ref().is_some_and(is_recent)) {
+            let is_recent = |(last, at): &(String, Instant)| {
+                *last == shape && now - *at < COUNTER_PRINT_INTERVAL
+            };
+            if !(is_of_instance(&line) && self.last_printed.as_ref().is_some_and(is_recent)) {
                 selected.push(line.clone());
-                self.last = Some((shape, now));
+                self.last_printed = Some((shape, now));
             }
         }
-        if is_blocked && self.last.take_if(|(_, at)| now - *at >= REPEAT_AFTER).is_some() {
+        if is_blocked && self.last_printed.take_if(|(_, at)| now - *at >= REPEAT_AFTER).is_some() {
             let faults = lines.iter().filter(is_of_instance);
             selected.extend(faults.map(|line| format!("still waiting for {line}")));
         }
@@ -60,7 +61,7 @@ mod tests {
 
     /// What is printed for polls at these seconds.
     fn printed(polls: &[(u64, &[&str])], is_blocked: bool) -> Vec<String> {
-        let (mut progress, began) = (Progress::default(), Instant::now());
+        let (mut progress, began) = (ProgressFilter::default(), Instant::now());
         let poll = |(second, lines): &(u64, &[&str])| {
             let lines: Vec<_> = lines.iter().map(|line| (*line).to_owned()).collect();
             let now = began + Duration::from_secs(*second);

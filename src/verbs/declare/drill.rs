@@ -1,12 +1,12 @@
 //! The plan of a drill, from its file.
 
 use regent_core::time::WallMs;
-use regent_rpc::convert::drills::{ACTIONS, plan_in};
+use regent_rpc::convert::drills::{ACTIONS, plan_from_proto};
 use regent_rpc::pb::v1;
 use toml::de::{DeTable, DeValue};
 
-use super::reader::{Part, Reader};
-use crate::error::{CliError, Outcome};
+use super::reader::{TomlReader, TomlSection};
+use crate::error::{CliError, CliResult};
 use crate::instant;
 
 /// A plan to begin with.
@@ -16,24 +16,27 @@ pub const TEMPLATE: &str = include_str!("drill.toml");
 ///
 /// # Errors
 /// The problems, each with line, field and fix.
-pub fn parse(file: &str, text: &str) -> Outcome<v1::DrillPlan> {
+pub fn parse(file: &str, text: &str) -> CliResult<v1::DrillPlan> {
     let failed = || CliError::usage(format!("{file} is not a valid drill plan"));
     let document =
         DeTable::parse(text).map_err(|error| failed().because(error.to_string().trim_end()))?;
-    let mut reader = Reader::new(text);
+    let mut reader = TomlReader::new(text);
     let plan = read(&mut reader, document.get_ref());
     if reader.is_clean() {
-        let Err(invalid) = plan_in(&plan, WallMs(instant::now_ms())) else { return Ok(plan) };
-        reader.problem(invalid.field, invalid.problem, invalid.fix);
+        let Err(invalid) = plan_from_proto(&plan, WallMs(instant::now_ms())) else {
+            return Ok(plan);
+        };
+        reader.add_problem(invalid.field, invalid.problem, invalid.fix);
     }
     let error = reader.report(file).into_iter().fold(failed(), CliError::because);
     Err(error.hint("`regent drill template` prints an example plan"))
 }
 
-fn read<'t>(reader: &mut Reader<'t>, table: &DeTable<'t>) -> v1::DrillPlan {
-    let top = reader.enter("", table, &["name", "service", "window", "targets", "guards", "steps"]);
+fn read<'t>(reader: &mut TomlReader<'t>, table: &DeTable<'t>) -> v1::DrillPlan {
+    let top =
+        reader.enter_table("", table, &["name", "service", "window", "targets", "guards", "steps"]);
     let mut part = |key, keys: &[&'static str]| {
-        reader.table(&top, key).map(|table| reader.enter(key, table, keys))
+        reader.table(&top, key).map(|table| reader.enter_table(key, table, keys))
     };
     let window = part("window", &["days", "from", "to", "zone"]);
     let targets = part("targets", &["rto_ms", "rpo_ms"]);
@@ -43,7 +46,7 @@ fn read<'t>(reader: &mut Reader<'t>, table: &DeTable<'t>) -> v1::DrillPlan {
         name: reader.text(&top, "name").unwrap_or_default(),
         service: reader.text(&top, "service").unwrap_or_default(),
         window: window.map(|it| v1::Weekly {
-            days: reader.texts(&it, "days", "a day in quotes").unwrap_or_default(),
+            days: reader.string_list(&it, "days", "a day in quotes").unwrap_or_default(),
             from: reader.text(&it, "from").unwrap_or_default(),
             to: reader.text(&it, "to").unwrap_or_default(),
             time_zone: reader.text(&it, "zone").unwrap_or_default(),
@@ -60,9 +63,9 @@ fn read<'t>(reader: &mut Reader<'t>, table: &DeTable<'t>) -> v1::DrillPlan {
         steps: steps
             .filter_map(|(at, item)| {
                 let path = format!("steps[{at}]");
-                reader.place(&path, item.span().start);
+                reader.record_position(&path, item.span().start);
                 match item.get_ref() {
-                    DeValue::Table(table) => step(reader, Part { path, table }),
+                    DeValue::Table(table) => step(reader, TomlSection { path, table }),
                     other => reader.wrong_type(path, other, "a table such as { do = \"home\" }"),
                 }
             })
@@ -71,7 +74,7 @@ fn read<'t>(reader: &mut Reader<'t>, table: &DeTable<'t>) -> v1::DrillPlan {
 }
 
 /// A key of another kind of step is refused: `to` on a kill would otherwise hit the primary.
-fn step<'t>(reader: &mut Reader<'t>, part: Part<'_, 't>) -> Option<v1::DrillStep> {
+fn step<'t>(reader: &mut TomlReader<'t>, part: TomlSection<'_, 't>) -> Option<v1::DrillStep> {
     let action = reader.text(&part, "do").unwrap_or_default();
     let keys: &[&str] = match action.as_str() {
         "switchover" => &["do", "to", "to_region", "unprotected"],
@@ -82,15 +85,15 @@ fn step<'t>(reader: &mut Reader<'t>, part: Part<'_, 't>) -> Option<v1::DrillStep
         "cut" | "cut_replication" => &["do", "instance", "seconds"],
         "lose_zone" | "lose_region" => &["do", "answer_seconds", "unprotected"],
         other => {
-            reader.problem(
-                part.field("do"),
+            reader.add_problem(
+                part.field_path("do"),
                 format!("there is no step {other:?}"),
                 format!("use one of {}", ACTIONS.join(", ")),
             );
             return None;
         }
     };
-    let part = reader.enter(part.path, part.table, keys);
+    let part = reader.enter_table(part.path, part.table, keys);
     Some(v1::DrillStep {
         action,
         instance: reader
@@ -99,23 +102,26 @@ fn step<'t>(reader: &mut Reader<'t>, part: Part<'_, 't>) -> Option<v1::DrillStep
             .unwrap_or_default(),
         to_region: reader.text(&part, "to_region").unwrap_or_default(),
         recipe: reader.text(&part, "recipe").unwrap_or_default(),
-        seconds: reader.small(&part, "seconds").unwrap_or(0),
-        answer_seconds: reader.small(&part, "answer_seconds").unwrap_or(0),
+        seconds: reader.number_u32(&part, "seconds").unwrap_or(0),
+        answer_seconds: reader.number_u32(&part, "answer_seconds").unwrap_or(0),
         unprotected: reader.flag(&part, "unprotected").unwrap_or(false),
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use regent_core::drill::Guards;
-    use regent_rpc::convert::drills::guards_in;
+    use regent_core::drill::DrillGuards;
+    use regent_rpc::convert::drills::guards_from_proto;
 
     use super::*;
 
     #[test]
     fn the_template_runs_with_all_its_steps_and_names_the_usual_guards() {
         let plan = parse("f", &TEMPLATE.replace("# {", "{")).expect("it is valid");
-        assert_eq!((plan.steps.len(), guards_in(plan.guards)), (ACTIONS.len() - 1, Guards::USUAL));
+        assert_eq!(
+            (plan.steps.len(), guards_from_proto(plan.guards)),
+            (ACTIONS.len() - 1, DrillGuards::DEFAULT)
+        );
     }
 
     #[test]

@@ -4,11 +4,11 @@ use regent_core::id::{PartitionName, ServiceName};
 use regent_core::spec::{PairSpec, PartitionSpec, TopologyKind};
 use toml::de::{DeTable, DeValue};
 
-use super::reader::{Part, Reader};
-use super::service::name;
-use crate::error::{CliError, Outcome};
+use super::reader::{TomlReader, TomlSection};
+use super::service::required_name;
+use crate::error::{CliError, CliResult};
 
-const TOP: [&str; 11] = [
+const TOP_LEVEL_KEYS: [&str; 11] = [
     "name",
     "description",
     "topology",
@@ -26,12 +26,12 @@ const TOP: [&str; 11] = [
 ///
 /// # Errors
 /// Every problem, each with line, field and fix.
-pub fn parse(file: &str, text: &str) -> Outcome<Option<PairSpec>> {
+pub fn parse(file: &str, text: &str) -> CliResult<Option<PairSpec>> {
     let document = DeTable::parse(text).ok().filter(|it| it.get_ref().get("sites").is_some());
     let Some(document) = document else { return Ok(None) };
-    let mut reader = Reader::new(text);
+    let mut reader = TomlReader::new(text);
     if let Some(spec) = read(&mut reader, document.get_ref()).filter(|_| reader.is_clean()) {
-        reader.problems(spec.validate());
+        reader.add_problems(spec.validate());
         if reader.is_clean() {
             return Ok(Some(spec));
         }
@@ -45,21 +45,21 @@ pub fn parse(file: &str, text: &str) -> Outcome<Option<PairSpec>> {
 }
 
 /// `None` only together with a problem.
-fn read<'t>(reader: &mut Reader<'t>, table: &DeTable<'t>) -> Option<PairSpec> {
-    let top = reader.enter("", table, &TOP);
-    let pair = name(reader, &top, "name", ServiceName::parse, "shop");
+fn read<'t>(reader: &mut TomlReader<'t>, table: &DeTable<'t>) -> Option<PairSpec> {
+    let top = reader.enter_table("", table, &TOP_LEVEL_KEYS);
+    let pair = required_name(reader, &top, "name", ServiceName::parse, "shop");
     if reader.choice(&top, "topology", TopologyKind::WORDS) != Some(TopologyKind::ActiveActive) {
-        reader.problem(
+        reader.add_problem(
             "topology",
             "a declaration with `sites` must have the topology active-active",
             "write topology = \"active-active\"",
         );
     }
-    let sites = reader.texts(&top, "sites", "the name of a service").unwrap_or_default();
+    let sites = reader.string_list(&top, "sites", "the name of a service").unwrap_or_default();
     let sites = sites.iter().map(|site| site.parse().ok()).collect::<Option<Vec<_>>>();
     let sites = sites.and_then(|all| all.try_into().ok());
     if sites.is_none() {
-        reader.problem(
+        reader.add_problem(
             "sites",
             "the list must contain exactly two valid service names",
             "write sites = [\"shop-eu\", \"shop-us\"]",
@@ -69,21 +69,21 @@ fn read<'t>(reader: &mut Reader<'t>, table: &DeTable<'t>) -> Option<PairSpec> {
         description: reader.text(&top, "description").unwrap_or_default(),
         database: reader.text(&top, "database").unwrap_or_default(),
         column: reader.text(&top, "column").unwrap_or_else(|| "part".to_owned()),
-        shared: reader.texts(&top, "shared", "the name of a table").unwrap_or_default(),
-        local: reader.texts(&top, "local", "the name of a table").unwrap_or_default(),
+        shared: reader.string_list(&top, "shared", "the name of a table").unwrap_or_default(),
+        local: reader.string_list(&top, "local", "the name of a table").unwrap_or_default(),
         partitions: partitions(reader, &top),
-        drain_ms: reader.number(&top, "drain_ms").unwrap_or(PairSpec::USUAL_DRAIN_MS),
+        drain_ms: reader.number(&top, "drain_ms").unwrap_or(PairSpec::DEFAULT_DRAIN_MS),
         routers_ms: reader.number(&top, "routers_ms").unwrap_or(0),
         name: pair?,
         sites: sites?,
     })
 }
 
-fn partitions<'t>(reader: &mut Reader<'t>, top: &Part<'_, 't>) -> Vec<PartitionSpec> {
+fn partitions<'t>(reader: &mut TomlReader<'t>, top: &TomlSection<'_, 't>) -> Vec<PartitionSpec> {
     let mut all = Vec::new();
     for (at, item) in reader.list(top, "partitions").into_iter().flatten().enumerate() {
         let path = format!("partitions[{at}]");
-        reader.place(path.clone(), item.span().start);
+        reader.record_position(path.clone(), item.span().start);
         let DeValue::Table(table) = item.get_ref() else {
             reader.wrong_type::<()>(
                 path,
@@ -92,15 +92,15 @@ fn partitions<'t>(reader: &mut Reader<'t>, top: &Part<'_, 't>) -> Vec<PartitionS
             );
             continue;
         };
-        let part = reader.enter(path, table, &["name", "value", "home"]);
+        let part = reader.enter_table(path, table, &["name", "value", "home"]);
         let (partition, value) = (
-            name(reader, &part, "name", PartitionName::parse, "emea"),
-            reader.small(&part, "value"),
+            required_name(reader, &part, "name", PartitionName::parse, "emea"),
+            reader.number_u32(&part, "value"),
         );
-        let home = name(reader, &part, "home", ServiceName::parse, "shop-eu");
+        let home = required_name(reader, &part, "home", ServiceName::parse, "shop-eu");
         if table.get("value").is_none() {
-            reader.problem(
-                part.field("value"),
+            reader.add_problem(
+                part.field_path("value"),
                 "it is missing",
                 "write the value that this partition's rows have in the partitioning column",
             );

@@ -5,45 +5,45 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use regent_core::reason::Reason;
-use regent_core::spec::Problem;
+use regent_core::spec::SpecError;
 use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
 use regent_rpc::suggest;
 
 /// What was found so far.
-pub struct Reader<'t> {
+pub struct TomlReader<'t> {
     text: std::marker::PhantomData<&'t str>,
     /// Where each line ends.
-    breaks: Vec<usize>,
+    newline_offsets: Vec<usize>,
     /// Line of each field seen, for problems that are found later.
-    lines: BTreeMap<String, usize>,
-    problems: Vec<Problem>,
+    field_lines: BTreeMap<String, usize>,
+    problems: Vec<SpecError>,
 }
 
 /// A table of the file and its path.
-pub struct Part<'a, 't> {
+pub struct TomlSection<'a, 't> {
     /// `policy`, `instances[1]`; empty at the top.
     pub path: String,
     /// The table.
     pub table: &'a DeTable<'t>,
 }
 
-impl Part<'_, '_> {
+impl TomlSection<'_, '_> {
     /// The path of one of its keys.
-    pub fn field(&self, key: &str) -> String {
+    pub fn field_path(&self, key: &str) -> String {
         if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
     }
 }
 
-impl<'t> Reader<'t> {
+impl<'t> TomlReader<'t> {
     /// A reader of this text.
     pub fn new(text: &'t str) -> Self {
-        let breaks = text.match_indices('\n').map(|(at, _)| at).collect();
+        let newline_offsets = text.match_indices('\n').map(|(at, _)| at).collect();
         Self {
             text: std::marker::PhantomData,
-            breaks,
-            lines: BTreeMap::new(),
+            newline_offsets,
+            field_lines: BTreeMap::new(),
             problems: Vec::new(),
         }
     }
@@ -54,13 +54,13 @@ impl<'t> Reader<'t> {
     }
 
     /// Remembers a problem.
-    pub fn problem(
+    pub fn add_problem(
         &mut self,
         field: impl Into<String>,
         problem: impl Into<String>,
         fix: impl Into<String>,
     ) {
-        self.problems.push(Problem {
+        self.problems.push(SpecError {
             field: field.into(),
             problem: Reason::from(problem.into()),
             fix: Reason::from(fix.into()),
@@ -68,13 +68,13 @@ impl<'t> Reader<'t> {
     }
 
     /// Remembers problems found by others.
-    pub fn problems(&mut self, problems: Vec<Problem>) {
+    pub fn add_problems(&mut self, problems: Vec<SpecError>) {
         self.problems.extend(problems);
     }
 
     /// Every problem as a line `file:line: field: what; fix`, in the order of the file.
     pub fn report(mut self, file: &str) -> Vec<String> {
-        let lines = std::mem::take(&mut self.lines);
+        let lines = std::mem::take(&mut self.field_lines);
         let mut found: Vec<(usize, String)> = std::mem::take(&mut self.problems)
             .into_iter()
             .map(|problem| match line_of(&lines, &problem.field) {
@@ -87,39 +87,39 @@ impl<'t> Reader<'t> {
     }
 
     /// Begins with a table: remembers the lines of its keys and refuses those that do not exist.
-    pub fn enter<'a>(
+    pub fn enter_table<'a>(
         &mut self,
         path: impl Into<String>,
         table: &'a DeTable<'t>,
         known: &[&'static str],
-    ) -> Part<'a, 't> {
-        let part = Part { path: path.into(), table };
+    ) -> TomlSection<'a, 't> {
+        let part = TomlSection { path: path.into(), table };
         for (key, _) in table {
             let name = key.get_ref().as_ref();
-            let field = part.field(name);
-            self.lines.insert(field.clone(), self.line(key.span().start));
+            let field = part.field_path(name);
+            self.field_lines.insert(field.clone(), self.line(key.span().start));
             if !known.contains(&name) {
                 let fix = match suggest::nearest(name, known.iter().copied()) {
                     Some(near) => format!("did you mean {near:?}?"),
                     None => format!("known keys here are {}", known.join(", ")),
                 };
-                self.problem(field, "there is no such key", fix);
+                self.add_problem(field, "there is no such key", fix);
             }
         }
         part
     }
 
     /// A text, if it is there.
-    pub fn text(&mut self, part: &Part<'_, 't>, key: &str) -> Option<String> {
+    pub fn text(&mut self, part: &TomlSection<'_, 't>, key: &str) -> Option<String> {
         let value = part.table.get(key)?;
         match value.get_ref() {
             DeValue::String(text) => Some(text.to_string()),
-            other => self.wrong_type(part.field(key), other, "a string in quotes"),
+            other => self.wrong_type(part.field_path(key), other, "a string in quotes"),
         }
     }
 
     /// A whole number, if it is there.
-    pub fn number(&mut self, part: &Part<'_, 't>, key: &str) -> Option<u64> {
+    pub fn number(&mut self, part: &TomlSection<'_, 't>, key: &str) -> Option<u64> {
         let value = part.table.get(key)?;
         match value.get_ref() {
             DeValue::Integer(number) => {
@@ -127,8 +127,8 @@ impl<'t> Reader<'t> {
                     Ok(number) => Some(number),
                     Err(_) => {
                         let problem = format!("{} is out of range", number.as_str());
-                        self.problem(
-                            part.field(key),
+                        self.add_problem(
+                            part.field_path(key),
                             problem,
                             "use a whole number that is 0 or greater",
                         );
@@ -136,18 +136,18 @@ impl<'t> Reader<'t> {
                     }
                 }
             }
-            other => self.wrong_type(part.field(key), other, "a whole number without quotes"),
+            other => self.wrong_type(part.field_path(key), other, "a whole number without quotes"),
         }
     }
 
     /// A number that fits 32 bits, if it is there.
-    pub fn small(&mut self, part: &Part<'_, 't>, key: &str) -> Option<u32> {
+    pub fn number_u32(&mut self, part: &TomlSection<'_, 't>, key: &str) -> Option<u32> {
         let number = self.number(part, key)?;
         match u32::try_from(number) {
             Ok(number) => Some(number),
             Err(_) => {
-                self.problem(
-                    part.field(key),
+                self.add_problem(
+                    part.field_path(key),
                     format!("{number} is too large"),
                     "use at most 4294967295",
                 );
@@ -159,7 +159,7 @@ impl<'t> Reader<'t> {
     /// One of a few words, if it is there.
     pub fn choice<T: FromStr>(
         &mut self,
-        part: &Part<'_, 't>,
+        part: &TomlSection<'_, 't>,
         key: &str,
         words: &'static [&'static str],
     ) -> Option<T> {
@@ -171,44 +171,49 @@ impl<'t> Reader<'t> {
             Some(near) => format!("did you mean {near:?}?"),
             None => format!("use one of {}", words.join(", ")),
         };
-        self.problem(part.field(key), format!("{word:?} is not a valid value"), fix);
+        self.add_problem(part.field_path(key), format!("{word:?} is not a valid value"), fix);
         None
     }
 
     /// True or false, if it is there.
-    pub fn flag(&mut self, part: &Part<'_, 't>, key: &str) -> Option<bool> {
+    pub fn flag(&mut self, part: &TomlSection<'_, 't>, key: &str) -> Option<bool> {
         let value = part.table.get(key)?;
         match value.get_ref() {
             DeValue::Boolean(flag) => Some(*flag),
-            other => self.wrong_type(part.field(key), other, "true or false"),
+            other => self.wrong_type(part.field_path(key), other, "true or false"),
         }
     }
 
     /// A table, if it is there.
-    pub fn table<'a>(&mut self, part: &Part<'a, 't>, key: &str) -> Option<&'a DeTable<'t>> {
+    pub fn table<'a>(&mut self, part: &TomlSection<'a, 't>, key: &str) -> Option<&'a DeTable<'t>> {
         let value = part.table.get(key)?;
         match value.get_ref() {
             DeValue::Table(table) => Some(table),
-            other => self.wrong_type(part.field(key), other, &format!("a table, [{key}]")),
+            other => self.wrong_type(part.field_path(key), other, &format!("a table, [{key}]")),
         }
     }
 
     /// A list, if it is there.
-    pub fn list<'a>(&mut self, part: &Part<'a, 't>, key: &str) -> Option<&'a DeArray<'t>> {
+    pub fn list<'a>(&mut self, part: &TomlSection<'a, 't>, key: &str) -> Option<&'a DeArray<'t>> {
         let value: &Spanned<DeValue<'t>> = part.table.get(key)?;
         match value.get_ref() {
             DeValue::Array(list) => Some(list),
-            other => self.wrong_type(part.field(key), other, "a list"),
+            other => self.wrong_type(part.field_path(key), other, "a list"),
         }
     }
 
     /// A list of texts, if it is there. `what` is one of them.
-    pub fn texts(&mut self, part: &Part<'_, 't>, key: &str, what: &str) -> Option<Vec<String>> {
+    pub fn string_list(
+        &mut self,
+        part: &TomlSection<'_, 't>,
+        key: &str,
+        what: &str,
+    ) -> Option<Vec<String>> {
         let list = self.list(part, key)?;
         let mut texts = Vec::new();
         for (at, item) in list.iter().enumerate() {
-            let field = format!("{}[{at}]", part.field(key));
-            self.place(field.clone(), item.span().start);
+            let field = format!("{}[{at}]", part.field_path(key));
+            self.record_position(field.clone(), item.span().start);
             match item.get_ref() {
                 DeValue::String(text) => texts.push(text.to_string()),
                 other => {
@@ -223,18 +228,18 @@ impl<'t> Reader<'t> {
     pub fn wrong_type<T>(&mut self, field: String, got: &DeValue<'_>, want: &str) -> Option<T> {
         let kind = got.type_str();
         let article = if kind.starts_with(['a', 'i']) { "an" } else { "a" };
-        self.problem(field, format!("it is {article} {kind}"), format!("write {want}"));
+        self.add_problem(field, format!("it is {article} {kind}"), format!("write {want}"));
         None
     }
 
     /// Remembers where a field stands.
-    pub fn place(&mut self, field: impl Into<String>, at: usize) {
+    pub fn record_position(&mut self, field: impl Into<String>, at: usize) {
         let line = self.line(at);
-        self.lines.insert(field.into(), line);
+        self.field_lines.insert(field.into(), line);
     }
 
     fn line(&self, at: usize) -> usize {
-        1 + self.breaks.partition_point(|end| *end < at)
+        1 + self.newline_offsets.partition_point(|end| *end < at)
     }
 }
 

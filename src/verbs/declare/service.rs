@@ -2,20 +2,20 @@
 
 use regent_core::id::{InstanceName, Locality, NameError, PartitionName, ServiceName};
 use regent_core::spec::{
-    Engine, InstanceSpec, KeyKind, KeyValue, Mode, POLICY_KEYS, Policy, ReadWeights, ServiceSpec,
-    Settings, TopologyKind,
+    EngineKind, InstanceSpec, KeyKind, KeyValue, POLICY_KEYS, Policy, ReadWeights, ReplicationMode,
+    ServiceSettings, ServiceSpec, TopologyKind,
 };
 use regent_core::timing::Timing;
 use toml::de::{DeTable, DeValue};
 
-use super::reader::{Part, Reader};
+use super::reader::{TomlReader, TomlSection};
 use super::settings;
-use crate::error::{CliError, Outcome};
+use crate::error::{CliError, CliResult};
 
 /// A declaration to begin with; every key is in it. `make fix` writes its policy from [`POLICY_KEYS`].
 pub const TEMPLATE: &str = include_str!("template.toml");
 
-const TOP: [&str; 8] = [
+const TOP_LEVEL_KEYS: [&str; 8] = [
     "name",
     "description",
     "engine",
@@ -25,9 +25,9 @@ const TOP: [&str; 8] = [
     "policy",
     "postgresql",
 ];
-const INSTANCE: [&str; 7] =
+const INSTANCE_KEYS: [&str; 7] =
     ["name", "locality", "address", "priority", "never_sync", "clone_source", "parameters"];
-const LOCALITY: [&str; 3] = ["region", "zone", "host"];
+const LOCALITY_KEYS: [&str; 3] = ["region", "zone", "host"];
 /// A hint lists the keys of `[policy]` in this order, and any other key after them.
 const HINT_ORDER: &str = "mode ttl_ms sync_standbys min_sync_standbys on_too_few_sync on_lowered_sync \
     on_coordinator_loss loss_bound max_failover_scope survive restart_grace_ms failover_cooldown_ms \
@@ -37,7 +37,7 @@ const HINT_ORDER: &str = "mode ttl_ms sync_standbys min_sync_standbys on_too_few
 /// Which ttl is long enough (C6) depends on the cluster's Raft profile, and only the cluster knows
 /// it: here the ttl is judged by the fastest cluster there could be, so that nothing is refused
 /// which a cluster would allow.
-const FASTEST: Timing = Timing {
+const FASTEST_TIMING: Timing = Timing {
     heartbeat_ms: 1,
     election_min_ms: 3,
     election_max_ms: 4,
@@ -52,23 +52,23 @@ pub struct Declaration {
     /// The service.
     pub spec: ServiceSpec,
     /// The settings of its PostgreSQL servers.
-    pub settings: Settings,
+    pub settings: ServiceSettings,
 }
 
 /// Reads, checks and judges a declaration. `file` is its name for people.
 ///
 /// # Errors
 /// Every problem, each with line, field and fix.
-pub fn parse(file: &str, text: &str) -> Outcome<Declaration> {
+pub fn parse(file: &str, text: &str) -> CliResult<Declaration> {
     let failed = || CliError::usage(format!("{file} is not a valid service declaration"));
     let document = DeTable::parse(text)
         .map_err(|error| failed().because(error.to_string().trim_end().to_owned()))?;
-    let mut reader = Reader::new(text);
+    let mut reader = TomlReader::new(text);
     let declared = read(&mut reader, document.get_ref());
     match declared {
         Some(declared) if reader.is_clean() => {
-            reader.problems(declared.spec.validate(&FASTEST));
-            reader.problems(declared.settings.validate(&declared.spec));
+            reader.add_problems(declared.spec.validate(&FASTEST_TIMING));
+            reader.add_problems(declared.settings.validate(&declared.spec));
             if reader.is_clean() {
                 return Ok(declared);
             }
@@ -80,16 +80,16 @@ pub fn parse(file: &str, text: &str) -> Outcome<Declaration> {
 }
 
 /// `None` only together with a problem.
-pub(super) fn read<'t>(reader: &mut Reader<'t>, table: &DeTable<'t>) -> Option<Declaration> {
-    let top = reader.enter("", table, &TOP);
-    let name = name(reader, &top, "name", ServiceName::parse, "orders");
+pub(super) fn read<'t>(reader: &mut TomlReader<'t>, table: &DeTable<'t>) -> Option<Declaration> {
+    let top = reader.enter_table("", table, &TOP_LEVEL_KEYS);
+    let name = required_name(reader, &top, "name", ServiceName::parse, "orders");
     let policy = policy(reader, &top);
     let mut settings = settings::settings(reader, &top);
     let instances = instances(reader, &top, &mut settings);
     let partitions = partitions(reader, &top);
     let spec = ServiceSpec {
         description: reader.text(&top, "description").unwrap_or_default(),
-        engine: reader.choice(&top, "engine", Engine::WORDS).unwrap_or(Engine::Postgres),
+        engine: reader.choice(&top, "engine", EngineKind::WORDS).unwrap_or(EngineKind::Postgres),
         topology: reader
             .choice(&top, "topology", TopologyKind::WORDS)
             .unwrap_or(TopologyKind::ActivePassive),
@@ -101,23 +101,27 @@ pub(super) fn read<'t>(reader: &mut Reader<'t>, table: &DeTable<'t>) -> Option<D
     Some(Declaration { spec, settings })
 }
 
-pub(super) fn name<'t, T>(
-    reader: &mut Reader<'t>,
-    part: &Part<'_, 't>,
+pub(super) fn required_name<'t, T>(
+    reader: &mut TomlReader<'t>,
+    part: &TomlSection<'_, 't>,
     key: &str,
     parse: impl Fn(&str) -> Result<T, NameError>,
     example: &str,
 ) -> Option<T> {
     if part.table.get(key).is_none() {
-        reader.problem(part.field(key), "it is missing", format!("write {key} = {example:?}"));
+        reader.add_problem(
+            part.field_path(key),
+            "it is missing",
+            format!("write {key} = {example:?}"),
+        );
         return None;
     }
     let text = reader.text(part, key)?;
     match parse(&text) {
         Ok(name) => Some(name),
         Err(error) => {
-            reader.problem(
-                part.field(key),
+            reader.add_problem(
+                part.field_path(key),
                 error.to_string(),
                 format!("use a name like {example:?}"),
             );
@@ -127,25 +131,25 @@ pub(super) fn name<'t, T>(
 }
 
 fn instances<'t>(
-    reader: &mut Reader<'t>,
-    top: &Part<'_, 't>,
-    settings: &mut Settings,
+    reader: &mut TomlReader<'t>,
+    top: &TomlSection<'_, 't>,
+    settings: &mut ServiceSettings,
 ) -> Vec<InstanceSpec> {
     let Some(list) = reader.list(top, "instances") else { return Vec::new() };
     let mut instances = Vec::new();
     for (at, item) in list.iter().enumerate() {
         let path = format!("instances[{at}]");
-        reader.place(path.clone(), item.span().start);
+        reader.record_position(path.clone(), item.span().start);
         let DeValue::Table(table) = item.get_ref() else {
             reader.wrong_type::<()>(path, item.get_ref(), "a table, [[instances]]");
             continue;
         };
-        let part = reader.enter(path, table, &INSTANCE);
-        let name = name(reader, &part, "name", InstanceName::parse, "pg1");
+        let part = reader.enter_table(path, table, &INSTANCE_KEYS);
+        let name = required_name(reader, &part, "name", InstanceName::parse, "pg1");
         let locality = locality(reader, &part);
         let address = reader.text(&part, "address").unwrap_or_default();
-        let priority = reader.small(&part, "priority").unwrap_or(DEFAULT_PRIORITY);
-        let own = settings::of_instance(reader, &part);
+        let priority = reader.number_u32(&part, "priority").unwrap_or(DEFAULT_PRIORITY);
+        let own = settings::instance_settings(reader, &part);
         if let Some(name) = name {
             settings.instances.extend(own.map(|own| (name.clone(), own)));
             instances.push(InstanceSpec { name, locality, address, priority });
@@ -157,9 +161,9 @@ fn instances<'t>(
 /// Priority of an instance that does not say one: any but 0, which is "never".
 const DEFAULT_PRIORITY: u32 = 100;
 
-fn locality<'t>(reader: &mut Reader<'t>, part: &Part<'_, 't>) -> Locality {
+fn locality<'t>(reader: &mut TomlReader<'t>, part: &TomlSection<'_, 't>) -> Locality {
     let Some(table) = reader.table(part, "locality") else { return Locality::default() };
-    let place = reader.enter(part.field("locality"), table, &LOCALITY);
+    let place = reader.enter_table(part.field_path("locality"), table, &LOCALITY_KEYS);
     Locality {
         region: reader.text(&place, "region").unwrap_or_default(),
         zone: reader.text(&place, "zone").unwrap_or_default(),
@@ -167,16 +171,16 @@ fn locality<'t>(reader: &mut Reader<'t>, part: &Part<'_, 't>) -> Locality {
     }
 }
 
-fn partitions<'t>(reader: &mut Reader<'t>, top: &Part<'_, 't>) -> Vec<PartitionName> {
+fn partitions<'t>(reader: &mut TomlReader<'t>, top: &TomlSection<'_, 't>) -> Vec<PartitionName> {
     let Some(list) = reader.list(top, "partitions") else { return Vec::new() };
     let mut partitions = Vec::new();
     for (at, item) in list.iter().enumerate() {
         let path = format!("partitions[{at}]");
-        reader.place(path.clone(), item.span().start);
+        reader.record_position(path.clone(), item.span().start);
         match item.get_ref() {
             DeValue::String(text) => match PartitionName::parse(text) {
                 Ok(name) => partitions.push(name),
-                Err(error) => reader.problem(path, error.to_string(), "use a name like \"eu\""),
+                Err(error) => reader.add_problem(path, error.to_string(), "use a name like \"eu\""),
             },
             other => {
                 reader.wrong_type::<()>(path, other, "a string in quotes");
@@ -186,33 +190,33 @@ fn partitions<'t>(reader: &mut Reader<'t>, top: &Part<'_, 't>) -> Vec<PartitionN
     partitions
 }
 
-fn policy<'t>(reader: &mut Reader<'t>, top: &Part<'_, 't>) -> Option<Policy> {
+fn policy<'t>(reader: &mut TomlReader<'t>, top: &TomlSection<'_, 't>) -> Option<Policy> {
     if top.table.get("policy").is_none() {
-        reader.problem("policy.mode", "it is missing", MODE_FIX);
+        reader.add_problem("policy.mode", "it is missing", MISSING_MODE_HINT);
         return None;
     }
     let table = reader.table(top, "policy")?;
-    let mut names = names_in("");
+    let mut names = policy_keys_in("");
     names.sort_by_key(|name| HINT_ORDER.split(' ').take_while(|it| it != name).count());
-    let part = reader.enter("policy", table, &names);
-    let mode = reader.choice(&part, "mode", Mode::WORDS);
+    let part = reader.enter_table("policy", table, &names);
+    let mode = reader.choice(&part, "mode", ReplicationMode::WORDS);
     if part.table.get("mode").is_none() {
-        reader.problem("policy.mode", "it is missing", MODE_FIX);
+        reader.add_problem("policy.mode", "it is missing", MISSING_MODE_HINT);
     }
     // With a mode that is not known the other keys are still read, for their problems.
-    let mut policy = Policy::default_for(mode.unwrap_or(Mode::Quorum));
+    let mut policy = Policy::default_for(mode.unwrap_or(ReplicationMode::Quorum));
     policy_table(reader, &part, "", &mut policy);
     mode.map(|_| policy)
 }
 
-fn names_in(table: &str) -> Vec<&'static str> {
+fn policy_keys_in(table: &str) -> Vec<&'static str> {
     POLICY_KEYS.iter().map(|key| key.path()).filter(|it| it.0 == table).map(|it| it.1).collect()
 }
 
 /// Reads `[policy]`, whose `table` is empty, or one of its tables.
 fn policy_table<'t>(
-    reader: &mut Reader<'t>,
-    part: &Part<'_, 't>,
+    reader: &mut TomlReader<'t>,
+    part: &TomlSection<'_, 't>,
     table: &str,
     policy: &mut Policy,
 ) {
@@ -220,11 +224,13 @@ fn policy_table<'t>(
         let name = key.path().1;
         let value = match key.kind {
             KeyKind::Number(_) => reader.number(part, name).map(KeyValue::Number),
-            KeyKind::Small(_) => reader.small(part, name).map(|it| KeyValue::Number(it.into())),
+            KeyKind::Small(_) => {
+                reader.number_u32(part, name).map(|it| KeyValue::Number(it.into()))
+            }
             KeyKind::Flag(_) => reader.flag(part, name).map(KeyValue::Flag),
             KeyKind::Text(_) => reader.text(part, name).map(KeyValue::Text),
-            KeyKind::Word(_) => reader.choice(part, name, key.words()).map(KeyValue::Text),
-            KeyKind::List(_, item) => reader.texts(part, name, item).map(KeyValue::List),
+            KeyKind::Word(_) => reader.choice(part, name, key.allowed_values()).map(KeyValue::Text),
+            KeyKind::List(_, item) => reader.string_list(part, name, item).map(KeyValue::List),
             KeyKind::Weights => {
                 policy.read_weights = read_weights(reader, part);
                 continue;
@@ -234,7 +240,7 @@ fn policy_table<'t>(
                 if let KeyKind::Optional(_, add) = key.kind {
                     add(policy);
                 }
-                let inner = reader.enter(part.field(name), inner, &names_in(name));
+                let inner = reader.enter_table(part.field_path(name), inner, &policy_keys_in(name));
                 policy_table(reader, &inner, name, policy);
                 continue;
             }
@@ -244,31 +250,33 @@ fn policy_table<'t>(
     }
 }
 
-fn read_weights<'t>(reader: &mut Reader<'t>, policy: &Part<'_, 't>) -> ReadWeights {
+fn read_weights<'t>(reader: &mut TomlReader<'t>, policy: &TomlSection<'_, 't>) -> ReadWeights {
     let mut weights = ReadWeights::default();
     let Some(table) = reader.table(policy, "read_weights") else { return weights };
-    let part = Part { path: "policy.read_weights".to_owned(), table };
+    let part = TomlSection { path: "policy.read_weights".to_owned(), table };
     for key in table.keys() {
         let name: &str = key.get_ref();
-        reader.place(part.field(name), key.span().start);
+        reader.record_position(part.field_path(name), key.span().start);
         match InstanceName::parse(name) {
             Ok(instance) => {
-                weights.0.extend(reader.small(&part, name).map(|weight| (instance, weight)))
+                weights.0.extend(reader.number_u32(&part, name).map(|weight| (instance, weight)))
             }
-            Err(error) => {
-                reader.problem(part.field(name), error.to_string(), "use the name of an instance")
-            }
+            Err(error) => reader.add_problem(
+                part.field_path(name),
+                error.to_string(),
+                "use the name of an instance",
+            ),
         }
     }
     weights
 }
 
-const MODE_FIX: &str =
+const MISSING_MODE_HINT: &str =
     "write [policy] mode = \"quorum\" (synchronous replication) or \"lease\" (asynchronous)";
 
 #[cfg(test)]
 mod tests {
-    use regent_core::spec::Survive;
+    use regent_core::spec::SurvivalTarget;
 
     use super::*;
 
@@ -284,7 +292,10 @@ mod tests {
         assert!(settings.parameters.contains_key("work_mem") && settings.access.is_some());
         assert_eq!(spec.name.as_str(), "orders");
         assert_eq!(spec.instances.len(), 3);
-        let mut defaults = Policy { survive: Survive::Zone, ..Policy::default_for(Mode::Quorum) };
+        let mut defaults = Policy {
+            survive: SurvivalTarget::Zone,
+            ..Policy::default_for(ReplicationMode::Quorum)
+        };
         defaults.approvals.explicit_fence_waiver = Some(true);
         assert_eq!(spec.policy, defaults, "the template says that it shows the defaults");
     }

@@ -1,30 +1,33 @@
 //! The settings of PostgreSQL in a declaration: `[postgresql]`, and what single instances have of their own.
 
-use regent_core::spec::{InstanceSettings, Parameters, Settings};
+use regent_core::spec::{InstanceSettings, Parameters, ServiceSettings};
 use toml::de::DeValue;
 
-use super::reader::{Part, Reader};
+use super::reader::{TomlReader, TomlSection};
 
-const POSTGRESQL: [&str; 3] = ["parameters", "access", "ident"];
+const POSTGRESQL_KEYS: [&str; 3] = ["parameters", "access", "ident"];
 
 /// `[postgresql]`.
-pub(super) fn settings<'t>(reader: &mut Reader<'t>, top: &Part<'_, 't>) -> Settings {
-    let Some(table) = reader.table(top, "postgresql") else { return Settings::default() };
-    let part = reader.enter("postgresql", table, &POSTGRESQL);
-    Settings {
+pub(super) fn settings<'t>(
+    reader: &mut TomlReader<'t>,
+    top: &TomlSection<'_, 't>,
+) -> ServiceSettings {
+    let Some(table) = reader.table(top, "postgresql") else { return ServiceSettings::default() };
+    let part = reader.enter_table("postgresql", table, &POSTGRESQL_KEYS);
+    ServiceSettings {
         parameters: parameters(reader, &part),
         access: access(reader, &part),
         ident: reader
-            .texts(&part, "ident", "a line of pg_ident.conf in quotes")
+            .string_list(&part, "ident", "a line of pg_ident.conf in quotes")
             .filter(|all| !all.is_empty()),
-        ..Settings::default()
+        ..ServiceSettings::default()
     }
 }
 
 /// What an instance has of its own; `None`: nothing.
-pub(super) fn of_instance<'t>(
-    reader: &mut Reader<'t>,
-    part: &Part<'_, 't>,
+pub(super) fn instance_settings<'t>(
+    reader: &mut TomlReader<'t>,
+    part: &TomlSection<'_, 't>,
 ) -> Option<InstanceSettings> {
     let own = InstanceSettings {
         parameters: parameters(reader, part),
@@ -35,21 +38,21 @@ pub(super) fn of_instance<'t>(
 }
 
 /// Names are PostgreSQL's, so none is unknown here. A value is a text, a number, or true and false.
-fn parameters<'t>(reader: &mut Reader<'t>, part: &Part<'_, 't>) -> Parameters {
+fn parameters<'t>(reader: &mut TomlReader<'t>, part: &TomlSection<'_, 't>) -> Parameters {
     let Some(table) = reader.table(part, "parameters") else { return Parameters::new() };
     let mut parameters = Parameters::new();
     for (key, value) in table {
         // PostgreSQL ignores the case, and itself writes `TimeZone`.
         let name = key.get_ref().to_ascii_lowercase();
-        let field = format!("{}.{name}", part.field("parameters"));
-        reader.place(field.clone(), key.span().start);
+        let field = format!("{}.{name}", part.field_path("parameters"));
+        reader.record_position(field.clone(), key.span().start);
         let text = match value.get_ref() {
             DeValue::String(text) => text.to_string(),
             DeValue::Integer(number) => {
                 match i64::from_str_radix(number.as_str(), number.radix()) {
                     Ok(number) => number.to_string(),
                     Err(_) => {
-                        reader.problem(
+                        reader.add_problem(
                             field,
                             "the number is too large",
                             "write it as a string in quotes",
@@ -63,7 +66,7 @@ fn parameters<'t>(reader: &mut Reader<'t>, part: &Part<'_, 't>) -> Parameters {
             DeValue::Boolean(false) => "off".to_owned(),
             DeValue::Table(_) => {
                 let fix = format!("put the name in quotes: \"{name}.NAME\" = ...");
-                reader.problem(field, "in TOML, a name with a dot is read as a table", fix);
+                reader.add_problem(field, "in TOML, a name with a dot is read as a table", fix);
                 continue;
             }
             other => {
@@ -72,7 +75,7 @@ fn parameters<'t>(reader: &mut Reader<'t>, part: &Part<'_, 't>) -> Parameters {
             }
         };
         if parameters.insert(name, text).is_some() {
-            reader.problem(
+            reader.add_problem(
                 field,
                 "the parameter is set twice, with different capitalization",
                 "remove one of them",
@@ -82,6 +85,6 @@ fn parameters<'t>(reader: &mut Reader<'t>, part: &Part<'_, 't>) -> Parameters {
     parameters
 }
 
-fn access<'t>(reader: &mut Reader<'t>, part: &Part<'_, 't>) -> Option<Vec<String>> {
-    reader.texts(part, "access", "a line of pg_hba.conf in quotes")
+fn access<'t>(reader: &mut TomlReader<'t>, part: &TomlSection<'_, 't>) -> Option<Vec<String>> {
+    reader.string_list(part, "access", "a line of pg_hba.conf in quotes")
 }

@@ -3,13 +3,15 @@
 
 use std::fmt::Write as _;
 
-use regent_core::spec::{Declared, KeyKind, KeyValue, Mode, POLICY_KEYS, Policy, PolicyKey};
-use regent_rpc::convert::topology::{policy_in, policy_out};
+use regent_core::spec::{
+    KeyKind, KeyValue, POLICY_KEYS, Policy, PolicyKey, ReplicationMode, ServiceDeclaration,
+};
+use regent_rpc::convert::topology::{policy_from_proto, policy_to_proto};
 use regent_rpc::pb::v1;
 use serde_json::json;
 use toml::de::DeTable;
 
-use super::reader::Reader;
+use super::reader::TomlReader;
 use super::{Declaration, TEMPLATE, service, writer};
 use crate::render::json;
 
@@ -37,7 +39,7 @@ fn read(lines: &str) -> Result<Declaration, Vec<String>> {
 }
 
 fn read_file(text: &str) -> Result<Declaration, Vec<String>> {
-    let mut reader = Reader::new(text);
+    let mut reader = TomlReader::new(text);
     let declared = service::read(&mut reader, DeTable::parse(text).expect(text).get_ref());
     declared.filter(|_| reader.is_clean()).ok_or_else(|| reader.report("file"))
 }
@@ -58,9 +60,9 @@ fn a_policy_keeps_its_toml_its_message_and_its_json() {
     ] {
         let declared = read(lines).expect(case);
         let (policy, file) = (&declared.spec.policy, writer::service(&declared));
-        let message = policy_out(policy);
+        let message = policy_to_proto(policy);
         assert_eq!(&read_file(&file).expect(case).spec.policy, policy);
-        assert_eq!(&policy_in(&message).expect(case), policy);
+        assert_eq!(&policy_from_proto(&message).expect(case), policy);
         let json = as_json(message.clone());
         let _ = writeln!(text, "==== {case}\n{policy:?}\n\n{message:?}\n\n{json}\n\n{file}");
     }
@@ -69,8 +71,8 @@ fn a_policy_keeps_its_toml_its_message_and_its_json() {
 
 #[test]
 fn a_changed_key_keeps_its_guard_and_its_feature_level() {
-    fn declared(it: &Declaration) -> Declared<'_> {
-        Declared { spec: &it.spec, settings: &it.settings }
+    fn declared(it: &Declaration) -> ServiceDeclaration<'_> {
+        ServiceDeclaration { spec: &it.spec, settings: &it.settings }
     }
     let (usual, mut text) = (read("").expect("good"), String::new());
     for lines in EVERY_KEY.lines().chain([EVERY_KEY]) {
@@ -143,7 +145,7 @@ fn a_sparse_or_wrong_message_keeps_its_defaults_its_refusal_and_its_json() {
         let mode = v1::policy::Mode::Quorum.into();
         let mut message = v1::Policy { mode, ttl_ms: Some(7_000), ..Default::default() };
         change(&mut message);
-        let _ = writeln!(text, "==== {case}\n{:?}", policy_in(&message));
+        let _ = writeln!(text, "==== {case}\n{:?}", policy_from_proto(&message));
         if at < 6 {
             let _ = writeln!(text, "{}", as_json(message));
         }
@@ -154,12 +156,12 @@ fn a_sparse_or_wrong_message_keeps_its_defaults_its_refusal_and_its_json() {
 #[test]
 fn each_key_of_the_table_survives_the_file_and_the_message_and_shows_in_json() {
     for key in POLICY_KEYS {
-        let value = match key.usual(Mode::Quorum) {
+        let value = match key.default_value(ReplicationMode::Quorum) {
             Some(KeyValue::Number(number)) => json!(number + 1),
             Some(KeyValue::Flag(flag)) => json!(!flag),
             Some(KeyValue::List(_)) => json!(["other"]),
             Some(KeyValue::Text(text)) => {
-                json!(key.words().iter().find(|it| **it != text).unwrap_or(&"other"))
+                json!(key.allowed_values().iter().find(|it| **it != text).unwrap_or(&"other"))
             }
             None => continue,
         };
@@ -167,9 +169,9 @@ fn each_key_of_the_table_survives_the_file_and_the_message_and_shows_in_json() {
         let (policy, file) = (&declared.spec.policy, writer::service(&declared));
         assert!(file.contains(&format!("\n{} = {value}\n", key.name)), "{file}");
         assert_eq!(&read_file(&file).expect(key.name).spec.policy, policy);
-        assert_eq!(&policy_in(&policy_out(policy)).expect(key.name), policy);
+        assert_eq!(&policy_from_proto(&policy_to_proto(policy)).expect(key.name), policy);
         let pointer = format!("/{}", key.name.replace('.', "/"));
-        assert_eq!(as_json(policy_out(policy)).pointer(&pointer), Some(&value));
+        assert_eq!(as_json(policy_to_proto(policy)).pointer(&pointer), Some(&value));
     }
 }
 
@@ -178,13 +180,13 @@ fn each_key_of_the_table_survives_the_file_and_the_message_and_shows_in_json() {
 fn the_proto_numbers_each_choice_in_the_order_of_its_words() {
     let proto =
         std::fs::read_to_string(path("../../proto/regent/v1/topology.proto")).expect("proto");
-    for key in POLICY_KEYS.iter().filter(|key| !key.words().is_empty()) {
+    for key in POLICY_KEYS.iter().filter(|key| !key.allowed_values().is_empty()) {
         let field = format!("{} = ", key.path().1);
         let is_it = |line: &&str| line.contains(&field) && !line.contains("//");
         let name = proto.lines().find(is_it).and_then(|it| it.split_whitespace().next());
         let values = proto.split(&format!("enum {} {{", name.expect(key.name))).nth(1);
         let values = values.and_then(|it| it.split('}').next()).expect(key.name);
-        for (number, word) in (1..).zip(key.words()) {
+        for (number, word) in (1..).zip(key.allowed_values()) {
             let value = format!("{} = {number};", word.to_uppercase().replace('-', "_"));
             assert!(values.contains(&value), "{}: {value}", key.name);
         }
@@ -195,8 +197,8 @@ fn is_table(key: &PolicyKey) -> bool {
     matches!(key.kind, KeyKind::Table | KeyKind::Optional(..))
 }
 
-fn usual_toml(key: &PolicyKey, mode: Mode) -> String {
-    key.usual(mode).map_or_else(String::new, |it| it.to_string().replace('\'', "\""))
+fn usual_toml(key: &PolicyKey, mode: ReplicationMode) -> String {
+    key.default_value(mode).map_or_else(String::new, |it| it.to_string().replace('\'', "\""))
 }
 
 /// Replaces the part of a file from the first `from` up to the next `to`.
@@ -219,7 +221,9 @@ fn the_template_has_the_keys_of_the_table() {
         for key in keys {
             let line = match key.example {
                 _ if is_table(key) => format!("{mark}[policy.{}]", key.name),
-                "" => format!("{mark}{} = {}", key.path().1, usual_toml(key, Mode::Quorum)),
+                "" => {
+                    format!("{mark}{} = {}", key.path().1, usual_toml(key, ReplicationMode::Quorum))
+                }
                 example => format!("{mark}{} = {example}", key.path().1),
             };
             let _ = match key.comment {
@@ -241,16 +245,17 @@ fn the_reference_has_the_keys_of_the_table() {
             let _ = writeln!(text, "| **`policy.{name}`** | optional | | **{meaning}** |");
             continue;
         }
-        let usual = |mode| match key.usual(mode) {
+        let usual = |mode| match key.default_value(mode) {
             Some(KeyValue::Number(number)) => number.to_string(),
             _ => format!("`{}`", usual_toml(key, mode)),
         };
-        let default = match (key.default, usual(Mode::Quorum), usual(Mode::Lease)) {
-            ("", quorum, lease) if quorum == lease => quorum,
-            ("", quorum, lease) => format!("{quorum}; lease mode: {lease}"),
-            (text, ..) => text.to_owned(),
-        };
-        let words: Vec<_> = key.words().iter().map(|word| format!("`{word:?}`")).collect();
+        let default =
+            match (key.default, usual(ReplicationMode::Quorum), usual(ReplicationMode::Lease)) {
+                ("", quorum, lease) if quorum == lease => quorum,
+                ("", quorum, lease) => format!("{quorum}; lease mode: {lease}"),
+                (text, ..) => text.to_owned(),
+            };
+        let words: Vec<_> = key.allowed_values().iter().map(|word| format!("`{word:?}`")).collect();
         let allowed = if key.allowed.is_empty() { &words.join(", ") } else { key.allowed };
         let row = format!("| `policy.{name}` | {default} | {allowed} | {meaning} |");
         let _ = writeln!(text, "{}", row.replace("|  |", "| |"));

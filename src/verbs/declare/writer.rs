@@ -2,19 +2,19 @@
 
 use std::fmt::Write as _;
 
-use regent_core::spec::{KeyValue, Keys, PairSpec, Parameters};
+use regent_core::spec::{KeyValue, KeyValues, PairSpec, Parameters};
 
 use super::Declaration;
-use crate::render::steers_terminal;
+use crate::render::is_terminal_control;
 
 /// A text on one line, with no character that a terminal would obey.
 fn quoted(text: &str) -> String {
-    if text.contains(['"', '\\']) && !text.contains(|c| c == '\'' || steers_terminal(c)) {
+    if text.contains(['"', '\\']) && !text.contains(|c| c == '\'' || is_terminal_control(c)) {
         return format!("'{text}'");
     }
     let escaped = text.chars().map(|c| match c {
         '"' | '\\' => format!("\\{c}"),
-        c if steers_terminal(c) => format!("\\u{:04X}", u32::from(c)),
+        c if is_terminal_control(c) => format!("\\u{:04X}", u32::from(c)),
         c => c.to_string(),
     });
     format!("\"{}\"", escaped.collect::<String>())
@@ -32,9 +32,9 @@ fn list(items: impl IntoIterator<Item: ToString>) -> String {
 }
 
 #[derive(Default)]
-struct File(String);
+struct TomlWriter(String);
 
-impl File {
+impl TomlWriter {
     fn table(&mut self, name: &str) {
         let _ = writeln!(self.0, "\n[{name}]");
     }
@@ -47,7 +47,7 @@ impl File {
         self.line(key, quoted(&value.to_string()));
     }
 
-    fn keys(&mut self, keys: Keys) {
+    fn keys(&mut self, keys: KeyValues) {
         for (key, value) in keys {
             match value {
                 KeyValue::Text(text) => self.text(key, text),
@@ -67,7 +67,7 @@ impl File {
 
 /// The file of a service. It has each key of the policy, so a changed default changes no file.
 pub fn service(Declaration { spec, settings }: &Declaration) -> String {
-    let mut file = File::default();
+    let mut file = TomlWriter::default();
     file.text("name", &spec.name);
     file.text("description", &spec.description);
     file.text("engine", spec.engine);
@@ -117,7 +117,7 @@ pub fn pair(spec: &PairSpec) -> String {
         drain_ms,
         routers_ms,
     } = spec;
-    let mut file = File::default();
+    let mut file = TomlWriter::default();
     file.text("name", name);
     file.text("description", description);
     file.text("topology", "active-active");
@@ -166,7 +166,7 @@ mod tests {
         let text = service(declared);
         let again = parse("again", &text).unwrap_or_else(|error| panic!("{error}\n{text}"));
         assert_eq!((&again.spec, &again.settings), (&declared.spec, &declared.settings), "{text}");
-        assert!(!text.contains(|c| steers_terminal(c) && c != '\n'), "{text:?}");
+        assert!(!text.contains(|c| is_terminal_control(c) && c != '\n'), "{text:?}");
     }
 
     #[test]

@@ -7,39 +7,43 @@ use regent_core::id::PartitionName;
 use regent_core::route::distance::RoundTrip;
 use regent_core::route::partition::check_path;
 
-use super::{Resource, here, keepalive, lasts, number};
-use crate::client::{Client, Flavour};
-use crate::names::{Kind, Name, Side};
+use super::{Resource, ads_config_source, duration_to_proto, keepalive, u32_to_proto};
+use crate::client::{ClientKind, XdsClient};
+use crate::names::{ResourceKind, ResourceName, RouteSide};
 use crate::tuning::{
-    CLOSE_ON_FAILED_CHECK, CONNECT_TIMEOUT, Check, IGNORE_HEALTH_ON_REMOVAL, MAX_SESSIONS,
-    UPDATE_MERGE_WINDOW, panic_threshold,
+    CLOSE_ON_FAILED_CHECK, CONNECT_TIMEOUT, HealthCheckSettings, IGNORE_HEALTH_ON_REMOVAL,
+    MAX_SESSIONS, UPDATE_MERGE_WINDOW, panic_threshold,
 };
 
 /// The cluster; its endpoints come on the same stream.
-pub(super) fn cluster(name: &Name, partition: Option<&PartitionName>, client: &Client) -> Resource {
+pub(super) fn cluster(
+    name: &ResourceName,
+    partition: Option<&PartitionName>,
+    client: &XdsClient,
+) -> Resource {
     let plain = cds::Cluster {
         name: name.to_string(),
         cluster_discovery_type: Some(cds::cluster::ClusterDiscoveryType::Type(
             cds::cluster::DiscoveryType::Eds as i32,
         )),
         eds_cluster_config: Some(cds::cluster::EdsClusterConfig {
-            eds_config: Some(here()),
+            eds_config: Some(ads_config_source()),
             service_name: String::new(),
         }),
         lb_policy: cds::cluster::LbPolicy::RoundRobin as i32,
         ..Default::default()
     };
-    let cluster = match client.flavour {
-        Flavour::Grpc => plain,
-        Flavour::Envoy => cds::Cluster {
-            connect_timeout: Some(lasts(CONNECT_TIMEOUT)),
+    let cluster = match client.kind {
+        ClientKind::Grpc => plain,
+        ClientKind::Envoy => cds::Cluster {
+            connect_timeout: Some(duration_to_proto(CONNECT_TIMEOUT)),
             common_lb_config: Some(cds::cluster::CommonLbConfig {
                 healthy_panic_threshold: Some(Percent { value: panic_threshold(name.side) }),
-                update_merge_window: Some(lasts(UPDATE_MERGE_WINDOW)),
+                update_merge_window: Some(duration_to_proto(UPDATE_MERGE_WINDOW)),
                 ..Default::default()
             }),
-            health_checks: vec![check(name.side, partition, client.round_trip)],
-            circuit_breakers: Some(no_limit()),
+            health_checks: vec![health_check(name.side, partition, client.round_trip)],
+            circuit_breakers: Some(unlimited_circuit_breakers()),
             upstream_connection_options: Some(cds::UpstreamConnectionOptions {
                 tcp_keepalive: Some(keepalive()),
                 ..Default::default()
@@ -49,12 +53,12 @@ pub(super) fn cluster(name: &Name, partition: Option<&PartitionName>, client: &C
             ..plain
         },
     };
-    Resource::new(Kind::Cluster, name.to_string(), None, &cluster)
+    Resource::new(ResourceKind::Cluster, name.to_string(), None, &cluster)
 }
 
 /// Without this, Envoy refuses a cluster's 1,025th session.
-fn no_limit() -> cds::CircuitBreakers {
-    let most = Some(number(MAX_SESSIONS));
+fn unlimited_circuit_breakers() -> cds::CircuitBreakers {
+    let most = Some(u32_to_proto(MAX_SESSIONS));
     cds::CircuitBreakers {
         thresholds: vec![cds::circuit_breakers::Thresholds {
             max_connections: most,
@@ -65,22 +69,26 @@ fn no_limit() -> cds::CircuitBreakers {
     }
 }
 
-fn check(side: Side, partition: Option<&PartitionName>, far: RoundTrip) -> base::HealthCheck {
+fn health_check(
+    side: RouteSide,
+    partition: Option<&PartitionName>,
+    round_trip: RoundTrip,
+) -> base::HealthCheck {
     use base::health_check::{HealthChecker, HttpHealthCheck};
-    let check = Check::of(side, far);
-    let interval = Some(lasts(check.interval));
-    let path = check_path(check.path, partition.filter(|_| side == Side::Write));
+    let check = HealthCheckSettings::for_side(side, round_trip);
+    let interval = Some(duration_to_proto(check.interval));
+    let path = check_path(check.path, partition.filter(|_| side == RouteSide::Write));
     let http = HttpHealthCheck { path, ..Default::default() };
     base::HealthCheck {
-        timeout: Some(lasts(check.timeout)),
+        timeout: Some(duration_to_proto(check.timeout)),
         // Envoy's default without traffic is a minute, in which a fence would not be noticed.
         interval,
         no_traffic_interval: interval,
-        unhealthy_interval: Some(lasts(check.unhealthy_interval)),
+        unhealthy_interval: Some(duration_to_proto(check.unhealthy_interval)),
         unhealthy_edge_interval: interval,
         healthy_edge_interval: interval,
-        unhealthy_threshold: Some(number(check.unhealthy_threshold)),
-        healthy_threshold: Some(number(check.healthy_threshold)),
+        unhealthy_threshold: Some(u32_to_proto(check.unhealthy_threshold)),
+        healthy_threshold: Some(u32_to_proto(check.healthy_threshold)),
         health_checker: Some(HealthChecker::HttpHealthCheck(http)),
         ..Default::default()
     }

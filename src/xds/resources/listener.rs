@@ -7,18 +7,18 @@ use envoy_types::pb::envoy::extensions::filters::network::http_connection_manage
 use envoy_types::pb::envoy::extensions::filters::network::tcp_proxy::v3 as tcp;
 use hcm::http_connection_manager::RouteSpecifier;
 
-use super::{Resource, here, keepalive, lasts, packed, socket};
-use crate::client::{Client, Flavour};
-use crate::names::{Kind, Name};
+use super::{Resource, address_to_proto, ads_config_source, duration_to_proto, keepalive, to_any};
+use crate::client::{ClientKind, XdsClient};
+use crate::names::{ResourceKind, ResourceName};
 use crate::tuning::IDLE_TIMEOUT;
 
 /// The listener. An Envoy has one where its metadata says so, and no other.
-pub(super) fn listener(name: &Name, client: &Client) -> Option<Resource> {
-    let listener = match client.flavour {
-        Flavour::Grpc => within_a_client(name),
-        Flavour::Envoy => lds::Listener {
+pub(super) fn listener(name: &ResourceName, client: &XdsClient) -> Option<Resource> {
+    let listener = match client.kind {
+        ClientKind::Grpc => grpc_listener(name),
+        ClientKind::Envoy => lds::Listener {
             name: name.to_string(),
-            address: Some(socket(*client.listens.get(name)?)),
+            address: Some(address_to_proto(*client.listen_addresses.get(name)?)),
             tcp_keepalive: Some(keepalive()),
             filter_chains: vec![lds::FilterChain {
                 filters: vec![tcp_proxy(name)],
@@ -27,40 +27,41 @@ pub(super) fn listener(name: &Name, client: &Client) -> Option<Resource> {
             ..Default::default()
         },
     };
-    Some(Resource::new(Kind::Listener, name.to_string(), None, &listener))
+    Some(Resource::new(ResourceKind::Listener, name.to_string(), None, &listener))
 }
 
 /// One that has no route for anything.
-pub(super) fn closed(name: &str) -> Resource {
+pub(super) fn placeholder(name: &str) -> Resource {
     let nothing =
         rds::RouteConfiguration { name: format!("there is no {name}"), ..Default::default() };
     let listener = api_listener(name, RouteSpecifier::RouteConfig(nothing));
-    Resource::new(Kind::Listener, name.to_owned(), None, &listener)
+    Resource::new(ResourceKind::Listener, name.to_owned(), None, &listener)
 }
 
-fn tcp_proxy(name: &Name) -> lds::Filter {
+fn tcp_proxy(name: &ResourceName) -> lds::Filter {
     let proxy = tcp::TcpProxy {
         stat_prefix: name.to_string(),
-        idle_timeout: Some(lasts(IDLE_TIMEOUT)),
+        idle_timeout: Some(duration_to_proto(IDLE_TIMEOUT)),
         cluster_specifier: Some(tcp::tcp_proxy::ClusterSpecifier::Cluster(name.to_string())),
         ..Default::default()
     };
     lds::Filter {
         name: "envoy.filters.network.tcp_proxy".into(),
-        config_type: Some(lds::filter::ConfigType::TypedConfig(packed(&proxy))),
+        config_type: Some(lds::filter::ConfigType::TypedConfig(to_any(&proxy))),
     }
 }
 
-fn within_a_client(name: &Name) -> lds::Listener {
+fn grpc_listener(name: &ResourceName) -> lds::Listener {
     let name = name.to_string();
-    let routes = hcm::Rds { config_source: Some(here()), route_config_name: name.clone() };
+    let routes =
+        hcm::Rds { config_source: Some(ads_config_source()), route_config_name: name.clone() };
     api_listener(&name, RouteSpecifier::Rds(routes))
 }
 
 fn api_listener(name: &str, routes: RouteSpecifier) -> lds::Listener {
     let router = hcm::HttpFilter {
         name: "router".into(),
-        config_type: Some(hcm::http_filter::ConfigType::TypedConfig(packed(&Router::default()))),
+        config_type: Some(hcm::http_filter::ConfigType::TypedConfig(to_any(&Router::default()))),
         ..Default::default()
     };
     let manager = hcm::HttpConnectionManager {
@@ -71,13 +72,13 @@ fn api_listener(name: &str, routes: RouteSpecifier) -> lds::Listener {
     };
     lds::Listener {
         name: name.to_owned(),
-        api_listener: Some(lds::ApiListener { api_listener: Some(packed(&manager)) }),
+        api_listener: Some(lds::ApiListener { api_listener: Some(to_any(&manager)) }),
         ..Default::default()
     }
 }
 
 /// The route configuration: everything to the cluster.
-pub(super) fn route(name: &Name) -> Resource {
+pub(super) fn route(name: &ResourceName) -> Resource {
     let to_cluster = rds::RouteAction {
         cluster_specifier: Some(rds::route_action::ClusterSpecifier::Cluster(name.to_string())),
         ..Default::default()
@@ -100,5 +101,5 @@ pub(super) fn route(name: &Name) -> Resource {
         }],
         ..Default::default()
     };
-    Resource::new(Kind::Route, name.to_string(), None, &route)
+    Resource::new(ResourceKind::Route, name.to_string(), None, &route)
 }

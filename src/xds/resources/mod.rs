@@ -21,11 +21,11 @@ use prost::Message;
 use regent_core::id::{Epoch, PartitionName, Revision};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use crate::client::Client;
-use crate::names::{Kind, Name};
+use crate::client::XdsClient;
+use crate::names::{ResourceKind, ResourceName};
 use crate::tuning::{KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES};
 
-pub use endpoints::{Assigned, Unroutable, endpoints};
+pub use endpoints::{EndpointAssignment, UnroutableInstance, endpoints};
 
 /// One resource, as it is sent.
 #[derive(Clone, Debug, PartialEq)]
@@ -36,54 +36,58 @@ pub struct Resource {
     pub version: String,
     /// For endpoints: the epoch of their routes, and the revision at which these were read. The
     /// revision is no part of the version, because the same content may be read at any revision.
-    pub of: Option<(Epoch, Revision)>,
+    pub routes_position: Option<(Epoch, Revision)>,
     /// The message.
     pub body: Any,
 }
 
 impl Resource {
     fn new(
-        kind: Kind,
+        kind: ResourceKind,
         name: String,
-        of: Option<(Epoch, Revision)>,
+        routes_position: Option<(Epoch, Revision)>,
         message: &impl Message,
     ) -> Self {
         let body = Any { type_url: kind.type_url().to_owned(), value: message.encode_to_vec() };
         let hash = xxh3_64(&body.value);
-        let version = match of {
+        let version = match routes_position {
             Some((epoch, _)) => format!("{epoch}-{hash:016x}"),
             None => format!("{hash:016x}"),
         };
-        Self { name, version, of, body }
+        Self { name, version, routes_position, body }
     }
 }
 
 /// A resource that stays as long as its service does; [`endpoints`] makes the endpoints. `None`:
 /// this client has no resource of this name.
-pub fn lasting(kind: Kind, name: &Name, client: &Client) -> Option<Resource> {
-    lasting_for(kind, name, None, client)
+pub fn static_resource(
+    kind: ResourceKind,
+    name: &ResourceName,
+    client: &XdsClient,
+) -> Option<Resource> {
+    static_resource_for_partition(kind, name, None, client)
 }
 
 /// The same where the routes may be those of a partition.
-pub fn lasting_for(
-    kind: Kind,
-    name: &Name,
+pub fn static_resource_for_partition(
+    kind: ResourceKind,
+    name: &ResourceName,
     partition: Option<&PartitionName>,
-    client: &Client,
+    client: &XdsClient,
 ) -> Option<Resource> {
     match kind {
-        Kind::Cluster => Some(cluster::cluster(name, partition, client)),
-        Kind::Endpoints => None,
-        Kind::Listener => listener::listener(name, client),
-        Kind::Route => Some(listener::route(name)),
+        ResourceKind::Cluster => Some(cluster::cluster(name, partition, client)),
+        ResourceKind::Endpoints => None,
+        ResourceKind::Listener => listener::listener(name, client),
+        ResourceKind::Route => Some(listener::route(name)),
     }
 }
 
 /// A listener without any route, for a library within a client that asks for a listener that does
 /// not exist. Without it the client would wait for 15 s, and tell its callers nothing meanwhile.
 /// With it the client refuses their calls at once, and goes on when a real listener comes.
-pub fn closed_listener(name: &str) -> Resource {
-    listener::closed(name)
+pub fn placeholder_listener(name: &str) -> Resource {
+    listener::placeholder(name)
 }
 
 /// The version of an answer with many resources. An answer with one resource has that one's
@@ -104,12 +108,12 @@ pub fn version_of<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> Stri
     format!("{:016x}", hash.digest())
 }
 
-fn packed<M: Message + prost::Name>(message: &M) -> Any {
+fn to_any<M: Message + prost::Name>(message: &M) -> Any {
     Any { type_url: M::type_url(), value: message.encode_to_vec() }
 }
 
 /// "Ask on this same stream."
-fn here() -> base::ConfigSource {
+fn ads_config_source() -> base::ConfigSource {
     use base::config_source::ConfigSourceSpecifier::Ads;
     base::ConfigSource {
         resource_api_version: base::ApiVersion::V3 as i32,
@@ -118,7 +122,7 @@ fn here() -> base::ConfigSource {
     }
 }
 
-fn socket(address: std::net::SocketAddr) -> base::Address {
+fn address_to_proto(address: std::net::SocketAddr) -> base::Address {
     use base::address::Address::SocketAddress;
     use base::socket_address::PortSpecifier::PortValue;
     base::Address {
@@ -130,7 +134,7 @@ fn socket(address: std::net::SocketAddr) -> base::Address {
     }
 }
 
-fn lasts(duration: Duration) -> proto::Duration {
+fn duration_to_proto(duration: Duration) -> proto::Duration {
     let seconds = i64::try_from(duration.as_secs()).unwrap_or(i64::MAX);
     let nanos = i32::try_from(duration.subsec_nanos()).unwrap_or(i32::MAX);
     proto::Duration { seconds, nanos }
@@ -139,13 +143,13 @@ fn lasts(duration: Duration) -> proto::Duration {
 /// Envoy sets none by itself, so it would keep a session whose other end is gone without a word.
 fn keepalive() -> base::TcpKeepalive {
     base::TcpKeepalive {
-        keepalive_probes: Some(number(KEEPALIVE_PROBES)),
-        keepalive_time: Some(number(KEEPALIVE_IDLE_S)),
-        keepalive_interval: Some(number(KEEPALIVE_INTERVAL_S)),
+        keepalive_probes: Some(u32_to_proto(KEEPALIVE_PROBES)),
+        keepalive_time: Some(u32_to_proto(KEEPALIVE_IDLE_S)),
+        keepalive_interval: Some(u32_to_proto(KEEPALIVE_INTERVAL_S)),
     }
 }
 
-fn number(value: u32) -> proto::UInt32Value {
+fn u32_to_proto(value: u32) -> proto::UInt32Value {
     proto::UInt32Value { value }
 }
 

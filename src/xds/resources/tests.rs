@@ -1,8 +1,8 @@
 //! Tests of what each kind of client is sent, read back with the generated messages.
 
 use super::*;
-use crate::client::Flavour;
-use crate::names::Side;
+use crate::client::ClientKind;
+use crate::names::RouteSide;
 use crate::testing::{at, client, envoy, one, routes, to};
 use base::health_check::HealthChecker::HttpHealthCheck;
 use envoy_types::pb::envoy::config::cluster::v3::Cluster;
@@ -15,10 +15,10 @@ use envoy_types::pb::envoy::extensions::filters::network::{
 };
 use envoy_types::pb::google::protobuf::value::Kind as Is;
 use regent_core::route::distance::RoundTrip;
-use regent_core::route::table::{Closed, Routes, Write};
+use regent_core::route::table::{NoWriteRouteReason, Routes, WriteRoute};
 
-fn name(text: &str) -> Name {
-    Name::parse(text).expect("a name")
+fn name(text: &str) -> ResourceName {
+    ResourceName::parse(text).expect("a name")
 }
 
 fn read<M: Message + Default + prost::Name>(any: &Any) -> M {
@@ -26,11 +26,15 @@ fn read<M: Message + Default + prost::Name>(any: &Any) -> M {
     M::decode(any.value.as_slice()).expect("it is what it says")
 }
 
-fn sent<M: Message + Default + prost::Name>(kind: Kind, text: &str, client: &Client) -> M {
-    read(&lasting(kind, &name(text), client).expect("there is one").body)
+fn sent<M: Message + Default + prost::Name>(
+    kind: ResourceKind,
+    text: &str,
+    client: &XdsClient,
+) -> M {
+    read(&static_resource(kind, &name(text), client).expect("there is one").body)
 }
 
-fn assigned(routes: &Routes, side: Side, client: &Client) -> eds::ClusterLoadAssignment {
+fn assigned(routes: &Routes, side: RouteSide, client: &XdsClient) -> eds::ClusterLoadAssignment {
     read(&endpoints(routes, side, client).resource.expect("it is known").body)
 }
 
@@ -91,7 +95,7 @@ fn told(assignment: &eds::ClusterLoadAssignment) -> String {
 
 #[test]
 fn a_listener_that_stands_for_none_has_no_route_and_is_not_the_one_that_comes() {
-    let closed = closed_listener("s.write");
+    let closed = placeholder_listener("s.write");
     let listener: Listener = read(&closed.body);
     let api = listener.api_listener.and_then(|api| api.api_listener).expect("it has one");
     let manager: HttpConnectionManager = read(&api);
@@ -100,14 +104,14 @@ fn a_listener_that_stands_for_none_has_no_route_and_is_not_the_one_that_comes() 
     };
     assert!(routes.virtual_hosts.is_empty(), "{routes:?}");
     let name = name("s.write");
-    let open = lasting(Kind::Listener, &name, &client()).expect("there is");
+    let open = static_resource(ResourceKind::Listener, &name, &client()).expect("there is");
     assert_eq!(open.name, closed.name);
     assert_ne!(open.version, closed.version);
 }
 
 #[test]
 fn a_grpc_client_finds_its_cluster_through_a_listener_and_a_route() {
-    let listener: Listener = sent(Kind::Listener, "s.write", &client());
+    let listener: Listener = sent(ResourceKind::Listener, "s.write", &client());
     assert_eq!((listener.name.as_str(), listener.address), ("s.write", None));
     let api = listener.api_listener.and_then(|api| api.api_listener).expect("it has one");
     let manager: HttpConnectionManager = read(&api);
@@ -116,13 +120,13 @@ fn a_grpc_client_finds_its_cluster_through_a_listener_and_a_route() {
     let rds = format!("{:?}", manager.route_specifier);
     assert!(rds.contains("Ads(") && rds.contains("route_config_name: \"s.write\""), "{rds}");
 
-    let route: RouteConfiguration = sent(Kind::Route, "s.write", &client());
+    let route: RouteConfiguration = sent(ResourceKind::Route, "s.write", &client());
     let host = &route.virtual_hosts[0];
     assert_eq!((route.name.as_str(), &host.domains[..]), ("s.write", &["*".to_owned()][..]));
     let only = format!("{:?}", host.routes);
     assert!(only.contains("Prefix(\"\")") && only.contains("Cluster(\"s.write\")"), "{only}");
 
-    let cluster: Cluster = sent(Kind::Cluster, "s.write", &client());
+    let cluster: Cluster = sent(ResourceKind::Cluster, "s.write", &client());
     let eds = format!("{:?}", cluster.eds_cluster_config);
     assert!(cluster.name == "s.write" && eds.contains("Ads("), "{eds}");
     assert!(cluster.health_checks.is_empty() && cluster.connect_timeout.is_none());
@@ -131,7 +135,7 @@ fn a_grpc_client_finds_its_cluster_through_a_listener_and_a_route() {
 #[test]
 fn an_envoy_listens_where_its_metadata_says_and_proxies_tcp() {
     let client = envoy(&["s.write"]);
-    let listener: Listener = sent(Kind::Listener, "s.write", &client);
+    let listener: Listener = sent(ResourceKind::Listener, "s.write", &client);
     assert_eq!(address(listener.address.as_ref()), "127.0.0.1:6000");
     assert_eq!(listener.api_listener, None);
     let filter = &listener.filter_chains[0].filters[0];
@@ -142,8 +146,11 @@ fn an_envoy_listens_where_its_metadata_says_and_proxies_tcp() {
     let idle = proxy.idle_timeout.expect("it has one").seconds;
     assert_eq!((proxy.stat_prefix.as_str(), idle), ("s.write", 86_400));
     assert!(format!("{:?}", proxy.cluster_specifier).contains("Cluster(\"s.write\")"));
-    assert_eq!(lasting(Kind::Listener, &name("s.read"), &client), None);
-    assert!(lasting(Kind::Cluster, &name("s.read"), &client).is_some(), "a listener of its own");
+    assert_eq!(static_resource(ResourceKind::Listener, &name("s.read"), &client), None);
+    assert!(
+        static_resource(ResourceKind::Cluster, &name("s.read"), &client).is_some(),
+        "a listener of its own"
+    );
 }
 
 #[test]
@@ -152,31 +159,35 @@ fn an_envoy_checks_writes_hard_and_reads_softly() {
     let cases =
         [("s.write", 0.0, "/primary", 100, 250, 3), ("s.read", 50.0, "/health", 500, 250, 3)];
     for (name, panic, path, interval_ms, timeout_ms, unhealthy) in cases {
-        let cluster: Cluster = sent(Kind::Cluster, name, &client);
-        assert_eq!(cluster.connect_timeout, Some(lasts(Duration::from_secs(3))));
+        let cluster: Cluster = sent(ResourceKind::Cluster, name, &client);
+        assert_eq!(cluster.connect_timeout, Some(duration_to_proto(Duration::from_secs(3))));
         let breakers = cluster.circuit_breakers.clone().expect("Envoy's own are low").thresholds;
-        assert_eq!(breakers[0].max_connections, Some(number(u32::MAX)));
+        assert_eq!(breakers[0].max_connections, Some(u32_to_proto(u32::MAX)));
         let lb = cluster.common_lb_config.expect("it has one");
-        assert_eq!(lb.update_merge_window, Some(lasts(Duration::ZERO)), "a new primary at once");
+        assert_eq!(
+            lb.update_merge_window,
+            Some(duration_to_proto(Duration::ZERO)),
+            "a new primary at once"
+        );
         let threshold = lb.healthy_panic_threshold;
         assert_eq!(threshold.map(|percent| percent.value), Some(panic));
         assert!(cluster.close_connections_on_host_health_failure);
         assert!(cluster.ignore_health_on_host_removal);
         let [check] = &cluster.health_checks[..] else { panic!("{:?}", cluster.health_checks) };
-        let interval = Some(lasts(Duration::from_millis(interval_ms)));
+        let interval = Some(duration_to_proto(Duration::from_millis(interval_ms)));
         assert_eq!([check.interval, check.no_traffic_interval], [interval; 2]);
         let nanos =
             |of: Option<_>| of.map(|it: envoy_types::pb::google::protobuf::Duration| it.nanos);
         assert!(nanos(check.unhealthy_interval) <= nanos(interval));
         assert_eq!([check.unhealthy_edge_interval, check.healthy_edge_interval], [interval; 2]);
-        assert_eq!(check.timeout, Some(lasts(Duration::from_millis(timeout_ms))));
-        assert_eq!(check.unhealthy_threshold, Some(number(unhealthy)));
-        assert_eq!(check.healthy_threshold, Some(number(1)));
+        assert_eq!(check.timeout, Some(duration_to_proto(Duration::from_millis(timeout_ms))));
+        assert_eq!(check.unhealthy_threshold, Some(u32_to_proto(unhealthy)));
+        assert_eq!(check.healthy_threshold, Some(u32_to_proto(1)));
         let Some(HttpHealthCheck(http)) = &check.health_checker else { panic!("{check:?}") };
         assert_eq!(http.path, path);
     }
-    let far = Client { round_trip: RoundTrip(120), ..client };
-    let cluster: Cluster = sent(Kind::Cluster, "s.write", &far);
+    let far = XdsClient { round_trip: RoundTrip(120), ..client };
+    let cluster: Cluster = sent(ResourceKind::Cluster, "s.write", &far);
     let timeout = cluster.health_checks[0].timeout.expect("it has one");
     assert!(timeout.nanos > 480_000_000, "a new connection and a lost packet: {timeout:?}");
 }
@@ -185,20 +196,20 @@ fn an_envoy_checks_writes_hard_and_reads_softly() {
 fn writes_go_to_one_endpoint_at_the_first_priority_or_to_none() {
     let table = routes("s", 173, to("a", 1));
     assert_eq!(
-        told(&assigned(&table, Side::Write, &client())),
+        told(&assigned(&table, RouteSide::Write, &client())),
         "0 eu/a/ w100: a=10.0.0.1:5432@1.173 w100"
     );
     let closed = [
-        Closed::NoPrimary,
-        Closed::Fenced { kind: "failover" },
-        Closed::Promoting,
-        Closed::Lapsed,
-        Closed::Undeclared,
-        Closed::Unproven { holds: false },
+        NoWriteRouteReason::NoPrimary,
+        NoWriteRouteReason::Fenced { kind: "failover" },
+        NoWriteRouteReason::Promoting,
+        NoWriteRouteReason::Lapsed,
+        NoWriteRouteReason::Undeclared,
+        NoWriteRouteReason::Unproven { keeps_route: false },
     ];
     for closed in closed {
-        let table = routes("s", 173, Write::Nobody(closed));
-        assert_eq!(assigned(&table, Side::Write, &client()).endpoints, [], "{closed:?}");
+        let table = routes("s", 173, WriteRoute::Nobody(closed));
+        assert_eq!(assigned(&table, RouteSide::Write, &client()).endpoints, [], "{closed:?}");
     }
 }
 
@@ -212,27 +223,28 @@ fn an_envoy_is_told_who_takes_no_writes_so_that_it_cuts_who_is_still_there() {
     table.all = vec![lagging, one("b", 2, at("eu", "a")), one("c", 3, at("us", "a"))];
     let wanted = "0 eu/a/ w200: b=10.0.0.2:5432@1.173 w100 unchecked \
         closed a=10.0.0.1:5432@1.173 w100 unchecked";
-    assert_eq!(told(&assigned(&table, Side::Write, &client)), wanted);
-    table.write = Write::Nobody(Closed::Lapsed);
-    let closed = told(&assigned(&table, Side::Write, &client));
+    assert_eq!(told(&assigned(&table, RouteSide::Write, &client)), wanted);
+    table.write = WriteRoute::Nobody(NoWriteRouteReason::Lapsed);
+    let closed = told(&assigned(&table, RouteSide::Write, &client));
     assert_eq!(closed, "0 eu/a/ w100: closed a=10.0.0.1:5432@1.173 w100 unchecked");
-    let plain = Client { flavour: Flavour::Grpc, ..client };
-    assert_eq!(told(&assigned(&table, Side::Write, &plain)), "");
+    let plain = XdsClient { kind: ClientKind::Grpc, ..client };
+    assert_eq!(told(&assigned(&table, RouteSide::Write, &plain)), "");
 }
 
 #[test]
 fn a_primary_that_serves_on_without_coordinators_is_not_taken_back() {
-    let table = routes("s", 173, Write::Nobody(Closed::Unproven { holds: true }));
-    assert_eq!(endpoints(&table, Side::Write, &client()).resource, None);
-    assert!(endpoints(&table, Side::Read, &client()).resource.is_some());
+    let table =
+        routes("s", 173, WriteRoute::Nobody(NoWriteRouteReason::Unproven { keeps_route: true }));
+    assert_eq!(endpoints(&table, RouteSide::Write, &client()).resource, None);
+    assert!(endpoints(&table, RouteSide::Read, &client()).resource.is_some());
 }
 
 #[test]
 fn nothing_is_said_of_reads_by_a_node_that_does_not_know_the_standbys_yet() {
     let table = routes("s", 173, to("p", 1));
     let table = Routes { reads_unknown: true, ..table };
-    assert_eq!(endpoints(&table, Side::Read, &client()).resource, None);
-    assert!(endpoints(&table, Side::Write, &client()).resource.is_some());
+    assert_eq!(endpoints(&table, RouteSide::Read, &client()).resource, None);
+    assert!(endpoints(&table, RouteSide::Write, &client()).resource.is_some());
 }
 
 #[test]
@@ -246,22 +258,22 @@ fn reads_go_near_first_by_weight_and_to_the_primary_last() {
     nowhere.weight = u32::MAX;
     table.reads =
         vec![lagging, idle, one("b", 4, at("eu", "b")), one("far", 5, at("us", "a")), nowhere];
-    let here = Client { locality: at("eu", "a"), ..client() };
+    let here = XdsClient { locality: at("eu", "a"), ..client() };
     let wanted = "\
 0 eu/a/ w11: idle=10.0.0.3:5432@1.7 w1 lagging=10.0.0.2:5432@1.7 w10
 1 eu/b/ w100: b=10.0.0.4:5432@1.7 w100
 2 /unknown/ w100: nowhere=10.0.0.6:5432@1.7 w100
 2 us/a/ w100: far=10.0.0.5:5432@1.7 w100
 3 eu/a/ w100: p=10.0.0.1:5432@1.7 w100";
-    assert_eq!(told(&assigned(&table, Side::Read, &here)), wanted);
+    assert_eq!(told(&assigned(&table, RouteSide::Read, &here)), wanted);
 }
 
 #[test]
 fn a_place_that_is_called_unknown_is_the_same_as_none_and_named_once() {
-    let mut table = routes("s", 7, Write::Nobody(Closed::Lapsed));
+    let mut table = routes("s", 7, WriteRoute::Nobody(NoWriteRouteReason::Lapsed));
     table.reads = vec![one("a", 1, at("", "")), one("b", 2, at("", "unknown"))];
     assert_eq!(
-        told(&assigned(&table, Side::Read, &client())),
+        told(&assigned(&table, RouteSide::Read, &client())),
         "0 /unknown/ w200: a=10.0.0.1:5432@1.7 w100 b=10.0.0.2:5432@1.7 w100"
     );
 }
@@ -276,8 +288,8 @@ fn who_has_no_address_of_its_own_is_left_out_and_leaves_no_gap() {
     let mut six = one("six", 2, at("us", "a"));
     six.address = "[fd00::2]:5432".into();
     table.reads = vec![named, portless, six, one("twin", 1, at("us", "a"))];
-    let here = Client { locality: at("eu", "a"), ..client() };
-    let assigned = endpoints(&table, Side::Read, &here);
+    let here = XdsClient { locality: at("eu", "a"), ..client() };
+    let assigned = endpoints(&table, RouteSide::Read, &here);
     let why: Vec<_> = assigned.unroutable.iter().map(ToString::to_string).collect();
     let wanted = [
         "named is omitted from the xDS endpoints: \"db-2.internal:5432\" is not an IP address and port",
@@ -302,11 +314,11 @@ fn an_envoy_is_told_where_to_check_and_a_grpc_client_is_not() {
     for (check, wanted) in cases {
         let mut primary = one("a", 1, at("eu", "a"));
         primary.check = check.into();
-        let table = routes("s", 7, Write::To(primary));
-        let line = told(&assigned(&table, Side::Write, &client));
+        let table = routes("s", 7, WriteRoute::To(primary));
+        let line = told(&assigned(&table, RouteSide::Write, &client));
         assert_eq!(line, format!("0 eu/a/ w100: a=10.0.0.1:5432@1.7 w100{wanted}"));
-        let plain = Client { flavour: Flavour::Grpc, ..client.clone() };
-        assert!(!told(&assigned(&table, Side::Write, &plain)).contains("check"));
+        let plain = XdsClient { kind: ClientKind::Grpc, ..client.clone() };
+        assert!(!told(&assigned(&table, RouteSide::Write, &plain)).contains("check"));
     }
 }
 
@@ -314,21 +326,22 @@ fn an_envoy_is_told_where_to_check_and_a_grpc_client_is_not() {
 fn a_version_is_the_epoch_and_a_hash_that_is_the_same_everywhere() {
     let table = routes("s", 173, to("a", 1));
     let version = |table: &Routes| {
-        endpoints(table, Side::Write, &client()).resource.expect("it is known").version
+        endpoints(table, RouteSide::Write, &client()).resource.expect("it is known").version
     };
     assert_eq!(version(&table), "1.173-94111269ef07945d");
     let elsewhere = Routes { at: (table.at.0, regent_core::id::Revision(9_999)), ..table.clone() };
     assert_eq!(version(&elsewhere), version(&table), "at which revision it was read is not said");
     assert_ne!(version(&routes("s", 174, to("a", 1))), version(&table));
-    let cluster = lasting(Kind::Cluster, &name("s.read"), &envoy(&["s.read"])).expect("there is");
-    assert_eq!((cluster.version.len(), cluster.of), (16, None));
+    let cluster = static_resource(ResourceKind::Cluster, &name("s.read"), &envoy(&["s.read"]))
+        .expect("there is");
+    assert_eq!((cluster.version.len(), cluster.routes_position), (16, None));
 }
 
 #[test]
 fn an_answer_with_one_resource_has_its_version_and_others_do_not_depend_on_the_order() {
     let all: Vec<_> = ["a.read", "b.read"]
         .iter()
-        .map(|one| lasting(Kind::Route, &name(one), &client()).expect("there is"))
+        .map(|one| static_resource(ResourceKind::Route, &name(one), &client()).expect("there is"))
         .collect();
     assert_eq!(version_of(&all[..1]), all[0].version);
     assert_eq!(version_of(&all), version_of(all.iter().rev()));

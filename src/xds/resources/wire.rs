@@ -12,20 +12,20 @@ use prost::Message;
 
 /// `envoy.config.endpoint.v3.ClusterLoadAssignment`.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Assignment {
+pub(super) struct ClusterLoadAssignment {
     #[prost(string, tag = "1")]
     pub cluster_name: String,
     #[prost(message, repeated, tag = "2")]
-    pub endpoints: Vec<Group>,
+    pub endpoints: Vec<LocalityLbEndpoints>,
 }
 
 /// `envoy.config.endpoint.v3.LocalityLbEndpoints`.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Group {
+pub(super) struct LocalityLbEndpoints {
     #[prost(message, optional, tag = "1")]
     pub locality: Option<Locality>,
     #[prost(message, repeated, tag = "2")]
-    pub lb_endpoints: Vec<Host>,
+    pub lb_endpoints: Vec<LbEndpoint>,
     #[prost(message, optional, tag = "3")]
     pub load_balancing_weight: Option<UInt32Value>,
     #[prost(uint32, tag = "5")]
@@ -34,26 +34,26 @@ pub(super) struct Group {
 
 /// `envoy.config.endpoint.v3.LbEndpoint`.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Host {
+pub(super) struct LbEndpoint {
     #[prost(message, optional, tag = "1")]
     pub endpoint: Option<Endpoint>,
     #[prost(int32, tag = "2")]
     pub health_status: i32,
     #[prost(message, optional, tag = "3")]
-    pub metadata: Option<Map>,
+    pub metadata: Option<OrderedMap>,
     #[prost(message, optional, tag = "4")]
     pub load_balancing_weight: Option<UInt32Value>,
 }
 
 /// A message whose first field is a map: `envoy.config.core.v3.Metadata`, `google.protobuf.Struct`.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Map {
+pub(super) struct OrderedMap {
     #[prost(message, repeated, tag = "1")]
-    entries: Vec<Entry>,
+    entries: Vec<MapEntry>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Entry {
+struct MapEntry {
     #[prost(string, tag = "1")]
     key: String,
     #[prost(bytes = "vec", tag = "2")]
@@ -61,11 +61,11 @@ struct Entry {
 }
 
 /// Metadata of one filter, `name`, that is a struct of strings.
-pub(super) fn metadata<const N: usize>(name: &str, fields: [(&str, String); N]) -> Map {
+pub(super) fn metadata<const N: usize>(name: &str, fields: [(&str, String); N]) -> OrderedMap {
     let entries = fields.into_iter().map(|(key, text)| {
         let value = Value { kind: Some(Is::StringValue(text)) };
-        Entry { key: key.to_owned(), value: value.encode_to_vec() }
+        MapEntry { key: key.to_owned(), value: value.encode_to_vec() }
     });
-    let fields = Map { entries: entries.collect() };
-    Map { entries: vec![Entry { key: name.to_owned(), value: fields.encode_to_vec() }] }
+    let fields = OrderedMap { entries: entries.collect() };
+    OrderedMap { entries: vec![MapEntry { key: name.to_owned(), value: fields.encode_to_vec() }] }
 }

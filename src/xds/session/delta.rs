@@ -5,27 +5,29 @@ use std::sync::Arc;
 
 use envoy_types::pb::envoy::service::discovery::v3 as ads;
 
-use super::feed::{Feed, Said, Turn};
-use super::table::Content;
-use super::{Head, Protocol, Refusal, Session, Stream, bounded};
-use crate::client::Client;
-use crate::names::Kind;
+use super::route_cache::ResourceState;
+use super::subscription::{NonceStatus, SentState, Subscription};
+use super::{
+    InvalidXdsRequest, RequestHeader, XdsSession, XdsStreamState, XdsVariant, check_name_limits,
+};
+use crate::client::XdsClient;
+use crate::names::ResourceKind;
 use crate::resources::{Resource, version_of};
 use crate::tuning::MAX_NAMES;
 
 /// A stream of `DeltaAggregatedResources`.
-pub type Delta = Session<Incremental>;
+pub type DeltaSession = XdsSession<Incremental>;
 
 /// See [`Delta`].
 #[derive(Debug)]
 pub enum Incremental {}
 
-impl Protocol for Incremental {
-    type Ask = ads::DeltaDiscoveryRequest;
-    type Answer = ads::DeltaDiscoveryResponse;
+impl XdsVariant for Incremental {
+    type RequestMessage = ads::DeltaDiscoveryRequest;
+    type ResponseMessage = ads::DeltaDiscoveryResponse;
 
-    fn head(ask: &mut Self::Ask) -> Head {
-        Head {
+    fn take_header(ask: &mut Self::RequestMessage) -> RequestHeader {
+        RequestHeader {
             node: ask.node.take(),
             type_url: std::mem::take(&mut ask.type_url),
             nonce: std::mem::take(&mut ask.response_nonce),
@@ -36,17 +38,17 @@ impl Protocol for Incremental {
     /// A change of the subscription counts whatever its nonce is, because the client does not
     /// repeat it.
     fn subscribe(
-        feed: &mut Feed,
-        client: &Client,
-        turn: Turn,
-        ask: Self::Ask,
-    ) -> Result<(), Refusal> {
+        feed: &mut Subscription,
+        client: &XdsClient,
+        turn: NonceStatus,
+        ask: Self::RequestMessage,
+    ) -> Result<(), InvalidXdsRequest> {
         let (added, gone) = (ask.resource_names_subscribe, ask.resource_names_unsubscribe);
-        bounded(added.iter())?;
-        bounded(gone.iter())?;
-        bounded(ask.initial_resource_versions.keys())?;
-        bounded(ask.initial_resource_versions.values())?;
-        let first = turn == Turn::First;
+        check_name_limits(added.iter())?;
+        check_name_limits(gone.iter())?;
+        check_name_limits(ask.initial_resource_versions.keys())?;
+        check_name_limits(ask.initial_resource_versions.values())?;
+        let first = turn == NonceStatus::First;
         feed.resubscribed |= !added.is_empty() || !gone.is_empty();
         let (mut all, none) = (first && added.is_empty(), gone.iter().any(|name| name == "*"));
         for name in added {
@@ -59,108 +61,112 @@ impl Protocol for Incremental {
                 // request said so.
                 feed.forced.insert(name.clone());
             }
-            feed.touched.insert(name.clone());
-            feed.explicit.insert(name);
+            feed.dirty.insert(name.clone());
+            feed.explicit_names.insert(name);
         }
-        if feed.explicit.len() > MAX_NAMES {
-            return Err(Refusal::TooMany { have: feed.explicit.len() });
+        if feed.explicit_names.len() > MAX_NAMES {
+            return Err(InvalidXdsRequest::TooMany { count: feed.explicit_names.len() });
         }
         for name in gone {
-            feed.explicit.remove(&name);
+            feed.explicit_names.remove(&name);
             // A client that subscribes to everything still wants it, and gets it as if for the
             // first time.
-            feed.said.remove(&name);
-            feed.touched.insert(name);
+            feed.last_sent.remove(&name);
+            feed.dirty.insert(name);
         }
-        feed.set_wildcard((feed.wildcard || all) && !none && feed.kind.is_whole(), client);
-        feed.forget_uncovered(client);
-        if !first && feed.owed {
+        feed.set_wildcard((feed.wildcard || all) && !none && feed.kind.supports_wildcard(), client);
+        feed.forget_unsubscribed(client);
+        if !first && feed.must_respond {
             // A response may have reached the client after it unsubscribed. So resources that do
             // not exist any more are removed by name.
-            feed.forced.extend(feed.touched.iter().cloned());
+            feed.forced.extend(feed.dirty.iter().cloned());
         }
         if first {
             for (name, version) in ask.initial_resource_versions {
                 // A client that subscribes to everything must also be told what does not exist any
                 // more.
-                if feed.wildcard || feed.explicit.contains(&name) {
-                    feed.touched.insert(name.clone());
-                    feed.said.insert(name, Said::Version(version));
-                    feed.owed = false;
+                if feed.wildcard || feed.explicit_names.contains(&name) {
+                    feed.dirty.insert(name.clone());
+                    feed.last_sent.insert(name, SentState::Version(version));
+                    feed.must_respond = false;
                 }
             }
         }
         Ok(())
     }
 
-    fn due(stream: &mut Stream, kind: Kind) -> Option<Self::Answer> {
-        let Stream { client, table, feeds, .. } = stream;
-        let feed = &mut feeds[kind as usize];
-        if feed.is_quiet() {
+    fn next_response(
+        stream: &mut XdsStreamState,
+        kind: ResourceKind,
+    ) -> Option<Self::ResponseMessage> {
+        let XdsStreamState { client, route_cache, subscriptions, .. } = stream;
+        let feed = &mut subscriptions[kind as usize];
+        if feed.is_up_to_date() {
             return None;
         }
-        if feed.owed {
+        if feed.must_respond {
             // The first answer to a client that subscribes to everything ends an Envoy's start, so
             // it must be complete.
-            let waits =
-                |name: &String| matches!(table.content(kind, name, client), Content::Waiting);
-            if feed.wanted(client).iter().any(waits) {
+            let waits = |name: &String| {
+                matches!(route_cache.content(kind, name, client), ResourceState::Waiting)
+            };
+            if feed.subscribed_names(client).iter().any(waits) {
                 return None;
             }
         }
-        let owed = std::mem::take(&mut feed.owed);
+        let must_respond = std::mem::take(&mut feed.must_respond);
         let (mut resources, mut removed) = (Vec::new(), Vec::new());
         for (name, forced) in feed.take_candidates() {
             if !feed.covers(&name, client) {
-                if let Some(Said::Version(_)) = feed.said.remove(&name) {
+                if let Some(SentState::Version(_)) = feed.last_sent.remove(&name) {
                     removed.push(name);
                 }
                 continue;
             }
-            let said = feed.said.get(&name);
-            match table.content(kind, &name, client) {
-                Content::Waiting if forced => {
+            let said = feed.last_sent.get(&name);
+            match route_cache.content(kind, &name, client) {
+                ResourceState::Waiting if forced => {
                     // The resource is sent once it is known, whatever was said before.
-                    feed.said.remove(&name);
+                    feed.last_sent.remove(&name);
                 }
-                Content::Waiting => {}
-                Content::Was(_) if said.is_none() => {}
-                Content::Absent => {
-                    let asked = feed.explicit.contains(&name) && said.is_none();
-                    let had = matches!(said, Some(Said::Version(_)));
-                    feed.said.insert(name.clone(), Said::Absent);
+                ResourceState::Waiting => {}
+                ResourceState::Was(_) if said.is_none() => {}
+                ResourceState::Absent => {
+                    let asked = feed.explicit_names.contains(&name) && said.is_none();
+                    let had = matches!(said, Some(SentState::Version(_)));
+                    feed.last_sent.insert(name.clone(), SentState::Absent);
                     if asked || had || forced {
                         removed.push(name);
                     }
                 }
-                Content::Is(resource) | Content::Was(resource) => {
-                    let word = Said::Version(resource.version.clone());
+                ResourceState::Is(resource) | ResourceState::Was(resource) => {
+                    let word = SentState::Version(resource.version.clone());
                     if forced || said != Some(&word) {
-                        feed.said.insert(name, word);
+                        feed.last_sent.insert(name, word);
                         resources.push(resource);
                     }
                 }
             }
         }
-        if resources.is_empty() && removed.is_empty() && !owed {
+        if resources.is_empty() && removed.is_empty() && !must_respond {
             return None;
         }
-        if kind == Kind::Cluster {
-            stream.say_endpoints_again(resources.iter().map(|one| one.name.clone()));
+        if kind == ResourceKind::Cluster {
+            stream.resend_endpoints(resources.iter().map(|one| one.name.clone()));
         }
         Some(respond(stream, kind, &resources, removed))
     }
 }
 
 fn respond(
-    stream: &mut Stream,
-    kind: Kind,
+    stream: &mut XdsStreamState,
+    kind: ResourceKind,
     resources: &[Arc<Resource>],
     removed_resources: Vec<String>,
 ) -> ads::DeltaDiscoveryResponse {
     let nonce = stream.next_nonce();
     let system_version_info = version_of(resources.iter().map(Arc::as_ref));
-    stream.feed(kind).sent(&nonce, &system_version_info, resources);
+    stream.subscription_mut(kind).record_response(&nonce, &system_version_info, resources);
     let resource = |one: &Arc<Resource>| ads::Resource {
         name: one.name.clone(),
         version: one.version.clone(),

@@ -20,9 +20,9 @@
 //!   waits. Endpoints are the exception: a failover does not wait for the ACK of an older answer.
 
 mod delta;
-mod feed;
+mod route_cache;
 mod sotw;
-mod table;
+mod subscription;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,19 +32,19 @@ use envoy_types::pb::google::rpc::Status;
 use regent_core::id::{Epoch, Revision, ServiceName};
 use regent_core::route::table::Routes;
 
-use crate::client::{Client, Unreadable, printable};
-use crate::names::{Kind, Name};
-use crate::resources::Unroutable;
-use crate::tuning::{MAX_NAME_BYTES, MAX_NAMES, MAX_NOTED_BYTES, MAX_UNKNOWN_NOTED};
-use feed::{Feed, Turn};
-use table::Table;
+use crate::client::{InvalidClientField, XdsClient, printable};
+use crate::names::{ResourceKind, ResourceName};
+use crate::resources::UnroutableInstance;
+use crate::tuning::{MAX_EVENT_TEXT_BYTES, MAX_NAME_BYTES, MAX_NAMES, MAX_REPORTED_UNKNOWN_TYPES};
+use route_cache::RouteCache;
+use subscription::{NonceStatus, Subscription};
 
-pub use delta::Delta;
-pub use sotw::Sotw;
+pub use delta::DeltaSession;
+pub use sotw::SotwSession;
 
 /// What a stream does after an event.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Output<Answer> {
+pub struct SessionOutput<Answer> {
     /// To send, in this order.
     pub responses: Vec<Answer>,
     /// Services to follow from now on. The stream must first be told of their present routes.
@@ -52,35 +52,35 @@ pub struct Output<Answer> {
     /// Services that it needs no more.
     pub unfollow: Vec<ServiceName>,
     /// For logs and metrics.
-    pub notes: Vec<Note>,
+    pub events: Vec<StreamEvent>,
 }
 
-impl<Answer> Default for Output<Answer> {
+impl<Answer> Default for SessionOutput<Answer> {
     fn default() -> Self {
-        Self { responses: vec![], follow: vec![], unfollow: vec![], notes: vec![] }
+        Self { responses: vec![], follow: vec![], unfollow: vec![], events: vec![] }
     }
 }
 
 /// An event on a stream that the node may want to know of.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Note {
+pub enum StreamEvent {
     /// The client applied an answer.
     Applied {
         /// Of this kind.
-        kind: Kind,
+        kind: ResourceKind,
         /// Of this version.
         version: String,
         /// What it routes by now; of endpoints only.
-        reached: Vec<Reached>,
+        routes: Vec<AppliedRoutes>,
     },
     /// The client refused an answer, and goes on with what it had.
     Refused {
         /// Of this kind.
-        kind: Kind,
+        kind: ResourceKind,
         /// Of this version.
         version: String,
         /// The version of the last answer of this kind that it applied, if it did any.
-        good: Option<String>,
+        last_accepted: Option<String>,
         /// In its words.
         why: String,
     },
@@ -93,17 +93,17 @@ pub enum Note {
     /// out.
     LeftOut {
         /// Of which endpoints.
-        name: Name,
+        name: ResourceName,
         /// The instances, and why each is left out.
-        unroutable: Vec<Unroutable>,
+        unroutable: Vec<UnroutableInstance>,
     },
 }
 
 /// Routes whose endpoints a client has applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reached {
+pub struct AppliedRoutes {
     /// The side of the service.
-    pub name: Name,
+    pub name: ResourceName,
     /// The epoch of the role.
     pub epoch: Epoch,
     /// The revision at which the routes were read.
@@ -112,34 +112,34 @@ pub struct Reached {
 
 /// Why a request ends its stream.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum InvalidXdsRequest {
     /// What the client says of itself cannot be read.
     #[error(transparent)]
-    Node(#[from] Unreadable),
+    Node(#[from] InvalidClientField),
     /// Too many names of one kind.
     #[error(
-        "the xDS client requested {have} resources of one type, and the maximum is {MAX_NAMES}; \
+        "the xDS client requested {count} resources of one type, and the maximum is {MAX_NAMES}; \
          subscribe to fewer services"
     )]
     TooMany {
         /// How many.
-        have: usize,
+        count: usize,
     },
     /// No resource has a name this long.
     #[error(
         "the xDS client requested a resource (a listener, cluster or endpoint list) whose name is \
-         {have} bytes long, and the maximum is {MAX_NAME_BYTES}; correct the name in the client's \
+         {length} bytes long, and the maximum is {MAX_NAME_BYTES}; correct the name in the client's \
          configuration"
     )]
     LongName {
         /// How long.
-        have: usize,
+        length: usize,
     },
 }
 
 /// The part of a request that both protocols share.
 #[derive(Debug)]
-pub struct Head {
+pub struct RequestHeader {
     node: Option<Node>,
     type_url: String,
     nonce: String,
@@ -147,40 +147,43 @@ pub struct Head {
 }
 
 /// One of the two forms of the protocol.
-pub trait Protocol {
+pub trait XdsVariant {
     /// A request.
-    type Ask;
+    type RequestMessage;
     /// A response.
-    type Answer;
+    type ResponseMessage;
 
     /// Takes the common part out of a request.
-    fn head(ask: &mut Self::Ask) -> Head;
+    fn take_header(ask: &mut Self::RequestMessage) -> RequestHeader;
     /// Applies what a request subscribes to. `turn`: what its nonce says of it.
     ///
     /// # Errors
     /// [`Refusal`] if it is beyond a bound.
     fn subscribe(
-        feed: &mut Feed,
-        client: &Client,
-        turn: Turn,
-        ask: Self::Ask,
-    ) -> Result<(), Refusal>;
+        feed: &mut Subscription,
+        client: &XdsClient,
+        turn: NonceStatus,
+        ask: Self::RequestMessage,
+    ) -> Result<(), InvalidXdsRequest>;
     /// What is due of a kind now.
-    fn due(stream: &mut Stream, kind: Kind) -> Option<Self::Answer>;
+    fn next_response(
+        stream: &mut XdsStreamState,
+        kind: ResourceKind,
+    ) -> Option<Self::ResponseMessage>;
 }
 
 /// What a stream remembers; the same in both protocols.
 #[derive(Debug)]
-pub struct Stream {
-    client: Client,
-    table: Table,
-    feeds: [Feed; 4],
+pub struct XdsStreamState {
+    client: XdsClient,
+    route_cache: RouteCache,
+    subscriptions: [Subscription; 4],
     last_nonce: u64,
 }
 
-impl Stream {
-    fn feed(&mut self, kind: Kind) -> &mut Feed {
-        &mut self.feeds[kind as usize]
+impl XdsStreamState {
+    fn subscription_mut(&mut self, kind: ResourceKind) -> &mut Subscription {
+        &mut self.subscriptions[kind as usize]
     }
 
     fn next_nonce(&mut self) -> String {
@@ -189,38 +192,38 @@ impl Stream {
     }
 
     /// Clusters were sent: their endpoints are due, changed or not.
-    fn say_endpoints_again(&mut self, clusters: impl IntoIterator<Item = String>) {
-        let feed = &mut self.feeds[Kind::Endpoints as usize];
-        feed.forced.extend(clusters.into_iter().filter(|name| feed.explicit.contains(name)));
+    fn resend_endpoints(&mut self, clusters: impl IntoIterator<Item = String>) {
+        let feed = &mut self.subscriptions[ResourceKind::Endpoints as usize];
+        feed.forced.extend(clusters.into_iter().filter(|name| feed.explicit_names.contains(name)));
     }
 }
 
 /// The state machine of one stream.
 #[derive(Debug)]
-pub struct Session<P> {
-    stream: Stream,
+pub struct XdsSession<P> {
+    stream: XdsStreamState,
     /// Whether the node was read; only a stream's first request has one for certain.
-    begun: bool,
-    unknown: BTreeSet<String>,
+    is_client_known: bool,
+    unknown_type_urls: BTreeSet<String>,
     protocol: std::marker::PhantomData<fn() -> P>,
 }
 
-impl<P> Default for Session<P> {
+impl<P> Default for XdsSession<P> {
     fn default() -> Self {
-        let stream = Stream {
-            client: Client::default(),
-            table: Table::default(),
-            feeds: Kind::MAKE.map(Feed::new),
+        let stream = XdsStreamState {
+            client: XdsClient::default(),
+            route_cache: RouteCache::default(),
+            subscriptions: ResourceKind::ADD_ORDER.map(Subscription::new),
             last_nonce: 0,
         };
-        let (unknown, protocol) = (BTreeSet::new(), std::marker::PhantomData);
-        Self { stream, begun: false, unknown, protocol }
+        let (unknown_type_urls, protocol) = (BTreeSet::new(), std::marker::PhantomData);
+        Self { stream, is_client_known: false, unknown_type_urls, protocol }
     }
 }
 
-impl<P: Protocol> Session<P> {
+impl<P: XdsVariant> XdsSession<P> {
     /// The client of this stream, as its first request described it.
-    pub fn client(&self) -> &Client {
+    pub fn client(&self) -> &XdsClient {
         &self.stream.client
     }
 
@@ -228,82 +231,89 @@ impl<P: Protocol> Session<P> {
     ///
     /// # Errors
     /// [`Refusal`]: the stream must end with it, and nothing more be asked of this session.
-    pub fn asked(&mut self, mut ask: P::Ask) -> Result<Output<P::Answer>, Refusal> {
-        let mut output = Output::default();
-        let head = P::head(&mut ask);
-        if !self.begun {
-            self.stream.client = Client::of(&head.node.unwrap_or_default())?;
-            self.begun = true;
+    pub fn handle_request(
+        &mut self,
+        mut ask: P::RequestMessage,
+    ) -> Result<SessionOutput<P::ResponseMessage>, InvalidXdsRequest> {
+        let mut output = SessionOutput::default();
+        let head = P::take_header(&mut ask);
+        if !self.is_client_known {
+            self.stream.client = XdsClient::of(&head.node.unwrap_or_default())?;
+            self.is_client_known = true;
         }
-        let Some(kind) = Kind::of(&head.type_url) else {
-            output.notes.extend(self.note_unknown(&head.type_url));
+        let Some(kind) = ResourceKind::from_type_url(&head.type_url) else {
+            output.events.extend(self.note_unknown(&head.type_url));
             return Ok(output);
         };
-        let Stream { client, feeds, .. } = &mut self.stream;
-        let feed = &mut feeds[kind as usize];
-        let (turn, note) = feed.answered(&head.nonce, head.error.as_ref());
-        output.notes.extend(note);
+        let XdsStreamState { client, subscriptions, .. } = &mut self.stream;
+        let feed = &mut subscriptions[kind as usize];
+        let (turn, note) = feed.handle_nonce(&head.nonce, head.error.as_ref());
+        output.events.extend(note);
         P::subscribe(feed, client, turn, ask)?;
         if std::mem::take(&mut feed.resubscribed) {
-            self.follow(&mut output);
+            self.update_followed_services(&mut output);
         }
-        self.flush(&Kind::MAKE, &mut output);
+        self.flush(&ResourceKind::ADD_ORDER, &mut output);
         Ok(output)
     }
 
     /// The routes of services changed; `None`: there is no such service, or none any more.
-    pub fn told(
+    pub fn update_routes(
         &mut self,
         news: impl IntoIterator<Item = (ServiceName, Option<Arc<Routes>>)>,
-    ) -> Output<P::Answer> {
-        let mut output = Output::default();
+    ) -> SessionOutput<P::ResponseMessage> {
+        let mut output = SessionOutput::default();
         let mut only_gone = true;
         for (service, routes) in news {
-            let Some(changed) = self.stream.table.put(&service, routes) else { continue };
+            let Some(changed) = self.stream.route_cache.put(&service, routes) else { continue };
             only_gone &= changed.gone;
-            for kind in Kind::MAKE {
-                if kind == Kind::Endpoints || changed.existence {
-                    let feed = &mut self.stream.feeds[kind as usize];
-                    feed.touch(&service, &self.stream.client);
+            for kind in ResourceKind::ADD_ORDER {
+                if kind == ResourceKind::Endpoints || changed.existence_changed {
+                    let feed = &mut self.stream.subscriptions[kind as usize];
+                    feed.mark_dirty(&service, &self.stream.client);
                 }
             }
         }
-        let order = if only_gone { &Kind::BREAK } else { &Kind::MAKE };
+        let order = if only_gone { &ResourceKind::REMOVE_ORDER } else { &ResourceKind::ADD_ORDER };
         self.flush(order, &mut output);
         output
     }
 
-    fn flush(&mut self, order: &[Kind], output: &mut Output<P::Answer>) {
+    fn flush(&mut self, order: &[ResourceKind], output: &mut SessionOutput<P::ResponseMessage>) {
         for kind in order {
-            output.responses.extend(P::due(&mut self.stream, *kind));
+            output.responses.extend(P::next_response(&mut self.stream, *kind));
         }
-        let left_out = self.stream.table.take_left_out();
-        output.notes.extend(
-            left_out.into_iter().map(|(name, unroutable)| Note::LeftOut { name, unroutable }),
+        let left_out = self.stream.route_cache.take_left_out();
+        output.events.extend(
+            left_out
+                .into_iter()
+                .map(|(name, unroutable)| StreamEvent::LeftOut { name, unroutable }),
         );
     }
 
-    fn follow(&mut self, output: &mut Output<P::Answer>) {
-        let Stream { client, table, feeds, .. } = &mut self.stream;
-        let names = feeds.iter().flat_map(|feed| feed.services(client));
-        let wanted: BTreeSet<ServiceName> = names.collect();
-        output.unfollow = table.services().filter(|one| !wanted.contains(*one)).cloned().collect();
-        output.follow = wanted.into_iter().filter(|one| !table.follows(one)).collect();
-        output.unfollow.iter().for_each(|one| table.forget(one));
-        output.follow.iter().for_each(|one| table.await_word_of(one));
+    fn update_followed_services(&mut self, output: &mut SessionOutput<P::ResponseMessage>) {
+        let XdsStreamState { client, route_cache, subscriptions, .. } = &mut self.stream;
+        let names = subscriptions.iter().flat_map(|feed| feed.services(client));
+        let required: BTreeSet<ServiceName> = names.collect();
+        output.unfollow =
+            route_cache.services().filter(|one| !required.contains(*one)).cloned().collect();
+        output.follow = required.into_iter().filter(|one| !route_cache.follows(one)).collect();
+        output.unfollow.iter().for_each(|one| route_cache.forget(one));
+        output.follow.iter().for_each(|one| route_cache.start_following(one));
     }
 
-    fn note_unknown(&mut self, type_url: &str) -> Option<Note> {
-        let type_url = cut(type_url);
-        let new = self.unknown.len() < MAX_UNKNOWN_NOTED && self.unknown.insert(type_url.clone());
-        new.then_some(Note::UnknownKind { type_url })
+    fn note_unknown(&mut self, type_url: &str) -> Option<StreamEvent> {
+        let type_url = sanitize_client_text(type_url);
+        let new = self.unknown_type_urls.len() < MAX_REPORTED_UNKNOWN_TYPES
+            && self.unknown_type_urls.insert(type_url.clone());
+        new.then_some(StreamEvent::UnknownKind { type_url })
     }
 }
 
 /// A client's text as it is noted: one line, and no longer than it may be.
-fn cut(text: &str) -> String {
+fn sanitize_client_text(text: &str) -> String {
     let text = printable(text.trim());
-    let mut end = text.len().min(MAX_NOTED_BYTES);
+    let mut end = text.len().min(MAX_EVENT_TEXT_BYTES);
     while !text.is_char_boundary(end) {
         end -= 1;
     }
@@ -311,12 +321,14 @@ fn cut(text: &str) -> String {
 }
 
 /// Checks names before any of them is remembered.
-fn bounded<'a>(names: impl ExactSizeIterator<Item = &'a String>) -> Result<(), Refusal> {
+fn check_name_limits<'a>(
+    names: impl ExactSizeIterator<Item = &'a String>,
+) -> Result<(), InvalidXdsRequest> {
     if names.len() > MAX_NAMES {
-        return Err(Refusal::TooMany { have: names.len() });
+        return Err(InvalidXdsRequest::TooMany { count: names.len() });
     }
     match names.map(String::len).max() {
-        Some(have) if have > MAX_NAME_BYTES => Err(Refusal::LongName { have }),
+        Some(length) if length > MAX_NAME_BYTES => Err(InvalidXdsRequest::LongName { length }),
         _ => Ok(()),
     }
 }

@@ -6,15 +6,17 @@ use std::sync::Arc;
 use envoy_types::pb::envoy::service::discovery::v3 as ads;
 use envoy_types::pb::google::rpc::Status;
 
-use super::feed::{Feed, Said, Turn};
-use super::table::Content;
-use super::{Head, Protocol, Refusal, Session, Stream, bounded};
-use crate::client::{Client, Flavour};
-use crate::names::Kind;
-use crate::resources::{Resource, closed_listener, version_of};
+use super::route_cache::ResourceState;
+use super::subscription::{NonceStatus, SentState, Subscription};
+use super::{
+    InvalidXdsRequest, RequestHeader, XdsSession, XdsStreamState, XdsVariant, check_name_limits,
+};
+use crate::client::{ClientKind, XdsClient};
+use crate::names::ResourceKind;
+use crate::resources::{Resource, placeholder_listener, version_of};
 
 /// A stream of `StreamAggregatedResources`.
-pub type Sotw = Session<StateOfTheWorld>;
+pub type SotwSession = XdsSession<StateOfTheWorld>;
 
 /// See [`Sotw`].
 #[derive(Debug)]
@@ -23,12 +25,12 @@ pub enum StateOfTheWorld {}
 /// `google.rpc.Code.NOT_FOUND`.
 const NOT_FOUND: i32 = 5;
 
-impl Protocol for StateOfTheWorld {
-    type Ask = ads::DiscoveryRequest;
-    type Answer = ads::DiscoveryResponse;
+impl XdsVariant for StateOfTheWorld {
+    type RequestMessage = ads::DiscoveryRequest;
+    type ResponseMessage = ads::DiscoveryResponse;
 
-    fn head(ask: &mut Self::Ask) -> Head {
-        Head {
+    fn take_header(ask: &mut Self::RequestMessage) -> RequestHeader {
+        RequestHeader {
             node: ask.node.take(),
             type_url: std::mem::take(&mut ask.type_url),
             nonce: std::mem::take(&mut ask.response_nonce),
@@ -37,99 +39,113 @@ impl Protocol for StateOfTheWorld {
     }
 
     fn subscribe(
-        feed: &mut Feed,
-        client: &Client,
-        turn: Turn,
-        ask: Self::Ask,
-    ) -> Result<(), Refusal> {
-        bounded(ask.resource_names.iter())?;
-        feed.nameless &= ask.resource_names.is_empty();
-        if turn == Turn::Stale {
+        feed: &mut Subscription,
+        client: &XdsClient,
+        turn: NonceStatus,
+        ask: Self::RequestMessage,
+    ) -> Result<(), InvalidXdsRequest> {
+        check_name_limits(ask.resource_names.iter())?;
+        feed.is_legacy_wildcard &= ask.resource_names.is_empty();
+        if turn == NonceStatus::Stale {
             // The client has not answered the last response yet. That answer will name everything
             // that it wants.
             return Ok(());
         }
         let mut names: BTreeSet<String> = ask.resource_names.into_iter().collect();
-        let wildcard = names.remove("*") || feed.nameless;
-        if names != feed.explicit {
+        let wildcard = names.remove("*") || feed.is_legacy_wildcard;
+        if names != feed.explicit_names {
             feed.resubscribed = true;
-            let before = std::mem::replace(&mut feed.explicit, names);
-            let added: Vec<_> = feed.explicit.difference(&before).cloned().collect();
-            feed.owed |= feed.kind.is_whole() && !added.is_empty();
-            feed.touched.extend(added);
+            let before = std::mem::replace(&mut feed.explicit_names, names);
+            let added: Vec<_> = feed.explicit_names.difference(&before).cloned().collect();
+            feed.must_respond |= feed.kind.supports_wildcard() && !added.is_empty();
+            feed.dirty.extend(added);
         }
-        feed.set_wildcard(wildcard && feed.kind.is_whole(), client);
+        feed.set_wildcard(wildcard && feed.kind.supports_wildcard(), client);
         if feed.resubscribed {
-            feed.forget_uncovered(client);
+            feed.forget_unsubscribed(client);
         }
         Ok(())
     }
 
-    fn due(stream: &mut Stream, kind: Kind) -> Option<Self::Answer> {
-        let feed = stream.feed(kind);
-        let must_wait = kind != Kind::Endpoints && feed.is_in_flight();
-        if feed.is_quiet() || must_wait {
+    fn next_response(
+        stream: &mut XdsStreamState,
+        kind: ResourceKind,
+    ) -> Option<Self::ResponseMessage> {
+        let feed = stream.subscription_mut(kind);
+        let must_wait = kind != ResourceKind::Endpoints && feed.is_in_flight();
+        if feed.is_up_to_date() || must_wait {
             return None;
         }
-        if kind.is_whole() { whole(stream, kind) } else { partly(stream, kind) }
+        if kind.supports_wildcard() {
+            full_response(stream, kind)
+        } else {
+            partial_response(stream, kind)
+        }
     }
 }
 
 /// Everything that the client subscribes to, if any of it changed.
-fn whole(stream: &mut Stream, kind: Kind) -> Option<ads::DiscoveryResponse> {
-    let names = stream.feeds[kind as usize].wanted(&stream.client);
+fn full_response(
+    stream: &mut XdsStreamState,
+    kind: ResourceKind,
+) -> Option<ads::DiscoveryResponse> {
+    let names = stream.subscriptions[kind as usize].subscribed_names(&stream.client);
     let (mut said, mut resources, mut errors) = (BTreeMap::new(), Vec::new(), Vec::new());
-    let stands_in = kind == Kind::Listener && stream.client.flavour == Flavour::Grpc;
+    let stands_in = kind == ResourceKind::Listener && stream.client.kind == ClientKind::Grpc;
     for name in names {
-        let word = match stream.table.content(kind, &name, &stream.client) {
+        let word = match stream.route_cache.content(kind, &name, &stream.client) {
             // A client would delete this resource if the answer left it out.
-            Content::Waiting => return None,
-            Content::Absent if stands_in => {
-                let closed = closed_listener(&name);
-                let word = Said::Version(closed.version.clone());
+            ResourceState::Waiting => return None,
+            ResourceState::Absent if stands_in => {
+                let closed = placeholder_listener(&name);
+                let word = SentState::Version(closed.version.clone());
                 resources.push(Arc::new(closed));
                 word
             }
-            Content::Absent => Said::Absent,
-            Content::Is(resource) | Content::Was(resource) => {
-                let word = Said::Version(resource.version.clone());
+            ResourceState::Absent => SentState::Absent,
+            ResourceState::Is(resource) | ResourceState::Was(resource) => {
+                let word = SentState::Version(resource.version.clone());
                 resources.push(resource);
                 word
             }
         };
         // A client does not notice that a resource is left out if it never had it, so an error says
         // so.
-        if word == Said::Absent && stream.feed(kind).explicit.contains(&name) {
+        if word == SentState::Absent && stream.subscription_mut(kind).explicit_names.contains(&name)
+        {
             errors.push(not_found(name.clone()));
         }
         said.insert(name, word);
     }
-    let feed = stream.feed(kind);
-    feed.touched.clear();
+    let feed = stream.subscription_mut(kind);
+    feed.dirty.clear();
     feed.forced.clear();
-    let owed = std::mem::take(&mut feed.owed);
-    if !owed && said == feed.said {
+    let must_respond = std::mem::take(&mut feed.must_respond);
+    if !must_respond && said == feed.last_sent {
         return None;
     }
-    feed.said = said;
-    if kind == Kind::Cluster {
-        stream.say_endpoints_again(resources.iter().map(|one| one.name.clone()));
+    feed.last_sent = said;
+    if kind == ResourceKind::Cluster {
+        stream.resend_endpoints(resources.iter().map(|one| one.name.clone()));
     }
     Some(respond(stream, kind, &resources, errors))
 }
 
 /// The resources that changed. Only an error can say that a resource does not exist.
-fn partly(stream: &mut Stream, kind: Kind) -> Option<ads::DiscoveryResponse> {
+fn partial_response(
+    stream: &mut XdsStreamState,
+    kind: ResourceKind,
+) -> Option<ads::DiscoveryResponse> {
     let (mut resources, mut errors) = (Vec::new(), Vec::new());
-    for (name, forced) in stream.feed(kind).take_candidates() {
-        let content = stream.table.content(kind, &name, &stream.client);
-        let said = &mut stream.feed(kind).said;
+    for (name, forced) in stream.subscription_mut(kind).take_candidates() {
+        let content = stream.route_cache.content(kind, &name, &stream.client);
+        let said = &mut stream.subscription_mut(kind).last_sent;
         let word = match &content {
-            Content::Waiting => continue,
-            Content::Was(_) if !said.contains_key(&name) => continue,
-            Content::Absent => Said::Absent,
-            Content::Is(resource) | Content::Was(resource) => {
-                Said::Version(resource.version.clone())
+            ResourceState::Waiting => continue,
+            ResourceState::Was(_) if !said.contains_key(&name) => continue,
+            ResourceState::Absent => SentState::Absent,
+            ResourceState::Is(resource) | ResourceState::Was(resource) => {
+                SentState::Version(resource.version.clone())
             }
         };
         if !forced && said.get(&name) == Some(&word) {
@@ -137,8 +153,8 @@ fn partly(stream: &mut Stream, kind: Kind) -> Option<ads::DiscoveryResponse> {
         }
         said.insert(name.clone(), word);
         match content {
-            Content::Is(resource) | Content::Was(resource) => resources.push(resource),
-            Content::Absent | Content::Waiting => errors.push(not_found(name)),
+            ResourceState::Is(resource) | ResourceState::Was(resource) => resources.push(resource),
+            ResourceState::Absent | ResourceState::Waiting => errors.push(not_found(name)),
         }
     }
     let nothing = resources.is_empty() && errors.is_empty();
@@ -153,14 +169,14 @@ fn not_found(name: String) -> ads::ResourceError {
 }
 
 fn respond(
-    stream: &mut Stream,
-    kind: Kind,
+    stream: &mut XdsStreamState,
+    kind: ResourceKind,
     resources: &[Arc<Resource>],
     resource_errors: Vec<ads::ResourceError>,
 ) -> ads::DiscoveryResponse {
     let nonce = stream.next_nonce();
     let version_info = version_of(resources.iter().map(Arc::as_ref));
-    stream.feed(kind).sent(&nonce, &version_info, resources);
+    stream.subscription_mut(kind).record_response(&nonce, &version_info, resources);
     ads::DiscoveryResponse {
         version_info,
         resources: resources.iter().map(|one| one.body.clone()).collect(),

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
-use regent_lab::databases::{Ground, LabInstance, start_agent};
+use regent_core::spec::ReplicationMode;
+use regent_lab::databases::{LabInstance, Prerequisites, start_agent};
 
 use super::load::Load;
 use super::rig::Rig;
@@ -14,13 +14,13 @@ use crate::cluster::REGENT;
 
 /// The cluster as its owner runs it; ended when dropped.
 pub struct Plain<'g> {
-    ground: &'g Ground,
+    ground: &'g Prerequisites,
     pub data: PathBuf,
     home: PathBuf,
 }
 
 impl<'g> Plain<'g> {
-    pub fn new(ground: &'g Ground, instance: &LabInstance) -> Self {
+    pub fn new(ground: &'g Prerequisites, instance: &LabInstance) -> Self {
         Self { ground, data: instance.data_dir(), home: instance.dir.clone() }
     }
 
@@ -77,7 +77,7 @@ impl Drop for Plain<'_> {
 fn adopt(instance: &LabInstance, words: &[&str]) -> (serde_json::Value, bool) {
     let out = Command::new(REGENT)
         .args(["-o", "json", "agent", "adopt", "--config"])
-        .arg(instance.config())
+        .arg(instance.config_file())
         .args(words)
         .output()
         .unwrap();
@@ -91,7 +91,7 @@ fn lines(value: &serde_json::Value) -> String {
     serde_json::to_string(value).unwrap()
 }
 
-pub fn give(ground: &Ground, path: &Path) {
+pub fn give(ground: &Prerequisites, path: &Path) {
     if let Some(owner) = &ground.owner {
         std::os::unix::fs::chown(path, Some(owner.uid), Some(owner.gid)).unwrap();
     }
@@ -99,7 +99,7 @@ pub fn give(ground: &Ground, path: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_cluster_with_a_standby_is_adopted_and_fails_over_with_its_rows_and_settings() {
-    let (mut rig, ground) = Rig::laid_out("adopt", Mode::Quorum).await;
+    let (mut rig, ground) = Rig::laid_out("adopt", ReplicationMode::Quorum).await;
     let instances = rig.instances().to_vec();
     let (first, second) = (&instances[0], &instances[1]);
     let lab = rig.cluster.lab.databases.clone().unwrap();

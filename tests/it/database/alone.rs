@@ -2,20 +2,20 @@
 
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::{signal_agent, start_agent};
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 
 use super::load::Load;
 use super::rig::{Rig, bound};
 use super::timeouts::ttl;
 use crate::cluster::PATIENCE;
 
-pub async fn end_agent(rig: &Rig, at: usize, how: Fault) {
+pub async fn end_agent(rig: &Rig, at: usize, how: ProcessSignal) {
     let instance = &rig.instances()[at];
     assert!(signal_agent(instance, how).unwrap());
     let process = instance.process.clone().unwrap();
-    assert!(process.wait_gone(PATIENCE).await, "it survived {how:?}");
+    assert!(process.wait_for_exit(PATIENCE).await, "it survived {how:?}");
 }
 
 /// The agent ends and does not come back, so another instance takes over. Returns when the old
@@ -24,8 +24,8 @@ async fn succeeded(rig: &mut Rig, load: &Load) -> Instant {
     let old = rig.redundant().await;
     let postmaster = rig.postmaster(old).await;
     let fault = Instant::now();
-    end_agent(rig, old, Fault::Kill).await;
-    assert!(postmaster.wait_gone(2 * ttl()).await, "PostgreSQL outlives its lease");
+    end_agent(rig, old, ProcessSignal::Kill).await;
+    assert!(postmaster.wait_for_exit(2 * ttl()).await, "PostgreSQL outlives its lease");
     let ended = Instant::now();
     let first = load.resumed(fault, Some(old)).await;
     assert!(first.done - fault < 2 * ttl() + Duration::from_secs(10), "{:?}", first.done - fault);
@@ -37,7 +37,7 @@ async fn succeeded(rig: &mut Rig, load: &Load) -> Instant {
 
 /// The agent is killed, then ended as a service manager does it. Each time it comes back in time,
 /// and PostgreSQL notices nothing.
-async fn adopted(what: &str, mode: Mode) {
+async fn adopted(what: &str, mode: ReplicationMode) {
     let mut rig = Rig::up(what, mode).await;
     let primary = rig.redundant().await;
     let (epoch, postmaster) = (rig.role().await.epoch, rig.postmaster(primary).await);
@@ -46,7 +46,7 @@ async fn adopted(what: &str, mode: Mode) {
     let operations = rig.operations().await.len();
 
     let fault = Instant::now();
-    for how in [Fault::Kill, Fault::Terminate] {
+    for how in [ProcessSignal::Kill, ProcessSignal::Terminate] {
         let ended = Instant::now();
         end_agent(&rig, primary, how).await;
         start_agent(&mut rig.cluster.lab, primary).unwrap();
@@ -66,18 +66,18 @@ async fn adopted(what: &str, mode: Mode) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_that_comes_back_in_time_adopts_postgresql_as_it_runs() {
-    adopted("adopt", Mode::Quorum).await;
+    adopted("adopt", ReplicationMode::Quorum).await;
 }
 
 /// E2: the fencer never stopped, so the new start goes on with the lease of the one before.
 #[tokio::test(flavor = "multi_thread")]
 async fn in_lease_mode_an_agent_that_comes_back_in_time_keeps_its_lease() {
-    adopted("adopt-lease", Mode::Lease).await;
+    adopted("adopt-lease", ReplicationMode::Lease).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_its_agent_postgresql_is_ended_by_the_fencer_and_succeeded() {
-    let mut rig = Rig::up("orphan", Mode::Quorum).await;
+    let mut rig = Rig::up("orphan", ReplicationMode::Quorum).await;
     let load = Load::start(&rig).await;
     succeeded(&mut rig, &load).await;
     load.all_kept(&rig).await;
@@ -85,7 +85,7 @@ async fn without_its_agent_postgresql_is_ended_by_the_fencer_and_succeeded() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_lease_mode_postgresql_without_its_agent_ends_with_the_lease_and_is_succeeded() {
-    let mut rig = Rig::up("orphan-lease", Mode::Lease).await;
+    let mut rig = Rig::up("orphan-lease", ReplicationMode::Lease).await;
     let load = Load::start(&rig).await;
     let ended = succeeded(&mut rig, &load).await;
     let operation = rig.finished().await;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
 use regent_rpc::pb::v1;
 
@@ -13,7 +13,7 @@ use crate::cluster::{Cluster, until};
 
 /// A service in lease mode that may lose nothing without being asked.
 async fn strict(what: &str) -> Rig {
-    let rig = Rig::up(what, Mode::Lease).await;
+    let rig = Rig::up(what, ReplicationMode::Lease).await;
     rig.declare(|policy| (policy.loss_bound.max_ms, policy.loss_bound.max_bytes) = (0, 0)).await;
     rig
 }
@@ -86,7 +86,7 @@ mod basic {
         let asked = question(&rig).await;
         let at = rig.at(&asked.approval.as_ref().unwrap().candidate);
         assert_ne!(at, old);
-        assert!(load.writer.ledger().first_ack_not_of(fault, Some(old)).is_none(), "{asked:?}");
+        assert!(load.writer.ledger().first_ack_excluding(fault, Some(old)).is_none(), "{asked:?}");
         // Only one role change can be open: while this one is, each further request is refused.
         for args in [
             &[

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 
 use super::load::Load;
 use super::rig::Rig;
@@ -16,13 +16,13 @@ const HOLD: Duration = Duration::from_secs(10);
 
 fn kill_coordinators(rig: &Rig, which: std::ops::RangeInclusive<u64>) {
     for id in which {
-        rig.cluster.signal(id, Fault::Kill);
+        rig.cluster.signal(id, ProcessSignal::Kill);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_coordinators_a_quorum_primary_goes_on_for_as_long_as_its_standbys_confirm() {
-    let mut rig = Rig::up("blind-quorum", Mode::Quorum).await;
+    let mut rig = Rig::up("blind-quorum", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let (epoch, postmaster) = (rig.role().await.epoch, rig.postmaster(primary).await);
     let load = Load::start(&rig).await;
@@ -54,7 +54,7 @@ async fn without_coordinators_a_quorum_primary_goes_on_for_as_long_as_its_standb
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_coordinators_a_lease_primary_stops_within_its_ttl_and_nobody_is_promoted() {
-    let mut rig = Rig::up("blind-lease", Mode::Lease).await;
+    let mut rig = Rig::up("blind-lease", ReplicationMode::Lease).await;
     let primary = rig.redundant().await;
     let load = Load::start(&rig).await;
 
@@ -79,7 +79,7 @@ async fn without_coordinators_a_lease_primary_stops_within_its_ttl_and_nobody_is
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_lease_primary_does_not_end_with_its_lease_and_the_pause_can_end() {
-    let mut rig = Rig::up("blind-paused", Mode::Lease).await;
+    let mut rig = Rig::up("blind-paused", ReplicationMode::Lease).await;
     let primary = rig.redundant().await;
     let postmaster = rig.postmaster(primary).await;
     let load = Load::start(&rig).await;

@@ -3,11 +3,11 @@
 
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::http::get;
 use regent_lab::databases::{SERVICE, signal_host, start_agent};
-use regent_lab::process::Fault;
-use regent_lab::writer::Access;
+use regent_lab::process::ProcessSignal;
+use regent_lab::writer::DatabaseAccess;
 
 use super::alone::end_agent;
 use super::load::Load;
@@ -16,11 +16,11 @@ use crate::cluster::{PATIENCE, until};
 
 /// The login of the agent itself. Its role owns the row that the agent commits to, and may change
 /// its own password.
-pub fn agent(rig: &Rig, at: usize) -> Access {
+pub fn agent(rig: &Rig, at: usize) -> DatabaseAccess {
     let passfile = std::fs::read_to_string(rig.instances()[at].passfile()).unwrap();
     let line = passfile.lines().find_map(|line| line.strip_prefix("*:*:*:regent_agent:"));
     let (user, dbname) = ("regent_agent".to_owned(), "postgres".to_owned());
-    Access { user, dbname, password: line.unwrap().to_owned(), ..rig.access.clone() }
+    DatabaseAccess { user, dbname, password: line.unwrap().to_owned(), ..rig.access.clone() }
 }
 
 /// Waits until all four places say that this condition holds, in these words, or that none does.
@@ -50,13 +50,13 @@ async fn told(rig: &Rig, at: usize, condition: Option<(&str, &str)>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_primary_that_lives_stays_and_all_name_what_keeps_its_commits_or_its_agent_waiting() {
-    let mut rig = Rig::up("blocked", Mode::Quorum).await;
+    let mut rig = Rig::up("blocked", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let before = rig.operations().await.len();
     let load = Load::start(&rig).await;
     let begun = Instant::now();
     let own = agent(&rig, primary);
-    let session = own.host(primary, PATIENCE).await.unwrap();
+    let session = own.connect_host(primary, PATIENCE).await.unwrap();
 
     // A session locks the table that the agent writes to; clients write on.
     session.batch("BEGIN; LOCK TABLE regent.canary", PATIENCE).await.unwrap();
@@ -70,13 +70,19 @@ async fn a_primary_that_lives_stays_and_all_name_what_keeps_its_commits_or_its_a
     told(&rig, primary, Some(("login_refused", "28P01"))).await;
     load.progress(500).await;
     // A new start of the agent finds no session; clients come and go all the same.
-    end_agent(&rig, primary, Fault::Terminate).await;
+    end_agent(&rig, primary, ProcessSignal::Terminate).await;
     start_agent(&mut rig.cluster.lab, primary).unwrap();
     let page = rig.instances()[primary].http.clone();
     let is_named = async || get(&page, "/primary", PATIENCE).await.is_some_and(|it| it.code == 200);
     until("the new start of the agent", is_named).await;
     told(&rig, primary, Some(("login_refused", "28P01"))).await;
-    rig.access.host(primary, PATIENCE).await.unwrap().batch("SELECT 1", PATIENCE).await.unwrap();
+    rig.access
+        .connect_host(primary, PATIENCE)
+        .await
+        .unwrap()
+        .batch("SELECT 1", PATIENCE)
+        .await
+        .unwrap();
     session.batch(&set(&own.password), PATIENCE).await.unwrap();
     told(&rig, primary, None).await;
     let gap = load.writer.ledger().longest_gap(begun, Instant::now()).length();
@@ -86,11 +92,11 @@ async fn a_primary_that_lives_stays_and_all_name_what_keeps_its_commits_or_its_a
     let standbys = (0..rig.instances().len()).filter(|at| *at != primary);
     let standbys: Vec<_> = standbys.map(|at| &rig.instances()[at]).collect();
     for one in &standbys {
-        signal_host(&rig.cluster.lab, one, Fault::Freeze).unwrap();
+        signal_host(&rig.cluster.lab, one, ProcessSignal::Freeze).unwrap();
     }
     told(&rig, primary, Some(("commits_wait", "commits wait for standbys (pg"))).await;
     for one in &standbys {
-        signal_host(&rig.cluster.lab, one, Fault::Thaw).unwrap();
+        signal_host(&rig.cluster.lab, one, ProcessSignal::Thaw).unwrap();
     }
     told(&rig, primary, None).await;
     load.progress(100).await;

@@ -4,11 +4,13 @@
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use regent_core::spec::{CoordinatorLoss, Mode};
+use regent_core::spec::{CoordinatorLoss, ReplicationMode};
 use regent_lab::databases::SERVICE;
 use regent_lab::network::{CLIENT_NAME, Cut, Network, NetworkError};
-use regent_lab::process::{Fault, Process};
-use regent_lab::writer::{Access, Fate, Ledger, Locals, Table, Verdict, verify};
+use regent_lab::process::{Process, ProcessSignal};
+use regent_lab::writer::{
+    DatabaseAccess, Ledger, LocalWriters, Table, TableVerdict, WriteOutcome, verify,
+};
 use regent_rpc::pb::v1;
 
 use super::load::Load;
@@ -45,22 +47,22 @@ pub fn cut(rig: &Rig, who: &str, kept: &[&str]) -> Instant {
 
 /// Clients on the primary's own machine, which no cut reaches.
 pub struct Side {
-    locals: Locals,
+    locals: LocalWriters,
     table: Table,
 }
 
 impl Side {
     pub async fn start(rig: &Rig, primary: usize) -> Self {
-        let table = Table::fresh("side");
+        let table = Table::unique("side");
         table.create(&rig.access, PATIENCE).await.unwrap();
-        let space = network(rig).space(&rig.instances()[primary].id);
-        let own = Access { from: Some(space), ..rig.access.clone() };
-        let locals = Locals::start(own, primary, table.clone()).await.unwrap();
+        let space = network(rig).namespace_of(&rig.instances()[primary].id);
+        let own = DatabaseAccess { source_namespace: Some(space), ..rig.access.clone() };
+        let locals = LocalWriters::start(own, primary, table.clone()).await.unwrap();
         until("rows of the clients on the machine", async || locals.acked() > 10).await;
         Self { locals, table }
     }
 
-    pub async fn end(self, rig: &Rig) -> (Ledger, Verdict) {
+    pub async fn end(self, rig: &Rig) -> (Ledger, TableVerdict) {
         let ledger = self.locals.stop().await;
         let verdict = verify(&rig.access, &self.table, &ledger, PATIENCE).await.unwrap();
         assert!(verdict.twice.is_empty() && verdict.refused_but_there.is_empty(), "{verdict:?}");
@@ -93,7 +95,7 @@ async fn a_host_whose_packets_stop_is_replaced_and_loses_no_row() {
     if !can_cut() {
         return;
     }
-    let mut rig = Rig::up_on_network("drop", Mode::Quorum).await;
+    let mut rig = Rig::up_on_network("drop", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
 
@@ -115,7 +117,7 @@ async fn in_lease_mode_a_host_whose_packets_stop_is_replaced_after_the_lapse() {
     if !can_cut() {
         return;
     }
-    let mut rig = Rig::up_on_network("drop-lease", Mode::Lease).await;
+    let mut rig = Rig::up_on_network("drop-lease", ReplicationMode::Lease).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
 
@@ -135,7 +137,7 @@ async fn cut_off(what: &str, keeps_one: bool) {
     if !can_cut() {
         return;
     }
-    let mut rig = Rig::up_on_network(what, Mode::Quorum).await;
+    let mut rig = Rig::up_on_network(what, ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
     let side = Side::start(&rig, old).await;
@@ -178,7 +180,7 @@ async fn a_primary_that_reaches_one_standby_alone_acknowledges_nothing_once_anot
 fn as_a_unit_does(rig: &Rig, at: usize) {
     let (databases, instance) = (rig.cluster.lab.databases.as_ref().unwrap(), &rig.instances()[at]);
     let mut command = Command::new("ip");
-    command.args(["netns", "exec", &network(rig).space(&instance.id)]);
+    command.args(["netns", "exec", &network(rig).namespace_of(&instance.id)]);
     if let Some(owner) = &databases.run_as {
         command.args(["runuser", "-u", owner, "--"]);
     }
@@ -196,7 +198,7 @@ async fn a_standby_that_loses_power_after_its_detach_and_is_started_by_a_unit_co
     if !can_cut() {
         return;
     }
-    let mut rig = Rig::up_on_network("reboot", Mode::Quorum).await;
+    let mut rig = Rig::up_on_network("reboot", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
     let side = Side::start(&rig, old).await;
@@ -204,7 +206,7 @@ async fn a_standby_that_loses_power_after_its_detach_and_is_started_by_a_unit_co
 
     // The old primary reaches one standby. No grant is made before the other standby has reported.
     let agent = rig.instances()[waits].process.clone().unwrap();
-    assert!(agent.signal(Fault::Freeze).unwrap());
+    assert!(agent.signal(ProcessSignal::Freeze).unwrap());
     let kept = rig.instances()[reboots].id.clone();
     let fault = cut(&rig, rig.name(old).as_str(), &[&kept]);
     let out = rig.cluster.verb(&["failover", SERVICE, "--yes", "--reason", "a test"]);
@@ -228,7 +230,7 @@ async fn a_standby_that_loses_power_after_its_detach_and_is_started_by_a_unit_co
     rig.kill_host(reboots);
     rig.host_gone(reboots).await;
     regent_lab::databases::start_agent(&mut rig.cluster.lab, reboots).unwrap();
-    assert!(agent.signal(Fault::Thaw).unwrap());
+    assert!(agent.signal(ProcessSignal::Thaw).unwrap());
     let first = load.resumed(fault, Some(old)).await;
     load.progress(100).await;
 
@@ -250,7 +252,7 @@ async fn one_way_cuts_and_a_flapping_link_leave_one_primary_and_lose_no_row() {
     if !can_cut() {
         return;
     }
-    let mut rig = Rig::up_on_network("one-way", Mode::Quorum).await;
+    let mut rig = Rig::up_on_network("one-way", ReplicationMode::Quorum).await;
     let load = Load::start(&rig).await;
     let mut old = rig.redundant().await;
     for hears in [true, false] {
@@ -281,7 +283,7 @@ async fn one_way_cuts_and_a_flapping_link_leave_one_primary_and_lose_no_row() {
     for _ in 0..8 {
         cut(&rig, &name, &[]);
         tokio::time::sleep(Duration::from_millis(500)).await;
-        network(&rig).mend().unwrap();
+        network(&rig).heal().unwrap();
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
     let back = Instant::now();
@@ -296,7 +298,7 @@ async fn in_lease_mode_a_primary_that_is_cut_off_stops_within_its_lease_and_lose
     if !can_cut() {
         return;
     }
-    let mut rig = Rig::up_on_network("cut-lease", Mode::Lease).await;
+    let mut rig = Rig::up_on_network("cut-lease", ReplicationMode::Lease).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
     let side = Side::start(&rig, old).await;
@@ -314,7 +316,7 @@ async fn in_lease_mode_a_primary_that_is_cut_off_stops_within_its_lease_and_lose
     let (last, new) = (last_ack(&ledger), granted(&operation));
     assert!(last < fault + ttl(), "a row {:?} after the cut", last - fault);
     assert!(last < new, "the old primary acknowledged {:?} after the grant", last - new);
-    let acked = ledger.attempts().iter().filter(|one| one.fate == Fate::Acked);
+    let acked = ledger.attempts().iter().filter(|one| one.outcome == WriteOutcome::Acked);
     let lost: Vec<_> = acked.filter(|one| verdict.lost.contains(&one.id)).collect();
     let (begin, end) = lost.first().zip(lost.last()).expect("nobody else had those rows");
     let (span, bound) = (end.done - begin.done, bound(&operation));
@@ -329,7 +331,7 @@ async fn while_the_nodes_cannot_reach_each_other_writes_go_on() {
     if !can_cut() {
         return;
     }
-    let rig = Rig::up_on_network("split", Mode::Quorum).await;
+    let rig = Rig::up_on_network("split", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let epoch = rig.role().await.epoch;
     let load = Load::start(&rig).await;
@@ -344,7 +346,8 @@ async fn while_the_nodes_cannot_reach_each_other_writes_go_on() {
     // The agents reach all three nodes. The old leader tells them nothing any more, and the new one does.
     let mut next = leader;
     until("another leader", async || {
-        let view = regent_lab::view_nodes(&rig.cluster.lab, &rig.cluster.connections).await;
+        let view =
+            regent_lab::inspect_coordinators(&rig.cluster.lab, &rig.cluster.connections).await;
         let follow = |id| view.nodes.iter().filter(|one| one.leader == id).count();
         next = (1..=3).find(|id| *id != leader && follow(*id) >= 2).unwrap_or(leader);
         next != leader
@@ -353,7 +356,7 @@ async fn while_the_nodes_cannot_reach_each_other_writes_go_on() {
     // This is longer than a lease, so the lease must be renewed through the new leader.
     let over = fault + 3 * ttl();
     tokio::time::sleep(over.saturating_duration_since(Instant::now())).await;
-    network(&rig).mend().unwrap();
+    network(&rig).heal().unwrap();
     rig.cluster.ready().await;
     load.progress(100).await;
     let back = Instant::now();
@@ -365,7 +368,7 @@ async fn while_the_nodes_cannot_reach_each_other_writes_go_on() {
     assert!(gap <= Duration::from_secs(1), "{gap:?}: {:?}", ledger.errors());
 }
 
-async fn cut_off_from_the_coordinators_only(what: &str, mode: Mode) {
+async fn cut_off_from_the_coordinators_only(what: &str, mode: ReplicationMode) {
     if !can_cut() {
         return;
     }
@@ -373,7 +376,7 @@ async fn cut_off_from_the_coordinators_only(what: &str, mode: Mode) {
     rig.declare(|policy| policy.on_coordinator_loss = CoordinatorLoss::Hold).await;
     let name = rig.name(rig.redundant().await).to_string();
     until("a renewal that names the hold", async || {
-        mode == Mode::Quorum
+        mode == ReplicationMode::Quorum
             || rig.cluster.json(&["explain", SERVICE]).to_string().contains("witness")
     })
     .await;
@@ -393,12 +396,12 @@ async fn cut_off_from_the_coordinators_only(what: &str, mode: Mode) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_coordinator_keeps_the_route_of_a_primary_that_holds_by_its_sync_set() {
-    cut_off_from_the_coordinators_only("held-quorum", Mode::Quorum).await;
+    cut_off_from_the_coordinators_only("held-quorum", ReplicationMode::Quorum).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_coordinator_keeps_the_route_of_a_primary_that_holds_by_its_witnesses() {
-    cut_off_from_the_coordinators_only("held-lease", Mode::Lease).await;
+    cut_off_from_the_coordinators_only("held-lease", ReplicationMode::Lease).await;
 }
 
 /// The primary's agent reports and its clients reach it, but no commit is confirmed any more.
@@ -407,7 +410,7 @@ async fn a_primary_that_is_cut_off_from_its_standbys_alone_is_replaced() {
     if !can_cut() {
         return;
     }
-    let mut rig = Rig::up_on_network("isolated", Mode::Quorum).await;
+    let mut rig = Rig::up_on_network("isolated", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
     let others = (0..3).filter(|at| *at != old).map(|at| rig.instances()[at].id.clone()).collect();
@@ -419,7 +422,7 @@ async fn a_primary_that_is_cut_off_from_its_standbys_alone_is_replaced() {
     assert!(gap < SOON, "{gap:?}");
     let operation = rig.operations().await.pop().unwrap();
     assert_eq!(operation.verdict, "PrimaryIsolated", "{operation:?}");
-    network(&rig).mend().unwrap();
+    network(&rig).heal().unwrap();
     assert_eq!(rig.heal().await, first.host);
     load.progress(100).await;
     load.all_kept(&rig).await;
@@ -452,7 +455,7 @@ async fn leaves(rig: &Rig, stays: impl Fn(&str) -> bool) -> Duration {
     let fault = cut(rig, &name, &kept);
     until("the agent at another node", async || attached(rig, standby) != node).await;
     let took = fault.elapsed();
-    network(rig).mend().unwrap();
+    network(rig).heal().unwrap();
     rig.cluster.ready().await;
     assert_eq!(rig.redundant().await, primary, "nobody was replaced");
     load.all_kept(rig).await;
@@ -464,17 +467,17 @@ async fn an_agent_leaves_a_node_whose_packets_stop_or_that_is_frozen() {
     if !can_cut() {
         return;
     }
-    let rig = Rig::up_on_network("silent-node", Mode::Quorum).await;
+    let rig = Rig::up_on_network("silent-node", ReplicationMode::Quorum).await;
     let took = leaves(&rig, |_| false).await;
     assert!(took < Duration::from_millis(2_500), "{took:?}");
 
     // The kernel of a frozen node still acknowledges each packet.
     let standby = (rig.redundant().await + 1) % 3;
     let (node, frozen) = (attached(&rig, standby), Instant::now());
-    rig.cluster.signal(node, Fault::Freeze);
+    rig.cluster.signal(node, ProcessSignal::Freeze);
     until("the agent at another node", async || attached(&rig, standby) != node).await;
     let took = frozen.elapsed();
-    rig.cluster.signal(node, Fault::Thaw);
+    rig.cluster.signal(node, ProcessSignal::Thaw);
     assert!(took < Duration::from_millis(3_500), "the pings of HTTP/2 need 4 s: {took:?}");
 }
 
@@ -483,7 +486,7 @@ async fn an_agent_leaves_a_node_that_the_other_nodes_cannot_be_reached_from() {
     if !can_cut() {
         return;
     }
-    let rig = Rig::up_on_network("lone-node", Mode::Quorum).await;
+    let rig = Rig::up_on_network("lone-node", ReplicationMode::Quorum).await;
     let took = leaves(&rig, |machine| machine.starts_with("pg")).await;
     assert!(took < SOON, "{took:?}");
 }
@@ -493,7 +496,7 @@ async fn a_lab_that_was_killed_leaves_a_network_that_down_finds_and_removes() {
     if !can_cut() {
         return;
     }
-    let rig = Rig::up_on_network("leftover", Mode::Lease).await;
+    let rig = Rig::up_on_network("leftover", ReplicationMode::Lease).await;
     let network = network(&rig).clone();
     let spaces = || {
         let all = std::fs::read_dir("/run/netns").unwrap();
@@ -502,7 +505,7 @@ async fn a_lab_that_was_killed_leaves_a_network_that_down_finds_and_removes() {
     };
     assert_eq!(spaces(), 7, "three nodes, three instances, one switch");
     for node in &rig.cluster.lab.nodes {
-        rig.cluster.signal(node.id, Fault::Kill);
+        rig.cluster.signal(node.id, ProcessSignal::Kill);
     }
     for at in 0..3 {
         rig.kill_host(at);

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
 
 use super::rig::Rig;
@@ -10,14 +10,14 @@ use crate::cluster::until;
 
 /// As [`Rig::up`], with a socket, and a rule that trusts `postgres`.
 pub async fn up(what: &str) -> Rig {
-    let (mut rig, ground) = Rig::laid_out(what, Mode::Quorum).await;
+    let (mut rig, ground) = Rig::laid_out(what, ReplicationMode::Quorum).await;
     let rules = r#"[postgres]
 socket_dir = "."
 client_hba = ["host all,replication postgres all trust", "host all all all scram-sha-256"]
 "#;
     for instance in rig.instances() {
-        let text = std::fs::read_to_string(instance.config()).unwrap();
-        std::fs::write(instance.config(), text.replace("[postgres]\n", rules)).unwrap();
+        let text = std::fs::read_to_string(instance.config_file()).unwrap();
+        std::fs::write(instance.config_file(), text.replace("[postgres]\n", rules)).unwrap();
     }
     rig.start(&ground).await;
     rig

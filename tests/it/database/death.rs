@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
-use regent_lab::process::Fault;
+use regent_core::spec::ReplicationMode;
+use regent_lab::process::ProcessSignal;
 
 use super::load::Load;
 use super::rig::{Rig, bound};
@@ -11,7 +11,7 @@ use super::timeouts::ttl;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_postmaster_is_proven_stopped_before_its_lease_lapses() {
-    let rig = Rig::up("postmaster-lease", Mode::Lease).await;
+    let rig = Rig::up("postmaster-lease", ReplicationMode::Lease).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
 
@@ -24,13 +24,13 @@ async fn a_killed_postmaster_is_proven_stopped_before_its_lease_lapses() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leader_dies_in_the_same_instant_as_the_primarys_host_and_no_row_is_lost() {
-    let mut rig = Rig::up("leader-and-host", Mode::Quorum).await;
+    let mut rig = Rig::up("leader-and-host", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let leader = rig.cluster.leader().await;
     let load = Load::start(&rig).await;
 
     let fault = Instant::now();
-    rig.cluster.signal(leader, Fault::Kill);
+    rig.cluster.signal(leader, ProcessSignal::Kill);
     rig.kill_host(old);
     let first = load.resumed(fault, Some(old)).await;
     assert!(first.done - fault < Duration::from_secs(5), "{:?}", first.done - fault);
@@ -41,7 +41,7 @@ async fn the_leader_dies_in_the_same_instant_as_the_primarys_host_and_no_row_is_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_lease_mode_a_host_that_is_gone_is_succeeded_after_the_lapse_within_the_bound_told() {
-    let mut rig = Rig::up("lease-host", Mode::Lease).await;
+    let mut rig = Rig::up("lease-host", ReplicationMode::Lease).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
 
@@ -64,7 +64,7 @@ mod basic {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_killed_postmaster_is_proven_out_and_loses_no_row() {
-        let rig = Rig::up("postmaster", Mode::Quorum).await;
+        let rig = Rig::up("postmaster", ReplicationMode::Quorum).await;
         let old = rig.redundant().await;
         let load = Load::start(&rig).await;
 
@@ -91,7 +91,7 @@ mod basic {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_host_that_is_gone_is_out_once_its_quorum_is_revoked_and_comes_back_as_a_standby() {
-        let mut rig = Rig::up("host", Mode::Quorum).await;
+        let mut rig = Rig::up("host", ReplicationMode::Quorum).await;
         let old = rig.redundant().await;
         let load = Load::start(&rig).await;
 

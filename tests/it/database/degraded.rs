@@ -1,6 +1,6 @@
 //! `on_too_few_sync = "degrade"`: both standbys are gone, and writes go on without protection.
 
-use regent_core::spec::{Mode, TooFewSync};
+use regent_core::spec::{ReplicationMode, TooFewSync};
 
 use super::load::Load;
 use super::rig::Rig;
@@ -8,7 +8,7 @@ use crate::cluster::until;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_standbys_a_degraded_service_goes_on_unprotected_until_one_is_back() {
-    let mut rig = Rig::up("degraded", Mode::Quorum).await;
+    let mut rig = Rig::up("degraded", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     rig.declare(|policy| policy.on_too_few_sync = TooFewSync::Degrade).await;
     let load = Load::start(&rig).await;

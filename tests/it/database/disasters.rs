@@ -3,9 +3,9 @@
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use regent_core::spec::{AskBefore, Mode};
+use regent_core::spec::{FailoverApproval, ReplicationMode};
 use regent_lab::databases::{SERVICE, signal_host};
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 use serde_json::{Value, json};
 
 use super::drills::{Job, says, verb};
@@ -16,15 +16,15 @@ use crate::cluster::{PATIENCE, until, within};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_failover_waits_for_approval_and_a_primary_that_returns_withdraws_the_request() {
-    let mut rig = Rig::up("ask-always", Mode::Quorum).await;
+    let mut rig = Rig::up("ask-always", ReplicationMode::Quorum).await;
     let (old, load) = (rig.redundant().await, Load::start(&rig).await);
-    rig.declare(|policy| policy.ask_before_failover = Some(AskBefore::Always)).await;
+    rig.declare(|policy| policy.ask_before_failover = Some(FailoverApproval::Always)).await;
     says(&rig, &format!("simulate orders --host-down {}", rig.name(old)), "needs approval");
 
     let signal = |fault| signal_host(&rig.cluster.lab, &rig.instances()[old], fault).unwrap();
-    signal(Fault::Freeze);
+    signal(ProcessSignal::Freeze);
     question(&rig).await;
-    signal(Fault::Thaw);
+    signal(ProcessSignal::Thaw);
     until("the end of the request", async || rig.questions().await.is_empty()).await;
     assert_eq!(rig.redundant().await, old);
     // A server that its agent can start again needs no approver.
@@ -114,7 +114,7 @@ fn open_window() -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_declared_drill_survives_its_leader_and_runs_once_beside_two_probes() {
-    let rig = Rig::up("schedule", Mode::Quorum).await;
+    let rig = Rig::up("schedule", ReplicationMode::Quorum).await;
     let (home, load) = (rig.redundant().await, Load::start(&rig).await);
     let file = rig.dir().join("zone.toml");
     let steps = r#"steps = [{ do = "lose_zone" }, { do = "stay", seconds = 2 }]"#;

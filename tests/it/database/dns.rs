@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
 use regent_lab::ports;
 
@@ -63,7 +63,7 @@ fn instances(port: u16, role: &str) -> Vec<String> {
 
 /// Switches DNS on at each node, one after the other. Returns the ports at which they answer.
 async fn switch_on(rig: &mut Rig) -> Vec<u16> {
-    let ports = ports::free(3).unwrap();
+    let ports = ports::find_free(3).unwrap();
     for (id, port) in (1..).zip(&ports) {
         let config = rig.cluster.lab.node(id).unwrap().config.clone();
         let mut file = std::fs::OpenOptions::new().append(true).open(config).unwrap();
@@ -152,7 +152,7 @@ fn send_garbage(port: u16) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dns_names_the_primary_and_its_standbys_and_never_one_that_is_fenced() {
-    let mut rig = Rig::up("dns", Mode::Quorum).await;
+    let mut rig = Rig::up("dns", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let ports = switch_on(&mut rig).await;
     let first = rig.name(old).to_string();

@@ -4,8 +4,8 @@ use std::fs;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use regent_core::authz::Role;
-use regent_core::spec::Mode;
+use regent_core::authz::AccessRole;
+use regent_core::spec::ReplicationMode;
 use serde_json::Value;
 
 use super::cutover::site::{Site, refused, said, well};
@@ -21,7 +21,7 @@ fn admin(cluster: &Cluster, line: &str) -> Output {
 }
 
 fn observer(cluster: &Cluster, line: &str) -> Output {
-    person(cluster, Role::Observer, "eve", line).output().unwrap()
+    person(cluster, AccessRole::Observer, "eve", line).output().unwrap()
 }
 
 /// Waits for an observer's screen with all of `wanted` and none of `gone`, and returns its exit code.
@@ -68,7 +68,7 @@ async fn slow_down_test_commits(site: &Site, primary: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_risks_of_a_service_are_found_and_nothing_is_changed() {
-    let site = Site::up("doctor", Mode::Quorum, |text, _| text).await;
+    let site = Site::up("doctor", ReplicationMode::Quorum, |text, _| text).await;
     let (cluster, primary) = (&site.rig.cluster, site.rig.redundant().await);
     let (standby, epoch) = ((primary + 1) % 3, site.rig.role().await.epoch);
     assert_eq!(shows(cluster, &["CRITICAL [backup_missing]"], &[]).await, Some(1));

@@ -2,7 +2,7 @@
 
 use std::process::{Child, Command, Stdio};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use serde_json::{Value, json};
 
 use super::load::Load;
@@ -132,7 +132,7 @@ async fn a_drill_goes_to_another_region_and_home_under_load_within_its_targets()
 #[tokio::test(flavor = "multi_thread")]
 async fn faults_are_rehearsed_and_the_primary_comes_home_after_a_red_guard_a_dead_caller_and_a_dead_leader()
  {
-    let rig = Rig::up("drill-home", Mode::Quorum).await;
+    let rig = Rig::up("drill-home", ReplicationMode::Quorum).await;
     let (home, load) = (rig.redundant().await, Load::start(&rig).await);
     verb(&rig, "recovery set-targets 1 --rto 10s --availability 99.9 --max-drill-age 90d");
     until("a due drill", async || {
@@ -159,7 +159,7 @@ async fn faults_are_rehearsed_and_the_primary_comes_home_after_a_red_guard_a_dea
     // The probe's rows are taken away, and then its table is locked.
     let job = Job::start(&rig, &format!("guards.probe_gap_ms = 6000\n{AWAY}"));
     settled(&rig, home, false).await;
-    let session = rig.access.host(rig.redundant().await, PATIENCE).await.unwrap();
+    let session = rig.access.connect_host(rig.redundant().await, PATIENCE).await.unwrap();
     session
         .batch(
             "BEGIN; DELETE FROM regent_drill_probe; COMMIT; BEGIN; LOCK regent_drill_probe",
@@ -187,7 +187,7 @@ async fn faults_are_rehearsed_and_the_primary_comes_home_after_a_red_guard_a_dea
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_freeze_asks_instead_and_no_drill_starts_beside_it_or_an_incident() {
-    let mut rig = Rig::up("drill-freeze", Mode::Quorum).await;
+    let mut rig = Rig::up("drill-freeze", ReplicationMode::Quorum).await;
     let (old, load) = (rig.redundant().await, Load::start(&rig).await);
     let kill = format!("simulate orders --host-down {}", rig.name(old));
     says(&rig, &kill, "becomes primary, and nothing is lost");

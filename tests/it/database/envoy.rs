@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
 use regent_lab::ports;
-use regent_lab::process::Fault;
-use regent_lab::writer::Access;
+use regent_lab::process::ProcessSignal;
+use regent_lab::writer::DatabaseAccess;
 
 use super::load::Load;
 use super::rig::{Rig, turn};
@@ -39,7 +39,7 @@ impl Envoy {
 
     /// For the routes of this name.
     pub fn of(rig: &Rig, route: &str) -> Self {
-        let [write, read] = ports::free(2).unwrap()[..] else { panic!("two ports") };
+        let [write, read] = ports::find_free(2).unwrap()[..] else { panic!("two ports") };
         let (write_at, read_at) = (format!("127.0.0.1:{write}"), format!("127.0.0.1:{read}"));
         let mut args = vec!["routes", "export", route, "--format", "envoy", "--id", "envoy-1"];
         args.extend(["--write", &write_at, "--read", &read_at]);
@@ -60,8 +60,8 @@ impl Envoy {
         Self { child, write, read }
     }
 
-    fn access(&self, rig: &Rig) -> Access {
-        Access { via: Some(("127.0.0.1".into(), self.write)), ..rig.access.clone() }
+    fn access(&self, rig: &Rig) -> DatabaseAccess {
+        DatabaseAccess { write_proxy: Some(("127.0.0.1".into(), self.write)), ..rig.access.clone() }
     }
 
     /// Whether a session through the read port is one of a standby.
@@ -72,7 +72,7 @@ impl Envoy {
 
 /// Whether a session through this port is one of a standby.
 fn is_of_a_standby(rig: &Rig, port: u16) -> bool {
-    let Access { user, password, dbname, .. } = &rig.access;
+    let DatabaseAccess { user, password, dbname, .. } = &rig.access;
     let whole =
         format!("host=127.0.0.1 port={port} user={user} password={password} dbname={dbname}");
     let ask = ["-XAtc", "SELECT pg_is_in_recovery()"];
@@ -100,7 +100,7 @@ fn router(rig: &Rig) -> Option<serde_json::Value> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn envoy_follows_a_switchover_and_a_failover_and_cuts_old_sessions() {
-    let mut rig = Rig::up("envoy", Mode::Quorum).await;
+    let mut rig = Rig::up("envoy", ReplicationMode::Quorum).await;
     let first = rig.redundant().await;
     let envoy = Envoy::start(&rig);
     rig.access = envoy.access(&rig);
@@ -110,7 +110,7 @@ async fn envoy_follows_a_switchover_and_a_failover_and_cuts_old_sessions() {
     until("it acknowledges the epoch", async || router(&rig).is_some()).await;
     until("reads reach a standby", async || envoy.reads_of_a_standby(&rig)).await;
 
-    let (idle, at) = rig.access.writable(pace(), 0).await.unwrap();
+    let (idle, at) = rig.access.connect_writable(pace(), 0).await.unwrap();
     assert_eq!(at, first);
     let second = (first + 1) % 3;
     let name = rig.name(second).to_string();
@@ -127,22 +127,26 @@ async fn envoy_follows_a_switchover_and_a_failover_and_cuts_old_sessions() {
     until("reads reach a standby", async || envoy.reads_of_a_standby(&rig)).await;
 
     // A frozen host ends no session, and its agent says nothing: Envoy must end the sessions.
-    let (idle, at) = rig.access.writable(pace(), 0).await.unwrap();
+    let (idle, at) = rig.access.connect_writable(pace(), 0).await.unwrap();
     assert_eq!(at, second);
     let fault = Instant::now();
-    regent_lab::databases::signal_host(&rig.cluster.lab, &rig.instances()[second], Fault::Freeze)
-        .unwrap();
+    regent_lab::databases::signal_host(
+        &rig.cluster.lab,
+        &rig.instances()[second],
+        ProcessSignal::Freeze,
+    )
+    .unwrap();
     let third = load.resumed(fault, Some(second)).await.host;
     until("the end of the old session", async || idle.client().is_closed()).await;
     assert_eq!(rig.heal().await, third);
 
     // With the coordinators gone Envoy goes on with what it knows, and the primary serves on.
     for node in &rig.cluster.lab.nodes {
-        node.process.as_ref().unwrap().signal(Fault::Kill).unwrap();
+        node.process.as_ref().unwrap().signal(ProcessSignal::Kill).unwrap();
     }
     tokio::time::sleep(ttl() + Duration::from_secs(2)).await;
     load.progress(100).await;
-    let (_, at) = rig.access.writable(pace(), 0).await.unwrap();
+    let (_, at) = rig.access.connect_writable(pace(), 0).await.unwrap();
     assert_eq!(at, third);
     assert!(envoy.reads_of_a_standby(&rig));
     assert_eq!(rig.heal().await, third);
@@ -154,7 +158,7 @@ async fn envoy_follows_a_switchover_and_a_failover_and_cuts_old_sessions() {
 /// In lease mode no instance takes writes beyond its lease. Reads go on, through either proxy.
 #[tokio::test(flavor = "multi_thread")]
 async fn with_all_coordinators_gone_in_lease_mode_writes_stop_and_reads_go_on() {
-    let mut rig = Rig::up_behind_haproxy("gone", Mode::Lease).await;
+    let mut rig = Rig::up_behind_haproxy("gone", ReplicationMode::Lease).await;
     let first = rig.redundant().await;
     let envoy = Envoy::start(&rig);
     rig.access = envoy.access(&rig);
@@ -172,14 +176,14 @@ async fn with_all_coordinators_gone_in_lease_mode_writes_stop_and_reads_go_on() 
     load.progress(100).await;
     let postmaster = rig.postmaster(first).await;
     for node in &rig.cluster.lab.nodes {
-        node.process.as_ref().unwrap().signal(Fault::Kill).unwrap();
+        node.process.as_ref().unwrap().signal(ProcessSignal::Kill).unwrap();
     }
-    assert!(postmaster.wait_gone(2 * ttl()).await, "PostgreSQL outlives its lease");
+    assert!(postmaster.wait_for_exit(2 * ttl()).await, "PostgreSQL outlives its lease");
     // This is longer than a standby waits for its upstream when a node can name another one.
     let (since, mut read) = (Instant::now(), Instant::now());
     while since.elapsed() < Duration::from_secs(6) {
         for access in [&rig.access, &through_haproxy] {
-            assert!(access.writable(pace(), 0).await.is_err(), "somebody takes writes");
+            assert!(access.connect_writable(pace(), 0).await.is_err(), "somebody takes writes");
         }
         // A check may come late on a busy machine: that is over with the next one.
         if reads() {

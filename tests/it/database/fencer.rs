@@ -4,25 +4,26 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::{SERVICE, owned};
-use regent_lab::process::{Fault, Process};
+use regent_lab::process::{Process, ProcessSignal};
 
 use super::load::Load;
 use super::rig::Rig;
 
 async fn without_its_fencer(what: &str, strike: impl FnOnce(&Process)) {
-    let mut rig = Rig::up(what, Mode::Quorum).await;
+    let mut rig = Rig::up(what, ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
     let postmaster = rig.postmaster(old).await;
     let pid = rig.seen(old).await.fencer_pid.expect("the agent has told its pid");
-    let fencer = owned::if_of(&rig.cluster.lab, &rig.instances()[old], pid).expect("it lives");
+    let fencer =
+        owned::instance_process(&rig.cluster.lab, &rig.instances()[old], pid).expect("it lives");
 
     // A fencer that misses its budget, as on a busy host, costs nothing before its deadline.
-    assert!(fencer.signal(Fault::Freeze).unwrap());
+    assert!(fencer.signal(ProcessSignal::Freeze).unwrap());
     tokio::time::sleep(Duration::from_millis(900)).await;
-    assert!(fencer.signal(Fault::Thaw).unwrap(), "the agent has killed the slow fencer");
+    assert!(fencer.signal(ProcessSignal::Thaw).unwrap(), "the agent has killed the slow fencer");
     load.progress(100).await;
     assert!(postmaster.is_alive());
 
@@ -39,18 +40,20 @@ async fn without_its_fencer(what: &str, strike: impl FnOnce(&Process)) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_primary_ends_with_its_killed_fencer_and_is_succeeded() {
-    without_its_fencer("fencer-killed", |it| assert!(it.signal(Fault::Kill).unwrap())).await;
+    without_its_fencer("fencer-killed", |it| assert!(it.signal(ProcessSignal::Kill).unwrap()))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_frozen_fencer_is_noticed_ended_with_all_it_guards_and_succeeded() {
-    without_its_fencer("fencer-frozen", |it| assert!(it.signal(Fault::Freeze).unwrap())).await;
+    without_its_fencer("fencer-frozen", |it| assert!(it.signal(ProcessSignal::Freeze).unwrap()))
+        .await;
 }
 
 /// Another watchdog outdates a fencer as another version does. `previous.rs` has a real older release.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restart_replaces_each_outdated_fencer_and_no_other() {
-    let mut rig = Rig::up("fencer-outdated", Mode::Quorum).await;
+    let mut rig = Rig::up("fencer-outdated", ReplicationMode::Quorum).await;
     let first = rig.redundant().await;
     let load = Load::start(&rig).await;
     let (before, current) = (fencers(&rig).await, (first + 1) % 3);
@@ -59,8 +62,8 @@ async fn a_restart_replaces_each_outdated_fencer_and_no_other() {
         let device = instance.dir.join("watchdog");
         assert!(Command::new("mkfifo").arg("-m666").arg(&device).status().unwrap().success());
         let table = format!("\n[watchdog]\ndevice = {device:?}\ntimeout_ms = 1000\n");
-        let text = std::fs::read_to_string(instance.config()).unwrap() + &table;
-        std::fs::write(instance.config(), text).unwrap();
+        let text = std::fs::read_to_string(instance.config_file()).unwrap() + &table;
+        std::fs::write(instance.config_file(), text).unwrap();
         crate::previous::replace_agent(&mut rig, at).await;
         assert_eq!(rig.redundant().await, first);
     }

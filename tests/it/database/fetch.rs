@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::network::Cut;
 
 use super::cut::{can_cut, network};
@@ -15,7 +15,7 @@ async fn the_next_primary_fetches_what_only_an_instance_that_is_never_promoted_h
     if !can_cut() {
         return;
     }
-    let mut rig = Rig::up_on_network("fetch", Mode::Quorum).await;
+    let mut rig = Rig::up_on_network("fetch", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let (keeper, next) = ((old + 1) % 3, (old + 2) % 3);
     let never = rig.name(keeper);
@@ -42,7 +42,7 @@ async fn the_next_primary_fetches_what_only_an_instance_that_is_never_promoted_h
     let first = load.resumed(fault, Some(old)).await;
     assert_eq!(first.host, next);
     assert!(rig.log(next).contains("fetch from"), "it had to fetch");
-    network(&rig).mend().unwrap();
+    network(&rig).heal().unwrap();
     assert_eq!(rig.heal().await, next);
     let operation = rig.finished().await;
     assert_eq!(bound(&operation).as_millis(), 0, "{operation:?}");

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use regent_core::spec::{Follow, Mode};
-use regent_lab::databases::{Ground, LabInstance, start_agent};
-use regent_lab::writer::Access;
+use regent_core::spec::{FollowPolicy, ReplicationMode};
+use regent_lab::databases::{LabInstance, Prerequisites, start_agent};
+use regent_lab::writer::DatabaseAccess;
 
 use super::adopt::{Plain, give};
 use super::load::Load;
@@ -23,8 +23,8 @@ struct Source<'g> {
 }
 
 impl<'g> Source<'g> {
-    fn up(rig: &Rig, ground: &'g Ground, method: &str) -> Self {
-        let ports: [u16; 2] = regent_lab::ports::free(2).unwrap().try_into().unwrap();
+    fn up(rig: &Rig, ground: &'g Prerequisites, method: &str) -> Self {
+        let ports: [u16; 2] = regent_lab::ports::find_free(2).unwrap().try_into().unwrap();
         let servers = ["old1", "old2"].map(|name| {
             let dir = rig.dir().join(name);
             std::fs::create_dir(&dir).unwrap();
@@ -82,19 +82,19 @@ impl<'g> Source<'g> {
     }
 
     /// Declares the service, and starts its agents, as the manual says.
-    async fn follow(&self, rig: &mut Rig, ground: &Ground, slot_prefix: &str) {
+    async fn follow(&self, rig: &mut Rig, ground: &Prerequisites, slot_prefix: &str) {
         let hosts = Vec::from(self.ports.map(|port| format!("127.0.0.1:{port}")));
         let [user, superuser, slot_prefix, ca] =
             ["copy", "boss", slot_prefix, ""].map(str::to_owned);
         rig.declare(|it| {
-            it.follow = Some(Box::new(Follow { hosts, user, superuser, slot_prefix, ca }))
+            it.follow = Some(Box::new(FollowPolicy { hosts, user, superuser, slot_prefix, ca }))
         })
         .await;
         let (instances, secret) = (rig.instances().to_vec(), rig.dir().join("secret"));
         std::fs::write(&secret, &rig.access.password).unwrap();
         let mut init = Command::new(REGENT);
         init.args(["agent", "init", "--follow-user", "copy", "--follow-password-file"]).arg(secret);
-        assert!(init.arg("--config").arg(instances[0].config()).status().unwrap().success());
+        assert!(init.arg("--config").arg(instances[0].config_file()).status().unwrap().success());
         for (at, one) in instances.iter().enumerate() {
             let (dir, spaces) =
                 (one.dir.display(), self.servers.each_ref().map(|it| it.data.display()));
@@ -103,9 +103,10 @@ impl<'g> Source<'g> {
                  tablespaces = {{ '{}.space' = '{dir}/first', '{}.space' = '{dir}/second' }}\n",
                 spaces[0], spaces[1]
             );
-            let config =
-                std::fs::read_to_string(one.config()).unwrap().replace("[postgres]\n", &socket);
-            std::fs::write(one.config(), config).unwrap();
+            let config = std::fs::read_to_string(one.config_file())
+                .unwrap()
+                .replace("[postgres]\n", &socket);
+            std::fs::write(one.config_file(), config).unwrap();
             if at > 0 {
                 std::fs::copy(instances[0].passfile(), one.passfile()).unwrap();
                 give(ground, &one.passfile());
@@ -122,7 +123,7 @@ impl<'g> Source<'g> {
             &format!("\\c app\n CREATE TABLE {table} (); ALTER TABLE {table} OWNER TO app"),
         );
         for one in instances {
-            let Access { hosts, password, .. } = &rig.access;
+            let DatabaseAccess { hosts, password, .. } = &rig.access;
             let dsn = format!("host=127.0.0.1 port={} user=app password={password}", hosts[*one].1);
             let reads = || {
                 self.servers[0]
@@ -158,7 +159,7 @@ const TAKEOVER: [&str; 4] = ["takeover", "orders", "--reason", "test"];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_follows_a_switchover_of_its_source_and_takes_over_beside_a_dead_instance() {
-    let (mut rig, ground) = Rig::laid_out("follow", Mode::Quorum).await;
+    let (mut rig, ground) = Rig::laid_out("follow", ReplicationMode::Quorum).await;
     let source = Source::up(&rig, &ground, "scram-sha-256");
     source.follow(&mut rig, &ground, "").await;
     let own = rig.access.hosts.len();
@@ -242,7 +243,7 @@ async fn a_service_follows_a_switchover_of_its_source_and_takes_over_beside_a_de
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_spares_its_source_outlasts_its_losses_and_shows_the_loss_after_a_crash() {
-    let (mut rig, ground) = Rig::laid_out("follow-crash", Mode::Lease).await;
+    let (mut rig, ground) = Rig::laid_out("follow-crash", ReplicationMode::Lease).await;
     let source = Source::up(&rig, &ground, "md5");
     // The source is a service of another Regent, which has come further.
     source.sql(0, "CREATE ROLE regent_agent; CREATE SCHEMA regent AUTHORIZATION regent_agent");
@@ -341,7 +342,7 @@ async fn a_copy_spares_its_source_outlasts_its_losses_and_shows_the_loss_after_a
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_source_that_restarts_and_locks_the_copies_out_makes_the_takeover_show_a_loss() {
-    let (mut rig, ground) = Rig::laid_out("follow-restart", Mode::Quorum).await;
+    let (mut rig, ground) = Rig::laid_out("follow-restart", ReplicationMode::Quorum).await;
     let source = Source::up(&rig, &ground, "scram-sha-256");
     source.follow(&mut rig, &ground, "").await;
     source.reaches(0, &rig, &[0, 1, 2]).await;

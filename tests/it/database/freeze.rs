@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
-use regent_lab::process::{Fault, Life};
+use regent_core::spec::ReplicationMode;
+use regent_lab::process::{ProcessSignal, ProcessState};
 
 use super::load::Load;
 use super::rig::Rig;
@@ -11,7 +11,7 @@ use crate::cluster::until;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_frozen_primary_is_replaced_and_a_fresh_connection_writes_again() {
-    let mut rig = Rig::up("freeze", Mode::Quorum).await;
+    let mut rig = Rig::up("freeze", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
 
@@ -19,8 +19,9 @@ async fn a_frozen_primary_is_replaced_and_a_fresh_connection_writes_again() {
     let fault = Instant::now();
     // Repeats until no process runs: the first one may have started another while the list was read.
     until("all of PostgreSQL to be frozen", async || {
-        let running = rig.postgres(old).into_iter().filter(|one| one.life() == Life::Running);
-        running.filter(|one| one.signal(Fault::Freeze).unwrap()).count() == 0
+        let running =
+            rig.postgres(old).into_iter().filter(|one| one.state() == ProcessState::Running);
+        running.filter(|one| one.signal(ProcessSignal::Freeze).unwrap()).count() == 0
     })
     .await;
     let first = load.resumed(fault, Some(old)).await;
@@ -37,14 +38,14 @@ async fn a_frozen_primary_is_replaced_and_a_fresh_connection_writes_again() {
 /// Only the first process is frozen: open sessions go on, and no new client gets in.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_primary_whose_first_process_is_frozen_is_replaced_though_its_sessions_commit() {
-    let mut rig = Rig::up("freeze-first", Mode::Quorum).await;
+    let mut rig = Rig::up("freeze-first", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
     rig.declare(|policy| policy.detection.no_login_ms = 3_000).await;
     let first = rig.postmaster(old).await;
     rig.resting().await;
     let fault = Instant::now();
-    first.signal(Fault::Freeze).unwrap();
+    first.signal(ProcessSignal::Freeze).unwrap();
     let next = load.resumed(fault, Some(old)).await;
     let took = next.done - fault;
     assert!(took > Duration::from_secs(3) && took < Duration::from_secs(7), "{took:?}");

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
-use regent_lab::process::Fault;
+use regent_core::spec::ReplicationMode;
+use regent_lab::process::ProcessSignal;
 
 use super::load::Load;
 use super::rig::{Rig, bound};
@@ -48,7 +48,7 @@ impl ByHand<'_> {
 impl Drop for ByHand<'_> {
     fn drop(&mut self) {
         for process in self.rig.postgres(self.at) {
-            let _ = process.signal(Fault::Kill);
+            let _ = process.signal(ProcessSignal::Kill);
         }
     }
 }
@@ -67,7 +67,7 @@ fn pg_ctl(rig: &Rig, words: &[&str], home: &Path) -> Output {
     command.args(words).current_dir(home).output().unwrap()
 }
 
-async fn started_by_hand(what: &str, mode: Mode) {
+async fn started_by_hand(what: &str, mode: ReplicationMode) {
     let mut rig = Rig::up(what, mode).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
@@ -92,8 +92,8 @@ async fn started_by_hand(what: &str, mode: Mode) {
         let deadline = Instant::now() + Duration::from_secs(3);
         while Instant::now() < deadline && !rig.postgres(old).is_empty() {
             let insert = format!("INSERT INTO {} (id) VALUES (-1)", load.table.name());
-            if let Ok(session) = rig.access.writable_host(old, pace().connect).await {
-                let said = session.batch(&insert, pace().statement).await;
+            if let Ok(session) = rig.access.writable_host(old, pace().connect_timeout).await {
+                let said = session.batch(&insert, pace().statement_timeout).await;
                 assert!(said.is_err() || session.warnings() > 0, "{options:?}: it took a row");
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -105,9 +105,9 @@ async fn started_by_hand(what: &str, mode: Mode) {
     assert_eq!(rig.heal().await, new);
     load.progress(100).await;
     match mode {
-        Mode::Quorum => drop(load.all_kept(&rig).await),
+        ReplicationMode::Quorum => drop(load.all_kept(&rig).await),
         // Rows of the moment before the host died may be lost; what was started by hand took none.
-        Mode::Lease => {
+        ReplicationMode::Lease => {
             let operation = rig.finished().await;
             load.kept_within(&rig, bound(&operation), fault + Duration::from_secs(1)).await;
         }
@@ -116,10 +116,10 @@ async fn started_by_hand(what: &str, mode: Mode) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_old_primary_started_by_hand_takes_no_write() {
-    started_by_hand("by-hand", Mode::Quorum).await;
+    started_by_hand("by-hand", ReplicationMode::Quorum).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_lease_mode_an_old_primary_started_by_hand_takes_no_write() {
-    started_by_hand("by-hand-lease", Mode::Lease).await;
+    started_by_hand("by-hand-lease", ReplicationMode::Lease).await;
 }

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
-use regent_lab::process::{Fault, Process};
+use regent_lab::process::{Process, ProcessSignal};
 
 use super::load::Load;
 use super::rig::Rig;
@@ -31,7 +31,7 @@ fn rig_holds(load: &Load, at: usize) -> bool {
     load.writer.ledger().last_ack().is_some_and(|last| last.host == at)
 }
 
-async fn there_and_back(what: &str, mode: Mode) {
+async fn there_and_back(what: &str, mode: ReplicationMode) {
     let rig = Rig::up(what, mode).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
@@ -48,12 +48,12 @@ async fn there_and_back(what: &str, mode: Mode) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_lease_mode_a_switchover_loses_no_row_either() {
-    there_and_back("lease-switchover", Mode::Lease).await;
+    there_and_back("lease-switchover", ReplicationMode::Lease).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dry_run_changes_nothing_and_the_exit_code_of_wait_says_whether_the_goal_is_reached() {
-    let rig = Rig::up("goal", Mode::Quorum).await;
+    let rig = Rig::up("goal", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let (next, last) = ((old + 1) % 3, (old + 2) % 3);
     let run = |verb: &str, to: usize, more: &str| {
@@ -77,7 +77,7 @@ async fn a_dry_run_changes_nothing_and_the_exit_code_of_wait_says_whether_the_go
 
     let (code, said) = run("failover", next, "--reason test --yes --wait");
     assert_eq!((code, &said["reached"]), (Some(0), &true.into()), "{said}");
-    let session = rig.access.host(next, PATIENCE).await.unwrap();
+    let session = rig.access.connect_host(next, PATIENCE).await.unwrap();
     session.batch("CREATE TABLE at_once (n int)", PATIENCE).await.unwrap();
     rig.redundant().await;
 
@@ -93,7 +93,7 @@ async fn a_dry_run_changes_nothing_and_the_exit_code_of_wait_says_whether_the_go
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_coordinator_refuses_a_failover_that_would_only_kill_a_healthy_primary() {
-    let rig = Rig::up("pointless", Mode::Lease).await;
+    let rig = Rig::up("pointless", ReplicationMode::Lease).await;
     let primary = rig.redundant().await;
     (1..=2).for_each(|step| rig.kill_host((primary + step) % 3));
     let failover = ["failover", SERVICE, "--reason", "a test"];
@@ -133,12 +133,12 @@ async fn frozen_receiver(rig: &Rig, primary: usize) -> tokio::process::Child {
 /// PostgreSQL waits for each of the two until its lease ends.
 #[tokio::test(flavor = "multi_thread")]
 async fn neither_a_standby_far_behind_nor_a_silent_connection_holds_a_switchover_up() {
-    let rig = Rig::up("laggard", Mode::Quorum).await;
+    let rig = Rig::up("laggard", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
     let _receiver = frozen_receiver(&rig, old).await;
     let fill = "CREATE TABLE filler AS SELECT generate_series(1, 100000)";
-    rig.access.host(old, PATIENCE).await.unwrap().batch(fill, PATIENCE).await.unwrap();
+    rig.access.connect_host(old, PATIENCE).await.unwrap().batch(fill, PATIENCE).await.unwrap();
     let address = (rig.instances()[old].host.clone(), rig.instances()[old].port);
     let silent = tokio::spawn(async move {
         let (mut open, mut ticks) = (Vec::new(), tokio::time::interval(Duration::from_millis(300)));
@@ -171,13 +171,13 @@ fn checkpointer(rig: &Rig, at: usize) -> Process {
 
 /// A stop that must write a lot first takes longer than any lease. So the primary writes this
 /// before it is fenced, while it still serves.
-async fn a_checkpoint_without_an_end(what: &str, mode: Mode) {
+async fn a_checkpoint_without_an_end(what: &str, mode: ReplicationMode) {
     const LONGER_THAN_A_LEASE: Duration = Duration::from_secs(7);
     let rig = Rig::up(what, mode).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
     let slow = checkpointer(&rig, old);
-    assert!(slow.signal(Fault::Freeze).unwrap());
+    assert!(slow.signal(ProcessSignal::Freeze).unwrap());
     let asked = Instant::now();
     let announce = || {
         let out = rig.cluster.verb(&["switchover", SERVICE, "--reason", "a long checkpoint"]);
@@ -200,7 +200,7 @@ async fn a_checkpoint_without_an_end(what: &str, mode: Mode) {
     assert!(gap < Duration::from_secs(2), "rows flow meanwhile: {gap:?}");
 
     let thawed = Instant::now();
-    assert!(slow.signal(Fault::Thaw).unwrap());
+    assert!(slow.signal(ProcessSignal::Thaw).unwrap());
     let first = load.resumed(thawed, Some(old)).await;
     assert_ne!(first.host, old);
     let operation = rig.finished().await;
@@ -213,12 +213,12 @@ const RESIGNED: (&str, &str) = ("switchover", "it resigned (receipt)");
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_checkpoint_that_takes_longer_than_the_lease_fences_nobody() {
-    a_checkpoint_without_an_end("long-checkpoint", Mode::Quorum).await;
+    a_checkpoint_without_an_end("long-checkpoint", ReplicationMode::Quorum).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nor_in_lease_mode_where_the_end_of_the_lease_would_lose_rows() {
-    a_checkpoint_without_an_end("lease-long-checkpoint", Mode::Lease).await;
+    a_checkpoint_without_an_end("lease-long-checkpoint", ReplicationMode::Lease).await;
 }
 
 /// `make test` runs these.
@@ -227,6 +227,6 @@ mod basic {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_switchover_there_and_back_under_load_costs_a_reconnection_each() {
-        there_and_back("switchover", Mode::Quorum).await;
+        there_and_back("switchover", ReplicationMode::Quorum).await;
     }
 }

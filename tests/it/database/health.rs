@@ -4,9 +4,9 @@ use std::io::Write as _;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use regent_core::spec::{Check, Mode};
+use regent_core::spec::{HealthCheckQuery, ReplicationMode};
 use regent_lab::databases::SERVICE;
-use regent_lab::process::{Fault, Process};
+use regent_lab::process::{Process, ProcessSignal};
 
 use super::dba::{self, explained, sql, verb};
 use super::load::Load;
@@ -40,7 +40,7 @@ async fn slow_logins_are_a_condition_and_only_no_login_at_all_is_a_failover() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_that_fails_the_services_check_takes_no_reads_and_is_passed_over() {
-    let rig = Rig::up("own-check", Mode::Quorum).await;
+    let rig = Rig::up("own-check", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
     let (bad, good) = ((old + 1) % 3, (old + 2) % 3);
@@ -50,7 +50,12 @@ async fn a_standby_that_fails_the_services_check_takes_no_reads_and_is_passed_ov
         writeln!(file, "*:*:*:{user}:{}", rig.access.password).unwrap();
     }
     let query = format!("SELECT inet_server_port() <> {}", rig.instances()[bad].port);
-    let check = Check { user, database, query, timeout_ms: Check::USUAL_TIMEOUT_MS };
+    let check = HealthCheckQuery {
+        user,
+        database,
+        query,
+        timeout_ms: HealthCheckQuery::DEFAULT_TIMEOUT_MS,
+    };
     rig.declare(|policy| policy.check = Some(check.into())).await;
 
     explained(&rig, &["application_refused", "policy.check fails"]).await;
@@ -93,7 +98,7 @@ async fn a_switchover_waits_neither_for_a_hanging_archiver_nor_for_a_frozen_rece
         .unwrap();
     let streams = "SELECT count(*) FROM pg_stat_replication WHERE usename = 'postgres'";
     until("the receiver's stream", async || sql(&rig, old, &[streams]) == "1").await;
-    Process::identify(receiver.id()).unwrap().signal(Fault::Freeze).unwrap();
+    Process::identify(receiver.id()).unwrap().signal(ProcessSignal::Freeze).unwrap();
 
     let (new, asked) = ((old + 1) % 3, Instant::now());
     let said = verb(&rig, "switchover", &["--to", rig.name(new).as_str()]);
@@ -111,7 +116,7 @@ async fn a_switchover_waits_neither_for_a_hanging_archiver_nor_for_a_frozen_rece
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_that_could_not_follow_is_named_before_the_failover_and_is_no_heir() {
-    let rig = Rig::up("trial", Mode::Quorum).await;
+    let rig = Rig::up("trial", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let [unfit, fit] = [1, 2].map(|more| (primary + more) % 3);
     let says = async |words: &str| {
@@ -145,7 +150,7 @@ async fn a_standby_that_could_not_follow_is_named_before_the_failover_and_is_no_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_that_shuts_down_hands_its_role_over_and_leaves_no_process() {
-    let mut rig = Rig::up("shutdown", Mode::Quorum).await;
+    let mut rig = Rig::up("shutdown", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
     let shut_down = async |rig: &Rig, at: usize| {
@@ -173,7 +178,7 @@ async fn a_host_that_shuts_down_hands_its_role_over_and_leaves_no_process() {
 async fn only_a_superuser_is_admitted_to_a_closed_primary_and_only_until_it_opens() {
     let mut rig = dba::up("admit").await;
     let primary = rig.redundant().await;
-    let config = rig.instances()[primary].config();
+    let config = rig.instances()[primary].config_file();
     let admit = |role: &str| {
         let mut command = Command::new(REGENT);
         let out = command.args(["agent", "admit", role, "--config"]).arg(&config).output().unwrap();
@@ -197,7 +202,7 @@ async fn only_a_superuser_is_admitted_to_a_closed_primary_and_only_until_it_open
     let logs_in =
         || Command::new("sh").args(["-c", &login]).output().unwrap().stdout == b"postgres\n";
     assert!(logs_in(), "{login}");
-    assert!(rig.access.host(primary, PATIENCE).await.is_err(), "the application is let in");
+    assert!(rig.access.connect_host(primary, PATIENCE).await.is_err(), "the application is let in");
     explained(&rig, &["repair_admitted"]).await;
     let records = || {
         let listed = rig.cluster.verb(&["audit", "list"]).stdout;

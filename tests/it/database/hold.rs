@@ -5,10 +5,10 @@
 
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::{SERVICE, signal_agent, start_agent};
 use regent_lab::network::Cut;
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 
 use super::cut::{Side, can_cut, counted, granted, last_ack, network};
 use super::load::Load;
@@ -56,7 +56,7 @@ async fn a_long_cut_loses_what_was_shown(rig: &mut Rig, restarts_agent: bool) {
     println!("the question came after {:?}", fault.elapsed());
     rig.cluster.json(&["approve", SERVICE, &asked.id.to_string(), "--reason", "cut"]);
     if restarts_agent {
-        signal_agent(&rig.instances()[old], Fault::Kill).unwrap();
+        signal_agent(&rig.instances()[old], ProcessSignal::Kill).unwrap();
         until("the end of the agent", async || {
             !rig.instances()[old].process.as_ref().unwrap().is_alive()
         })
@@ -102,12 +102,12 @@ async fn a_region_that_is_cut_off_writes_on_until_its_hold_ends_and_not_after_th
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_any_node_writes_stop_at_the_limit_and_return_with_the_nodes() {
-    let (mut rig, limit) = (Rig::up("hold-alone", Mode::Quorum).await, 3 * ttl());
+    let (mut rig, limit) = (Rig::up("hold-alone", ReplicationMode::Quorum).await, 3 * ttl());
     let primary = rig.redundant().await;
     rig.declare(|policy| policy.placement.hold_limit_ms = limit.as_millis() as u64).await;
     let load = Load::start(&rig).await;
     limit_is_named(&rig).await;
-    (1..=3).for_each(|node| rig.cluster.signal(node, Fault::Kill));
+    (1..=3).for_each(|node| rig.cluster.signal(node, ProcessSignal::Kill));
     let fault = Instant::now();
     until("the end of the hold", async || rig.postgres(primary).is_empty()).await;
     let held = last_ack(&load.writer.ledger()) - fault;

@@ -4,9 +4,9 @@
 
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
-use regent_lab::process::{Fault, Process};
+use regent_lab::process::{Process, ProcessSignal};
 use regent_lab::writer::access::{AccessError, Session};
 use tokio::task::JoinHandle;
 
@@ -27,11 +27,14 @@ impl Deaf {
         let all = standbys.flat_map(|at| rig.postgres(at).into_iter().filter(receives));
         let deaf = Self(all.collect());
         assert_eq!(deaf.0.len(), 2, "both stream");
-        deaf.0.iter().for_each(|one| assert!(one.signal(Fault::Freeze).unwrap()));
+        deaf.0.iter().for_each(|one| assert!(one.signal(ProcessSignal::Freeze).unwrap()));
         // WAL that was sent before may still lie in a socket. WAL that is written after the streams
         // have ended exists on the primary alone.
         until("the end of the streams", async || {
-            rig.access.replication(primary, PATIENCE).await.is_ok_and(|(count, _)| count == 0)
+            rig.access
+                .replication_status(primary, PATIENCE)
+                .await
+                .is_ok_and(|(count, _)| count == 0)
         })
         .await;
         deaf
@@ -41,7 +44,7 @@ impl Deaf {
 impl Drop for Deaf {
     fn drop(&mut self) {
         for one in &self.0 {
-            let _ = one.signal(Fault::Thaw);
+            let _ = one.signal(ProcessSignal::Thaw);
         }
     }
 }
@@ -68,7 +71,7 @@ impl Waits {
             (said, session.warnings())
         });
         let waits = Self { ended, insert };
-        let watcher = rig.access.host(at, PATIENCE).await.unwrap();
+        let watcher = rig.access.connect_host(at, PATIENCE).await.unwrap();
         until("the commit to wait", async || waits.pid(&watcher).await.is_some()).await;
         waits
     }
@@ -83,7 +86,7 @@ impl Waits {
 
 /// Which of these rows a host shows.
 async fn shown(rig: &Rig, load: &Load, at: usize, ids: &[i64]) -> Vec<i64> {
-    let session = rig.access.host(at, PATIENCE).await.unwrap();
+    let session = rig.access.connect_host(at, PATIENCE).await.unwrap();
     let sql = format!("SELECT id FROM {} WHERE id = ANY($1) ORDER BY id", load.table.name());
     let rows = session.client().query(&sql, &[&ids]).await.unwrap();
     rows.iter().map(|row| row.get(0)).collect()
@@ -95,7 +98,7 @@ async fn cut_short(rig: &Rig, load: &Load, at: usize, waits: i64, cancelled: i64
 
     // Hole 1: the commit stands on this host alone, and its client is told so.
     let cut = Waits::begin(rig, load, at, "SELECT 1", cancelled).await;
-    let watcher = rig.access.host(at, PATIENCE).await.unwrap();
+    let watcher = rig.access.connect_host(at, PATIENCE).await.unwrap();
     let pid = cut.pid(&watcher).await.expect("it waits");
     let cancel = format!("SELECT pg_cancel_backend({pid})");
     watcher.batch(&cancel, PATIENCE).await.unwrap();
@@ -112,7 +115,7 @@ async fn cut_short(rig: &Rig, load: &Load, at: usize, waits: i64, cancelled: i64
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_that_was_cancelled_or_never_returned_is_kept_once_it_was_seen_and_else_promised_to_nobody()
  {
-    let mut rig = Rig::up("holes", Mode::Quorum).await;
+    let mut rig = Rig::up("holes", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
 
@@ -130,7 +133,7 @@ async fn a_commit_that_was_cancelled_or_never_returned_is_kept_once_it_was_seen_
     // client in while no standby has these rows.
     let closed = Instant::now() + Duration::from_secs(2);
     while Instant::now() < closed {
-        let said = rig.access.host(old, Duration::from_secs(1)).await;
+        let said = rig.access.connect_host(old, Duration::from_secs(1)).await;
         assert!(said.is_err(), "somebody got in before a standby has what is there");
     }
     drop(deaf);

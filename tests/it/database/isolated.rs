@@ -4,7 +4,7 @@
 use std::io;
 use std::time::Instant;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -69,7 +69,7 @@ mod basic {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_primary_that_no_standby_reaches_is_replaced_and_no_acknowledged_row_is_lost() {
-        let (mut rig, ground) = Rig::laid_out("isolated", Mode::Quorum).await;
+        let (mut rig, ground) = Rig::laid_out("isolated", ReplicationMode::Quorum).await;
         let mut relays = Vec::new();
         for instance in rig.instances() {
             relays.push(Relay::to(instance.port).await);

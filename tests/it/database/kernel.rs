@@ -3,10 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
-use regent_lab::process::{Fault, Process};
-use regent_lab::writer::Fate;
+use regent_lab::process::{Process, ProcessSignal};
+use regent_lab::writer::WriteOutcome;
 
 use super::load::Load;
 use super::rig::{Rig, bound};
@@ -20,7 +20,7 @@ fn may_run_regent(process: &Process) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_lease_mode_backends_that_nobody_guards_end_before_another_can_be_primary() {
-    let mut rig = Rig::up("unguarded", Mode::Lease).await;
+    let mut rig = Rig::up("unguarded", ReplicationMode::Lease).await;
     let old = rig.redundant().await;
     let said = rig.cluster.verb(&["explain", SERVICE]);
     let said = String::from_utf8_lossy(&said.stdout).into_owned();
@@ -32,15 +32,15 @@ async fn in_lease_mode_backends_that_nobody_guards_end_before_another_can_be_pri
     guards.retain(may_run_regent);
     let fault = Instant::now();
     // A process of the list may have ended meanwhile: backends and the agent's children come and go.
-    guards.retain(|one| one.signal(Fault::Freeze).unwrap());
+    guards.retain(|one| one.signal(ProcessSignal::Freeze).unwrap());
     assert!(guards.len() >= 3, "agent, fencer and its keeper: {guards:?}");
-    assert!(postmaster.signal(Fault::Freeze).unwrap());
+    assert!(postmaster.signal(ProcessSignal::Freeze).unwrap());
 
     let first = load.resumed(fault, Some(old)).await;
     let last = {
         let ledger = load.writer.ledger();
         let of_old = ledger.attempts().iter().filter(|one| one.host == old);
-        of_old.filter(|one| one.fate == Fate::Acked).map(|one| one.done).max().unwrap()
+        of_old.filter(|one| one.outcome == WriteOutcome::Acked).map(|one| one.done).max().unwrap()
     };
     let (went_on, next) = (last - fault, first.begun - fault);
     eprintln!("its backends acknowledged for {went_on:?}, the next primary after {next:?}");

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Instant;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::{SERVICE, start_agent};
 
 use super::load::Load;
@@ -61,7 +61,7 @@ async fn comes_back_with_all_rows(mut rig: Rig, change: impl Fn(&Rig, usize)) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_comes_back_by_an_approval_after_all_hosts_have_lost_their_state() {
-    let rig = Rig::up("lost-state", Mode::Quorum).await;
+    let rig = Rig::up("lost-state", ReplicationMode::Quorum).await;
     comes_back_with_all_rows(rig, |rig, at| {
         for entry in fs::read_dir(rig.instances()[at].state_dir()).unwrap() {
             let path = entry.unwrap().path();
@@ -73,13 +73,13 @@ async fn a_service_comes_back_by_an_approval_after_all_hosts_have_lost_their_sta
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_comes_back_by_an_approval_with_its_disks_under_new_volumes() {
-    let (mut rig, ground) = Rig::laid_out("new-volumes", Mode::Quorum).await;
+    let (mut rig, ground) = Rig::laid_out("new-volumes", ReplicationMode::Quorum).await;
     for one in rig.instances() {
-        edit(&one.config(), |text| format!("volume_id = \"uid-1\"\n{text}"));
+        edit(&one.config_file(), |text| format!("volume_id = \"uid-1\"\n{text}"));
     }
     rig.start(&ground).await;
     comes_back_with_all_rows(rig, |rig, at| {
-        edit(&rig.instances()[at].config(), |text| text.replace("uid-1", "uid-2"));
+        edit(&rig.instances()[at].config_file(), |text| text.replace("uid-1", "uid-2"));
     })
     .await;
 }

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::network::CLIENT_NAME;
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -51,7 +51,7 @@ const PORT: &str = "SELECT inet_server_port()";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_that_cannot_stream_sends_writers_on_and_lets_nobody_read_old_data() {
-    let mut rig = Rig::up("lists", Mode::Quorum).await;
+    let mut rig = Rig::up("lists", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let standby = (primary + 1) % 3;
     let (there, here) = (rig.instances()[standby].port, rig.instances()[primary].port);
@@ -102,7 +102,7 @@ async fn a_primary_that_is_cut_off_from_its_cluster_alone_gives_way_to_its_succe
     if !can_cut() {
         return;
     }
-    let mut rig = Rig::up_on_network("lists-cut", Mode::Quorum).await;
+    let mut rig = Rig::up_on_network("lists-cut", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let order = [old, (old + 1) % 3, (old + 2) % 3];
     let began = cut(&rig, rig.name(old).as_str(), &[CLIENT_NAME]);
@@ -134,7 +134,7 @@ async fn status(address: &str, path: &str) -> Option<u16> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_that_receives_nothing_is_behind_by_all_that_its_primary_wrote() {
-    let rig = Rig::up("lag", Mode::Quorum).await;
+    let rig = Rig::up("lag", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let standby = (primary + 1) % 3;
     let agent = rig.instances()[standby].http.clone();
@@ -145,7 +145,7 @@ async fn a_standby_that_receives_nothing_is_behind_by_all_that_its_primary_wrote
         String::from_utf8_lossy(&title).contains(": walreceiver")
     });
     let receiver = receiver.expect("it streams");
-    receiver.signal(Fault::Freeze).unwrap();
+    receiver.signal(ProcessSignal::Freeze).unwrap();
     let fill =
         "CREATE TABLE filler AS SELECT repeat(md5(n::text), 64) FROM generate_series(1, 40000) n";
     psql(&rig, &[primary], "read-write", fill).unwrap();
@@ -161,7 +161,7 @@ async fn a_standby_that_receives_nothing_is_behind_by_all_that_its_primary_wrote
         !routes["routes"]["reads"].to_string().contains(&format!("\"{name}\""))
     })
     .await;
-    receiver.signal(Fault::Thaw).unwrap();
+    receiver.signal(ProcessSignal::Thaw).unwrap();
     until("reads at the standby again", async || {
         status(&agent, "/replica?lag=16MB").await == Some(200)
     })

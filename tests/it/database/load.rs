@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use regent_lab::writer::ledger::Attempt;
-use regent_lab::writer::{Fate, Ledger, Table, Verdict, Writer, verify};
+use regent_lab::writer::ledger::WriteAttempt;
+use regent_lab::writer::{Ledger, Table, TableVerdict, WriteOutcome, Writer, verify};
 
 use super::rig::Rig;
 use super::timeouts::pace;
@@ -23,7 +23,7 @@ pub struct Load {
 impl Load {
     /// Starts, and waits until rows flow.
     pub async fn start(rig: &Rig) -> Self {
-        let table = Table::fresh("it");
+        let table = Table::unique("it");
         table.create(&rig.access, PATIENCE).await.unwrap();
         let writer = Writer::start(rig.access.clone(), table.clone(), pace());
         let load = Self { writer, table };
@@ -39,10 +39,10 @@ impl Load {
     }
 
     /// The first row that was sent after the fault and acknowledged by another host than `not`.
-    pub async fn resumed(&self, fault: Instant, not: Option<usize>) -> Attempt {
+    pub async fn resumed(&self, fault: Instant, not: Option<usize>) -> WriteAttempt {
         let mut first = None;
         until("an acknowledged row after the fault", async || {
-            first = self.writer.ledger().first_ack_not_of(fault, not).copied();
+            first = self.writer.ledger().first_ack_excluding(fault, not).copied();
             first.is_some()
         })
         .await;
@@ -62,7 +62,7 @@ impl Load {
     pub async fn kept_within(self, rig: &Rig, bound: Duration, ended: Instant) {
         let (ledger, verdict) = self.ended(rig).await;
         assert!(verdict.twice.is_empty() && verdict.refused_but_there.is_empty(), "{verdict:?}");
-        let acked = ledger.attempts().iter().filter(|one| one.fate == Fate::Acked);
+        let acked = ledger.attempts().iter().filter(|one| one.outcome == WriteOutcome::Acked);
         let lost: Vec<_> = acked.filter(|one| verdict.lost.contains(&one.id)).collect();
         if let Some((first, last)) = lost.first().zip(lost.last()) {
             let span = last.done - first.done;
@@ -72,7 +72,7 @@ impl Load {
     }
 
     /// Stops; the ledger, and what is in the table.
-    pub async fn ended(self, rig: &Rig) -> (Ledger, Verdict) {
+    pub async fn ended(self, rig: &Rig) -> (Ledger, TableVerdict) {
         let ledger = self.writer.stop().await;
         let verdict = verify(&rig.access, &self.table, &ledger, PATIENCE).await.unwrap();
         assert!(verdict.acked >= WARM, "{verdict:?}");

@@ -3,9 +3,9 @@
 
 use std::time::Instant;
 
-use regent_core::spec::{CoordinatorLoss, Mode};
+use regent_core::spec::{CoordinatorLoss, ReplicationMode};
 use regent_lab::databases::{SERVICE, start_agent};
-use regent_lab::process::{Fault, Process};
+use regent_lab::process::{Process, ProcessSignal};
 
 use super::alone::end_agent;
 use super::load::Load;
@@ -21,7 +21,7 @@ struct Site {
 }
 
 impl Site {
-    async fn up(what: &str, mode: Mode, on_loss: CoordinatorLoss) -> Self {
+    async fn up(what: &str, mode: ReplicationMode, on_loss: CoordinatorLoss) -> Self {
         let rig = Rig::up(what, mode).await;
         rig.declare(|policy| policy.on_coordinator_loss = on_loss).await;
         let primary = rig.redundant().await;
@@ -30,7 +30,7 @@ impl Site {
     }
 
     fn kill_coordinators(&self) {
-        (1..=3).for_each(|node| self.rig.cluster.signal(node, Fault::Kill));
+        (1..=3).for_each(|node| self.rig.cluster.signal(node, ProcessSignal::Kill));
     }
 
     /// Waits for a commit that follows the end of every right that the primary has now.
@@ -51,13 +51,13 @@ impl Site {
     }
 }
 
-async fn a_pause_outlasts_agent_and_coordinators(what: &str, mode: Mode) {
+async fn a_pause_outlasts_agent_and_coordinators(what: &str, mode: ReplicationMode) {
     let mut site = Site::up(what, mode, CoordinatorLoss::Stop).await;
     // The lease keeps its longer ttl, and the next agent must ask for that one.
     site.rig.declare(|policy| policy.ttl_ms -= 200).await;
     let paused = site.rig.cluster.json(&["pause", SERVICE, "--reason", "maintenance"]);
     assert_eq!(paused["fencer_disarmed"], true);
-    end_agent(&site.rig, site.primary, Fault::Kill).await;
+    end_agent(&site.rig, site.primary, ProcessSignal::Kill).await;
     until("the expiry of the lease", async || !site.rig.role().await.lapsed.is_empty()).await;
     site.kill_coordinators();
     site.start_agent();
@@ -76,7 +76,7 @@ async fn a_pause_outlasts_agent_and_coordinators(what: &str, mode: Mode) {
 async fn a_hold_outlasts_a_restart(mut site: Site) {
     site.kill_coordinators();
     site.outlives_its_lease().await;
-    end_agent(&site.rig, site.primary, Fault::Kill).await;
+    end_agent(&site.rig, site.primary, ProcessSignal::Kill).await;
     site.start_agent();
     site.outlives_its_lease().await;
     site.was_never_interrupted().await;
@@ -84,18 +84,18 @@ async fn a_hold_outlasts_a_restart(mut site: Site) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_primary_outlives_its_agent_and_the_coordinators() {
-    a_pause_outlasts_agent_and_coordinators("pause", Mode::Quorum).await;
+    a_pause_outlasts_agent_and_coordinators("pause", ReplicationMode::Quorum).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_lease_mode_a_resume_does_not_restart_a_primary_whose_lease_has_expired() {
-    a_pause_outlasts_agent_and_coordinators("pause-lease", Mode::Lease).await;
+    a_pause_outlasts_agent_and_coordinators("pause-lease", ReplicationMode::Lease).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopped_agent_has_a_grace_period_and_a_hold_survives_its_restart() {
-    let mut site = Site::up("grace", Mode::Quorum, CoordinatorLoss::Hold).await;
-    end_agent(&site.rig, site.primary, Fault::Terminate).await;
+    let mut site = Site::up("grace", ReplicationMode::Quorum, CoordinatorLoss::Hold).await;
+    end_agent(&site.rig, site.primary, ProcessSignal::Terminate).await;
     site.outlives_its_lease().await;
     site.start_agent();
     site.rig.redundant().await;
@@ -104,7 +104,7 @@ async fn a_stopped_agent_has_a_grace_period_and_a_hold_survives_its_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_lease_mode_a_hold_survives_a_restart_of_the_agent() {
-    let site = Site::up("restart-lease", Mode::Lease, CoordinatorLoss::Hold).await;
+    let site = Site::up("restart-lease", ReplicationMode::Lease, CoordinatorLoss::Hold).await;
     until("a renewal that names the hold", async || {
         let explained = site.rig.cluster.client("operator").explain(&Rig::service()).await;
         explained.unwrap().said.and_then(|said| said.report).is_some_and(|it| it.hold.is_some())

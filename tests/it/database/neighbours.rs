@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 
 use super::load::Load;
 use super::rig::Rig;
@@ -11,11 +11,11 @@ use crate::cluster::REGENT;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copied_file_takes_nothing_from_the_first_service() {
-    let rig = Rig::up("neighbours", Mode::Quorum).await;
+    let rig = Rig::up("neighbours", ReplicationMode::Quorum).await;
     let (primary, load) = (rig.redundant().await, Load::start(&rig).await);
     let first = &rig.instances()[primary];
     let (config, passwords) = (first.dir.join("billing.toml"), fs::read(first.passfile()).unwrap());
-    let mut text = fs::read_to_string(first.config()).unwrap();
+    let mut text = fs::read_to_string(first.config_file()).unwrap();
     // Changes these keys, in addition to the earlier ones.
     let mut init = |changes: &[(&str, &str)]| {
         for (key, value) in changes {
@@ -31,7 +31,7 @@ async fn a_copied_file_takes_nothing_from_the_first_service() {
     assert!(!is_made && said.contains("belongs to orders/"), "{said}");
     let (is_made, said) = init(&[("state_dir", "'billing-state'")]);
     assert!(!is_made && said.contains("another server already uses port"), "{said}");
-    let port = regent_lab::ports::free(1).unwrap()[0].to_string();
+    let port = regent_lab::ports::find_free(1).unwrap()[0].to_string();
     let (is_made, said) = init(&[("port", &port)]);
     assert!(is_made, "{said}");
     assert_eq!(fs::read(first.passfile()).unwrap(), passwords);

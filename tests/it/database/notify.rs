@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 
 use super::load::Load;
 use super::rig::Rig;
@@ -13,7 +13,7 @@ use crate::inbox::{Inbox, webhook};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_receiver_that_was_down_for_two_failovers_and_a_new_leader_gets_each_event() {
-    let mut rig = Rig::up("notify", Mode::Quorum).await;
+    let mut rig = Rig::up("notify", ReplicationMode::Quorum).await;
     let (up, down, hung) =
         (Inbox::new(|_| 200), Inbox::new(|_| 503), TcpListener::bind("127.0.0.1:0").unwrap());
     let hung_url = format!("http://{}", hung.local_addr().unwrap());
@@ -51,8 +51,9 @@ async fn a_receiver_that_was_down_for_two_failovers_and_a_new_leader_gets_each_e
 
 #[tokio::test(flavor = "multi_thread")]
 async fn alertmanager_passes_a_failover_on_also_after_its_restart_and_then_the_resolution() {
-    let (mut rig, inbox) = (Rig::up("alertmanager", Mode::Quorum).await, Inbox::new(|_| 200));
-    let port = regent_lab::ports::free(1).unwrap()[0];
+    let (mut rig, inbox) =
+        (Rig::up("alertmanager", ReplicationMode::Quorum).await, Inbox::new(|_| 200));
+    let port = regent_lab::ports::find_free(1).unwrap()[0];
     let (dir, address) = (rig.dir().to_owned(), SocketAddr::from(([127, 0, 0, 1], port)));
     let config = serde_json::json!({
         "route": { "receiver": "hook", "group_by": ["..."], "group_wait": "1s", "group_interval": "1s" },

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use regent_lab::databases::SERVICE;
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 
 use super::cut::can_cut;
 use super::hold::limit_is_named;
@@ -138,7 +138,7 @@ async fn a_region_that_dies_with_the_leading_node_is_left_soon_after_the_approva
     // The nodes end first, so the leader sees no part of the region die.
     let fault = Instant::now();
     for node in nodes_in(&rig, "eu") {
-        rig.cluster.signal(node, Fault::Kill);
+        rig.cluster.signal(node, ProcessSignal::Kill);
     }
     for at in (0..IN_EU).filter(|at| *at != old).chain([old]) {
         rig.kill_host(at);

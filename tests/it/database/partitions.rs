@@ -2,14 +2,14 @@
 
 use std::process::Command;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 
 use super::rig::Rig;
 use crate::cluster::REGENT;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn psql_runs_the_script_of_a_check_and_the_tables_are_ready_then() {
-    let rig = Rig::up("schema", Mode::Quorum).await;
+    let rig = Rig::up("schema", ReplicationMode::Quorum).await;
     let (primary, access) = (&rig.instances()[rig.redundant().await], &rig.access);
     let dsn =
         format!("postgresql://{}@{}:{}/{}", access.user, primary.host, primary.port, access.dbname);

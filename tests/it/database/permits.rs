@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
 
 use super::blocked::agent;
@@ -32,7 +32,7 @@ pub async fn obstacle(rig: &Rig) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_standby_restarts_only_when_the_dead_one_is_back_or_by_an_override() {
-    let mut rig = Rig::up("last-standby", Mode::Quorum).await;
+    let mut rig = Rig::up("last-standby", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let (last, dead) = ((primary + 1) % 3, (primary + 2) % 3);
     let (name, load) = (rig.name(last).to_string(), Load::start(&rig).await);
@@ -83,7 +83,7 @@ async fn the_last_standby_restarts_only_when_the_dead_one_is_back_or_by_an_overr
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_setting_that_prevents_a_start_stops_only_the_first_instance() {
-    let rig = Rig::up("no-start", Mode::Quorum).await;
+    let rig = Rig::up("no-start", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
     // A lowered setting sends the primary first.
@@ -112,11 +112,11 @@ async fn a_setting_that_prevents_a_start_stops_only_the_first_instance() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_standby_restarts_while_no_agent_can_log_in_and_the_others_keep_their_sessions() {
-    let rig = Rig::up("shut-out", Mode::Quorum).await;
+    let rig = Rig::up("shut-out", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let (load, begun) = (Load::start(&rig).await, Instant::now());
     let own = agent(&rig, primary);
-    let session = own.host(primary, PATIENCE).await.unwrap();
+    let session = own.connect_host(primary, PATIENCE).await.unwrap();
     let set = |word: &str| format!("ALTER ROLE regent_agent PASSWORD '{word}'");
     session.batch(&set("another"), PATIENCE).await.unwrap();
     let explained = || said(&rig.cluster.verb(&["explain", SERVICE]));

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use regent_core::spec::{AwaitRouters, Mode};
+use regent_core::spec::{AwaitRouters, ReplicationMode};
 use regent_lab::databases::SERVICE;
 use regent_lab::ports;
 use tokio::task::JoinHandle;
@@ -68,7 +68,7 @@ impl Pool {
     pub async fn of(rig: &Rig, route: &str) -> Self {
         let dir = rig.cluster.scratch.path().join("pool");
         std::fs::create_dir(&dir).unwrap();
-        let port = ports::free(1).unwrap()[0];
+        let port = ports::find_free(1).unwrap()[0];
         let (databases, users) = (dir.join("databases.ini"), dir.join("users.txt"));
         let access = &rig.access;
         let text = format!("\"{}\" \"{}\"\n\"regent\" \"console\"\n", access.user, access.password);
@@ -207,7 +207,7 @@ fn ids(rows: &[SimpleQueryMessage]) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_planned_change_is_a_delay_to_clients_of_pgbouncer_and_no_error() {
-    let rig = Rig::up("pgbouncer", Mode::Quorum).await;
+    let rig = Rig::up("pgbouncer", ReplicationMode::Quorum).await;
     let mut primary = rig.redundant().await;
     let awaits = AwaitRouters { percent: 100, within_ms: 5_000 };
     rig.declare(|policy| policy.await_routers = awaits).await;

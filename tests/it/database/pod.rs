@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::start_agent;
 
 use super::rig::Rig;
@@ -16,7 +16,7 @@ async fn init(rig: &Rig, at: usize, user: &str) -> String {
     let password = rig.dir().join("given-password");
     fs::write(&password, &databases.password).unwrap();
     let mut command = tokio::process::Command::new(REGENT);
-    command.args(["agent", "init", "--if-new", "--config"]).arg(rig.instances()[at].config());
+    command.args(["agent", "init", "--if-new", "--config"]).arg(rig.instances()[at].config_file());
     command.args(["--app-user", user, "--app-database", &databases.dbname]);
     command.arg("--app-password-file").arg(password).kill_on_drop(true);
     let out = tokio::time::timeout(4 * PATIENCE, command.output()).await.unwrap().unwrap();
@@ -34,13 +34,13 @@ fn says(said: &str, is_success: bool, words: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_gets_one_database_and_a_copy_of_a_volume_never_serves_it() {
-    let (mut rig, _) = Rig::laid_out("pod", Mode::Quorum).await;
+    let (mut rig, _) = Rig::laid_out("pod", ReplicationMode::Quorum).await;
     let (all, given) = (rig.instances().to_vec(), rig.dir().join("given-passfile"));
     let user = rig.cluster.lab.databases.as_ref().unwrap().user.clone();
     fs::write(&given, "*:*:*:*:given\n").unwrap();
     for one in &all {
         let table = format!("[postgres]\npassfile_source = {given:?}");
-        edit(&one.config(), |text| {
+        edit(&one.config_file(), |text| {
             format!("volume_id = \"uid-1\"\n{}", text.replace("[postgres]", &table))
         });
     }
@@ -62,7 +62,7 @@ async fn a_service_gets_one_database_and_a_copy_of_a_volume_never_serves_it() {
     rig.host_gone(2).await;
     let server_log = || fs::read(all[2].data_dir().with_extension("log")).unwrap();
     let before = server_log();
-    edit(&all[2].config(), |text| text.replace("uid-1", "uid-2"));
+    edit(&all[2].config_file(), |text| text.replace("uid-1", "uid-2"));
     start_agent(&mut rig.cluster.lab, 2).unwrap();
     until("the quarantine", async || {
         let rows = rig.role().await.instances;

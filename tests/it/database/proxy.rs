@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::signal_host;
-use regent_lab::process::Fault;
-use regent_lab::writer::{Access, Pace};
+use regent_lab::process::ProcessSignal;
+use regent_lab::writer::{ClientTiming, DatabaseAccess};
 use tokio::task::JoinHandle;
 
 use super::load::Load;
@@ -24,7 +24,7 @@ struct Visitor {
 }
 
 impl Visitor {
-    fn start(access: Access) -> Self {
+    fn start(access: DatabaseAccess) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let told = Arc::clone(&stop);
         let any = Arc::new(AtomicBool::new(false));
@@ -32,11 +32,11 @@ impl Visitor {
         let task = tokio::spawn(async move {
             let mut reached = Vec::new();
             while !told.load(Ordering::Relaxed) {
-                if let Ok((_, at)) = access.writable(Pace::PROBE, 0).await {
+                if let Ok((_, at)) = access.connect_writable(ClientTiming::PROBE, 0).await {
                     reached.push(at);
                     reached_any.store(true, Ordering::Relaxed);
                 }
-                tokio::time::sleep(Pace::PROBE.every).await;
+                tokio::time::sleep(ClientTiming::PROBE.interval).await;
             }
             reached
         });
@@ -54,11 +54,11 @@ impl Visitor {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_haproxy_that_died_is_shown_dead_and_is_healed_with_the_lab() {
-    let mut rig = Rig::up_behind_haproxy("proxy-death", Mode::Quorum).await;
+    let mut rig = Rig::up_behind_haproxy("proxy-death", ReplicationMode::Quorum).await;
     let proxy = rig.cluster.lab.databases.clone().unwrap().haproxy.expect("it is required");
     let process = proxy.process.expect("it was started");
-    assert!(process.signal(Fault::Kill).unwrap());
-    assert!(process.wait_gone(Duration::from_secs(5)).await);
+    assert!(process.signal(ProcessSignal::Kill).unwrap());
+    assert!(process.wait_for_exit(Duration::from_secs(5)).await);
     assert_eq!(rig.view().await.haproxy.expect("the lab has one").pid, None);
 
     let primary = rig.heal().await;
@@ -76,7 +76,7 @@ mod basic {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_write_port_follows_each_failover_cuts_old_sessions_and_loses_no_row() {
-        let mut rig = Rig::up_behind_haproxy("proxy", Mode::Quorum).await;
+        let mut rig = Rig::up_behind_haproxy("proxy", ReplicationMode::Quorum).await;
         let databases = rig.cluster.lab.databases.clone().unwrap();
         rig.access = databases.through_haproxy().expect("it is required");
         let first = rig.redundant().await;
@@ -86,10 +86,13 @@ mod basic {
         until("the visitor's first session", async || reached.load(Ordering::Relaxed)).await;
 
         // A frozen host ends no session by itself: that is HAProxy's part.
-        let (idle, at) = rig.access.writable(pace(), 0).await.unwrap();
+        let (idle, at) = rig.access.connect_writable(pace(), 0).await.unwrap();
         assert_eq!(at, first);
         let fault = Instant::now();
-        assert!(signal_host(&rig.cluster.lab, &rig.instances()[first], Fault::Freeze).unwrap() > 0);
+        assert!(
+            signal_host(&rig.cluster.lab, &rig.instances()[first], ProcessSignal::Freeze).unwrap()
+                > 0
+        );
         until("the end of the old session", async || idle.client().is_closed()).await;
         assert!(fault.elapsed() < Duration::from_secs(5), "{:?}", fault.elapsed());
         let second = load.resumed(fault, Some(first)).await.host;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
-use regent_lab::writer::{Access, Session};
+use regent_core::spec::ReplicationMode;
+use regent_lab::writer::{DatabaseAccess, Session};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
@@ -18,8 +18,12 @@ const SOON: Duration = Duration::from_secs(2);
 
 /// A session of the application's, wherever that leads.
 async fn session(rig: &Rig, host: &str, port: u16) -> Option<Session> {
-    let there = Access { hosts: vec![(host.to_owned(), port)], via: None, ..rig.access.clone() };
-    there.host(0, SOON).await.ok()
+    let there = DatabaseAccess {
+        hosts: vec![(host.to_owned(), port)],
+        write_proxy: None,
+        ..rig.access.clone()
+    };
+    there.connect_host(0, SOON).await.ok()
 }
 
 /// Which server this is, if it is a standby.
@@ -76,7 +80,7 @@ async fn half_in(rig: &Rig, host: &str, port: u16) -> TcpStream {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_read_port_leads_to_standbys_over_a_failover_and_no_reader_becomes_a_writer() {
-    let mut rig = Rig::up_behind_haproxy("reads", Mode::Quorum).await;
+    let mut rig = Rig::up_behind_haproxy("reads", ReplicationMode::Quorum).await;
     let databases = rig.cluster.lab.databases.clone().unwrap();
     rig.access = databases.through_haproxy().expect("it is required");
     let read = databases.haproxy.clone().unwrap().read;

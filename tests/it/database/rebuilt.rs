@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
 
 use super::load::Load;
@@ -15,7 +15,7 @@ const COPIED: &str = "the clone is complete";
 /// These cases judge no time, and each ends with a whole service. So they share one lab.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_comes_back_from_each_kind_of_damage() {
-    let mut rig = Rig::up("rebuilt", Mode::Quorum).await;
+    let mut rig = Rig::up("rebuilt", ReplicationMode::Quorum).await;
     a_directory_that_was_left_half_rewound_is_copied_anew(&rig).await;
     a_standby_that_ends_at_each_start_says_why_until_it_starts_again(&rig).await;
     a_standby_with_a_wrong_mode_says_so_and_goes_on_without_a_clone_once_it_is_corrected(&mut rig)

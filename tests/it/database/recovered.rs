@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Instant;
 
-use regent_core::spec::{Mode, Survive};
+use regent_core::spec::{ReplicationMode, SurvivalTarget};
 use regent_lab::databases::start_agent;
 use regent_lab::network::Cut;
 
@@ -51,9 +51,9 @@ async fn a_removed_primary_that_holds_is_replaced_only_after_it_has_stopped_and_
     if !can_cut() {
         return;
     }
-    let mut rig = Rig::up_on_network("recovered", Mode::Lease).await;
+    let mut rig = Rig::up_on_network("recovered", ReplicationMode::Lease).await;
     let old = rig.redundant().await;
-    rig.declare(|policy| policy.survive = Survive::Instance).await;
+    rig.declare(|policy| policy.survive = SurvivalTarget::Instance).await;
     holds(&rig, 2).await;
     let load = Load::start(&rig).await;
     let from = Vec::from_iter((1..=3).map(|id| format!("node-{id}")));
@@ -89,10 +89,10 @@ async fn a_removed_primary_that_holds_is_replaced_only_after_it_has_stopped_and_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopped_standby_that_returns_under_the_fence_does_not_pass_for_the_newest_copy() {
-    let mut rig = Rig::up("returns", Mode::Lease).await;
+    let mut rig = Rig::up("returns", ReplicationMode::Lease).await;
     let old = rig.redundant().await;
     let (ahead, behind) = ((old + 1) % 3, (old + 2) % 3);
-    rig.declare(|policy| policy.survive = Survive::Instance).await;
+    rig.declare(|policy| policy.survive = SurvivalTarget::Instance).await;
     let load = Load::start(&rig).await;
     rig.kill_host(behind);
     let stopped = Instant::now();

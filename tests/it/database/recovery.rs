@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
 use regent_lab::network::Cut;
 use tokio::time::sleep;
@@ -32,14 +32,14 @@ async fn a_standby_that_reaches_its_new_primary_late_is_not_restarted() {
     if !can_cut() {
         return;
     }
-    let rig = Rig::up_on_network("late-follow", Mode::Quorum).await;
+    let rig = Rig::up_on_network("late-follow", ReplicationMode::Quorum).await;
     let [new, late] = part_standbys(&rig, rig.redundant().await);
     let postmaster = rig.postmaster(late).await;
     let name = rig.name(new).to_string();
     let out = rig.cluster.verb(&["switchover", SERVICE, "--to", &name, "--reason", "a test"]);
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     sleep(WITHOUT_A_STREAM).await;
-    network(&rig).mend().unwrap();
+    network(&rig).heal().unwrap();
     assert_eq!(rig.redundant().await, new);
     assert_eq!(rig.postmaster(late).await, postmaster, "{}", rig.log(late));
 }
@@ -49,7 +49,7 @@ async fn the_first_commit_waits_for_a_long_recovery_of_the_only_standby() {
     if !can_cut() {
         return;
     }
-    let mut rig = Rig::up_on_network("long-recovery", Mode::Quorum).await;
+    let mut rig = Rig::up_on_network("long-recovery", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
     let [one, other] = part_standbys(&rig, old);
@@ -66,7 +66,7 @@ async fn the_first_commit_waits_for_a_long_recovery_of_the_only_standby() {
     let content = fs::read(&held).unwrap();
     fs::remove_file(&held).unwrap();
     assert!(Command::new("mkfifo").args(["-m", "666"]).arg(&held).status().unwrap().success());
-    network(&rig).mend().unwrap();
+    network(&rig).heal().unwrap();
     let mended = Instant::now();
     sleep(RECOVERY).await;
     assert!(load.writer.ledger().last_ack().unwrap().done < mended, "the recovery was not held");

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use regent_lab::databases::{SERVICE, signal_agent};
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 
 use super::cut::can_cut;
 use super::cutover::site::well;
@@ -97,7 +97,7 @@ async fn a_released_standby_leaves_its_relay_and_uses_its_slot_on_the_primary() 
 
     well(&rig.cluster.verb(&["pause", SERVICE, "--reason", "test"]));
     for instance in rig.instances().iter().rev() {
-        assert!(signal_agent(instance, Fault::Kill).unwrap());
+        assert!(signal_agent(instance, ProcessSignal::Kill).unwrap());
     }
     for at in [primary, behind] {
         assert_eq!(release(&rig, at, &["--yes"]).0["stopped"], true);

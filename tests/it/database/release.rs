@@ -2,9 +2,9 @@
 
 use std::process::Command;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::{SERVICE, signal_agent};
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 
 use super::adopt::Plain;
 use super::load::Load;
@@ -16,7 +16,7 @@ use crate::cluster::{PATIENCE, REGENT, until};
 pub(super) fn release(rig: &Rig, at: usize, words: &[&str]) -> (serde_json::Value, bool) {
     let out = Command::new(REGENT)
         .args(["-o", "json", "agent", "release", "--config"])
-        .arg(rig.instances()[at].config())
+        .arg(rig.instances()[at].config_file())
         .args(words)
         .output()
         .unwrap();
@@ -28,7 +28,7 @@ pub(super) fn release(rig: &Rig, at: usize, words: &[&str]) -> (serde_json::Valu
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_every_row() {
-    let (mut rig, ground) = Rig::laid_out("release", Mode::Quorum).await;
+    let (mut rig, ground) = Rig::laid_out("release", ReplicationMode::Quorum).await;
     rig.start(&ground).await;
     rig.redundant().await;
     // A standby does not start with fewer connections than its primary had.
@@ -54,7 +54,7 @@ async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_eve
     // The standbys first: the primary hands them all of its WAL when it stops.
     let order: Vec<_> = (0..3).filter(|at| *at != primary).chain([primary]).collect();
     for at in &order {
-        assert!(signal_agent(&rig.instances()[*at], Fault::Kill).unwrap());
+        assert!(signal_agent(&rig.instances()[*at], ProcessSignal::Kill).unwrap());
     }
     for at in order.iter().rev() {
         let (said, done) = release(&rig, *at, &["--yes"]);
@@ -91,7 +91,7 @@ async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_eve
 
     // Regent does nothing to an instance that was released.
     let agent = Command::new(REGENT)
-        .args(["agent", "--config", rig.instances()[primary].config().to_str().unwrap()])
+        .args(["agent", "--config", rig.instances()[primary].config_file().to_str().unwrap()])
         .output()
         .unwrap();
     let said = String::from_utf8_lossy(&agent.stderr);

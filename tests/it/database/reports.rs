@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use serde_json::{Value, json};
 
 use super::load::Load;
@@ -15,7 +15,7 @@ const TOLERANCE_MS: u128 = 1_500;
 #[tokio::test(flavor = "multi_thread")]
 async fn the_reported_time_without_writes_is_the_gap_that_a_client_saw() {
     // In lease mode the outage lasts until the lease expires, which is well above the tolerance.
-    let rig = Rig::up("report", Mode::Lease).await;
+    let rig = Rig::up("report", ReplicationMode::Lease).await;
     let (old, cluster) = (rig.redundant().await, &rig.cluster);
     cluster.json(&["slo", "set-targets", "1", "--rto", "1s", "--rpo", "1m"]);
     let load = Load::start(&rig).await;

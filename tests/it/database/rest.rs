@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use regent_core::id::NodeId;
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 
 use super::load::Load;
 use super::rig::Rig;
@@ -18,7 +18,7 @@ async fn an_idle_primary_has_few_logins_and_commits_and_is_shown_as_healthy() {
     const COUNTS: &str = "SELECT txid_snapshot_xmax(txid_current_snapshot()),
         (SELECT sum((to_jsonb(it)->>'sessions')::int8)::int8 FROM pg_stat_database it),
         (SELECT array_agg(pid ORDER BY pid) FROM pg_stat_activity WHERE usename = 'regent_rewind')";
-    let rig = Rig::up("rest", Mode::Quorum).await;
+    let rig = Rig::up("rest", ReplicationMode::Quorum).await;
     let session = rig.access.writable_host(rig.redundant().await, PATIENCE).await.unwrap();
     let counts = async || -> (i64, Option<i64>, Option<Vec<i32>>) {
         let row = session.client().query_one(COUNTS, &[]).await.unwrap();
@@ -41,12 +41,12 @@ async fn an_idle_primary_has_few_logins_and_commits_and_is_shown_as_healthy() {
 /// The server answers the agent's open sessions, and the next login at rest is up to 20 s away.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_smart_shutdown_of_a_resting_standby_does_not_wait_for_the_next_login() {
-    let rig = Rig::up("rest-shutdown", Mode::Quorum).await;
+    let rig = Rig::up("rest-shutdown", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let postmaster = rig.postmaster((primary + 1) % 3).await;
     rig.resting().await;
     let signalled = Instant::now();
-    assert!(postmaster.signal(Fault::Terminate).unwrap());
+    assert!(postmaster.signal(ProcessSignal::Terminate).unwrap());
     until("the end of the shutdown", async || !postmaster.is_alive()).await;
     assert!(signalled.elapsed() < Duration::from_secs(6), "it took {:?}", signalled.elapsed());
     assert_eq!(rig.redundant().await, primary);
@@ -60,7 +60,7 @@ fn expiries(rig: &Rig) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn resting_standbys_keep_their_sessions_after_a_switchover_and_beside_a_frozen_node() {
-    let mut rig = Rig::up("rest-sessions", Mode::Quorum).await;
+    let mut rig = Rig::up("rest-sessions", ReplicationMode::Quorum).await;
     rig.redundant().await;
     assert!(
         rig.cluster.verb(&["switchover", SERVICE, "--reason", "test", "--wait"]).status.success()
@@ -78,7 +78,7 @@ async fn resting_standbys_keep_their_sessions_after_a_switchover_and_beside_a_fr
         admin.transfer_leader(Some(NodeId(leader))).await.unwrap();
         rig.resting().await;
         tokio::time::sleep(ttl()).await;
-        rig.cluster.signal(frozen, Fault::Freeze);
+        rig.cluster.signal(frozen, ProcessSignal::Freeze);
         tokio::time::sleep(2 * ttl()).await;
         assert_eq!(expiries(&rig), before, "node {leader} leads, and node {frozen} is frozen");
         assert_eq!(rig.heal().await, primary);
@@ -87,7 +87,7 @@ async fn resting_standbys_keep_their_sessions_after_a_switchover_and_beside_a_fr
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_resting_standby_is_live_between_its_renewals_and_a_dead_one_is_not() {
-    let rig = Rig::up("rest-live", Mode::Quorum).await;
+    let rig = Rig::up("rest-live", ReplicationMode::Quorum).await;
     let standby = (rig.redundant().await + 1) % 3;
     let name = rig.name(standby);
     let words = ["failover", SERVICE, "--to", name.as_str(), "--dry-run", "--reason", "test"];
@@ -108,11 +108,11 @@ async fn a_resting_standby_is_live_between_its_renewals_and_a_dead_one_is_not() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_that_stood_still_together_expire_no_session_of_a_living_agent() {
-    let mut rig = Rig::up("rest-thaw", Mode::Quorum).await;
+    let mut rig = Rig::up("rest-thaw", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     rig.resting().await;
     let before = expiries(&rig);
-    (1..=3).for_each(|node| rig.cluster.signal(node, Fault::Freeze));
+    (1..=3).for_each(|node| rig.cluster.signal(node, ProcessSignal::Freeze));
     tokio::time::sleep(ttl() * 3 / 2).await;
     assert_eq!(rig.heal().await, primary);
     rig.resting().await;
@@ -121,7 +121,7 @@ async fn nodes_that_stood_still_together_expire_no_session_of_a_living_agent() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leader_leaves_the_primarys_zone_whose_loss_then_needs_no_election() {
-    let mut rig = Rig::up("rest-leader", Mode::Quorum).await;
+    let mut rig = Rig::up("rest-leader", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let beside = old as u64 + 1;
     rig.cluster.client("admin").transfer_leader(Some(NodeId(beside))).await.unwrap();
@@ -130,7 +130,7 @@ async fn the_leader_leaves_the_primarys_zone_whose_loss_then_needs_no_election()
     let (leader, load) = (rig.cluster.leader().await, Load::start(&rig).await);
 
     let fault = Instant::now();
-    rig.cluster.signal(beside, Fault::Kill);
+    rig.cluster.signal(beside, ProcessSignal::Kill);
     rig.kill_host(old);
     load.resumed(fault, Some(old)).await;
     assert_eq!(rig.cluster.leader().await, leader);

@@ -6,18 +6,19 @@ use std::time::{Duration, Instant};
 
 use regent_core::command::Expect;
 use regent_core::id::{InstanceName, ServiceName};
-use regent_core::spec::{Mode, Policy, ServiceSpec};
+use regent_core::spec::{Policy, ReplicationMode, ServiceSpec};
 use regent_lab::databases::{
-    DatabasesView, Front, Ground, InstanceView, LabInstance, REDUNDANT, SERVICE, Wanted, begin,
-    lay_out, make_first_data, owned, view, wait_redundant,
+    DatabaseOptions, DatabasesView, HaproxyMode, InstanceView, LabInstance, Prerequisites,
+    REDUNDANCY_TIMEOUT, SERVICE, init_first_primaries, owned, prepare_instances, start_instances,
+    view, wait_redundant,
 };
-use regent_lab::process::{Fault, Process};
-use regent_lab::regions::{Counts, Delay};
-use regent_lab::writer::Access;
-use regent_lab::{Connections, Lab, Plan, Profile};
+use regent_lab::process::{Process, ProcessSignal};
+use regent_lab::regions::{Delay, RegionCounts};
+use regent_lab::writer::DatabaseAccess;
+use regent_lab::{Connections, Lab, LabPlan, Profile};
 use regent_rpc::client::Client;
 use regent_rpc::convert::common::Freshness;
-use regent_rpc::convert::topology::spec_in;
+use regent_rpc::convert::topology::spec_from_proto;
 use regent_rpc::pb::v1;
 use regent_test_support::Template;
 use tokio::sync::{Mutex, MutexGuard};
@@ -60,7 +61,7 @@ impl Layout {
 /// The lab. Its parts are dropped in this order: nodes and files, then the turn of the next test.
 pub struct Rig {
     pub cluster: Cluster,
-    pub access: Access,
+    pub access: DatabaseAccess,
     operator: Client,
     pulse: Pulse,
     _turn: MutexGuard<'static, ()>,
@@ -68,29 +69,29 @@ pub struct Rig {
 
 /// What a lab consists of. Each constructor of [`Rig`] changes a few fields of [`Blueprint::usual`].
 struct Blueprint {
-    plan: Plan,
-    wanted: Wanted,
+    plan: LabPlan,
+    wanted: DatabaseOptions,
     /// The programs of another PostgreSQL than the default one.
     programs: Option<PathBuf>,
 }
 
 impl Blueprint {
     /// Three nodes and three instances on loopback.
-    fn usual(mode: Mode) -> Self {
-        let plan = Plan {
+    fn usual(mode: ReplicationMode) -> Self {
+        let plan = LabPlan {
             binary: REGENT.into(),
             nodes: 3,
             profile: timeouts::profile(),
-            ..Plan::default()
+            ..LabPlan::default()
         };
-        let wanted = Wanted {
+        let wanted = DatabaseOptions {
             engine: Default::default(),
             instances: 3.into(),
             mode,
             ttl: ttl(),
-            haproxy: Front::Off,
+            haproxy: HaproxyMode::Off,
             envoy: None,
-            keep: false,
+            keep_on_failure: false,
             sites: false,
             cutovers: Default::default(),
         };
@@ -98,13 +99,13 @@ impl Blueprint {
     }
 
     /// Starts the nodes and declares the services. No instance has data or an agent yet.
-    async fn lay_out(self, what: &str) -> (Rig, Ground) {
+    async fn lay_out(self, what: &str) -> (Rig, Prerequisites) {
         let (turn, scratch) = (turn().await, Scratch::new(what));
-        let mut ground = Ground::survey(&self.wanted).unwrap();
+        let mut ground = Prerequisites::detect(&self.wanted).unwrap();
         ground.bin_dir = self.programs.unwrap_or(ground.bin_dir);
-        let plan = Plan { dir: scratch.path().join("lab"), ..self.plan };
+        let plan = LabPlan { dir: scratch.path().join("lab"), ..self.plan };
         let (mut lab, _) = regent_lab::up(&plan).await.unwrap();
-        if let Err(error) = lay_out(&mut lab, &self.wanted, &ground, &|_| {}).await {
+        if let Err(error) = prepare_instances(&mut lab, &self.wanted, &ground, &|_| {}).await {
             let _ = regent_lab::down(&lab.dir).await;
             panic!("lay out: {error}");
         }
@@ -144,26 +145,26 @@ pub fn bound(operation: &v1::Operation) -> Duration {
 
 impl Rig {
     /// Three nodes, three instances: one open primary from which both others stream.
-    pub async fn up(what: &str, mode: Mode) -> Self {
+    pub async fn up(what: &str, mode: ReplicationMode) -> Self {
         Blueprint::usual(mode).up(what).await
     }
 
     /// The same, each on a machine of its own whose links can be cut.
-    pub async fn up_on_network(what: &str, mode: Mode) -> Self {
+    pub async fn up_on_network(what: &str, mode: ReplicationMode) -> Self {
         let mut lab = Blueprint::usual(mode);
         lab.plan.network = true;
         lab.up(what).await
     }
 
     /// As [`Rig::up`], with HAProxy in front.
-    pub async fn up_behind_haproxy(what: &str, mode: Mode) -> Self {
+    pub async fn up_behind_haproxy(what: &str, mode: ReplicationMode) -> Self {
         let mut lab = Blueprint::usual(mode);
-        lab.wanted.haproxy = Front::Require;
+        lab.wanted.haproxy = HaproxyMode::Require;
         lab.up(what).await
     }
 
     /// As [`Rig::up`], all started from the file `binary`, which the test may replace.
-    pub async fn up_from(what: &str, binary: &Path, mode: Mode) -> Self {
+    pub async fn up_from(what: &str, binary: &Path, mode: ReplicationMode) -> Self {
         let (mut rig, ground) = Self::laid_out_from(what, binary, mode).await;
         rig.start(&ground).await;
         rig
@@ -171,12 +172,12 @@ impl Rig {
 
     /// Nodes and instances in several regions, of which `eu` and `us` are 40 ms apart.
     pub async fn up_over_regions(what: &str, layout: Layout) -> Self {
-        let mut lab = Blueprint::usual(Mode::Quorum);
-        let Counts { total: nodes, regions } = layout.nodes.parse::<Counts>().unwrap();
+        let mut lab = Blueprint::usual(ReplicationMode::Quorum);
+        let RegionCounts { total: nodes, regions } = layout.nodes.parse::<RegionCounts>().unwrap();
         let between = ("eu".to_owned(), "us".to_owned());
         let delays = vec![Delay { between, one_way: Duration::from_millis(40) }];
         lab.plan =
-            Plan { nodes, regions, delays, profile: Profile::Wan, network: true, ..lab.plan };
+            LabPlan { nodes, regions, delays, profile: Profile::Wan, network: true, ..lab.plan };
         lab.wanted.instances = layout.instances.parse().unwrap();
         lab.wanted.ttl = ttl().max(LEAST_TTL_OVER_REGIONS);
         lab.up(what).await
@@ -184,7 +185,7 @@ impl Rig {
 
     /// Two services of three instances each, on the PostgreSQL in `programs`.
     pub async fn up_with_sites(what: &str, programs: &str, sites: Sites) -> Self {
-        let mut lab = Blueprint::usual(Mode::Quorum);
+        let mut lab = Blueprint::usual(ReplicationMode::Quorum);
         lab.programs = Some(programs.into());
         lab.wanted.instances = "eu:3,us:3".parse().unwrap();
         lab.wanted.sites = true;
@@ -198,21 +199,25 @@ impl Rig {
 
     /// Three nodes and a declared service of three instances, of which none has data, nor an agent
     /// that runs: [`Rig::start`] starts those.
-    pub async fn laid_out(what: &str, mode: Mode) -> (Self, Ground) {
+    pub async fn laid_out(what: &str, mode: ReplicationMode) -> (Self, Prerequisites) {
         Blueprint::usual(mode).lay_out(what).await
     }
 
     /// The same, from the file `binary`, which the test may replace.
-    pub async fn laid_out_from(what: &str, binary: &Path, mode: Mode) -> (Self, Ground) {
+    pub async fn laid_out_from(
+        what: &str,
+        binary: &Path,
+        mode: ReplicationMode,
+    ) -> (Self, Prerequisites) {
         let mut lab = Blueprint::usual(mode);
         lab.plan.binary = binary.into();
         lab.lay_out(what).await
     }
 
     /// Gives the first instance of each service its data, starts the agents, and waits for the standbys.
-    pub async fn start(&mut self, ground: &Ground) {
+    pub async fn start(&mut self, ground: &Prerequisites) {
         let first = &self.instances()[0];
-        let init = async || make_first_data(&self.cluster.lab, &|_| {}).await.unwrap();
+        let init = async || init_first_primaries(&self.cluster.lab, &|_| {}).await.unwrap();
         // The template is the data of a single service, as this build of Regent makes it.
         if first.site.is_some() || self.cluster.lab.binary != Path::new(REGENT) {
             init().await;
@@ -225,7 +230,7 @@ impl Rig {
             };
             template.copy_or(&[first.data_dir(), first.passfile()], init).await.unwrap();
         }
-        let begun = begin(&mut self.cluster.lab, ground, &|_| {}).await;
+        let begun = start_instances(&mut self.cluster.lab, ground, &|_| {}).await;
         begun.unwrap_or_else(|error| panic!("lab up: {error}"));
     }
 
@@ -265,7 +270,7 @@ impl Rig {
 
     /// Waits until one is primary and the others stream from it; which one that is.
     pub async fn redundant(&self) -> usize {
-        let seen = wait_redundant(&self.cluster.lab, patience(REDUNDANT), &|_| {})
+        let seen = wait_redundant(&self.cluster.lab, patience(REDUNDANCY_TIMEOUT), &|_| {})
             .await
             .unwrap_or_else(|error| panic!("not redundant: {error}"));
         self.at(&seen.primary().unwrap().id)
@@ -290,7 +295,7 @@ impl Rig {
 
     /// Every process of an instance that lives: agent, fencer, PostgreSQL.
     pub fn processes(&self, at: usize) -> Vec<Process> {
-        owned::by(&self.cluster.lab, &self.instances()[at])
+        owned::instance_processes(&self.cluster.lab, &self.instances()[at])
     }
 
     /// The processes of an instance's server. The agent also runs the same program for moments, to judge
@@ -311,12 +316,12 @@ impl Rig {
     /// The first process of PostgreSQL, which its agent knows.
     pub async fn postmaster(&self, at: usize) -> Process {
         let pid = self.seen(at).await.postmaster_pid.expect("the agent has told its pid");
-        owned::if_of(&self.cluster.lab, &self.instances()[at], pid).expect("it lives")
+        owned::instance_process(&self.cluster.lab, &self.instances()[at], pid).expect("it lives")
     }
 
     /// SIGKILL to the first process of PostgreSQL.
     pub async fn kill_postmaster(&self, at: usize) {
-        assert!(self.postmaster(at).await.signal(Fault::Kill).unwrap());
+        assert!(self.postmaster(at).await.signal(ProcessSignal::Kill).unwrap());
     }
 
     /// SIGKILL to all that is of an instance, as when its host loses power.
@@ -324,7 +329,7 @@ impl Rig {
         let signalled = regent_lab::databases::signal_host(
             &self.cluster.lab,
             &self.instances()[at],
-            Fault::Kill,
+            ProcessSignal::Kill,
         );
         assert!(signalled.unwrap() > 0, "no process was there");
     }
@@ -384,7 +389,7 @@ impl Rig {
 
     async fn redeclare(&self, service: &ServiceName, change: impl FnOnce(&mut ServiceSpec)) {
         let shown = self.operator.get_service(service, Freshness::Linearizable).await.unwrap();
-        let mut spec = spec_in(shown.service.unwrap().spec.unwrap()).unwrap();
+        let mut spec = spec_from_proto(shown.service.unwrap().spec.unwrap()).unwrap();
         change(&mut spec);
         self.operator.apply_service(&spec, Expect::Any, false).await.unwrap();
     }
@@ -431,15 +436,15 @@ impl Drop for Rig {
         }
         let haproxy = self.cluster.lab.databases.as_ref().and_then(|all| all.haproxy.as_ref());
         if let Some(process) = haproxy.and_then(|one| one.process.as_ref()) {
-            let _ = process.signal(Fault::Kill);
+            let _ = process.signal(ProcessSignal::Kill);
         }
         let deadline = Instant::now() + PATIENCE;
         // The agents end first, because they would see the other processes end and act on it. Then
         // the loop repeats, because processes may outlive their fencer.
         for instance in self.instances() {
-            let _ = regent_lab::databases::signal_agent(instance, Fault::Kill);
+            let _ = regent_lab::databases::signal_agent(instance, ProcessSignal::Kill);
         }
-        let quit = |instance| owned::quit(&self.cluster.lab, instance);
+        let quit = |instance| owned::quit_postmasters(&self.cluster.lab, instance);
         let servers: Vec<_> = self.instances().iter().flat_map(quit).collect();
         let soon = Instant::now() + Duration::from_millis(1_500);
         while servers.iter().any(Process::is_alive) && Instant::now() < soon {
@@ -452,7 +457,7 @@ impl Drop for Rig {
                     break;
                 }
                 for process in left {
-                    let _ = process.signal(Fault::Kill);
+                    let _ = process.signal(ProcessSignal::Kill);
                 }
                 std::thread::sleep(Duration::from_millis(5));
             }

@@ -4,10 +4,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::{SERVICE, proxy};
 use regent_lab::ports;
-use regent_lab::writer::{Access, Pace};
+use regent_lab::writer::{ClientTiming, DatabaseAccess};
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::routing_service_client::RoutingServiceClient;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -76,7 +76,7 @@ fn output(rig: &Rig, args: &[&str]) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn at_every_node_the_old_primary_leaves_the_routes_before_the_new_one_is_in() {
-    let rig = Rig::up("routes", Mode::Quorum).await;
+    let rig = Rig::up("routes", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
     let followed: Vec<_> = (1..=3).map(|id| Received::follow(&rig, id)).collect();
@@ -141,14 +141,14 @@ struct Exported {
 
 impl Exported {
     fn start(rig: &Rig, more: &[&str]) -> Self {
-        let [write, read] = ports::free(2).unwrap()[..] else { panic!("two ports") };
+        let [write, read] = ports::find_free(2).unwrap()[..] else { panic!("two ports") };
         let (write_at, read_at) = (format!("127.0.0.1:{write}"), format!("127.0.0.1:{read}"));
         let mut args = vec!["routes", "export", SERVICE, "--format", "haproxy"];
         args.extend(["--write", &write_at, "--read", &read_at, "--max-sessions", "400"]);
         args.extend(more);
         let config = rig.cluster.scratch.path().join(format!("haproxy-{write}.cfg"));
         std::fs::write(&config, output(rig, &args)).unwrap();
-        let child = Command::new(proxy::program().expect("HAProxy is installed"))
+        let child = Command::new(proxy::haproxy_path().expect("HAProxy is installed"))
             .args(["-db", "-f"])
             .arg(config)
             .stdin(Stdio::null())
@@ -159,8 +159,8 @@ impl Exported {
         Self { child, write }
     }
 
-    fn access(&self, rig: &Rig) -> Access {
-        Access { via: Some(("127.0.0.1".into(), self.write)), ..rig.access.clone() }
+    fn access(&self, rig: &Rig) -> DatabaseAccess {
+        DatabaseAccess { write_proxy: Some(("127.0.0.1".into(), self.write)), ..rig.access.clone() }
     }
 }
 
@@ -173,19 +173,19 @@ impl Drop for Exported {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn exported_configurations_of_haproxy_follow_a_switchover_and_cut_old_sessions() {
-    let rig = Rig::up("exported", Mode::Quorum).await;
+    let rig = Rig::up("exported", ReplicationMode::Quorum).await;
     let mut primary = rig.redundant().await;
     for more in [&["--agent-check"][..], &[]] {
         let haproxy = Exported::start(&rig, more);
         let access = haproxy.access(&rig);
-        let open = access.writable_within(Pace::STEADY, 0, Duration::from_secs(10)).await;
+        let open = access.writable_within(ClientTiming::STEADY, 0, Duration::from_secs(10)).await;
         let (old, at) = open.unwrap();
         assert_eq!(at, primary, "{more:?}");
         let next = (primary + 1) % 3;
         let name = rig.name(next).to_string();
         output(&rig, &["switchover", SERVICE, "--to", &name, "--reason", "a test"]);
         until("the old session is cut", async || old.client().is_closed()).await;
-        let open = access.writable_within(Pace::STEADY, 0, Duration::from_secs(10)).await;
+        let open = access.writable_within(ClientTiming::STEADY, 0, Duration::from_secs(10)).await;
         assert_eq!(open.unwrap().1, next, "{more:?}");
         until("the switchover is done", async || rig.role().await.holder == name).await;
         primary = rig.redundant().await;
@@ -197,7 +197,7 @@ async fn exported_configurations_of_haproxy_follow_a_switchover_and_cut_old_sess
         let mut args = vec!["routes", "export", SERVICE, "--format", "libpq"];
         args.extend(more);
         let string = output(&rig, &args);
-        let Access { user, password, dbname, .. } = &rig.access;
+        let DatabaseAccess { user, password, dbname, .. } = &rig.access;
         let whole = format!("{} user={user} password={password} dbname={dbname}", string.trim());
         let psql = Command::new("psql")
             .args(["-XAtc", "SELECT pg_is_in_recovery()"])
@@ -249,7 +249,8 @@ async fn told_at_once(rig: &Rig, primary: usize) {
             .spawn()
             .unwrap(),
     );
-    let (old, at) = access.writable_within(Pace::STEADY, 0, Duration::from_secs(10)).await.unwrap();
+    let (old, at) =
+        access.writable_within(ClientTiming::STEADY, 0, Duration::from_secs(10)).await.unwrap();
     assert_eq!(at, primary);
     until("it is told of", async || {
         let shown = output(rig, &["routes", SERVICE, "-o", "json"]);
@@ -265,7 +266,7 @@ async fn told_at_once(rig: &Rig, primary: usize) {
     let (name, asked) = (rig.name(next).to_string(), Instant::now());
     output(rig, &["switchover", SERVICE, "--to", &name, "--reason", "a test"]);
     until("the old session is cut", async || old.client().is_closed()).await;
-    let open = access.writable_within(Pace::STEADY, 0, Duration::from_secs(8)).await;
+    let open = access.writable_within(ClientTiming::STEADY, 0, Duration::from_secs(8)).await;
     assert_eq!(open.unwrap().1, next);
     assert!(asked.elapsed() < Duration::from_secs(8), "{:?}", asked.elapsed());
     until("the switchover is done", async || rig.role().await.holder == name).await;

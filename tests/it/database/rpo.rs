@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use regent_core::spec::OnRpo;
 use regent_lab::databases::{SERVICE, signal_agent};
-use regent_lab::network::{Cut, Line};
-use regent_lab::process::Fault;
+use regent_lab::network::{Cut, LinkQuality};
+use regent_lab::process::ProcessSignal;
 
 use super::cut::{Side, can_cut, network};
 use super::drills::says;
@@ -59,11 +59,11 @@ async fn commits_wait_for_the_other_region_until_it_is_back_or_an_operator_lifts
         // Without the block, the fencer would have killed the primary by now.
         tokio::time::sleep_until((fault + 2 * RPO).into()).await;
         assert!(load.writer.ledger().first_ack(fault + RPO).is_none());
-        let reader = rig.access.host(primary, PATIENCE).await.unwrap();
+        let reader = rig.access.connect_host(primary, PATIENCE).await.unwrap();
         reader.batch("SELECT 1", PATIENCE).await.unwrap();
         match is_lifted {
             true => declare(&rig, OnRpo::Alarm).await,
-            false => network(&rig).mend().unwrap(),
+            false => network(&rig).heal().unwrap(),
         }
         load.resumed(Instant::now(), None).await;
         load.progress(100).await;
@@ -80,7 +80,7 @@ async fn commits_wait_for_the_other_region_until_it_is_back_or_an_operator_lifts
     rig.cluster.json(&["resume", SERVICE, "--reason", "repaired"]);
     is_promised(&rig, true).await;
 
-    let session = rig.access.host(primary, PATIENCE).await.unwrap();
+    let session = rig.access.connect_host(primary, PATIENCE).await.unwrap();
     for (change, is_proven) in [("SET synchronous_commit = off", false), ("RESET ALL", true)] {
         session.batch(&format!("ALTER ROLE CURRENT_USER {change}"), PATIENCE).await.unwrap();
         is_promised(&rig, is_proven).await;
@@ -98,8 +98,8 @@ async fn hinder(rig: &Rig, primary: usize, way: u64) -> &'static str {
     let fault = Instant::now();
     let name = match way % 4 {
         0 => {
-            let slow = Line { round_trip: 3 * RPO, loss_percent: 0.0 };
-            network(rig).lay(rig.name(FAR).as_str(), slow).unwrap();
+            let slow = LinkQuality { round_trip: 3 * RPO, loss_percent: 0.0 };
+            network(rig).set_link_quality(rig.name(FAR).as_str(), slow).unwrap();
             "a slow line"
         }
         1 => {
@@ -110,7 +110,7 @@ async fn hinder(rig: &Rig, primary: usize, way: u64) -> &'static str {
             // The standbys of `eu` certify the primary, so that only the cap ends it in time.
             network(rig).cut(&[Cut { who: "eu".to_owned(), ..Cut::default() }]).unwrap();
             tokio::time::sleep(RPO / 2).await;
-            signal_agent(&rig.instances()[primary], Fault::Freeze).unwrap();
+            signal_agent(&rig.instances()[primary], ProcessSignal::Freeze).unwrap();
             "a frozen agent"
         }
         _ => return "no other fault",
@@ -133,9 +133,9 @@ async fn a_lost_home_region_takes_at_most_the_rpo_with_it() {
         let side = Side::start(&rig, old).await;
         let way = hinder(&rig, old, round).await;
         (0..FAR).for_each(|at| rig.kill_host(at));
-        rig.cluster.signal(node, Fault::Kill);
-        network(&rig).lay(rig.name(FAR).as_str(), Line::PERFECT).unwrap();
-        network(&rig).mend().unwrap();
+        rig.cluster.signal(node, ProcessSignal::Kill);
+        network(&rig).set_link_quality(rig.name(FAR).as_str(), LinkQuality::PERFECT).unwrap();
+        network(&rig).heal().unwrap();
 
         let asked = question(&rig).await;
         assert!(
@@ -164,7 +164,7 @@ async fn a_lost_home_region_takes_at_most_the_rpo_with_it() {
 async fn throughput(rig: &Rig, primary: usize) -> u64 {
     let end = Instant::now() + Duration::from_secs(4);
     let session = async || {
-        let (session, mut count) = (rig.access.host(primary, PATIENCE).await.unwrap(), 0);
+        let (session, mut count) = (rig.access.connect_host(primary, PATIENCE).await.unwrap(), 0);
         while Instant::now() < end {
             session.batch("INSERT INTO rate VALUES (1)", PATIENCE).await.unwrap();
             count += 1;
@@ -181,7 +181,7 @@ async fn with_a_healthy_line_no_commit_waits_for_the_rpo() {
     }
     let rig = Rig::up_over_regions("rpo-rate", Layout::SMALL).await;
     let primary = rig.redundant().await;
-    let session = rig.access.host(primary, PATIENCE).await.unwrap();
+    let session = rig.access.connect_host(primary, PATIENCE).await.unwrap();
     session.batch("CREATE TABLE rate (n int)", PATIENCE).await.unwrap();
     let mut counts = [0, 0];
     for round in 0..knob("REGENT_ROUNDS", 2) {

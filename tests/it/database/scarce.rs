@@ -4,7 +4,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 
 use super::load::Load;
 use super::rig::Rig;
@@ -22,7 +22,7 @@ fn allow(rig: &Rig, files: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agents_without_a_file_replace_no_primary_that_serves() {
-    let rig = Rig::up("scarce", Mode::Quorum).await;
+    let rig = Rig::up("scarce", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let before = rig.operations().await.len();
     let load = Load::start(&rig).await;

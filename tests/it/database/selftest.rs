@@ -2,7 +2,7 @@
 
 use std::process::{Command, Output};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
 use serde_json::Value;
 
@@ -21,7 +21,7 @@ fn selftest(rig: &Rig, dir: &str) -> Output {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_selftest_refuses_a_service_without_its_tag_and_leaves_nothing_in_a_scratch_service() {
-    let rig = Rig::up("selftest", Mode::Quorum).await;
+    let rig = Rig::up("selftest", ReplicationMode::Quorum).await;
     let first = rig.redundant().await;
     let refused = selftest(&rig, "refused");
     let said = [refused.stdout, refused.stderr].concat();
@@ -47,7 +47,7 @@ async fn a_selftest_refuses_a_service_without_its_tag_and_leaves_nothing_in_a_sc
 
     let second = rig.redundant().await;
     assert_ne!(first, second);
-    let session = rig.access.host(second, PATIENCE).await.unwrap();
+    let session = rig.access.connect_host(second, PATIENCE).await.unwrap();
     let sql = "SELECT 1 FROM pg_class WHERE relname LIKE 'regent_selftest%'";
     assert!(session.client().query(sql, &[]).await.unwrap().is_empty());
     assert!(!rig.cluster.json(&["election", "list"]).to_string().contains("selftest/"));

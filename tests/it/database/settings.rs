@@ -5,9 +5,9 @@ use std::fs;
 use std::io::Write as _;
 use std::process::Command;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::{SERVICE, signal_agent, start_agent};
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 
 use super::load::Load;
 use super::rig::Rig;
@@ -31,24 +31,24 @@ fn issue_for_days(rig: &Rig, at: usize, days: u32) {
 /// Adds a rule that cannot be read to an agent's file, and starts the agent with it.
 async fn mistype(rig: &mut Rig, at: usize) {
     let instance = rig.instances()[at].clone();
-    let text = fs::read_to_string(instance.config()).unwrap();
+    let text = fs::read_to_string(instance.config_file()).unwrap();
     let rules = "[postgres]\nclient_hba = [\"host all all 10.0.0.0/33 scram-sha-256\"]\n";
-    fs::write(instance.config(), text.replace("[postgres]\n", rules)).unwrap();
-    let config = instance.config();
+    fs::write(instance.config_file(), text.replace("[postgres]\n", rules)).unwrap();
+    let config = instance.config_file();
     let check = ["agent", "--check", "--config", config.to_str().unwrap()];
     let out = Command::new(REGENT).args(check).output().unwrap();
     let said = String::from_utf8_lossy(&out.stderr).into_owned();
     assert!(!out.status.success() && said.contains("client_hba, line 1: invalid CIDR"), "{said}");
 
-    assert!(signal_agent(&instance, Fault::Kill).unwrap());
-    assert!(instance.process.unwrap().wait_gone(PATIENCE).await);
+    assert!(signal_agent(&instance, ProcessSignal::Kill).unwrap());
+    assert!(instance.process.unwrap().wait_for_exit(PATIENCE).await);
     start_agent(&mut rig.cluster.lab, at).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn settings_raised_on_the_primary_alone_and_a_mistyped_rule_do_no_harm_in_the_next_failover()
 {
-    let mut rig = Rig::up("settings", Mode::Quorum).await;
+    let mut rig = Rig::up("settings", ReplicationMode::Quorum).await;
     let first = rig.redundant().await;
     let load = Load::start(&rig).await;
     let standbys = [(first + 1) % 3, (first + 2) % 3];

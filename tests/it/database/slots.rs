@@ -1,9 +1,9 @@
 //! The primary keeps WAL for a standby that is away, also through a restart of its agent, and only as
 //! far as its disk allows.
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::{SERVICE, start_agent};
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 
 use super::alone::end_agent;
 use super::cutover::site::{Site, said, well, without_archive};
@@ -37,7 +37,8 @@ pub async fn lead_from_a_disk(rig: &mut Rig, service: &str, at: usize, size: &st
 #[tokio::test(flavor = "multi_thread")]
 async fn the_slot_of_an_absent_standby_goes_before_the_disk_is_full_and_the_standby_heals() {
     let _disk;
-    let mut site = Site::up("slot-room", Mode::Quorum, |text, _| without_archive(&text)).await;
+    let mut site =
+        Site::up("slot-room", ReplicationMode::Quorum, |text, _| without_archive(&text)).await;
     let primary = (site.rig.redundant().await + 1) % 3;
     let (absent, present) = ((primary + 1) % 3, (primary + 2) % 3);
     let Some(disk) = lead_from_a_disk(&mut site.rig, SERVICE, primary, "400M").await else {
@@ -74,7 +75,7 @@ async fn the_slot_of_an_absent_standby_goes_before_the_disk_is_full_and_the_stan
 /// were taken out. A slot that it dropped and made again would keep no WAL, so the test compares positions.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_that_starts_without_nodes_keeps_the_slot_of_an_absent_standby() {
-    let mut rig = Rig::up("slots", Mode::Quorum).await;
+    let mut rig = Rig::up("slots", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let absent = (primary + 1) % 3;
     let load = Load::start(&rig).await;
@@ -89,15 +90,15 @@ async fn an_agent_that_starts_without_nodes_keeps_the_slot_of_an_absent_standby(
     until("an unused slot that keeps WAL", async || kept_from().await.is_some()).await;
     let before = kept_from().await;
 
-    (1..=3).for_each(|id| rig.cluster.signal(id, Fault::Freeze));
-    end_agent(&rig, primary, Fault::Kill).await;
+    (1..=3).for_each(|id| rig.cluster.signal(id, ProcessSignal::Freeze));
+    end_agent(&rig, primary, ProcessSignal::Kill).await;
     let earlier = rig.log(primary).len();
     start_agent(&mut rig.cluster.lab, primary).unwrap();
     let has_said = |words: &str| rig.log(primary)[earlier..].contains(words);
     until("the new agent's look at its slots", async || has_said("done step=EnsureSlots")).await;
     assert_eq!(kept_from().await, before, "before a node has named the instances");
 
-    (1..=3).for_each(|id| rig.cluster.signal(id, Fault::Thaw));
+    (1..=3).for_each(|id| rig.cluster.signal(id, ProcessSignal::Thaw));
     until("a node's answer", async || has_said("connected to a coordinator")).await;
     load.progress(100).await;
     assert_eq!(kept_from().await, before, "after a node has answered");
@@ -107,10 +108,11 @@ async fn an_agent_that_starts_without_nodes_keeps_the_slot_of_an_absent_standby(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_slot_of_the_last_standby_goes_when_that_is_removed() {
-    let rig = Rig::up("last-slot", Mode::Lease).await;
+    let rig = Rig::up("last-slot", ReplicationMode::Lease).await;
     let primary = rig.redundant().await;
-    let (name, session) = (rig.name(primary), rig.access.host(primary, PATIENCE).await.unwrap());
-    rig.declare(|policy| policy.survive = regent_core::spec::Survive::Instance).await;
+    let (name, session) =
+        (rig.name(primary), rig.access.connect_host(primary, PATIENCE).await.unwrap());
+    rig.declare(|policy| policy.survive = regent_core::spec::SurvivalTarget::Instance).await;
     for at in (0..3).filter(|at| *at != primary) {
         rig.kill_host(at);
     }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
 
 use super::load::Load;
@@ -74,7 +74,7 @@ impl Drop for Disk {
 }
 
 /// A short stall, then a long one, under writers.
-async fn stall(what: &str, mode: Mode) {
+async fn stall(what: &str, mode: ReplicationMode) {
     if !rustix::process::geteuid().is_root() {
         eprintln!("NOT RUN: a file system that can be frozen needs root");
         return;
@@ -123,10 +123,10 @@ async fn stall(what: &str, mode: Mode) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_short_stall_of_the_disk_changes_nothing_and_after_a_long_one_another_instance_writes() {
-    stall("stalled", Mode::Quorum).await;
+    stall("stalled", ReplicationMode::Quorum).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_lease_mode_too_a_short_stall_changes_nothing_and_a_long_one_ends_within_5_seconds() {
-    stall("stalled-lease", Mode::Lease).await;
+    stall("stalled-lease", ReplicationMode::Lease).await;
 }

@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
-use regent_core::agent::Notebook;
-use regent_core::authz::Role;
-use regent_core::spec::Mode;
+use regent_core::agent::AgentState;
+use regent_core::authz::AccessRole;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
 
 use super::load::Load;
@@ -56,7 +56,7 @@ impl Drop for Stranger {
 /// The configuration of a standby whose own agent is dead, changed.
 fn changed(rig: &Rig, at: usize, name: &str, change: impl Fn(&str) -> String) -> PathBuf {
     let instance = &rig.instances()[at];
-    let text = std::fs::read_to_string(instance.config()).unwrap();
+    let text = std::fs::read_to_string(instance.config_file()).unwrap();
     let changed = change(&text);
     assert_ne!(changed, text, "nothing was changed");
     let path = instance.dir.join(format!("{name}.toml"));
@@ -70,7 +70,7 @@ fn run(config: &Path) -> Output {
 
 /// Nothing of the standby runs; the others go on.
 async fn without_a_standby(what: &str) -> (Rig, Load, usize, usize) {
-    let rig = Rig::up(what, Mode::Quorum).await;
+    let rig = Rig::up(what, ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let load = Load::start(&rig).await;
     let standby = (primary + 1) % 3;
@@ -119,7 +119,8 @@ async fn a_wrong_configuration_names_what_is_wrong_and_who_is_nobody_is_told_so(
 
     // A good certificate, for an instance that is not declared.
     let pki = rig.cluster.lab.pki_dir();
-    let request = regent_rpc::pki::Request::new(Role::Agent, format!("{SERVICE}/pg9"));
+    let request =
+        regent_rpc::pki::CertificateRequest::new(AccessRole::Agent, format!("{SERVICE}/pg9"));
     regent_rpc::pki::issue(&pki, &request).unwrap();
     let undeclared = changed(&rig, standby, "undeclared", |text| {
         let mine = format!("instance = \"{me}\"");
@@ -132,7 +133,7 @@ async fn a_wrong_configuration_names_what_is_wrong_and_who_is_nobody_is_told_so(
 
     // The watchdog's device was missing before. Now it exists: the agent feeds it, and says so.
     assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
-    std::fs::copy(&early, rig.instances()[standby].config()).unwrap();
+    std::fs::copy(&early, rig.instances()[standby].config_file()).unwrap();
     regent_lab::databases::start_agent(&mut rig.cluster.lab, standby).unwrap();
     let fed = std::thread::spawn(move || {
         std::io::Read::read(&mut std::fs::File::open(fifo)?, &mut [0; 8])
@@ -194,7 +195,7 @@ async fn data_of_another_cluster_neither_leads_nor_is_followed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_agent_that_claims_the_primary_is_told_so_and_the_first_one_goes_on() {
-    let rig = Rig::up("strange-twin", Mode::Quorum).await;
+    let rig = Rig::up("strange-twin", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let load = Load::start(&rig).await;
     let epoch = rig.role().await.epoch;
@@ -220,8 +221,10 @@ async fn a_second_agent_that_claims_the_primary_is_told_so_and_the_first_one_goe
 async fn a_directive_below_the_highest_seen_is_refused_and_a_higher_one_obeyed() {
     let (mut rig, load, primary, standby) = without_a_standby("strange-old").await;
     // As if the next directive had come, and the coordinators had forgotten it.
-    let mut notes = regent_agent::Notes::open(&rig.instances()[standby].state_dir()).unwrap();
-    let told = |book: &mut Notebook| book.directive.as_mut().expect("it was told").revision.0 += 5;
+    let mut notes =
+        regent_agent::AgentStateFile::open(&rig.instances()[standby].state_dir()).unwrap();
+    let told =
+        |book: &mut AgentState| book.directive.as_mut().expect("it was told").revision.0 += 5;
     notes.change(told).unwrap();
 
     regent_lab::databases::start_agent(&mut rig.cluster.lab, standby).unwrap();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
 use tokio::process::{Child, Command};
 
@@ -27,12 +27,12 @@ fn receiver(rig: &Rig, primary: usize, name: &str, more: &[&str]) -> Child {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_receiver_with_the_name_or_the_slot_of_a_standby_acknowledges_nothing_and_is_ended() {
-    let rig = Rig::up("foreign", Mode::Quorum).await;
+    let rig = Rig::up("foreign", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let session = rig.access.writable_host(primary, PATIENCE).await.unwrap();
     let standbys = [1, 2].map(|more| (primary + more) % 3);
     let [first, second] = standbys.map(|at| rig.name(at).to_string());
-    let names = async || rig.access.replication(primary, PATIENCE).await.unwrap();
+    let names = async || rig.access.replication_status(primary, PATIENCE).await.unwrap();
     until("names with tags", async || names().await.1.matches(':').count() == 2).await;
     standbys.iter().for_each(|at| rig.kill_host(*at));
     until("the end of their streams", async || names().await.0 == 0).await;

@@ -4,7 +4,7 @@
 use std::process::Command;
 use std::time::Instant;
 
-use regent_core::spec::{LoweredSync, Mode, Policy};
+use regent_core::spec::{LoweredSync, Policy, ReplicationMode};
 use regent_lab::databases::SERVICE;
 use regent_lab::writer::access::Session;
 
@@ -20,7 +20,7 @@ fn explained(rig: &Rig) -> String {
 /// Hole 2, made permanent by a role's own default.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_role_with_lowered_synchronous_commit_is_told_of_until_it_is_reset() {
-    let rig = Rig::up("lowered", Mode::Quorum).await;
+    let rig = Rig::up("lowered", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let load = Load::start(&rig).await;
     let session = rig.access.writable_host(primary, PATIENCE).await.unwrap();
@@ -49,7 +49,7 @@ async fn a_role_with_lowered_synchronous_commit_is_told_of_until_it_is_reset() {
 /// policy does then.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_session_lowers_is_told_and_under_a_strict_policy_it_is_shut_out() {
-    let mut rig = Rig::up("strict-sync", Mode::Quorum).await;
+    let mut rig = Rig::up("strict-sync", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
     let lowered = async || {
@@ -98,7 +98,7 @@ async fn what_a_session_lowers_is_told_and_under_a_strict_policy_it_is_shut_out(
     session.batch(&lower, PATIENCE).await.unwrap();
     ends(&session).await;
     until("the role to be refused", async || {
-        let said = rig.access.host(old, PATIENCE).await.err().map(|why| why.to_string());
+        let said = rig.access.connect_host(old, PATIENCE).await.err().map(|why| why.to_string());
         said.is_some_and(|why| why.contains("pg_hba.conf rejects"))
     })
     .await;
@@ -152,7 +152,7 @@ async fn change_names_until_noticed(rig: &Rig, at: usize) {
 /// Hole 5: the names themselves, as `ALTER SYSTEM` leaves them.
 #[tokio::test(flavor = "multi_thread")]
 async fn names_changed_by_hand_are_put_back_and_no_promised_row_is_lost_afterwards() {
-    let mut rig = Rig::up("names", Mode::Quorum).await;
+    let mut rig = Rig::up("names", ReplicationMode::Quorum).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
     let auto = rig.instances()[old].data_dir().join("postgresql.auto.conf");
@@ -174,7 +174,7 @@ async fn names_changed_by_hand_are_put_back_and_no_promised_row_is_lost_afterwar
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_setting_that_lowers_the_commits_of_all_sessions_is_removed() {
-    let rig = Rig::up("lowered-all", Mode::Quorum).await;
+    let rig = Rig::up("lowered-all", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     rig.resting().await;
     let auto = rig.instances()[primary].data_dir().join("postgresql.auto.conf");
@@ -185,7 +185,7 @@ async fn a_setting_that_lowers_the_commits_of_all_sessions_is_removed() {
     let is_removed =
         async || !std::fs::read_to_string(&auto).unwrap().contains("\nsynchronous_commit");
     until("the file to be clean", is_removed).await;
-    let session = rig.access.host(primary, PATIENCE).await.unwrap();
+    let session = rig.access.connect_host(primary, PATIENCE).await.unwrap();
     let shown = async || session.client().query_one("SHOW synchronous_commit", &[]).await.unwrap();
     until("the setting in force", async || shown().await.get::<_, &str>(0) == "on").await;
 }

@@ -14,9 +14,9 @@
 
 use std::time::Duration;
 
-use regent_core::spec::{Detection, LossBound, Mode, Policy};
+use regent_core::spec::{DetectionTimeouts, LossBound, Policy, ReplicationMode};
 use regent_lab::Profile;
-use regent_lab::writer::Pace;
+use regent_lab::writer::ClientTiming;
 
 /// Two labs and two other busy processes leave each lab about a third of the CPU time that it has alone.
 const SLOWDOWN: u32 = 3;
@@ -35,25 +35,29 @@ pub fn profile() -> Profile {
     if is_relaxed() { Profile::Wan } else { Profile::Lan }
 }
 
-pub fn detection() -> Detection {
+pub fn detection() -> DetectionTimeouts {
     match is_relaxed() {
-        true => Detection { silent_host_ms: 3_000, stalled_disk_ms: 10_000, no_login_ms: 20_000 },
-        false => Detection::default(),
+        true => DetectionTimeouts {
+            silent_host_ms: 3_000,
+            stalled_disk_ms: 10_000,
+            no_login_ms: 20_000,
+        },
+        false => DetectionTimeouts::default(),
     }
 }
 
 /// Gives a lab's policy the relaxed failure detection, and a loss bound that fits its longer lease.
 pub fn relax(policy: &mut Policy) {
     policy.detection = detection();
-    if policy.mode == Mode::Lease {
+    if policy.mode == ReplicationMode::Lease {
         // The default bound covers only the default lease, so each failover would wait for approval.
-        policy.loss_bound.max_ms = LossBound::usual_ms(policy.ttl_ms);
+        policy.loss_bound.max_ms = LossBound::default_max_ms(policy.ttl_ms);
     }
 }
 
 /// The lease and the failure detection, as lines for the table `[policy]` of a declaration file.
 pub fn policy_lines() -> String {
-    let Detection { silent_host_ms, stalled_disk_ms, no_login_ms } = detection();
+    let DetectionTimeouts { silent_host_ms, stalled_disk_ms, no_login_ms } = detection();
     format!(
         "ttl_ms = {}\ndetection.silent_host_ms = {silent_host_ms}\n\
          detection.stalled_disk_ms = {stalled_disk_ms}\ndetection.no_login_ms = {no_login_ms}\n",
@@ -72,7 +76,11 @@ pub fn patience_option(seconds: u64) -> String {
 }
 
 /// The pace of the application, and its deadlines for a login and for a statement.
-pub fn pace() -> Pace {
-    let usual = Pace::STEADY;
-    Pace { connect: patience(usual.connect), statement: patience(usual.statement), ..usual }
+pub fn pace() -> ClientTiming {
+    let usual = ClientTiming::STEADY;
+    ClientTiming {
+        connect_timeout: patience(usual.connect_timeout),
+        statement_timeout: patience(usual.statement_timeout),
+        ..usual
+    }
 }

@@ -4,10 +4,10 @@ use std::fs;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::{SERVICE, start_agent};
-use regent_lab::process::Fault;
-use regent_lab::writer::Fate;
+use regent_lab::process::ProcessSignal;
+use regent_lab::writer::WriteOutcome;
 use serde_json::Value;
 
 use super::load::Load;
@@ -71,7 +71,7 @@ async fn shown(rig: &Rig, setting: &str) -> Vec<String> {
     for at in 0..rig.instances().len() {
         let sql = format!("SELECT current_setting('{setting}')");
         let value = async {
-            let session = rig.access.host(at, SOON).await.ok()?;
+            let session = rig.access.connect_host(at, SOON).await.ok()?;
             let row = session.client().query_one(&sql, &[]);
             Some(tokio::time::timeout(SOON, row).await.ok()?.ok()?.get(0))
         };
@@ -101,7 +101,7 @@ async fn until_shown(rig: &Rig, setting: &str, values: [&str; 3]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn settings_reach_all_instances_and_a_restart_costs_clients_one_switchover() {
-    let rig = Rig::up("upkeep", Mode::Quorum).await;
+    let rig = Rig::up("upkeep", ReplicationMode::Quorum).await;
     let first = rig.redundant().await;
     let load = Load::start(&rig).await;
 
@@ -158,12 +158,12 @@ async fn settings_reach_all_instances_and_a_restart_costs_clients_one_switchover
     let gap = ledger.longest_gap(begun, ended).length();
     assert!(gap < SOON, "{gap:?} without writes");
     println!("a rolling restart of three instances: {gap:?} without writes");
-    assert!(!ledger.ids(Fate::Acked).is_empty());
+    assert!(!ledger.ids(WriteOutcome::Acked).is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restart_repairs_a_standby_whose_receiver_hangs() {
-    let rig = Rig::up("hung-receiver", Mode::Quorum).await;
+    let rig = Rig::up("hung-receiver", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let load = Load::start(&rig).await;
     let standby = (primary + 1) % 3;
@@ -172,8 +172,8 @@ async fn a_restart_repairs_a_standby_whose_receiver_hangs() {
         let title = fs::read(format!("/proc/{}/cmdline", it.pid)).unwrap_or_default();
         String::from_utf8_lossy(&title).contains(": walreceiver")
     });
-    assert!(receiver.unwrap().signal(Fault::Freeze).unwrap());
-    let session = rig.access.host(primary, SOON).await.unwrap();
+    assert!(receiver.unwrap().signal(ProcessSignal::Freeze).unwrap());
+    let session = rig.access.connect_host(primary, SOON).await.unwrap();
     for _ in 0..70 {
         let mebibyte = "SELECT pg_logical_emit_message(true, 'lag', repeat('x', 1 << 20))";
         session.client().batch_execute(mebibyte).await.unwrap();
@@ -195,7 +195,7 @@ async fn a_restart_repairs_a_standby_whose_receiver_hangs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_is_copied_anew_removed_and_added_by_verbs() {
-    let mut rig = Rig::up("regrow", Mode::Quorum).await;
+    let mut rig = Rig::up("regrow", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let load = Load::start(&rig).await;
     let standby = (primary + 1) % 3;
@@ -270,7 +270,7 @@ async fn a_standby_is_copied_anew_removed_and_added_by_verbs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_of_two_gets_a_new_standby_when_one_is_lost_for_good() {
-    let mut rig = Rig::up("of-two", Mode::Quorum).await;
+    let mut rig = Rig::up("of-two", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let (lost, spare) = ((primary + 1) % 3, (primary + 2) % 3);
     let name = rig.name(spare).to_string();
@@ -298,7 +298,7 @@ async fn a_service_of_two_gets_a_new_standby_when_one_is_lost_for_good() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_host_that_dies_soon_after_the_first_is_replaced_too() {
-    let mut rig = Rig::up("second", Mode::Quorum).await;
+    let mut rig = Rig::up("second", ReplicationMode::Quorum).await;
     let first = rig.redundant().await;
     // The usual ten minutes between two failovers that take the role from the same instance.
     let usual = file(&rig, "", &[]).await.replace("cooldown_ms = 0", "cooldown_ms = 600000");
@@ -321,13 +321,13 @@ async fn a_second_host_that_dies_soon_after_the_first_is_replaced_too() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_secret_comes_from_each_hosts_file_and_a_host_refuses_the_settings_that_it_forbids() {
-    let mut rig = Rig::up("host-rules", Mode::Quorum).await;
+    let mut rig = Rig::up("host-rules", ReplicationMode::Quorum).await;
     let standby = (rig.redundant().await + 1) % 3;
     let wanted = "[postgresql.parameters]\n'app.token' = '${secret:token}'";
     let refusal = said(&apply(&rig, wanted, &[]).await);
     assert!(refusal.contains("secrets/token: No such file"), "{refusal}");
     let put = |rig: &Rig, value: &str| {
-        for dir in rig.instances().iter().map(|one| one.config().with_file_name("secrets")) {
+        for dir in rig.instances().iter().map(|one| one.config_file().with_file_name("secrets")) {
             fs::create_dir_all(&dir).unwrap();
             fs::write(dir.join("token"), format!("{value}\n")).unwrap();
         }
@@ -340,7 +340,7 @@ async fn a_secret_comes_from_each_hosts_file_and_a_host_refuses_the_settings_tha
     told += &said(&apply(&rig, &wanted.replace("'app.token'", "work_mem"), &[]).await);
     assert!(told.contains("invalid value for parameter"), "{told}");
 
-    let config = rig.instances()[standby].config();
+    let config = rig.instances()[standby].config_file();
     let text = fs::read_to_string(&config).unwrap();
     let misspelt = "[postgres]\nforbid_declared = ['work_mem', 'priviledged']\n";
     fs::write(&config, text.replace("[postgres]\n", misspelt)).unwrap();
@@ -373,7 +373,7 @@ async fn a_secret_comes_from_each_hosts_file_and_a_host_refuses_the_settings_tha
 
 #[tokio::test(flavor = "multi_thread")]
 async fn declared_maps_reach_each_instance_outlast_a_clone_and_go_with_the_declaration() {
-    let rig = Rig::up("ident", Mode::Quorum).await;
+    let rig = Rig::up("ident", ReplicationMode::Quorum).await;
     let standby = (rig.redundant().await + 1) % 3;
     let maps = |at: usize| rig.instances()[at].data_dir().join("pg_ident.conf");
     let text = |at| fs::read_to_string(maps(at)).unwrap_or_default();

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use regent_core::spec::{Mode, VerifyPolicy};
-use regent_core::verify::Effort;
+use regent_core::spec::{ReplicationMode, VerifyPolicy};
+use regent_core::verify::VerifyEffort;
 use regent_lab::databases::SERVICE;
 use serde_json::Value;
 
@@ -38,7 +38,7 @@ const MIGRATIONS: &str = "CREATE TABLE IF NOT EXISTS brief (id serial PRIMARY KE
   PERFORM pg_sleep(0.05)";
 
 async fn up(what: &str) -> (Site, usize) {
-    let site = Site::up(what, Mode::Quorum, |text, _| without_archive(&text)).await;
+    let site = Site::up(what, ReplicationMode::Quorum, |text, _| without_archive(&text)).await;
     let primary = site.rig.redundant().await;
     site.sql(primary, SCHEMA).await;
     (site, primary)
@@ -221,7 +221,7 @@ async fn a_verification_keeps_its_rate_yields_to_a_role_change_and_follows_a_fai
     assert_eq!(verify(&site, &["--show"])["summary"], "the primary has changed");
 
     let verify_policy =
-        VerifyPolicy { every_ms: 0, after_failover: true, effort: Effort::default() };
+        VerifyPolicy { every_ms: 0, after_failover: true, effort: VerifyEffort::default() };
     site.rig.declare(|policy| policy.verify = Some(verify_policy)).await;
     // Just after a switchover, an agent may restart a killed server before a failover begins.
     let (second, old) = (site.rig.redundant().await, site.rig.role().await.epoch);

@@ -5,9 +5,9 @@
 
 use std::time::{Duration, Instant};
 
-use regent_core::spec::{CoordinatorLoss, Mode, Survive};
+use regent_core::spec::{CoordinatorLoss, ReplicationMode, SurvivalTarget};
 use regent_lab::network::Cut;
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 use regent_lab::writer::Ledger;
 use regent_rpc::pb::v1;
 
@@ -45,7 +45,7 @@ pub async fn holds(rig: &Rig, count: usize) {
 }
 
 async fn writes_without_nodes(rig: &Rig, load: &Load, away: Duration) {
-    (1..=3).for_each(|node| rig.cluster.signal(node, Fault::Kill));
+    (1..=3).for_each(|node| rig.cluster.signal(node, ProcessSignal::Kill));
     let end = Instant::now() + away;
     let is_through = async || last_ack(&load.writer.ledger()) >= end;
     within(away + PATIENCE, "rows through the time without nodes", is_through).await;
@@ -53,7 +53,7 @@ async fn writes_without_nodes(rig: &Rig, load: &Load, away: Duration) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_any_node_no_write_fails_until_a_witness_is_lost_too() {
-    let mut rig = Rig::up("witnesses", Mode::Lease).await;
+    let mut rig = Rig::up("witnesses", ReplicationMode::Lease).await;
     let primary = rig.redundant().await;
     holds(&rig, 2).await;
     let (epoch, postmaster) = (rig.role().await.epoch, rig.postmaster(primary).await);
@@ -81,7 +81,7 @@ async fn without_any_node_no_write_fails_until_a_witness_is_lost_too() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_primary_holds_beside_a_dead_standby_and_without_any_heir() {
-    let mut rig = Rig::up("witnesses-few", Mode::Lease).await;
+    let mut rig = Rig::up("witnesses-few", ReplicationMode::Lease).await;
     let primary = rig.redundant().await;
     let load = Load::start(&rig).await;
     rig.kill_host((primary + 1) % 3);
@@ -91,7 +91,7 @@ async fn a_primary_holds_beside_a_dead_standby_and_without_any_heir() {
 
     let name = rig.name(primary);
     rig.declare_all(|spec| {
-        spec.policy.survive = Survive::Instance;
+        spec.policy.survive = SurvivalTarget::Instance;
         spec.instances.iter_mut().for_each(|it| it.priority = (it.name == name).into())
     })
     .await;
@@ -115,7 +115,7 @@ async fn a_primary_that_is_cut_off_alone_or_with_one_standby_ends_before_the_gra
     if !can_cut() {
         return;
     }
-    let mut rig = Rig::up_on_network("witnesses-cut", Mode::Lease).await;
+    let mut rig = Rig::up_on_network("witnesses-cut", ReplicationMode::Lease).await;
     rig.declare(|policy| policy.failover_cooldown_ms = 0).await;
     // The last round cuts the standbys off from a primary that holds already.
     for (keeps_one, holds_first) in [(false, false), (true, false), (true, true)] {
@@ -125,7 +125,7 @@ async fn a_primary_that_is_cut_off_alone_or_with_one_standby_ends_before_the_gra
         let [own, near, far] = [0, 1, 2].map(|step| rig.name((old + step) % 3).to_string());
         let nodes = Vec::from_iter((1..=3).map(|id| format!("node-{id}")));
         if holds_first {
-            (1..=3).for_each(|node| rig.cluster.signal(node, Fault::Freeze));
+            (1..=3).for_each(|node| rig.cluster.signal(node, ProcessSignal::Freeze));
             let end = Instant::now() + 2 * ttl();
             until("a hold", async || last_ack(&load.writer.ledger()) >= end).await;
         }
@@ -137,7 +137,7 @@ async fn a_primary_that_is_cut_off_alone_or_with_one_standby_ends_before_the_gra
         } else {
             cut(&rig, &own, &[]);
         }
-        (1..=3).for_each(|node| rig.cluster.signal(node, Fault::Thaw));
+        (1..=3).for_each(|node| rig.cluster.signal(node, ProcessSignal::Thaw));
         let first = load.resumed(fault + ttl() / 3, Some(old)).await;
         assert_eq!(rig.heal().await, first.host);
 
@@ -161,7 +161,7 @@ async fn failover(rig: &mut Rig, policy: CoordinatorLoss, is_silent: bool) -> Du
     rig.resting().await;
     let postmaster = rig.postmaster(old).await;
     let fault = if is_silent { cut(rig, rig.name(old).as_str(), &[]) } else { Instant::now() };
-    assert!(postmaster.signal(Fault::Kill).unwrap());
+    assert!(postmaster.signal(ProcessSignal::Kill).unwrap());
     load.resumed(fault, Some(old)).await;
     rig.heal().await;
     let operation = rig.finished().await;
@@ -175,7 +175,7 @@ async fn a_hold_costs_a_failover_little_time() {
     if !can_cut() {
         return;
     }
-    let mut rig = Rig::up_on_network("witnesses-times", Mode::Lease).await;
+    let mut rig = Rig::up_on_network("witnesses-times", ReplicationMode::Lease).await;
     for is_silent in [false, true] {
         let mut times = [Vec::new(), Vec::new()];
         for _ in 0..knob("REGENT_ROUNDS", 1) {

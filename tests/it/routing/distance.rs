@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use regent_lab::Lab;
 use regent_lab::databases::proxy;
-use regent_lab::network::{Line, Machine, within};
+use regent_lab::network::{LinkQuality, Machine, in_namespace};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
@@ -24,7 +24,7 @@ const ROUTER: &str = "router";
 const WRITE: u16 = 6432;
 const SESSIONS: usize = 2_000;
 /// Four times the loss of a bad line, so that ten seconds show what some minutes would.
-const LINE: Line = Line { round_trip: Duration::from_millis(120), loss_percent: 2.0 };
+const LINE: LinkQuality = LinkQuality { round_trip: Duration::from_millis(120), loss_percent: 2.0 };
 
 /// A process in the namespace of the load balancer; ended with the test.
 struct Far {
@@ -55,7 +55,7 @@ impl Far {
 /// A session through the port for writes, and the name of the instance that it reached.
 async fn session(space: String) -> Option<(TcpStream, String)> {
     let connect =
-        move || within(Some(&space), || std::net::TcpStream::connect(("127.0.0.1", WRITE)));
+        move || in_namespace(Some(&space), || std::net::TcpStream::connect(("127.0.0.1", WRITE)));
     let stream = tokio::task::spawn_blocking(connect).await.ok()?.ok()?.ok()?;
     stream.set_nonblocking(true).ok()?;
     let mut stream = TcpStream::from_std(stream).ok()?;
@@ -79,8 +79,8 @@ async fn staged(what: &str) -> Stage {
         address: network.address_of_instance(50),
     };
     network.machines.push(machine.clone());
-    network.join(&machine).unwrap();
-    network.lay(ROUTER, LINE).unwrap();
+    network.create_machine(&machine).unwrap();
+    network.set_link_quality(ROUTER, LINE).unwrap();
     cluster.lab.save().unwrap();
     let mut listeners = Vec::new();
     for _ in 0..2 {
@@ -103,7 +103,7 @@ fn may_make_networks() -> bool {
 }
 
 fn space(lab: &Lab) -> String {
-    lab.network.as_ref().unwrap().space(ROUTER)
+    lab.network.as_ref().unwrap().namespace_of(ROUTER)
 }
 
 /// What `routes export` prints at the load balancer's machine.
@@ -113,7 +113,7 @@ fn export(lab: &Lab, format: &str) -> String {
     verb.args(["lab", "exec", "--as", "router", "--dir"]).arg(&lab.dir);
     verb.args(["--", "routes", "export", ORDERS, "--format", format, "--write", &at]);
     verb.args(["--read", "127.0.0.1:6433"]);
-    let out = within(Some(&space(lab)), || verb.output()).unwrap().unwrap();
+    let out = in_namespace(Some(&space(lab)), || verb.output()).unwrap().unwrap();
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     String::from_utf8(out.stdout).unwrap()
 }
@@ -122,7 +122,7 @@ fn start(lab: &Lab, command: &mut Command) -> Far {
     let log = lab.dir.join("far.log");
     let file = std::fs::File::create(&log).unwrap();
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file);
-    let child = within(Some(&space(lab)), || command.spawn()).unwrap().unwrap();
+    let child = in_namespace(Some(&space(lab)), || command.spawn()).unwrap().unwrap();
     Far { child, log, space: space(lab) }
 }
 
@@ -172,7 +172,7 @@ async fn a_far_haproxy_keeps_2000_sessions_on_a_bad_line_and_follows_the_primary
     let lab = &stage.cluster.lab;
     let config = lab.dir.join("haproxy.cfg");
     std::fs::write(&config, export(lab, "haproxy")).unwrap();
-    let mut haproxy = Command::new(proxy::program().expect("HAProxy is installed"));
+    let mut haproxy = Command::new(proxy::haproxy_path().expect("HAProxy is installed"));
     let far = start(lab, haproxy.args(["-db", "-f"]).arg(&config));
     holds_and_follows("HAProxy", &stage, far).await;
 }

@@ -25,7 +25,7 @@ pub struct Envoy {
 impl Envoy {
     /// `read`: where it is to listen for reads; `change`: what else the bootstrap is to say.
     pub fn start(stage: &Stage, id: &str, read: u16, change: impl FnOnce(&mut Value)) -> Self {
-        let [write, admin] = ports::free(2).unwrap()[..] else { panic!("two ports") };
+        let [write, admin] = ports::find_free(2).unwrap()[..] else { panic!("two ports") };
         let (write_at, read_at) = (format!("127.0.0.1:{write}"), format!("127.0.0.1:{read}"));
         let args = ["routes", "export", ORDERS, "--format", "envoy", "--id", id];
         let listens = ["--write", &write_at, "--read", &read_at];
@@ -139,7 +139,7 @@ async fn what_envoy_refuses_is_shown_with_its_reason_and_the_rest_goes_on() {
     assert!(metrics.contains("regent_route_services_count{kind=\"open\"} 1\n"), "{metrics}");
 
     // This Envoy says something wrong of itself. It is told so, and the other Envoy is not affected.
-    let other = Envoy::start(&stage, "misspelt", ports::free(1).unwrap()[0], |bootstrap| {
+    let other = Envoy::start(&stage, "misspelt", ports::find_free(1).unwrap()[0], |bootstrap| {
         bootstrap["node"]["metadata"]["regent"]["services"]["shop/orders"]["wrote"] = json!("x");
     });
     until("it is told what is wrong", async || {
@@ -152,7 +152,7 @@ async fn what_envoy_refuses_is_shown_with_its_reason_and_the_rest_goes_on() {
 #[tokio::test(flavor = "multi_thread")]
 async fn envoy_leaves_a_node_that_is_gone_and_takes_one_that_has_just_started() {
     let mut stage = staged("leaves", 3).await;
-    let read = ports::free(1).unwrap()[0];
+    let read = ports::find_free(1).unwrap()[0];
     let envoy = Envoy::start(&stage, "leaves", read, |_| {});
     reaches(envoy.write, "a").await;
     reaches(read, "b").await;

@@ -94,7 +94,7 @@ async fn probed(stage: &Stage, port: u16, other: &'static str) -> f64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_grpc_client_is_at_the_new_primary_within_milliseconds() {
-    let ports = ports::free(2).unwrap();
+    let ports = ports::find_free(2).unwrap();
     let addresses: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let stage = Stage::up("flips", 3, &addresses).await;
     let mut program = Program::start(&stage.cluster, &[], &ports);
@@ -109,7 +109,7 @@ async fn a_grpc_client_is_at_the_new_primary_within_milliseconds() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_through_envoy_is_at_the_new_primary_within_milliseconds() {
     let stage = staged("flips-envoy", 3).await;
-    let envoy = Envoy::start(&stage, "flips", ports::free(1).unwrap()[0], |_| {});
+    let envoy = Envoy::start(&stage, "flips", ports::find_free(1).unwrap()[0], |_| {});
     reaches(envoy.write, "a").await;
     measure("Envoy", &stage, async |other| probed(&stage, envoy.write, other).await).await;
 }
@@ -130,7 +130,7 @@ async fn a_session_through_a_haproxy_that_is_told_is_at_the_new_primary_within_m
     let path = stage.cluster.scratch.path();
     let (socket, config) = (path.join("haproxy.sock"), path.join("haproxy.cfg"));
     let socket = socket.to_str().unwrap();
-    let [write, read] = ports::free(2).unwrap()[..] else { panic!("two ports") };
+    let [write, read] = ports::find_free(2).unwrap()[..] else { panic!("two ports") };
     let (write_at, read_at) = (format!("127.0.0.1:{write}"), format!("127.0.0.1:{read}"));
     let args = ["routes", "export", ORDERS, "--format", "haproxy", "--check-interval-ms", "10000"];
     let places = ["--socket", socket, "--write", &write_at, "--read", &read_at];
@@ -140,7 +140,7 @@ async fn a_session_through_a_haproxy_that_is_told_is_at_the_new_primary_within_m
         let all = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         Ended(all.spawn().unwrap())
     };
-    let mut haproxy = Command::new(proxy::program().expect("HAProxy is installed"));
+    let mut haproxy = Command::new(proxy::haproxy_path().expect("HAProxy is installed"));
     let _haproxy = quiet(haproxy.args(["-db", "-f"]).arg(&config));
     let mut sync = Command::new(REGENT);
     let sync = sync.args(["lab", "exec", "--as", "router", "--dir"]).arg(&stage.cluster.lab.dir);

@@ -5,7 +5,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use regent_lab::ports;
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -95,7 +95,7 @@ fn local(ports: &[u16]) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_grpc_client_finds_the_primary_follows_it_and_goes_on_without_nodes() {
-    let ports = ports::free(2).unwrap();
+    let ports = ports::find_free(2).unwrap();
     let stage = Stage::up("grpc", 3, &local(&ports)).await;
     let mut program = Program::start(&stage.cluster, &["--id", "web", "--zone", "b"], &ports);
     program.reaches("shop/orders.write", "a");
@@ -121,10 +121,10 @@ async fn a_grpc_client_finds_the_primary_follows_it_and_goes_on_without_nodes() 
     }
 
     for node in &stage.cluster.lab.nodes {
-        stage.cluster.signal(node.id, Fault::Kill);
+        stage.cluster.signal(node.id, ProcessSignal::Kill);
     }
     for node in &stage.cluster.lab.nodes {
-        assert!(node.process.as_ref().unwrap().wait_gone(crate::cluster::PATIENCE).await);
+        assert!(node.process.as_ref().unwrap().wait_for_exit(crate::cluster::PATIENCE).await);
     }
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(1) {
@@ -150,7 +150,7 @@ async fn stand_for(listener: TcpListener, nodes: Vec<String>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_grpc_client_that_knows_all_nodes_by_one_name_leaves_one_that_is_gone() {
-    let ports = ports::free(2).unwrap();
+    let ports = ports::find_free(2).unwrap();
     let mut stage = Stage::up("one-name", 3, &local(&ports)).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let all = listener.local_addr().unwrap().to_string();

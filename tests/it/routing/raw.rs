@@ -7,7 +7,7 @@ use envoy_types::pb::envoy::config::core::v3::Node;
 use envoy_types::pb::envoy::config::endpoint::v3::ClusterLoadAssignment;
 use envoy_types::pb::envoy::service::discovery::v3 as ads;
 use prost::Message as _;
-use regent_lab::process::Usage;
+use regent_lab::process::ResourceUsage;
 use regent_rpc::client::Client;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -104,7 +104,7 @@ fn addresses() -> [String; 2] {
     ["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()]
 }
 
-fn usage(stage: &Stage) -> Usage {
+fn usage(stage: &Stage) -> ResourceUsage {
     stage.cluster.lab.nodes[0].process.as_ref().unwrap().usage().expect("it lives")
 }
 

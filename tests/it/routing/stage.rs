@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use regent_core::command::Expect;
 use regent_core::id::{InstanceName, Locality, ServiceName};
-use regent_core::spec::{Engine, InstanceSpec, Mode, Policy, ServiceSpec, TopologyKind};
-use regent_lab::played::{Instance, Shared, play};
+use regent_core::spec::{
+    EngineKind, InstanceSpec, Policy, ReplicationMode, ServiceSpec, TopologyKind,
+};
+use regent_lab::simulated::{SimulatedInstance, SimulatedServiceState, simulate_agent};
 use regent_rpc::client::{Client, ClientOptions, Wanted};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::pb::v1;
@@ -26,7 +28,7 @@ pub const ORDERS: &str = "shop/orders";
 /// The nodes and the instances. The tasks that play are ended before the nodes are.
 pub struct Stage {
     tasks: JoinSet<()>,
-    pub instances: Vec<Instance>,
+    pub instances: Vec<SimulatedInstance>,
     pub cluster: Cluster,
     operator: Client,
 }
@@ -43,18 +45,23 @@ impl Stage {
         let mut stage = Self { tasks: JoinSet::new(), instances: Vec::new(), cluster, operator };
         let spec = spec(addresses);
         stage.declare(&spec).await;
-        let shared = Shared::new();
+        let shared = SimulatedServiceState::new();
         for (at, declared) in (0_u8..).zip(&spec.instances) {
             let listener = TcpListener::bind((host, 0)).await.unwrap();
-            let one = Instance {
+            let one = SimulatedInstance {
                 name: declared.name.clone(),
-                disk: 100 + u64::from(at),
-                check: address(&listener).to_string(),
-                leads: Arc::new(AtomicBool::new(false)),
+                disk_id: 100 + u64::from(at),
+                check_address: address(&listener).to_string(),
+                accepts_writes: Arc::new(AtomicBool::new(false)),
             };
             let client = agent(&stage.cluster, &spec.name, &one.name);
             stage.tasks.spawn(answer_checks(listener, one.clone()));
-            stage.tasks.spawn(play(client, spec.name.clone(), one.clone(), shared.clone()));
+            stage.tasks.spawn(simulate_agent(
+                client,
+                spec.name.clone(),
+                one.clone(),
+                shared.clone(),
+            ));
             stage.instances.push(one);
         }
         stage.serves("a").await;
@@ -126,7 +133,7 @@ impl Stage {
 
 /// A client with the certificate of an instance's agent.
 pub fn agent(cluster: &Cluster, service: &ServiceName, instance: &InstanceName) -> Client {
-    let request = pki::Request::new(Role::Agent, format!("{service}/{instance}"));
+    let request = pki::CertificateRequest::new(AccessRole::Agent, format!("{service}/{instance}"));
     let files = pki::issue(&cluster.lab.pki_dir(), &request).unwrap();
     let tls = Tls::load(TlsFiles {
         cert: files.cert,
@@ -161,10 +168,10 @@ pub fn spec(addresses: &[String]) -> ServiceSpec {
     ServiceSpec {
         name: orders(),
         description: String::new(),
-        engine: Engine::Postgres,
+        engine: EngineKind::Postgres,
         topology: TopologyKind::ActivePassive,
         instances: (0_u8..).zip(addresses).map(instance).collect(),
         partitions: Vec::new(),
-        policy: Policy { failover_cooldown_ms: 0, ..Policy::default_for(Mode::Quorum) },
+        policy: Policy { failover_cooldown_ms: 0, ..Policy::default_for(ReplicationMode::Quorum) },
     }
 }

@@ -46,7 +46,7 @@ async fn shifts(stage: &Stage, port: u16) {
 #[tokio::test(flavor = "multi_thread")]
 async fn envoy_shares_ten_thousand_sessions_by_their_weights() {
     let (stage, read) =
-        (staged_with("weights-envoy", 1, &["a", "b", "c"]).await, ports::free(1).unwrap()[0]);
+        (staged_with("weights-envoy", 1, &["a", "b", "c"]).await, ports::find_free(1).unwrap()[0]);
     let _envoy = Envoy::start(&stage, "weights", read, |_| {});
     shifts(&stage, read).await;
 }
@@ -56,7 +56,7 @@ async fn haproxy_shares_ten_thousand_sessions_by_their_weights() {
     let stage = staged_with("weights-haproxy", 1, &["a", "b", "c"]).await;
     let (socket, config) =
         (stage.cluster.scratch.path().join("sock"), stage.cluster.scratch.path().join("cfg"));
-    let (ports, socket) = (ports::free(2).unwrap(), socket.to_str().unwrap());
+    let (ports, socket) = (ports::find_free(2).unwrap(), socket.to_str().unwrap());
     let [write, read] = [ports[0], ports[1]].map(|port| format!("127.0.0.1:{port}"));
     let args = [
         "routes",
@@ -77,7 +77,8 @@ async fn haproxy_shares_ten_thousand_sessions_by_their_weights() {
     let quiet = |command: &mut Command| {
         Ended(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
     };
-    let _haproxy = quiet(Command::new(proxy::program().unwrap()).args(["-db", "-f"]).arg(&config));
+    let _haproxy =
+        quiet(Command::new(proxy::haproxy_path().unwrap()).args(["-db", "-f"]).arg(&config));
     let _sync = quiet(
         Command::new(REGENT)
             .args(["lab", "exec", "--as", "router", "--dir"])

@@ -7,11 +7,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use regent_core::command::{Command, ElectionCommand, Entry as Encoded, SessionCommand};
-use regent_core::effect::{Applied, Change, ClockEffect};
+use regent_core::command::{
+    CommandEntry as Encoded, ElectionCommand, SessionCommand, StateCommand,
+};
+use regent_core::effect::{AppliedEntry, ClockEffect, RowChange};
 use regent_core::id::{ElectionName, Epoch, Revision, SessionId};
 use regent_core::reply::{Rejection, Reply};
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 
 use super::machine::{SECOND, Time};
 use super::queue::CallId;
@@ -39,7 +41,7 @@ pub struct Check {
     /// Real time, for the texts.
     pub now: Time,
     /// The state after the last committed entry.
-    pub state: State,
+    pub state: ReplicatedState,
     hashes: VecDeque<[u8; 16]>,
     first_hash: u64,
     epochs: BTreeMap<ElectionName, Epoch>,
@@ -60,7 +62,7 @@ impl Check {
         Self {
             class,
             now: 0,
-            state: State::default(),
+            state: ReplicatedState::default(),
             hashes: VecDeque::new(),
             first_hash: 1,
             epochs: BTreeMap::new(),
@@ -116,15 +118,15 @@ impl Check {
     }
 
     /// S4: only the holder changes what is proclaimed, under the newest epoch.
-    fn proclaimed(&mut self, applied: &Applied, bytes: &[u8]) {
+    fn proclaimed(&mut self, applied: &AppliedEntry, bytes: &[u8]) {
         for change in &applied.changes {
-            let Change::Election(name, Some(row)) = change else { continue };
+            let RowChange::Election(name, Some(row)) = change else { continue };
             let value = row.holder.as_ref().map_or(&[][..], |holder| &holder.value);
             if self.values.get(name).is_some_and(|known| known == value) {
                 continue;
             }
             self.values.insert(name.clone(), value.to_vec());
-            let Ok(Command::Election(_, ElectionCommand::Proclaim { epoch, .. })) =
+            let Ok(StateCommand::Election(_, ElectionCommand::Proclaim { epoch, .. })) =
                 Encoded::decode(bytes).and_then(|entry| entry.command())
             else {
                 continue;
@@ -142,9 +144,9 @@ impl Check {
     }
 
     /// S3.
-    fn epochs_rise(&mut self, applied: &Applied) {
+    fn epochs_rise(&mut self, applied: &AppliedEntry) {
         for change in &applied.changes {
-            let Change::Election(name, Some(row)) = change else { continue };
+            let RowChange::Election(name, Some(row)) = change else { continue };
             let Some(holder) = &row.holder else { continue };
             let highest = self.newest(name);
             if holder.epoch < highest || row.epoch < holder.epoch {
@@ -167,7 +169,7 @@ impl Check {
         }
     }
 
-    fn ended(&mut self, applied: &Applied, bytes: &[u8]) -> Vec<(SessionId, End)> {
+    fn ended(&mut self, applied: &AppliedEntry, bytes: &[u8]) -> Vec<(SessionId, End)> {
         let gone = |effect: &ClockEffect| match effect {
             ClockEffect::Ended(session) => Some(*session),
             _ => None,
@@ -177,8 +179,8 @@ impl Check {
             return Vec::new();
         }
         let why = match Encoded::decode(bytes).and_then(|entry| entry.command()) {
-            Ok(Command::Session(SessionCommand::Expire { .. })) => End::Lapse,
-            Ok(Command::Session(SessionCommand::ExpireGrants { .. })) => End::Unused,
+            Ok(StateCommand::Session(SessionCommand::Expire { .. })) => End::Lapse,
+            Ok(StateCommand::Session(SessionCommand::ExpireGrants { .. })) => End::Unused,
             _ => End::Closed,
         };
         match why {

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use regent_core::command::{Command, ElectionCommand, SessionCommand};
+use regent_core::command::{ElectionCommand, SessionCommand, StateCommand};
 use regent_core::id::{ElectionName, Epoch, Locality, Nonce, Revision, SessionId};
 use regent_core::lease::HolderClock;
-use regent_core::lease::holder::{Answer, HolderSession, Standing};
+use regent_core::lease::holder::{EpochStatus, HolderSession, RenewalReply};
 use regent_core::reply::{RenewalOutcome, Reply};
-use regent_core::time::{Micros, Reading};
+use regent_core::time::{ClockReading, Micros};
 
 use super::Mutant;
 use super::machine::{MS, Machine, SECOND, Time};
@@ -31,7 +31,7 @@ pub enum Place {
         epoch: Epoch,
         acting: bool,
         /// What the fencer was told: at this reading, on either clock, the act has ended.
-        armed: Reading,
+        armed: ClockReading,
     },
 }
 
@@ -51,7 +51,7 @@ pub struct Open {
 
 struct Call {
     id: CallId,
-    command: Command,
+    command: StateCommand,
     sent: Time,
 }
 
@@ -91,7 +91,7 @@ impl Client {
     /// clocks, whether the client runs or not.
     pub fn acts(&self, now: Time, mutant: Option<Mutant>) -> Vec<(&ElectionName, Epoch)> {
         let reading = self.machine.read(now);
-        let ended = |armed: &Reading| {
+        let ended = |armed: &ClockReading| {
             reading.boottime_us >= armed.boottime_us || reading.raw_us >= armed.raw_us
         };
         let unguarded = mutant == Some(Mutant::CheckThenAct);
@@ -136,7 +136,7 @@ impl World {
         let client = &mut self.clients[c];
         client.generation += 1;
         let now = client.machine.read(self.now);
-        let due = client.open.as_ref().and_then(|open| open.holder.due_at());
+        let due = client.open.as_ref().and_then(|open| open.holder.next_renewal_at());
         let wait = due.map_or(SECOND, |due| due.since(now).0.clamp(MS, 2 * SECOND));
         let generation = client.generation;
         let at = client.machine.real_after(self.now, wait);
@@ -164,7 +164,7 @@ impl World {
         }
     }
 
-    fn call(&mut self, c: usize, command: Command) {
+    fn call(&mut self, c: usize, command: StateCommand) {
         let client = &mut self.clients[c];
         client.serial += 1;
         let id = CallId { client: c, serial: client.serial };
@@ -188,7 +188,7 @@ impl World {
         let ttl_ms = [4_000, 20_000, 60_000][self.random.index(3)];
         let much = usize::from(ttl_ms > 4_000 && self.random.chance(500));
         let nonce = Nonce(self.clients[c].nonce);
-        let command = Command::Session(SessionCommand::Open {
+        let command = StateCommand::Session(SessionCommand::Open {
             ttl_ms,
             renew_interval_ms: ttl_ms / 10,
             fence_budget_ms: FENCE_BUDGETS_MS[much],
@@ -198,17 +198,17 @@ impl World {
         self.call(c, command);
     }
 
-    fn renew_if_due(&mut self, c: usize, now: Reading) {
+    fn renew_if_due(&mut self, c: usize, now: ClockReading) {
         let client = &mut self.clients[c];
         let Some(open) = &mut client.open else { return };
-        if open.holder.due_at().is_none_or(|due| due.since(now).0 > 0) {
+        if open.holder.next_renewal_at().is_none_or(|due| due.since(now).0 > 0) {
             return;
         }
         let counted_from = match self.mutant {
             Some(Mutant::CountFromAnswer) => now.plus(ANSWERED_AFTER),
             _ => now,
         };
-        let renewal = open.holder.next(counted_from);
+        let renewal = open.holder.next_renewal(counted_from);
         let since = *open.waiting_since.get_or_insert(self.now);
         let silent = Micros::from_ms(open.holder.session().ttl_ms / 4).0;
         if self.now > since + silent {
@@ -233,11 +233,12 @@ impl World {
         let mut over = None;
         for (name, place) in &mut open.places {
             let Place::Leads { epoch, acting, armed } = place else { continue };
-            let standing = open.holder.standing(now, *epoch);
+            let standing = open.holder.epoch_status(now, *epoch);
             let until = open.holder.valid_until();
-            let bold = mutant == Some(Mutant::ActUnconfirmed) && standing == Standing::Unconfirmed;
+            let bold =
+                mutant == Some(Mutant::ActUnconfirmed) && standing == EpochStatus::Unconfirmed;
             match until {
-                Some(until) if standing == Standing::Held || bold => {
+                Some(until) if standing == EpochStatus::Held || bold => {
                     *armed = until.plus(open.stops_in);
                     if !*acting {
                         *acting = true;
@@ -246,7 +247,7 @@ impl World {
                 }
                 _ => {
                     *acting = false;
-                    if standing == Standing::Over {
+                    if standing == EpochStatus::Over {
                         over = Some(name.clone());
                     }
                 }
@@ -286,10 +287,13 @@ impl World {
         let session = open.session;
         let command = match open.places.remove(&election) {
             Some(Place::Leads { epoch, .. }) => {
-                open.holder.give_up(epoch);
-                Command::Election(election, ElectionCommand::ResignEpoch { session, nonce, epoch })
+                open.holder.mark_resigned(epoch);
+                StateCommand::Election(
+                    election,
+                    ElectionCommand::ResignEpoch { session, nonce, epoch },
+                )
             }
-            _ => Command::Election(election, ElectionCommand::Resign { session, nonce }),
+            _ => StateCommand::Election(election, ElectionCommand::Resign { session, nonce }),
         };
         self.call(c, command);
     }
@@ -298,7 +302,7 @@ impl World {
         let priority = self.random.below(2) as i32;
         let client = &self.clients[c];
         let Some(open) = &client.open else { return };
-        let command = Command::Election(
+        let command = StateCommand::Election(
             election,
             ElectionCommand::Campaign {
                 session: open.session,
@@ -334,13 +338,16 @@ impl World {
                 let value = vec![self.random.below(200) as u8];
                 self.call(
                     c,
-                    Command::Election(name, ElectionCommand::Proclaim { session, epoch, value }),
+                    StateCommand::Election(
+                        name,
+                        ElectionCommand::Proclaim { session, epoch, value },
+                    ),
                 );
             }
             (Some(_), 8..10) => self.resign(c, name),
             (_, 99) if self.random.chance(100) => {
                 self.clients[c].open = None;
-                self.call(c, Command::Session(SessionCommand::Close { session, nonce }));
+                self.call(c, StateCommand::Session(SessionCommand::Close { session, nonce }));
             }
             _ => {}
         }
@@ -371,9 +378,9 @@ impl World {
         if client.stream == answered.stream {
             open.waiting_since = None;
         }
-        let extended = open.holder.answered(answered.number, answered.answer, now);
+        let extended = open.holder.handle_reply(answered.number, answered.answer, now);
         self.check.stats.renewals += u64::from(extended);
-        if let Answer::Outcome(RenewalOutcome::Extended { grant, .. }) = answered.answer
+        if let RenewalReply::Outcome(RenewalOutcome::Extended { grant, .. }) = answered.answer
             && grant > open.grant
         {
             open.grant = grant;
@@ -392,7 +399,7 @@ impl World {
         let Some(Call { command, .. }) = client.call.take() else { return };
         match (command, reply, &mut client.open) {
             (
-                Command::Session(SessionCommand::Open {
+                StateCommand::Session(SessionCommand::Open {
                     ttl_ms,
                     renew_interval_ms,
                     fence_budget_ms,
@@ -424,23 +431,23 @@ impl World {
                 });
             }
             (
-                Command::Election(election, ElectionCommand::Campaign { .. }),
+                StateCommand::Election(election, ElectionCommand::Campaign { .. }),
                 Reply::Granted { epoch, .. },
                 Some(open),
             ) => {
-                open.holder.granted(epoch);
+                open.holder.record_grant(epoch);
                 let fresh = !matches!(
                     open.places.get(&election),
                     Some(Place::Leads { epoch: known, .. }) if *known == epoch
                 );
                 if fresh {
-                    let armed = Reading::default();
+                    let armed = ClockReading::default();
                     let place = Place::Leads { epoch, acting: false, armed };
                     open.places.insert(election, place);
                 }
             }
             (
-                Command::Election(election, ElectionCommand::Campaign { .. }),
+                StateCommand::Election(election, ElectionCommand::Campaign { .. }),
                 Reply::Queued { .. },
                 Some(open),
             ) => {

@@ -3,8 +3,8 @@
 //! Within A1 a clock runs within rho of real time and stands still for less than the pause margin;
 //! beyond it anything goes, and the checker expects other things.
 
-use regent_core::limits::{PAUSE_MARGIN_MS, RHO_PPM};
-use regent_core::time::Reading;
+use regent_core::limits::{MAX_CLOCK_DRIFT_PPM, PAUSE_MARGIN_MS};
+use regent_core::time::ClockReading;
 
 use super::Class;
 use super::random::Random;
@@ -27,7 +27,7 @@ pub struct Machine {
     raw: u128,
     anchor: Time,
     /// Clocks that stand still show this; they never go back.
-    floor: Reading,
+    floor: ClockReading,
     /// Nothing on it runs until then (SIGSTOP, suspend, pause); clocks differ in what they do.
     pub asleep_until: Time,
     /// The last pause of its clocks; A1 allows one pause of less than the margin at a time, and a
@@ -39,8 +39,8 @@ impl Machine {
     /// A machine with rates drawn for the class, and clocks that began at odd values.
     pub fn new(class: Class, random: &mut Random) -> Self {
         let most = match class {
-            Class::Within => RHO_PPM as i64,
-            Class::Beyond => 4 * RHO_PPM as i64,
+            Class::Within => MAX_CLOCK_DRIFT_PPM as i64,
+            Class::Beyond => 4 * MAX_CLOCK_DRIFT_PPM as i64,
         };
         let mut rate = || match random.below(4) {
             0 => most,
@@ -64,20 +64,20 @@ impl Machine {
             boot: start,
             raw: start,
             anchor: 0,
-            floor: Reading::default(),
+            floor: ClockReading::default(),
             asleep_until: 0,
             paused_at: None,
         }
     }
 
     /// What its clocks show at `now`, which must not be before the last change of their course.
-    pub fn read(&self, now: Time) -> Reading {
+    pub fn read(&self, now: Time) -> ClockReading {
         let passed = u128::from(now.saturating_sub(self.anchor));
         let shown = |value: u128, ppm: i64| {
             let scaled = value + passed * (1_000_000 + ppm) as u128;
             (scaled / 1_000_000) as u64
         };
-        Reading {
+        ClockReading {
             boottime_us: shown(self.boot, self.boot_ppm).max(self.floor.boottime_us),
             raw_us: shown(self.raw, self.raw_ppm).max(self.floor.raw_us),
         }

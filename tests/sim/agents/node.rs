@@ -3,18 +3,18 @@
 
 use std::collections::BTreeMap;
 
-use regent_core::authz::{Principal, Role};
-use regent_core::command::{Command, Entry as Encoded, Request, SessionCommand};
-use regent_core::decide::Expiry;
-use regent_core::decide::expiry::View;
+use regent_core::authz::{AccessRole, Principal};
+use regent_core::command::{CommandEntry as Encoded, IdempotencyKey, SessionCommand, StateCommand};
+use regent_core::decide::ExpiryDecider;
+use regent_core::decide::expiry::ExpiryView;
 use regent_core::id::{ClientId, NodeId, Nonce, Revision, Serial};
-use regent_core::lease::gate::{Verdict, too_old};
-use regent_core::lease::holder::Answer;
-use regent_core::lease::skew::{Exchange, SkewVerdict};
-use regent_core::lease::{Gate, NodeClock, Skew};
+use regent_core::lease::gate::{RenewalGateVerdict, is_renewal_too_old};
+use regent_core::lease::holder::RenewalReply;
+use regent_core::lease::skew::{ClockExchange, SkewVerdict};
+use regent_core::lease::{NodeClock, RenewalGate, SkewDetector};
 use regent_core::reply::{RenewalOutcome, Reply};
-use regent_core::state::State;
-use regent_core::time::{Reading, WallMs};
+use regent_core::state::ReplicatedState;
+use regent_core::time::{ClockReading, WallMs};
 
 use super::Mutant;
 use super::log::{Entry, Tag};
@@ -44,16 +44,16 @@ pub struct Node {
     pub boot: u64,
     /// Not connected to the other nodes.
     pub cut: bool,
-    pub state: State,
+    pub state: ReplicatedState,
     pub clock: NodeClock,
-    expiry: Expiry,
-    skew: Skew,
+    expiry: ExpiryDecider,
+    skew: SkewDetector,
     pub lead: Lead,
-    gates: BTreeMap<(usize, u64), Gate>,
-    collected: Vec<(Flight, Reading)>,
-    merged: Vec<(usize, Flight, Reading)>,
+    gates: BTreeMap<(usize, u64), RenewalGate>,
+    collected: Vec<(Flight, ClockReading)>,
+    merged: Vec<(usize, Flight, ClockReading)>,
     /// What a restart finds.
-    pub disk: State,
+    pub disk: ReplicatedState,
 }
 
 impl Node {
@@ -63,15 +63,15 @@ impl Node {
             up: true,
             boot: 0,
             cut: false,
-            state: State::default(),
+            state: ReplicatedState::default(),
             clock: NodeClock::new(world.rules),
-            expiry: Expiry::new(),
-            skew: Skew::new(),
+            expiry: ExpiryDecider::new(),
+            skew: SkewDetector::new(),
             lead: Lead::default(),
             gates: BTreeMap::new(),
             collected: Vec::new(),
             merged: Vec::new(),
-            disk: State::default(),
+            disk: ReplicatedState::default(),
         }
     }
 }
@@ -107,7 +107,7 @@ impl World {
             }
             ToNode::ReadIndex { from, sent } => self.answer_read_index(n, from, sent),
             ToNode::ReadIndexAnswer { sent, answer } => {
-                self.nodes[n].clock.read_index_answered(sent, answer);
+                self.nodes[n].clock.record_read_index(sent, answer);
             }
             ToNode::Renewed { answers } => {
                 for answered in answers {
@@ -115,10 +115,10 @@ impl World {
                         self.nodes[n].gates.get_mut(&(answered.client, answered.stream))
                     {
                         match answered.answer {
-                            Answer::Outcome(RenewalOutcome::Extended { number, .. }) => {
-                                gate.ack_sent(number, now);
+                            RenewalReply::Outcome(RenewalOutcome::Extended { number, .. }) => {
+                                gate.record_ack_sent(number, now);
                             }
-                            _ => gate.resend_sent(now),
+                            _ => gate.record_resend_sent(now),
                         }
                     }
                     self.send_client(answered.client, ToClient::Answer(answered));
@@ -140,10 +140,12 @@ impl World {
         }
     }
 
-    fn forward(&mut self, n: usize, call: CallId, command: &Command) {
-        let by = Principal::new(Role::Client, format!("c{}", call.client));
-        let request =
-            Request { client: ClientId(call.client as u64 + 1), serial: Serial(call.serial) };
+    fn forward(&mut self, n: usize, call: CallId, command: &StateCommand) {
+        let by = Principal::new(AccessRole::Client, format!("c{}", call.client));
+        let request = IdempotencyKey {
+            client: ClientId(call.client as u64 + 1),
+            serial: Serial(call.serial),
+        };
         let request = (self.mutant != Some(Mutant::NoDeduplication)).then_some(request);
         let entry = Encoded::new(WallMs(self.now / MS), by, request, command).encode();
         let leader = self.nodes[n].lead.leader;
@@ -167,19 +169,19 @@ impl World {
                     let gate = node
                         .gates
                         .entry((client, stream))
-                        .or_insert_with(|| Gate::new(row.ttl_ms, row.renew_interval_ms));
-                    let verdict = gate.judge(renewal.acked, received, now);
-                    if verdict != Verdict::Pass {
-                        gate.resend_sent(now);
+                        .or_insert_with(|| RenewalGate::new(row.ttl_ms, row.renew_interval_ms));
+                    let verdict = gate.check_renewal(renewal.acked, received, now);
+                    if verdict != RenewalGateVerdict::Pass {
+                        gate.record_resend_sent(now);
                     }
                     verdict
                 }
-                None => Verdict::Pass,
+                None => RenewalGateVerdict::Pass,
             };
-            if verdict == Verdict::Pass {
+            if verdict == RenewalGateVerdict::Pass {
                 flights.push(flight);
             } else {
-                answers.push(answered(&flight, Answer::Resend));
+                answers.push(answered(&flight, RenewalReply::Resend));
             }
         }
         self.check.stats.resends += answers.len() as u64;
@@ -212,14 +214,14 @@ impl World {
         let (mut kept, mut early, mut late) = (Vec::new(), Vec::new(), Vec::new());
         for (from, flight, received) in std::mem::take(&mut node.merged) {
             let row = node.state.sessions().get(&flight.renewal.session);
-            if row.is_some_and(|row| too_old(received, now, row.ttl_ms)) {
-                late.push((from, answered(&flight, Answer::Resend)));
+            if row.is_some_and(|row| is_renewal_too_old(received, now, row.ttl_ms)) {
+                late.push((from, answered(&flight, RenewalReply::Resend)));
                 continue;
             }
             if let (Some(Mutant::AnswerBeforeCommit), Some(row)) = (self.mutant, row) {
                 let grant = row.grant;
                 let outcome = RenewalOutcome::Extended { number: flight.renewal.number, grant };
-                early.push((from, answered(&flight, Answer::Outcome(outcome))));
+                early.push((from, answered(&flight, RenewalReply::Outcome(outcome))));
             }
             kept.push((from, flight));
         }
@@ -232,12 +234,12 @@ impl World {
         let renewals = kept.iter().map(|(_, flight)| flight.renewal).collect();
         self.propose_own(
             n,
-            &Command::Session(SessionCommand::Renew { renewals, reports: Vec::new() }),
+            &StateCommand::Session(SessionCommand::Renew { renewals, reports: Vec::new() }),
             Tag::Renewals(kept),
         );
     }
 
-    fn propose_own(&mut self, n: usize, command: &Command, tag: Tag) {
+    fn propose_own(&mut self, n: usize, command: &StateCommand, tag: Tag) {
         let by = Principal::cluster();
         let entry = Encoded::new(WallMs(self.now / MS), by, None, command).encode();
         self.propose(n, entry, tag);
@@ -259,7 +261,7 @@ impl World {
         self.queue.push(self.now + delay, Event::Commit { term: self.log.term });
     }
 
-    fn answer_read_index(&mut self, n: usize, from: usize, sent: Reading) {
+    fn answer_read_index(&mut self, n: usize, from: usize, sent: ClockReading) {
         let node = &self.nodes[n];
         if node.lead.leader != n || node.state.revision().0 < node.lead.opened {
             return;
@@ -292,7 +294,7 @@ impl World {
             let now = node.machine.read(self.now);
             let sessions = node.state.sessions();
             if self.mutant == Some(Mutant::BelieveAtApply) && !applied.clocks.is_empty() {
-                node.clock.read_index_answered(now, Revision(index - 1));
+                node.clock.record_read_index(now, Revision(index - 1));
             }
             let eager = self.mutant == Some(Mutant::EagerExpiry);
             node.clock.apply(applied.revision, &applied.clocks, now, |id| {
@@ -316,7 +318,7 @@ impl World {
             (Tag::Renewals(flights), Reply::Renewed { outcomes, .. }) => {
                 let mut by_origin: BTreeMap<usize, Vec<Answered>> = BTreeMap::new();
                 for ((from, flight), outcome) in flights.into_iter().zip(outcomes) {
-                    let answer = answered(&flight, Answer::Outcome(outcome));
+                    let answer = answered(&flight, RenewalReply::Outcome(outcome));
                     by_origin.entry(from).or_default().push(answer);
                 }
                 if self.mutant == Some(Mutant::AnswerBeforeCommit) {
@@ -336,17 +338,17 @@ impl World {
     /// Too far behind for entries.
     fn install_snapshot(&mut self, n: usize) {
         let bytes = self.check.state.encode_snapshot();
-        match State::decode_snapshot(&bytes) {
+        match ReplicatedState::decode_snapshot(&bytes) {
             Ok(state) => self.start_from(n, state),
             Err(error) => self.check.broken(format!("a snapshot cannot be read back: {error}")),
         }
     }
 
     /// A node's state is replaced: its clocks start anew (C2, C3).
-    pub fn start_from(&mut self, n: usize, state: State) {
+    pub fn start_from(&mut self, n: usize, state: ReplicatedState) {
         let node = &mut self.nodes[n];
         let now = if self.mutant == Some(Mutant::TimersNotRestarted) {
-            Reading::default()
+            ClockReading::default()
         } else {
             node.machine.read(self.now)
         };
@@ -364,8 +366,8 @@ impl World {
         node.up = true;
         node.boot += 1;
         node.clock = NodeClock::new(rules);
-        node.expiry = Expiry::new();
-        node.skew = Skew::new();
+        node.expiry = ExpiryDecider::new();
+        node.skew = SkewDetector::new();
         node.lead = Lead::default();
         node.gates.clear();
         node.collected.clear();
@@ -393,7 +395,7 @@ impl World {
             || self.mutant == Some(Mutant::ExpireFromOldState);
         let skew = node.skew.verdict();
         let term = (leads && opened).then_some(node.lead.term);
-        let view = View { state: &node.state, term, skew, now };
+        let view = ExpiryView { state: &node.state, term, skew, now };
         let decision = node.expiry.decide(&view, &mut node.clock);
         self.check.stats.abstained += u64::from(leads && skew != SkewVerdict::Agrees);
         for command in &decision.commands {
@@ -417,13 +419,13 @@ impl World {
             }
             let way = self.random.between(MS / 10, 10 * MS);
             let peer = &self.nodes[other];
-            let exchange = Exchange {
+            let exchange = ClockExchange {
                 sent: self.nodes[n].machine.read(self.now),
                 received: self.nodes[n].machine.read(self.now + 2 * way),
                 peer: peer.machine.read(self.now + way),
                 nonce: Nonce(peer.boot),
             };
-            self.nodes[n].skew.exchanged(NodeId(other as u64 + 1), exchange);
+            self.nodes[n].skew.record_exchange(NodeId(other as u64 + 1), exchange);
         }
         let again = self.now + self.random.about(2 * SECOND);
         self.queue.push(again, Event::Compare { node: n });
@@ -439,7 +441,7 @@ impl World {
             .elections()
             .iter()
             .filter_map(|(name, row)| Some((name.clone(), row.holder.as_ref()?.session)))
-            .filter(|(_, session)| always || node.clock.believed_live(*session, now))
+            .filter(|(_, session)| always || node.clock.is_known_live(*session, now))
             .collect();
         for (name, session) in named {
             self.check.names(n, &name, session);
@@ -447,7 +449,7 @@ impl World {
     }
 }
 
-fn answered(flight: &Flight, answer: Answer) -> Answered {
+fn answered(flight: &Flight, answer: RenewalReply) -> Answered {
     Answered {
         session: flight.renewal.session,
         number: flight.renewal.number,

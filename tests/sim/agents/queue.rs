@@ -3,11 +3,11 @@
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
-use regent_core::command::{Command, Renewal};
+use regent_core::command::{Renewal, StateCommand};
 use regent_core::id::{ElectionName, Epoch, RenewalNumber, Revision, SessionId};
-use regent_core::lease::holder::Answer;
+use regent_core::lease::holder::RenewalReply;
 use regent_core::reply::Reply;
-use regent_core::time::Reading;
+use regent_core::time::ClockReading;
 
 use super::machine::Time;
 
@@ -24,7 +24,7 @@ pub struct Flight {
 pub struct Answered {
     pub session: SessionId,
     pub number: RenewalNumber,
-    pub answer: Answer,
+    pub answer: RenewalReply,
     pub client: usize,
     pub stream: u64,
 }
@@ -42,7 +42,7 @@ pub enum ToNode {
     Renew(Flight),
     Command {
         call: CallId,
-        command: Box<Command>,
+        command: Box<StateCommand>,
     },
     /// To the leader.
     LeaderRenew {
@@ -56,7 +56,7 @@ pub enum ToNode {
     },
     ReadIndex {
         from: usize,
-        sent: Reading,
+        sent: ClockReading,
     },
     /// From the leader.
     Renewed {
@@ -67,7 +67,7 @@ pub enum ToNode {
         reply: Box<Reply>,
     },
     ReadIndexAnswer {
-        sent: Reading,
+        sent: ClockReading,
         answer: Revision,
     },
     /// The leader of a term; `opened` is the index of the term's first entry.

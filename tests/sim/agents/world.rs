@@ -1,9 +1,11 @@
 //! One run: the queue of events, the log, and the way of each message.
 
 use regent_core::authz::Principal;
-use regent_core::command::{ClusterCommand, Command, Entry as Encoded, Lapsed, SessionCommand};
+use regent_core::command::{
+    ClusterCommand, CommandEntry as Encoded, ExpiredSession, SessionCommand, StateCommand,
+};
 use regent_core::id::Incarnation;
-use regent_core::lease::Rules;
+use regent_core::lease::ClockMargins;
 use regent_core::time::WallMs;
 use regent_core::timing::Timing;
 
@@ -24,7 +26,7 @@ pub struct World {
     pub class: Class,
     pub mutant: Option<Mutant>,
     prints: bool,
-    pub rules: Rules,
+    pub rules: ClockMargins,
     pub queue: Queue,
     pub random: Random,
     pub log: Log,
@@ -39,10 +41,14 @@ pub struct World {
 
 impl World {
     pub fn new(seed: u64, options: &Options) -> Self {
-        let rho_ppm = if options.mutant == Some(Mutant::NoRho) { 0 } else { Rules::LAW.rho_ppm };
+        let max_drift_ppm = if options.mutant == Some(Mutant::NoRho) {
+            0
+        } else {
+            ClockMargins::PRODUCTION.max_drift_ppm
+        };
         let pause_margin_ms = match options.mutant {
             Some(Mutant::NoPauseMargin) => 0,
-            _ => Rules::LAW.pause_margin_ms,
+            _ => ClockMargins::PRODUCTION.pause_margin_ms,
         };
         let mut world = Self {
             now: 0,
@@ -50,7 +56,7 @@ impl World {
             class: options.class,
             mutant: options.mutant,
             prints: options.trace,
-            rules: Rules { rho_ppm, pause_margin_ms },
+            rules: ClockMargins { max_drift_ppm, pause_margin_ms },
             queue: Queue::default(),
             random: Random::new(seed),
             log: Log::new(),
@@ -77,7 +83,7 @@ impl World {
 
     fn begin_cluster(&mut self) {
         self.append(Entry { bytes: Vec::new(), tag: Tag::None, by: (0, 0) });
-        let command = Command::Cluster(ClusterCommand::Bootstrap {
+        let command = StateCommand::Cluster(ClusterCommand::Bootstrap {
             incarnation: Incarnation { counter: 1, id: 1 },
             cluster: "sim".into(),
             timing: Timing::LAN,
@@ -108,7 +114,7 @@ impl World {
             self.check.stats.events += 1;
             self.handle(event);
         }
-        if let Err(broken) = self.check.state.check() {
+        if let Err(broken) = self.check.state.check_invariants() {
             self.check.broken(format!("the state's own check: {broken:?}"));
         }
         Outcome {
@@ -263,7 +269,7 @@ impl World {
 
     fn force_expiry(&self, entry: &mut Entry) {
         let Ok(encoded) = Encoded::decode(&entry.bytes) else { return };
-        let Ok(Command::Session(SessionCommand::Expire { lapsed })) = encoded.command() else {
+        let Ok(StateCommand::Session(SessionCommand::Expire { lapsed })) = encoded.command() else {
             return;
         };
         let sessions = self.check.state.sessions();
@@ -271,10 +277,10 @@ impl World {
             .iter()
             .filter_map(|one| {
                 let seen = sessions.get(&one.session)?.renewed;
-                Some(Lapsed { session: one.session, seen })
+                Some(ExpiredSession { session: one.session, seen })
             })
             .collect();
-        let command = Command::Session(SessionCommand::Expire { lapsed });
+        let command = StateCommand::Session(SessionCommand::Expire { lapsed });
         entry.bytes = Encoded::new(encoded.at, encoded.by, None, &command).encode();
     }
 

@@ -3,18 +3,21 @@
 use std::collections::BTreeMap;
 
 use regent_core::agent::machine::{
-    Effect, Event, Facts, FencerFacts, LastEnd, Machine, Notice, SessionFacts, Setup,
+    AgentEffect, AgentEvent, AgentFacts, AgentMachine, AgentNotice, AgentSetup, FencerFacts,
+    ServerExitRecord, SessionFacts,
 };
-use regent_core::agent::{Local, Notebook, Reports, calm};
-use regent_core::authz::{Principal, Role};
-use regent_core::command::Command;
+use regent_core::agent::{AgentState, LocalInstanceState, RenewalReports, idle_polling};
+use regent_core::authz::{AccessRole, Principal};
+use regent_core::command::StateCommand;
 use regent_core::id::{Epoch, Nonce, RenewalNumber, Revision, SessionId};
 use regent_core::lease::HolderClock;
-use regent_core::lease::holder::Standing;
+use regent_core::lease::holder::EpochStatus;
 use regent_core::mutant::{Mutant, leaves_out};
-use regent_core::role::observe::{Observation, Sight};
-use regent_core::role::{AgentStart, Armed, HolderInstant, MachineBoot, Order, StopInstant};
-use regent_core::time::{Micros, Reading};
+use regent_core::role::observe::{Observation, PeerReachability};
+use regent_core::role::{
+    AgentStart, DesiredRole, FencerGuarantee, HolderInstant, MachineBoot, StopInstant,
+};
+use regent_core::time::{ClockReading, Micros};
 
 use super::cutovers::Part;
 use super::host::{FENCE_BUDGET_MS, Status};
@@ -27,7 +30,7 @@ use crate::agents::machine::{MS, SECOND, Time};
 
 const REPORT_EVERY: Micros = Micros::from_ms(200);
 /// Probes run as seldom as those of a calm agent.
-pub(super) const PROBE_EVERY: Time = calm::interval(REPORT_EVERY).0;
+pub(super) const PROBE_EVERY: Time = idle_polling::idle_report_interval(REPORT_EVERY).0;
 
 /// An open session.
 pub struct Open {
@@ -39,15 +42,15 @@ pub struct Open {
     /// Since when no renewal was answered.
     pub(super) unanswered: Option<Time>,
     /// What its renewals say.
-    pub(super) reports: Reports,
+    pub(super) reports: RenewalReports,
 }
 
 impl Open {
     /// Whether the session holds nothing any more: it ended, or its right ran out for good (C1).
-    pub(super) fn is_over(&mut self, mark: Revision, now: Reading) -> bool {
+    pub(super) fn is_over(&mut self, mark: Revision, now: ClockReading) -> bool {
         let epoch = Epoch { incarnation: 1, revision: mark };
         self.clock.void_reason().is_some()
-            || mark.0 > 0 && self.clock.standing(now, epoch) == Standing::Over
+            || mark.0 > 0 && self.clock.epoch_status(now, epoch) == EpochStatus::Over
     }
 }
 
@@ -61,7 +64,7 @@ pub struct Tried {
 /// One start of an agent.
 pub struct Agent {
     pub life: u64,
-    pub machine: Machine,
+    pub machine: AgentMachine,
     /// Its loop does nothing until then: it waits for a disk, or the whole process stands still.
     pub frozen_until: Time,
     /// Its page does not answer until then, either.
@@ -100,11 +103,11 @@ impl Agent {
     /// Shows what the agent waits for.
     pub fn told(&self) -> String {
         let session = self.session.as_ref().map(|open| {
-            let (void, due) = (open.clock.void_reason(), open.clock.due_at());
+            let (void, due) = (open.clock.void_reason(), open.clock.next_renewal_at());
             (open.id, void, due, open.clock.valid_until(), open.extended)
         });
-        let (stream, mark, step) = (self.stream, self.machine.grant(), self.machine.step());
-        let (page, frozen) = (&self.machine.page().summary, self.frozen_until);
+        let (stream, mark, step) = (self.stream, self.machine.grant(), self.machine.running_step());
+        let (page, frozen) = (&self.machine.local_status().summary, self.frozen_until);
         format!(
             "session {session:?} stream {stream:?} mark {mark:?} {step:?} {page:?} frozen until {frozen}"
         )
@@ -128,31 +131,35 @@ impl World {
         let (life, disk, fresh) =
             (self.fresh(), self.fresh(), self.random.between(1, u64::MAX - 1));
         let book = self.hosts[i].book.clone();
-        let mut book = book.unwrap_or_else(|| Notebook { disk, ..Notebook::default() });
-        let nonce = book.begin(Nonce(fresh));
+        let mut book = book.unwrap_or_else(|| AgentState { disk, ..AgentState::default() });
+        let nonce = book.begin_start(Nonce(fresh));
         self.hosts[i].book = Some(book.clone());
         self.launch_fencer(i);
         let host = &self.hosts[i];
-        let mut local = Local::new(instance_name(host.name));
-        local.discovered(found(&host.dir));
+        let mut local = LocalInstanceState::new(instance_name(host.name));
+        local.record_data_directory(found(&host.dir));
         match host.runs_fenced() {
-            true => local.adopted(),
-            false => local.proven = host.is_proven(),
+            true => local.record_server_adopted(),
+            false => local.is_exit_proven = host.is_proven(),
         }
         if let Some((asked, seen)) = self.look_at_server(i) {
-            local.observed(asked, seen, asked);
+            local.record_poll(asked, seen, asked);
         }
         let (now, status) = (host.machine.read(self.now), host.status());
-        let facts = Facts { now, fencer: self.fencer_facts(i, status, nonce), ..Facts::default() };
-        let setup = Setup {
+        let facts = AgentFacts {
+            now,
+            fencer: self.fencer_facts(i, status, nonce),
+            ..AgentFacts::default()
+        };
+        let setup = AgentSetup {
             nonce,
             fence_budget_ms: FENCE_BUDGET_MS,
-            report_every: REPORT_EVERY,
-            host: None,
+            report_interval: REPORT_EVERY,
+            host_id: None,
         };
         self.hosts[i].agent = Some(Agent {
             life,
-            machine: Machine::new(setup, book, local, facts),
+            machine: AgentMachine::new(setup, book, local, facts),
             frozen_until: 0,
             silent_until: 0,
             fencer: status,
@@ -179,7 +186,7 @@ impl World {
         });
         self.say(|| format!("{i}: an agent starts, {nonce:?}"));
         let place = self.agent_place(i);
-        self.later(MS, place, move |world| world.drive(i, Event::Tick));
+        self.later(MS, place, move |world| world.drive(i, AgentEvent::Tick));
         self.later(2 * MS, place, move |world| world.observes(i));
         self.later(3 * MS, place, move |world| world.probes(i));
         self.link_after(i, MS);
@@ -205,11 +212,11 @@ impl World {
     }
 
     /// Gives the machine an event, and then the answers to its effects. No effect may call this.
-    pub fn drive(&mut self, i: usize, event: Event) {
+    pub fn drive(&mut self, i: usize, event: AgentEvent) {
         let mut next = Some(event);
         while let Some(event) = next.take() {
             let facts = self.facts(i);
-            for effect in self.agent(i).machine.on(event, facts) {
+            for effect in self.agent(i).machine.handle_event(event, facts) {
                 next = self.carry_out(i, effect);
             }
         }
@@ -220,7 +227,7 @@ impl World {
         }
     }
 
-    fn facts(&mut self, i: usize) -> Facts {
+    fn facts(&mut self, i: usize) -> AgentFacts {
         let (real, now) = (self.now, self.hosts[i].machine.read(self.now));
         let (status, nonce) = (self.agent(i).fencer, self.agent(i).nonce);
         let fencer = self.fencer_facts(i, status, nonce);
@@ -238,7 +245,7 @@ impl World {
         let upstream = agent.machine.instruction().and_then(|told| told.upstream());
         let answered = upstream.and_then(|one| agent.sights.get(&index_of(&one.name))?.answered);
         let upstream_answered_ms = answered.map(|at| (real - at) / MS);
-        Facts { now, session, fencer, is_disk_stalled: false, upstream_answered_ms }
+        AgentFacts { now, session, fencer, is_disk_stalled: false, upstream_answered_ms }
     }
 
     /// The deadline is that of the fencer's last answer, `status`. Each start of the agent takes the fencer
@@ -248,9 +255,9 @@ impl World {
         let host = &self.hosts[i];
         let is_same_run = self.options.profile == super::Profile::Maintenance;
         let run = if is_same_run { Nonce(host.boot << 32 | host.fencer.life) } else { start };
-        let last_end = host.fencer.receipt.as_ref().map(|receipt| LastEnd {
+        let last_end = host.fencer.receipt.as_ref().map(|receipt| ServerExitRecord {
             sequence: receipt.sequence,
-            by: if receipt.fencer == Nonce(host.fencer.life) { run } else { Nonce(0) },
+            written_by: if receipt.fencer == Nonce(host.fencer.life) { run } else { Nonce(0) },
             at: StopInstant {
                 boot: MachineBoot(receipt.boot_id.parse().unwrap_or(0)),
                 at: HolderInstant(receipt.ended_at.boottime_us),
@@ -259,16 +266,16 @@ impl World {
         FencerFacts {
             run,
             boot: MachineBoot(host.boot),
-            is_armed: self.plan.armed() == Armed::Armed,
+            is_armed: self.plan.armed() == FencerGuarantee::Armed,
             is_busy: host.runs_fenced(),
             // Any instant before the present one tells two runs of the server apart.
             started_at: host
                 .server
                 .as_ref()
                 .filter(|it| it.fenced)
-                .map(|it| Reading::at_us(it.run)),
-            is_unbounded: status.unbounded,
-            number: status.lease.number,
+                .map(|it| ClockReading::at_us(it.run)),
+            runs_without_deadline: status.unbounded,
+            deadline_number: status.lease.number,
             deadline: status.lease.until,
             pause: status.lease.pause,
             last_end,
@@ -276,63 +283,69 @@ impl World {
         }
     }
 
-    fn carry_out(&mut self, i: usize, effect: Effect) -> Option<Event> {
+    fn carry_out(&mut self, i: usize, effect: AgentEffect) -> Option<AgentEvent> {
         let place = self.agent_place(i);
         match effect {
-            Effect::Store(book) => return Some(self.store(i, *book)),
-            Effect::Turn => return Some(Event::Tick),
-            Effect::Sleep(time) => self.sleep(i, time.0),
-            Effect::Log(notice) => self.notice(i, &notice),
-            Effect::Hello(start) => self.hello(i, start),
-            Effect::Ask(number, ask) => {
+            AgentEffect::Store(book) => return Some(self.store(i, *book)),
+            AgentEffect::Turn => return Some(AgentEvent::Tick),
+            AgentEffect::Sleep(time) => self.sleep(i, time.0),
+            AgentEffect::Log(notice) => self.notice(i, &notice),
+            AgentEffect::Hello(start) => self.hello(i, start),
+            AgentEffect::Ask(number, ask) => {
                 let stream = self.agent(i).stream?;
                 self.ask(stream, number, ask);
             }
-            Effect::Observe { seen, with_renewal } => self.send_observation(i, *seen, with_renewal),
-            Effect::Carry(report) => {
-                self.agent(i).session.as_mut()?.reports.carry(report.map(|it| *it))
+            AgentEffect::Observe { observation, with_renewal } => {
+                self.send_observation(i, *observation, with_renewal)
             }
-            Effect::Granted(revision) => {
-                self.agent(i).session.as_mut()?.clock.granted(Epoch { incarnation: 1, revision });
+            AgentEffect::Carry(report) => {
+                self.agent(i).session.as_mut()?.reports.set_next_report(report.map(|it| *it))
+            }
+            AgentEffect::Granted(revision) => {
+                self.agent(i)
+                    .session
+                    .as_mut()?
+                    .clock
+                    .record_grant(Epoch { incarnation: 1, revision });
                 self.plan_renewal(i);
             }
-            Effect::Pace(pace) => {
-                if self.agent(i).session.as_mut()?.clock.set_pace(pace) {
+            AgentEffect::SetRenewalSchedule(pace) => {
+                if self.agent(i).session.as_mut()?.clock.set_renewal_rate(pace) {
                     self.plan_renewal(i);
                 }
             }
-            Effect::Arm(arm) => self.post_arm(i, arm),
-            Effect::Disarm(pause) => self.post_disarm(i, pause),
-            Effect::Begin(job) => self.later(0, place, move |world| world.deed(i, *job)),
-            Effect::Inspect => self.later(MS / 2, place, move |world| {
-                world.drive(i, Event::Inspected(found(&world.hosts[i].dir)));
+            AgentEffect::Arm(arm) => self.post_arm(i, arm),
+            AgentEffect::Disarm(pause) => self.post_disarm(i, pause),
+            AgentEffect::Begin(job) => self.later(0, place, move |world| world.deed(i, *job)),
+            AgentEffect::Inspect => self.later(MS / 2, place, move |world| {
+                world.drive(i, AgentEvent::Inspected(found(&world.hosts[i].dir)));
             }),
-            Effect::Look => self.look(i),
-            Effect::LookAtNeighbours => {
+            AgentEffect::PollServer => self.look(i),
+            AgentEffect::ProbePeers => {
                 self.later(MS, place, move |world| world.probe_neighbours(i))
             }
-            Effect::Certify(set) => self.certify(i, set),
-            Effect::Nudge(is_wanted) => self.want_nudges(i, is_wanted),
-            Effect::Checkpoint(operation) => self.want_checkpoint(i, operation),
+            AgentEffect::Certify(set) => self.certify(i, set),
+            AgentEffect::Nudge(is_wanted) => self.want_nudges(i, is_wanted),
+            AgentEffect::Checkpoint(operation) => self.want_checkpoint(i, operation),
             // The models of steps and probes ask the machine for its state.
-            Effect::Abort | Effect::Reconfigure | Effect::Tempo { .. } => {}
+            AgentEffect::Abort | AgentEffect::Reconfigure | AgentEffect::SetPollMode { .. } => {}
             // The host shuts down. A primary has stopped by now, and a standby keeps what it has flushed.
-            Effect::Exit => self.later(0, Place::Host(i), move |world| world.power_off(i)),
-            Effect::CutLink(_)
-            | Effect::KillPostmaster
-            | Effect::Reload(_)
-            | Effect::EndStream(_) => unreachable!("no profile causes {effect:?}"),
+            AgentEffect::Exit => self.later(0, Place::Host(i), move |world| world.power_off(i)),
+            AgentEffect::CutLink(_)
+            | AgentEffect::KillPostmaster
+            | AgentEffect::Reload(_)
+            | AgentEffect::EndStream(_) => unreachable!("no profile causes {effect:?}"),
         }
         None
     }
 
-    fn store(&mut self, i: usize, book: Notebook) -> Event {
+    fn store(&mut self, i: usize, book: AgentState) -> AgentEvent {
         self.judge_notebook(i, &book);
         let pledges = book.directive.as_ref().is_some_and(|it| it.order.fence().is_some());
-        if !leaves_out(Mutant::PledgeSynced) || !pledges {
+        if !leaves_out(Mutant::PromiseSynced) || !pledges {
             self.hosts[i].book = Some(book);
         }
-        Event::Stored(Ok(()))
+        AgentEvent::Stored(Ok(()))
     }
 
     fn sleep(&mut self, i: usize, time: Time) {
@@ -357,21 +370,23 @@ impl World {
                 return;
             }
             agent.timer = Time::MAX;
-            if agent.wake > now { world.set_tick(i) } else { world.drive(i, Event::Tick) }
+            if agent.wake > now { world.set_tick(i) } else { world.drive(i, AgentEvent::Tick) }
         });
     }
 
-    fn notice(&mut self, i: usize, notice: &Notice) {
-        if !matches!(notice, Notice::StepChosen(_)) {
+    fn notice(&mut self, i: usize, notice: &AgentNotice) {
+        if !matches!(notice, AgentNotice::StepChosen(_)) {
             self.say(|| format!("{i}: {notice:?}"));
         }
         let stats = &mut self.check.stats;
         match notice {
-            Notice::StaleDirective { .. } => stats.stale += 1,
-            Notice::StaleCutoverOrder => stats.cutovers.late_orders += 1,
-            Notice::Paused(_) => stats.paused += 1,
-            Notice::Grace => stats.graces += 1,
-            Notice::Directed(directive) if matches!(directive.order, Order::Detach { .. }) => {
+            AgentNotice::StaleDirective { .. } => stats.stale += 1,
+            AgentNotice::StaleCutoverOrder => stats.cutovers.late_orders += 1,
+            AgentNotice::Paused(_) => stats.paused += 1,
+            AgentNotice::Grace => stats.graces += 1,
+            AgentNotice::Directed(directive)
+                if matches!(directive.order, DesiredRole::Detach { .. }) =>
+            {
                 self.after_detach(i);
             }
             _ => {}
@@ -382,23 +397,25 @@ impl World {
         let (now, read) = (self.now, self.hosts[i].machine.read(self.now));
         let agent = self.agent(i);
         let Some(stream) = agent.stream else { return };
-        let sight = |(other, it): (&usize, &Tried)| Sight {
+        let sight = |(other, it): (&usize, &Tried)| PeerReachability {
             instance: instance_name(*other),
-            answered_ms: it.answered.map(|at| (now - at) / MS),
+            last_answer_age_ms: it.answered.map(|at| (now - at) / MS),
             refused: it.refused,
-            tried_ms: (now - it.tried) / MS,
+            last_attempt_age_ms: (now - it.tried) / MS,
         };
-        seen.sights = agent.sights.iter().map(sight).collect();
-        if with_renewal && agent.session.as_mut().is_some_and(|open| open.clock.send_along(read)) {
+        seen.peer_probes = agent.sights.iter().map(sight).collect();
+        if with_renewal
+            && agent.session.as_mut().is_some_and(|open| open.clock.piggyback_renewal(read))
+        {
             self.plan_renewal(i);
         }
         self.observe(stream, seen);
     }
 
     /// An operator sends a command.
-    pub fn person(&mut self, command: &Command) {
+    pub fn person(&mut self, command: &StateCommand) {
         let leader = self.coord.leader;
-        let by = Principal::new(Role::Operator, "ann");
+        let by = Principal::new(AccessRole::Operator, "ann");
         self.propose(leader, by, command, Box::new(|_, _| {}));
     }
 }

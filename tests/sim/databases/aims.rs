@@ -6,7 +6,7 @@
 
 use clap::ValueEnum;
 use regent_core::id::Epoch;
-use regent_core::spec::{Mode, SyncScope};
+use regent_core::spec::{ReplicationMode, SyncScope};
 
 use super::Options;
 use super::net::End;
@@ -60,10 +60,10 @@ impl Plan {
         let aim = options.aim.unwrap_or_else(|| all[random.index(all.len())]);
         let mode = options.mode.unwrap_or(match aim {
             Aim::Crash | Aim::Switchover | Aim::Return => self.mode,
-            Aim::Lease => Mode::Lease,
-            _ => Mode::Quorum,
+            Aim::Lease => ReplicationMode::Lease,
+            _ => ReplicationMode::Quorum,
         });
-        let is_quorum = mode == Mode::Quorum;
+        let is_quorum = mode == ReplicationMode::Quorum;
         let instances = match aim {
             Aim::Return => self.instances.min(3),
             Aim::Hook | Aim::Approval | Aim::Hold => self.instances.max(4),
@@ -107,7 +107,7 @@ impl World {
         self.serves()
             && !self.is_changing()
             && senders + 1 >= self.plan.instances
-            && (is_covered || self.plan.mode == Mode::Lease)
+            && (is_covered || self.plan.mode == ReplicationMode::Lease)
     }
 
     fn begin_round(&mut self, aim: Aim, holder: usize) {

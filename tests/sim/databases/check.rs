@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-use regent_core::agent::Notebook;
-use regent_core::effect::{Applied, Change};
+use regent_core::agent::AgentState;
+use regent_core::effect::{AppliedEntry, RowChange};
 use regent_core::id::{Epoch, RenewalNumber, Revision, SessionId};
 use regent_core::limits::PAUSE_MARGIN_MS;
-use regent_core::role::{CompleteProof, DirectiveNumber, Loss, OutProof};
-use regent_core::spec::{LossBound, Mode};
+use regent_core::role::{CompletenessProof, DataLoss, DirectiveNumber, FencingProof};
+use regent_core::spec::{LossBound, ReplicationMode};
 use regent_core::state::role::row::ServiceRole;
-use regent_core::state::version::{LOSS_LEVEL, REPORTS_LEVEL};
+use regent_core::state::version::{LOSS_TRACKING_LEVEL, RENEWAL_REPORTS_LEVEL};
 
 use super::agent::Agent;
 use super::plan::{HARD_RPO_MS, index_of, instance_name, service_name};
@@ -39,9 +39,9 @@ pub(super) struct Acked {
 struct Grant {
     to: usize,
     from: Option<usize>,
-    out: Option<OutProof>,
-    complete: Option<CompleteProof>,
-    loss: Loss,
+    out: Option<FencingProof>,
+    complete: Option<CompletenessProof>,
+    loss: DataLoss,
     /// When it was committed: the old primary was out by then.
     at: Time,
     /// It was acted on.
@@ -62,7 +62,7 @@ pub struct Check {
     grants: BTreeMap<Epoch, Grant>,
     confirmed: BTreeSet<Epoch>,
     /// The proofs of each grant under which no write was acknowledged yet.
-    unserved: BTreeMap<Epoch, (OutProof, CompleteProof)>,
+    unserved: BTreeMap<Epoch, (FencingProof, CompletenessProof)>,
     /// The highest directive on each disk.
     seen: BTreeMap<(usize, u64), DirectiveNumber>,
     /// When each instance last acknowledged a write.
@@ -143,8 +143,9 @@ impl Check {
     pub(super) fn replaced(&self, epoch: Epoch, name: usize) -> Option<Epoch> {
         let mut since = self.grants.range((Excluded(epoch), Unbounded));
         let (newest, last) = since.clone().next_back()?;
-        let proven = since
-            .all(|(_, it)| !matches!(it.out, Some(OutProof::Approved | OutProof::QuorumRevoked)));
+        let proven = since.all(|(_, it)| {
+            !matches!(it.out, Some(FencingProof::Approved | FencingProof::QuorumRevoked))
+        });
         (proven && last.to != name).then_some(*newest)
     }
 
@@ -159,7 +160,7 @@ impl Check {
     /// old primary runs.
     fn is_given_up(&self, epoch: Epoch) -> bool {
         let mut since = self.grants.range((Excluded(epoch), Unbounded));
-        since.any(|(_, it)| it.out == Some(OutProof::Approved))
+        since.any(|(_, it)| it.out == Some(FencingProof::Approved))
     }
 
     /// A disk went back in time.
@@ -183,7 +184,7 @@ impl World {
         let epoch = self.hosts[i].dir.wal.epoch(end);
         self.judge_data(i);
         self.trace(&[30, i as u64, id]);
-        let quorum = self.plan.mode == Mode::Quorum && waited;
+        let quorum = self.plan.mode == ReplicationMode::Quorum && waited;
         let highest = self.check.highest;
         self.check.stats.acked += 1;
         let at = format!("at {}.{:06} s", self.now / SECOND, self.now % SECOND);
@@ -287,20 +288,21 @@ impl World {
             return;
         }
         let ids: BTreeSet<u64> = lost.iter().map(|it| it.id).collect();
-        let by_people = grant.complete == Some(CompleteProof::Approved)
-            || grant.out == Some(OutProof::Approved);
+        let by_people = grant.complete == Some(CompletenessProof::Approved)
+            || grant.out == Some(FencingProof::Approved);
         let is_excused = self.check.copied || lost.iter().all(|it| it.struck);
-        let is_promised = self.plan.may_hold && grant.out == Some(OutProof::Lapsed)
+        let is_promised = self.plan.may_hold && grant.out == Some(FencingProof::Lapsed)
             || self.plan.may_block && grant.loss.ms.is_some_and(|ms| ms <= HARD_RPO_MS);
         let is_shown =
-            grant.out == Some(OutProof::HoldLapsed) || is_promised || by_people && !is_excused;
+            grant.out == Some(FencingProof::HoldLapsed) || is_promised || by_people && !is_excused;
         if is_shown && grant.loss.ms.is_some() {
             // People have allowed the figure that they were shown, and no more.
             self.judge_loss(&grant, &lost, u64::MAX);
         } else if by_people || is_excused {
             self.check.stats.excused += lost.len() as u64;
-        } else if grant.complete == Some(CompleteProof::WithinBound) {
-            let most = self.plan.spec().policy.loss_bound.max_ms.max(LossBound::usual_ms(4_500));
+        } else if grant.complete == Some(CompletenessProof::WithinBound) {
+            let most =
+                self.plan.spec().policy.loss_bound.max_ms.max(LossBound::default_max_ms(4_500));
             self.judge_loss(&grant, &lost, most);
         } else {
             let first = *lost.iter().find(|it| !it.struck).unwrap_or(&lost[0]);
@@ -314,7 +316,7 @@ impl World {
                 first.epoch,
                 first.at / MS,
             );
-            match self.plan.mode == Mode::Quorum && first.waited {
+            match self.plan.mode == ReplicationMode::Quorum && first.waited {
                 true => self.check.broken(text),
                 false => self.check.broken_within(text),
             }
@@ -339,7 +341,7 @@ impl World {
         // The clocks behind the bound may run slow by rho, and may stand still for a margin. Below
         // `REPORTS_LEVEL` renewals say nothing, and the bound rests on reports. These may be older
         // than the leader takes them for: an agent stood still, or they were long on their way.
-        let exact = self.plan.level >= REPORTS_LEVEL;
+        let exact = self.plan.level >= RENEWAL_REPORTS_LEVEL;
         let known = if exact { PAUSE_MARGIN_MS * MS } else { self.check.hung + 2 * SECOND };
         let most = ms * MS * 102 / 100 + known;
         if out.saturating_sub(first) > most {
@@ -352,18 +354,18 @@ impl World {
     }
 
     /// An agent wrote its notebook.
-    pub fn judge_notebook(&mut self, i: usize, book: &Notebook) {
+    pub fn judge_notebook(&mut self, i: usize, book: &AgentState) {
         let highest = self.check.seen.entry((i, book.disk)).or_default();
-        if book.seen() < *highest {
-            let text = format!("S4: {i} obeys {:?} after {highest:?}", book.seen());
+        if book.directive_number() < *highest {
+            let text = format!("S4: {i} obeys {:?} after {highest:?}", book.directive_number());
             self.check.broken(text);
             return;
         }
-        *highest = book.seen();
+        *highest = book.directive_number();
     }
 
     /// An entry was committed.
-    pub fn judge_entry(&mut self, applied: &Applied) {
+    pub fn judge_entry(&mut self, applied: &AppliedEntry) {
         self.hear_of_permits(applied);
         self.judge_order();
         let Some(role) = self.coord.role() else { return };
@@ -375,7 +377,7 @@ impl World {
         if named || role.confirmed {
             self.check.confirmed.insert(epoch);
         }
-        let changed = applied.changes.iter().any(|change| matches!(change, Change::Role(..)));
+        let changed = applied.changes.iter().any(|change| matches!(change, RowChange::Role(..)));
         if !changed {
             return;
         }
@@ -403,21 +405,21 @@ impl World {
             // Nothing was added to what it may lack since a grant that it did not act on.
             let before = self.check.grants.last_key_value().map(|(_, before)| *before);
             if let Some(before) = before.filter(|it| it.to == grant.to && !it.led)
-                && grant.complete == Some(CompleteProof::LastHolder)
+                && grant.complete == Some(CompletenessProof::LastHolder)
             {
                 grant = Grant { out: before.out, ..before };
             }
-            let strikes = self.coord.state.cluster().feature_level < LOSS_LEVEL
-                && grant.complete == Some(CompleteProof::Approved);
-            if strikes && self.plan.mode == Mode::Quorum {
+            let strikes = self.coord.state.cluster().feature_level < LOSS_TRACKING_LEVEL
+                && grant.complete == Some(CompletenessProof::Approved);
+            if strikes && self.plan.mode == ReplicationMode::Quorum {
                 self.check.acked.iter_mut().for_each(|it| it.struck = true);
                 self.check.struck = true;
             }
             self.check.stats.grants += 1;
-            self.check.stats.holds_lapsed += u64::from(grant.out == Some(OutProof::HoldLapsed));
+            self.check.stats.holds_lapsed += u64::from(grant.out == Some(FencingProof::HoldLapsed));
             self.check.stats.moved +=
                 u64::from(of.is_some_and(|row| row.reason.recorded().starts_with("evacuation")));
-            let resigned = grant.complete == Some(CompleteProof::HoldsResign);
+            let resigned = grant.complete == Some(CompletenessProof::HoldsResign);
             self.check.stats.resigned += u64::from(resigned);
             self.check.grants.insert(epoch, grant);
             self.say(|| format!("{epoch} is granted to {}: {grant:?}", grant.to));
@@ -473,7 +475,7 @@ impl World {
         let sound = role.instances.iter().filter(|(_, row)| row.quarantined.is_none());
         let sound = sound.map(|(name, _)| index_of(name)).filter(|i| self.hosts[*i].up);
         let sound: Vec<usize> = sound.collect();
-        let needed = if self.plan.mode == Mode::Quorum { 2 } else { 1 };
+        let needed = if self.plan.mode == ReplicationMode::Quorum { 2 } else { 1 };
         let electable = |i: &&usize| !self.plan.spare || **i + 1 < self.plan.instances;
         let whole = |i: &&usize| {
             let dir = &self.hosts[**i].dir;
@@ -482,11 +484,11 @@ impl World {
         let spec = self.plan.spec();
         if let Some(holder) = role.holder.as_ref().filter(|_| self.plan.far > 0) {
             // No failover leaves the region by itself, and its commits wait for standbys that may be gone.
-            let peers = spec.peers(holder).map(|one| index_of(&one.name));
+            let peers = spec.sync_candidates(holder).map(|one| index_of(&one.name));
             let peers = peers.filter(|i| sound.contains(i)).map(instance_name).collect();
-            let stays = |i: &usize| spec.is_near(holder, &instance_name(*i));
+            let stays = |i: &usize| spec.is_same_region(holder, &instance_name(*i));
             let next = sound.iter().filter(electable).filter(whole).copied().any(|i| stays(&i));
-            if !spec.are_enough(&spec.policy, holder, &peers) || !next {
+            if !spec.has_enough_sync_standbys(&spec.policy, holder, &peers) || !next {
                 return true;
             }
         }

@@ -6,7 +6,7 @@ use std::time::Instant;
 use clap::ValueEnum;
 use parking_lot::Mutex;
 use regent_core::mutant::Mutant;
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_test_support::for_each_seed;
 
 use super::{Options, Outcome, Stats, run};
@@ -79,7 +79,8 @@ pub(super) fn replay(seed: u64, options: &Options) -> String {
         command.push_str(" --safety-only");
     }
     let aim = options.aim.and_then(|aim| aim.to_possible_value());
-    let mode = options.mode.map(|mode| if mode == Mode::Lease { "lease" } else { "quorum" });
+    let mode =
+        options.mode.map(|mode| if mode == ReplicationMode::Lease { "lease" } else { "quorum" });
     let mutant = Mutant::ALL.iter().find(|(mutant, _)| Some(*mutant) == options.mutant);
     let aim = aim.as_ref().map(|aim| aim.get_name());
     let omitted = options.omitted.and_then(|rule| rule.to_possible_value());

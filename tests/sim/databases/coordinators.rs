@@ -5,25 +5,25 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use regent_core::agent::instruct::Rows;
-use regent_core::authz::{Principal, Role};
+use regent_core::agent::instruct::InstructionRows;
+use regent_core::authz::{AccessRole, Principal};
 use regent_core::command::{
-    ClusterCommand, Command, Entry as Encoded, Expect, FullRenewal, SpecCommand,
+    ClusterCommand, CommandEntry as Encoded, Expect, RenewalWithReport, SpecCommand, StateCommand,
 };
-use regent_core::decide::expiry::{self, View as ExpiryView};
-use regent_core::decide::moves::Moves;
-use regent_core::decide::roles::{Touched, View};
-use regent_core::decide::{Expiry, Facts, Roles};
-use regent_core::effect::Change;
+use regent_core::decide::expiry::{self, ExpiryView};
+use regent_core::decide::moves::MoveDecider;
+use regent_core::decide::roles::{ChangedServices, LeaderView};
+use regent_core::decide::{ExpiryDecider, LeaderFacts, RoleDecider};
+use regent_core::effect::RowChange;
 use regent_core::id::{Incarnation, InstanceName, Revision, SessionId};
-use regent_core::lease::holder::Answer;
+use regent_core::lease::holder::RenewalReply;
 use regent_core::lease::skew::SkewVerdict;
-use regent_core::lease::{NodeClock, Rules};
+use regent_core::lease::{ClockMargins, NodeClock};
 use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::reply::Reply;
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 use regent_core::state::role::row::ServiceRole;
-use regent_core::state::session::Session;
+use regent_core::state::session::SessionRow;
 use regent_core::state::version::FEATURE_LEVEL;
 use regent_core::time::WallMs;
 use regent_core::timing::Timing;
@@ -52,14 +52,14 @@ pub struct Node {
     clock: NodeClock,
     /// Entries were committed that it did not apply then.
     stale: bool,
-    pub rows: Rc<Rows>,
+    pub rows: Rc<InstructionRows>,
     /// It gets no newer rows until then.
     pub lags_until: Time,
 }
 
 /// A renewal on its way, and the agent that hears what becomes of it.
 struct Flight {
-    renewal: FullRenewal,
+    renewal: RenewalWithReport,
     instance: usize,
     life: u64,
     node: usize,
@@ -67,30 +67,30 @@ struct Flight {
 
 /// All of them.
 pub struct Coordinators {
-    pub state: State,
+    pub state: ReplicatedState,
     pub nodes: Vec<Node>,
     pub leader: usize,
     pub term: u64,
     flying: VecDeque<Entry>,
-    pub facts: Facts,
-    roles: Roles,
-    touched: Touched,
-    moves: Moves,
+    pub facts: LeaderFacts,
+    roles: RoleDecider,
+    touched: ChangedServices,
+    moves: MoveDecider,
     pub summary: super::summary::SummaryJudge,
-    expiry: Expiry,
+    expiry: ExpiryDecider,
     /// The leader's proposal about the service that is under way, and since when.
     busy: Option<(u64, Time)>,
     rest: Time,
     renewals: Vec<Flight>,
     pub streams: Streams,
-    rows: Rc<Rows>,
+    rows: Rc<InstructionRows>,
     leaderless: Time,
     /// Session and mark of the lease, for people.
     lease: Option<(SessionId, Revision)>,
 }
 
 impl Coordinators {
-    pub fn new(machines: Vec<Machine>, rules: Rules, hook_ms: Option<u64>) -> Self {
+    pub fn new(machines: Vec<Machine>, rules: ClockMargins, hook_ms: Option<u64>) -> Self {
         let node = |machine| Node {
             machine,
             up: true,
@@ -101,17 +101,17 @@ impl Coordinators {
             rows: Rc::default(),
         };
         Self {
-            state: State::default(),
+            state: ReplicatedState::default(),
             nodes: machines.into_iter().map(node).collect(),
             leader: 0,
             term: 1,
             flying: VecDeque::new(),
-            facts: Facts::default(),
-            roles: Roles::with_hook(hook_ms),
-            touched: Touched::All,
-            moves: Moves::default(),
+            facts: LeaderFacts::default(),
+            roles: RoleDecider::with_fence_hook(hook_ms),
+            touched: ChangedServices::All,
+            moves: MoveDecider::default(),
             summary: Default::default(),
-            expiry: Expiry::new(),
+            expiry: ExpiryDecider::new(),
             busy: None,
             rest: 0,
             renewals: Vec::new(),
@@ -132,8 +132,8 @@ impl Coordinators {
     /// The leader has taken a report of this instance.
     pub fn reported(&mut self, instance: &InstanceName) {
         let (service, clock) = (service_name(), &mut self.nodes[self.leader].clock);
-        if let Some(fact) = self.facts.of(&service, instance) {
-            expiry::reported(&self.state, clock, (&service, instance), fact);
+        if let Some(fact) = self.facts.latest_report(&service, instance) {
+            expiry::keep_alive_on_report(&self.state, clock, (&service, instance), fact);
         }
     }
 }
@@ -142,19 +142,20 @@ impl World {
     pub fn begin_coordinators(&mut self) {
         let incarnation = Incarnation { counter: 1, id: 1 };
         let (cluster, timing) = ("sim".into(), Timing::LAN);
-        self.commit_now(&Command::Cluster(ClusterCommand::Bootstrap {
+        self.commit_now(&StateCommand::Cluster(ClusterCommand::Bootstrap {
             incarnation,
             cluster,
             timing,
         }));
         let (to, raised) = (self.plan.level, self.plan.raised);
-        self.commit_now(&Command::Cluster(ClusterCommand::RaiseFeatureLevel { to }));
+        self.commit_now(&StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to }));
         if let Some(at) = raised {
-            let raise = Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: FEATURE_LEVEL });
+            let raise =
+                StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to: FEATURE_LEVEL });
             self.later(at, Place::World, move |world| world.commit_now(&raise));
         }
         let spec = Box::new(self.plan.spec());
-        self.commit_now(&Command::Spec(SpecCommand::Put {
+        self.commit_now(&StateCommand::Spec(SpecCommand::Put {
             spec,
             expect: Expect::Any,
             settings: None,
@@ -163,13 +164,19 @@ impl World {
         self.later(20 * MS, Place::World, Self::supervise);
     }
 
-    fn entry(&self, by: Principal, command: &Command) -> Vec<u8> {
-        Encoded::at_level(self.coord.state.level(), WallMs(self.now / MS), by, None, command)
-            .encode()
+    fn entry(&self, by: Principal, command: &StateCommand) -> Vec<u8> {
+        Encoded::at_level(
+            self.coord.state.feature_level(),
+            WallMs(self.now / MS),
+            by,
+            None,
+            command,
+        )
+        .encode()
     }
 
-    pub(super) fn commit_now(&mut self, command: &Command) {
-        let bytes = self.entry(Principal::new(Role::Admin, "ann"), command);
+    pub(super) fn commit_now(&mut self, command: &StateCommand) {
+        let bytes = self.entry(Principal::new(AccessRole::Admin, "ann"), command);
         let reply = self.apply(&bytes);
         assert!(!matches!(reply, Reply::Rejected(_)), "{reply:?}");
     }
@@ -189,7 +196,13 @@ impl World {
 
     /// Node `from` hands an entry to the leader, which proposes it. `told` gets the reply, if the
     /// entry is committed.
-    pub fn propose(&mut self, from: usize, by: Principal, command: &Command, told: OnReply) -> u64 {
+    pub fn propose(
+        &mut self,
+        from: usize,
+        by: Principal,
+        command: &StateCommand,
+        told: OnReply,
+    ) -> u64 {
         let id = self.fresh();
         let leader = self.coord.leader;
         if !self.is_node_awake(leader) || !self.net.joins(End::Node(from), End::Node(leader)) {
@@ -259,7 +272,7 @@ impl World {
             if !node.stale {
                 let sessions = state.sessions();
                 let ttl = |id| {
-                    sessions.get(&id).map(|row: &Session| {
+                    sessions.get(&id).map(|row: &SessionRow| {
                         if leaves_out(Mutant::LaterClock) { row.ttl_ms * 3 / 4 } else { row.ttl_ms }
                     })
                 };
@@ -268,21 +281,22 @@ impl World {
         }
         let now = self.coord.nodes[self.coord.leader].machine.read(self.now);
         self.coord.expiry.observe(&applied, now);
-        self.coord.touched.note(&applied);
-        let ours = |change: &Change| {
+        self.coord.touched.record_changes(&applied);
+        let ours = |change: &RowChange| {
             matches!(
                 change,
-                Change::Role(..)
-                    | Change::Service(..)
-                    | Change::Operation(..)
-                    | Change::Cutover(..)
-                    | Change::Annex(..)
-                    | Change::Cluster
+                RowChange::Role(..)
+                    | RowChange::Service(..)
+                    | RowChange::Operation(..)
+                    | RowChange::Cutover(..)
+                    | RowChange::Extras(..)
+                    | RowChange::Cluster
             )
         };
         let changed = applied.changes.iter().any(ours);
         if changed {
-            self.coord.rows = Rc::new(Rows::of(&self.coord.state, &service_name()));
+            self.coord.rows =
+                Rc::new(InstructionRows::from_state(&self.coord.state, &service_name()));
             for n in 0..self.coord.nodes.len() {
                 self.send_rows(n);
             }
@@ -315,7 +329,9 @@ impl World {
         let place = Place::Node(n, self.coord.nodes[n].boot);
         self.later(delay, place, move |world| {
             let from = End::Node(world.coord.leader);
-            if world.net.joins(from, End::Node(n)) && world.coord.nodes[n].rows.at.1 < rows.at.1 {
+            if world.net.joins(from, End::Node(n))
+                && world.coord.nodes[n].rows.read_at.1 < rows.read_at.1
+            {
                 world.coord.nodes[n].rows = rows;
                 world.instruct_all(n);
             }
@@ -351,15 +367,15 @@ impl World {
         let mut decided = Vec::new();
         if roles {
             let (state, facts) = (&coord.state, &coord.facts);
-            let view = View { state, facts, term, skew, now, wall: WallMs(self.now / MS) };
-            let decision = coord.roles.decide_after(&view, coord.touched.take());
+            let view = LeaderView { state, facts, term, skew, now, wall: WallMs(self.now / MS) };
+            let decision = coord.roles.decide_incrementally(&view, coord.touched.take());
             self.check.violations.extend(coord.summary.judge(&view, self.now));
             commands.extend(coord.moves.decide(&view).commands);
             for line in decision.report {
                 self.say(|| format!("leader: {line}"));
             }
-            if !decision.calls.is_empty() {
-                self.coord.facts.called(&service_name(), now);
+            if !decision.services_to_wake.is_empty() {
+                self.coord.facts.record_wake_call(&service_name(), now);
                 self.call_agents();
             }
             decided = decision.commands;
@@ -380,7 +396,7 @@ impl World {
         node: usize,
         instance: usize,
         life: u64,
-        renewal: FullRenewal,
+        renewal: RenewalWithReport,
     ) {
         if self.net.joins(End::Node(node), End::Node(self.coord.leader)) {
             self.coord.renewals.push(Flight { renewal, instance, life, node });
@@ -393,13 +409,13 @@ impl World {
             return;
         }
         let batch: Vec<_> = flights.iter().map(|flight| flight.renewal.clone()).collect();
-        let command = Command::renew(&batch, self.coord.state.cluster().feature_level);
+        let command = StateCommand::renew(&batch, self.coord.state.cluster().feature_level);
         let told = move |world: &mut World, reply: &Reply| {
             let Reply::Renewed { outcomes, .. } = reply else { return };
             for (flight, outcome) in flights.iter().zip(outcomes) {
                 let (renewal, i) = (flight.renewal.renewal, flight.instance);
                 let (life, node) = (flight.life, flight.node);
-                let answer = Answer::Outcome(*outcome);
+                let answer = RenewalReply::Outcome(*outcome);
                 world.carry_to_instance(node, i, life, move |world| {
                     world.renewal_answered(i, renewal.session, renewal.number, answer);
                 });
@@ -499,7 +515,7 @@ impl World {
         self.coord.renewals.clear();
         self.coord.facts.clear();
         (self.coord.roles, self.coord.expiry) =
-            (Roles::with_hook(self.plan.hook_ms), Expiry::new());
+            (RoleDecider::with_fence_hook(self.plan.hook_ms), ExpiryDecider::new());
         self.coord.busy = None;
         self.apply(&[]);
         self.check.stats.leaders += 1;

@@ -1,7 +1,7 @@
 //! Faults of several parts, each aimed at one rule: chance alone would bring them together too seldom.
 
-use regent_core::command::{Command, RoleCommand};
-use regent_core::role::Loss;
+use regent_core::command::{RoleCommand, StateCommand};
+use regent_core::role::DataLoss;
 
 use super::Profile;
 use super::net::End;
@@ -252,7 +252,7 @@ impl World {
                 return;
             }
             let (seen, members) = (set.revision, [name].into());
-            return self.propose_at_leader(&Command::Role(
+            return self.propose_at_leader(&StateCommand::Role(
                 service,
                 RoleCommand::ChangeSet { seen, members, k: 1 },
             ));
@@ -262,24 +262,24 @@ impl World {
             .and_then(|id| self.coord.state.operations().get(&(service_name(), id)).cloned());
         let approval = operation.and_then(|row| row.approval.as_ref().map(|asked| asked.id));
         let loss = match self.random.chance(500) {
-            true => Loss::default(),
-            false => Loss { ms: Some(0), bytes: Some(0) },
+            true => DataLoss::default(),
+            false => DataLoss { ms: Some(0), bytes: Some(0) },
         };
         let command = match self.random.below(6) {
             5 => {
                 let (candidate, question) = (name, "well?".into());
-                let (loss, without_out) = (Loss::default(), true);
-                Command::Role(
+                let (loss, without_out) = (DataLoss::default(), true);
+                StateCommand::Role(
                     service,
                     RoleCommand::OpenApproval { fence, candidate, loss, without_out, question },
                 )
             }
-            0 => Command::Role(service, RoleCommand::CutStandbys { fence }),
+            0 => StateCommand::Role(service, RoleCommand::CutStandbys { fence }),
             1 => {
                 let (verdict, reason) = ("PrimaryProcessDead".into(), "because".into());
-                Command::Role(service, RoleCommand::TakeOverFence { fence, verdict, reason })
+                StateCommand::Role(service, RoleCommand::TakeOverFence { fence, verdict, reason })
             }
-            _ => Command::Role(
+            _ => StateCommand::Role(
                 service,
                 RoleCommand::GrantRole { fence, candidate: name, loss, approval },
             ),
@@ -292,7 +292,7 @@ impl World {
         }
     }
 
-    fn propose_at_leader(&mut self, command: &Command) {
+    fn propose_at_leader(&mut self, command: &StateCommand) {
         let (leader, by) = (self.coord.leader, regent_core::authz::Principal::cluster());
         self.propose(leader, by, command, Box::new(|_, _| {}));
     }

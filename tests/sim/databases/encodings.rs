@@ -2,10 +2,10 @@
 
 use std::cell::RefCell;
 
-use regent_core::command::{ClusterCommand, Command, Entry};
-use regent_core::effect::{Applied, Change};
-use regent_core::state::State;
-use regent_core::state::version::NUMBERED_LEVEL;
+use regent_core::command::{ClusterCommand, CommandEntry, StateCommand};
+use regent_core::effect::{AppliedEntry, RowChange};
+use regent_core::state::ReplicatedState;
+use regent_core::state::version::CBOR_ENCODING_LEVEL;
 
 use super::{Options, Profile, run};
 
@@ -18,29 +18,30 @@ pub(super) fn record(entry: &[u8]) {
 }
 
 /// Applies the entry as a cluster would that rises no higher than `most`.
-fn apply(state: &mut State, most: u32, bytes: &[u8]) -> Applied {
+fn apply(state: &mut ReplicatedState, most: u32, bytes: &[u8]) -> AppliedEntry {
     let revision = state.revision().next();
     if bytes.is_empty() {
         return state.apply_blank(revision);
     }
-    let entry = Entry::decode(bytes).expect("an envelope");
+    let entry = CommandEntry::decode(bytes).expect("an envelope");
     let mut command = entry.command().expect("a command");
-    if let Command::Cluster(ClusterCommand::RaiseFeatureLevel { to }) = &mut command {
+    if let StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to }) = &mut command {
         *to = most.min(*to);
     }
-    let entry = Entry::at_level(state.level(), entry.at, entry.by, entry.request, &command);
+    let entry =
+        CommandEntry::at_level(state.feature_level(), entry.at, entry.by, entry.request, &command);
     // Both encodings refuse a command of a later level, in words that name their own.
-    if u32::from(entry.version) > NUMBERED_LEVEL {
+    if u32::from(entry.version) > CBOR_ENCODING_LEVEL {
         return state.apply_blank(revision);
     }
     state.apply(revision, &entry.encode())
 }
 
 /// Only the numbered encoding has room for the approval request of a cutover.
-fn changes(applied: &Applied) -> Vec<Change> {
+fn changes(applied: &AppliedEntry) -> Vec<RowChange> {
     let mut changes = applied.changes.clone();
     for change in &mut changes {
-        if let Change::Cutover(_, Some(row)) = change {
+        if let RowChange::Cutover(_, Some(row)) = change {
             std::sync::Arc::make_mut(row).approval = None;
         }
     }
@@ -53,10 +54,11 @@ fn recorded_logs_give_the_same_decisions_in_both_encodings() {
     for ((profile, _), seed) in Profile::ALL.into_iter().zip(1..) {
         LOG.set(Some(Vec::new()));
         run(seed, &Options { profile, ..Options::default() });
-        let (mut positional, mut numbered) = (State::default(), State::default());
+        let (mut positional, mut numbered) =
+            (ReplicatedState::default(), ReplicatedState::default());
         for bytes in LOG.take().expect("it was set") {
-            let old = apply(&mut positional, NUMBERED_LEVEL - 1, &bytes);
-            let new = apply(&mut numbered, NUMBERED_LEVEL, &bytes);
+            let old = apply(&mut positional, CBOR_ENCODING_LEVEL - 1, &bytes);
+            let new = apply(&mut numbered, CBOR_ENCODING_LEVEL, &bytes);
             let place = format!("{profile}, seed {seed}, revision {}", new.revision);
             assert_eq!(
                 (&old.reply, &changes(&old), &old.clocks),
@@ -65,17 +67,18 @@ fn recorded_logs_give_the_same_decisions_in_both_encodings() {
             );
             // Only the numbered records name each changed key of a declaration.
             let differ = ["cluster.feature_level", "service.changed", "service.settings"];
-            let records = |applied: &Applied| -> Vec<_> {
+            let records = |applied: &AppliedEntry| -> Vec<_> {
                 let records = applied.audit.iter().filter(|it| !differ.contains(&&*it.what));
                 records.map(|it| (it.what.clone(), it.why.clone(), it.outcome.clone())).collect()
             };
             assert_eq!(records(&old), records(&new), "{place}");
-            numbered_count += usize::from(numbered.level() == NUMBERED_LEVEL);
+            numbered_count += usize::from(numbered.feature_level() == CBOR_ENCODING_LEVEL);
         }
-        let read = State::decode_snapshot(&numbered.encode_snapshot()).expect("a snapshot");
+        let read =
+            ReplicatedState::decode_snapshot(&numbered.encode_snapshot()).expect("a snapshot");
         assert_eq!(
-            (positional.holders(), positional.owed(), positional.outs()),
-            (read.holders(), read.owed(), read.outs())
+            (positional.holders(), positional.outstanding(), positional.outs()),
+            (read.holders(), read.outstanding(), read.outs())
         );
         assert_eq!(
             (positional.roles(), positional.operations()),

@@ -532,7 +532,7 @@ impl World {
             world.shut_down_record(i);
             world.later(20 * MS, Place::Server(i, run), move |world| {
                 world.hosts[i].dir.clean = world.shutdown_is_last(i);
-                world.fenced(i, regent_fencer::receipt::Reason::PostmasterExit, Some(0));
+                world.fenced(i, regent_fencer::receipt::TerminationReason::PostmasterExit, Some(0));
             });
         });
     }

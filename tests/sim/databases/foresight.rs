@@ -4,17 +4,17 @@
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Sender, channel};
 
-use regent_core::calendar::{Span, When};
-use regent_core::command::{Command, Expect, SpecCommand, WindowCommand};
-use regent_core::decide::forecast::{Event, Fate, Forecast, Forecaster};
-use regent_core::decide::roles::View;
+use regent_core::calendar::{TimeSpan, WindowSchedule};
+use regent_core::command::{Expect, SpecCommand, StateCommand, WindowCommand};
+use regent_core::decide::forecast::{Forecast, ForecastEvent, Forecaster, RoleOutcome};
+use regent_core::decide::roles::LeaderView;
 use regent_core::id::{Epoch, InstanceName};
 use regent_core::lease::skew::SkewVerdict;
-use regent_core::role::Loss;
-use regent_core::spec::{Mode, OnViolation, Scope};
+use regent_core::role::DataLoss;
+use regent_core::spec::{FailoverScope, OnViolation, ReplicationMode};
 use regent_core::state::moves::Area;
 use regent_core::state::version::FEATURE_LEVEL;
-use regent_core::state::windows::{Selector, WindowKind, WindowSpec};
+use regent_core::state::windows::{WindowKind, WindowSelector, WindowSpec};
 use regent_core::time::WallMs;
 
 use super::net::End;
@@ -33,23 +33,23 @@ const LOSS_DIFFERS_MS: u64 = 1_000;
 
 /// One case under way.
 struct Trial {
-    events: Vec<Event>,
+    events: Vec<ForecastEvent>,
     forecast: Forecast,
     before: (Epoch, InstanceName),
     struck_at: Time,
-    result: Sender<Result<Fate, String>>,
+    result: Sender<Result<RoleOutcome, String>>,
 }
 
 impl World {
     pub(super) fn freeze_until(&mut self, end: Time) {
-        let when = When::Once(Span::of(WallMs(0), end / MS));
+        let when = WindowSchedule::Once(TimeSpan::starting_at(WallMs(0), end / MS));
         let spec = WindowSpec {
             kind: WindowKind::Freeze,
-            selector: Selector::default(),
+            selector: WindowSelector::default(),
             when,
             reason: "sale".into(),
         };
-        self.commit_now(&Command::Window(WindowCommand::Add { spec: Box::new(spec) }));
+        self.commit_now(&StateCommand::Window(WindowCommand::Add { spec: Box::new(spec) }));
     }
 
     /// Some services have another policy, a freeze, a pause, or a standby that is gone already.
@@ -57,39 +57,44 @@ impl World {
         let mut spec = Box::new(self.plan.spec());
         match self.beside.below(12) {
             0 => spec.policy.loss_bound.on_violation = OnViolation::Refuse,
-            1 => spec.policy.max_failover_scope = Scope::Any,
+            1 => spec.policy.max_failover_scope = FailoverScope::Any,
             2 => self.freeze_until(1_000 * SECOND),
             3 => self.set_pause(true),
             4 | 5 if self.holder() != Some(1) => self.power_off(1),
             _ => {}
         }
-        self.person(&Command::Spec(SpecCommand::Put { spec, expect: Expect::Any, settings: None }));
+        self.person(&StateCommand::Spec(SpecCommand::Put {
+            spec,
+            expect: Expect::Any,
+            settings: None,
+        }));
     }
 
-    fn draw_events(&mut self, primary: usize) -> Vec<Event> {
+    fn draw_events(&mut self, primary: usize) -> Vec<ForecastEvent> {
         let other =
             (primary + 1 + self.beside.index(self.plan.instances - 1)) % self.plan.instances;
-        let (name, area) =
-            (instance_name, |region: &str, zone| Event::Down(Area { region: region.into(), zone }));
+        let (name, area) = (instance_name, |region: &str, zone| {
+            ForecastEvent::Down(Area { region: region.into(), zone })
+        });
         match self.beside.below(16) {
-            0 => vec![Event::Kill(name(other))],
-            1 => vec![Event::Kill(name(primary)), Event::Kill(name(other))],
+            0 => vec![ForecastEvent::Kill(name(other))],
+            1 => vec![ForecastEvent::Kill(name(primary)), ForecastEvent::Kill(name(other))],
             2 if self.plan.far > 0 => vec![area(self.plan.region(other), String::new())],
             3 | 4 => vec![area("", format!("z{primary}"))],
-            5..8 => vec![Event::Crash(name(primary))],
+            5..8 => vec![ForecastEvent::Crash(name(primary))],
             // In quorum mode the model has no standby that lags and stays in its set.
-            8..12 if self.plan.mode == Mode::Lease => {
-                vec![Event::Kill(name(primary)), Event::Lag(name(other), LAG_MS)]
+            8..12 if self.plan.mode == ReplicationMode::Lease => {
+                vec![ForecastEvent::Kill(name(primary)), ForecastEvent::Lag(name(other), LAG_MS)]
             }
-            _ => vec![Event::Kill(name(primary))],
+            _ => vec![ForecastEvent::Kill(name(primary))],
         }
     }
 
-    fn foresee(&mut self, result: Sender<Result<Fate, String>>) {
+    fn foresee(&mut self, result: Sender<Result<RoleOutcome, String>>) {
         let primary = self.holder().expect("the service has begun");
         let (events, coord) = (self.draw_events(primary), &self.coord);
         let (now, wall) = (coord.nodes[coord.leader].machine.read(self.now), WallMs(self.now / MS));
-        let view = View {
+        let view = LeaderView {
             state: &coord.state,
             facts: &coord.facts,
             term: None,
@@ -97,10 +102,10 @@ impl World {
             now,
             wall,
         };
-        let forecast = Forecaster::new(&view, &events, &[], None).of(&service_name());
+        let forecast = Forecaster::new(&view, &events, &[], None).predict(&service_name());
         let (before, mut wait) =
             ((coord.role().expect("it has a holder").epoch, instance_name(primary)), 0);
-        if let Some(Event::Lag(name, ms)) = events.last() {
+        if let Some(ForecastEvent::Lag(name, ms)) = events.last() {
             self.net.cut(End::Instance(primary), End::Instance(index_of(name)));
             wait = ms * MS;
         }
@@ -110,9 +115,9 @@ impl World {
 
     fn cause(&mut self, trial: Trial) {
         for (i, one) in self.plan.spec().instances.iter().enumerate() {
-            match trial.events.iter().find(|event| event.hits(one)) {
-                Some(Event::Kill(_) | Event::Down(_)) => self.power_off(i),
-                Some(Event::Crash(_)) => self.crash_server(i),
+            match trial.events.iter().find(|event| event.affects(one)) {
+                Some(ForecastEvent::Kill(_) | ForecastEvent::Down(_)) => self.power_off(i),
+                Some(ForecastEvent::Crash(_)) => self.crash_server(i),
                 _ => {}
             }
         }
@@ -130,20 +135,20 @@ impl World {
             (real, said) => real == said,
         };
         let overrides = |it: &Forecast| {
-            it.question.clone().and_then(|asked| asked.terms).map(|terms| terms.overrides)
+            it.approval_request.clone().and_then(|asked| asked.terms).map(|terms| terms.overrides)
         };
         // Of equal candidates, the forecast speaks of the one with the fewest standbys.
-        let is_luckier = real.takes_writes() && !said.equals.is_empty();
-        let agrees = (real.fate, overrides(&real)) == (said.fate, overrides(said))
+        let is_luckier = real.takes_writes() && !said.tied_candidates.is_empty();
+        let agrees = (real.role_outcome, overrides(&real)) == (said.role_outcome, overrides(said))
             && (real.takes_writes() == said.takes_writes() || is_luckier)
             && (real.candidate == said.candidate
-                || real.candidate.as_ref().is_some_and(|it| said.equals.contains(it)))
+                || real.candidate.as_ref().is_some_and(|it| said.tied_candidates.contains(it)))
             && is_near;
         let tell = |it: &Forecast| format!("{it} ({:?} ms, {:?})", it.loss.ms, overrides(it));
         let differs = || format!("{:?}: said {}; but {}", trial.events, tell(said), tell(&real));
         trial
             .result
-            .send(agrees.then_some(real.fate).ok_or_else(differs))
+            .send(agrees.then_some(real.role_outcome).ok_or_else(differs))
             .expect("the test listens");
         self.finish();
     }
@@ -157,21 +162,28 @@ impl World {
         let rows = || self.coord.state.operations_of(&name).map(|(_, row)| row);
         let granted =
             rows().find(|row| row.epoch > Some(*epoch) && row.to.as_ref() != Some(primary));
-        let question = rows()
+        let approval_request = rows()
             .next_back()
-            .filter(|row| !row.phase.is_over() && granted.is_none())
+            .filter(|row| !row.phase.is_finished() && granted.is_none())
             .and_then(|row| row.approval.clone());
         let runs =
             self.hosts[index_of(primary)].server.as_ref().is_some_and(|server| server.primary)
                 && role.fence.is_none();
-        let (fate, candidate, loss) = match (granted, &question) {
-            (Some(row), _) => (Fate::Changes, row.to.clone(), row.loss),
-            (None, Some(asked)) => (Fate::Asks, Some(asked.candidate.clone()), asked.loss),
-            _ if runs => (Fate::Stays, Some(primary.clone()), Loss::NOTHING),
-            _ => (Fate::Stuck, None, Loss::default()),
+        let (role_outcome, candidate, loss) = match (granted, &approval_request) {
+            (Some(row), _) => (RoleOutcome::Changes, row.to.clone(), row.loss),
+            (None, Some(asked)) => (RoleOutcome::Asks, Some(asked.candidate.clone()), asked.loss),
+            _ if runs => (RoleOutcome::Stays, Some(primary.clone()), DataLoss::ZERO),
+            _ => (RoleOutcome::Stuck, None, DataLoss::default()),
         };
         let pause_ms = takes_writes.then_some(0);
-        Forecast { fate, candidate, loss, pause_ms, question, ..Forecast::default() }
+        Forecast {
+            role_outcome,
+            candidate,
+            loss,
+            pause_ms,
+            approval_request,
+            ..Forecast::default()
+        }
     }
 }
 
@@ -179,7 +191,7 @@ pub(super) fn newest_world(seed: u64, options: &Options) -> Option<World> {
     Some(World::new(seed, options)).filter(|world| world.plan.level == FEATURE_LEVEL)
 }
 
-fn trial(seed: u64) -> Option<Result<Fate, String>> {
+fn trial(seed: u64) -> Option<Result<RoleOutcome, String>> {
     let profile = if seed.is_multiple_of(5) { Profile::Regions } else { Profile::Quiet };
     let trace = std::env::var("REGENT_TRACE_CASE").is_ok_and(|it| it == seed.to_string());
     let mut world = newest_world(
@@ -199,7 +211,7 @@ fn trial(seed: u64) -> Option<Result<Fate, String>> {
 
 #[test]
 fn a_forecast_agrees_with_what_then_happens_in_a_thousand_cases() {
-    let (mut fates, mut wrong) = (BTreeMap::<Fate, u64>::new(), Vec::new());
+    let (mut fates, mut wrong) = (BTreeMap::<RoleOutcome, u64>::new(), Vec::new());
     for result in (1..).filter_map(trial).take(CASES as usize) {
         match result {
             Ok(fate) => *fates.entry(fate).or_default() += 1,
@@ -210,7 +222,7 @@ fn a_forecast_agrees_with_what_then_happens_in_a_thousand_cases() {
     assert!(wrong.is_empty(), "REGENT_TRACE_CASE=SEED prints a case\n{}", wrong.join("\n"));
     assert!(fates.len() == 4 && fates.values().all(|count| *count > CASES / 50));
     assert!(
-        (CASES / 2..=CASES * 2 / 3).contains(&fates[&Fate::Changes]),
+        (CASES / 2..=CASES * 2 / 3).contains(&fates[&RoleOutcome::Changes]),
         "a third ends without a failover"
     );
 }

@@ -1,7 +1,7 @@
 //! D16: a standby whose WAL has left its upstream's history, as
 //! `src/engine/postgres/replication/timeline_fork.rs` knows it.
 
-use regent_core::agent::Done;
+use regent_core::agent::StepResult;
 use regent_core::mutant::{Mutant, leaves_out};
 
 use super::net::End;
@@ -17,7 +17,7 @@ impl World {
         self.then(at, wait, move |world| {
             let is_primary = world.answers(End::Instance(at.i), up)
                 && world.hosts[up].server.as_ref().is_some_and(|server| server.primary);
-            world.ok(at, Done::AskedUpstream { is_primary });
+            world.ok(at, StepResult::AskedUpstream { is_primary });
         });
     }
 
@@ -30,7 +30,7 @@ impl World {
             }
             let (mine, theirs) = (&world.hosts[at.i].dir.wal, &world.hosts[up].dir.wal);
             let diverged = mine.parts_from(theirs) < mine.end();
-            world.ok(at, Done::Compared { has_diverged: diverged });
+            world.ok(at, StepResult::Compared { has_diverged: diverged });
         });
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::mpsc::channel;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 
 use super::net::End;
 use super::plan::Plan;
@@ -30,7 +30,7 @@ fn assert_after_cut(
     is_cut: fn(usize, [usize; 2]) -> bool,
     want: &Seen,
 ) {
-    let (profile, mode) = (Profile::Quiet, Some(Mode::Quorum));
+    let (profile, mode) = (Profile::Quiet, Some(ReplicationMode::Quorum));
     let options = Options { profile, mode, ..Options::default() };
     let worlds = (1..).map(|seed| (seed, World::new(seed, &options)));
     let worlds = worlds.filter(|(_, it)| it.plan.far == 0 && is_wanted(&it.plan));
@@ -50,7 +50,12 @@ fn assert_after_cut(
                 world.later(3 * SECOND, Place::World, move |world| {
                     let seen = Seen {
                         grant_count: world.check.stats.grants - grants,
-                        stays_open: world.agent(primary).machine.page().summary.is_open,
+                        stays_open: world
+                            .agent(primary)
+                            .machine
+                            .local_status()
+                            .summary
+                            .accepts_writes,
                         writes: world.check.stats.acked > acked,
                     };
                     result.send(seen).expect("the test listens");

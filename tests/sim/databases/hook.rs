@@ -4,7 +4,7 @@
 //! the protocol takes its word.
 
 use regent_core::authz::Principal;
-use regent_core::command::{Command, RoleCommand};
+use regent_core::command::{RoleCommand, StateCommand};
 use regent_core::id::Revision;
 use regent_core::reply::Reply;
 
@@ -18,10 +18,10 @@ const RECORD_TRIES: u32 = 8;
 
 impl World {
     /// What the leader does when its proposal is committed: it runs the hook for a call that it has begun.
-    pub(super) fn after_proposal(&self, command: &Command) -> OnReply {
+    pub(super) fn after_proposal(&self, command: &StateCommand) -> OnReply {
         let node = self.coord.leader;
         let place = Place::Node(node, self.coord.nodes[node].boot);
-        let Command::Role(_, RoleCommand::BeginHook { timeout_ms, .. }) = *command else {
+        let StateCommand::Role(_, RoleCommand::BeginHook { timeout_ms, .. }) = *command else {
             return Box::new(|_, _| {});
         };
         Box::new(move |world, reply| {
@@ -51,13 +51,13 @@ impl World {
         let (service, detail) = (service_name(), String::new());
         self.record_end(
             node,
-            Command::Role(service, RoleCommand::EndHook { call: id, is_off, detail }),
+            StateCommand::Role(service, RoleCommand::EndHook { call: id, is_off, detail }),
             RECORD_TRIES,
         );
     }
 
     /// The log takes the first of these proposals that it gets, and the others change nothing.
-    fn record_end(&mut self, node: usize, end: Command, tries: u32) {
+    fn record_end(&mut self, node: usize, end: StateCommand, tries: u32) {
         self.propose(node, Principal::cluster(), &end, Box::new(|_, _| {}));
         if tries > 1 {
             let place = Place::Node(node, self.coord.nodes[node].boot);

@@ -1,13 +1,13 @@
 //! A host: power, clocks, a disk, and the fencer that PostgreSQL cannot outlive. The fencer's rules
 //! of deadlines are the real ones; what it does with processes is a model of `src/fencer/init`.
 
-use regent_core::agent::Notebook;
-use regent_core::agent::machine::{Event, ServerEnd};
+use regent_core::agent::AgentState;
+use regent_core::agent::machine::{AgentEvent, ServerEnd};
 use regent_core::id::{Nonce, Revision};
-use regent_fencer::Arm;
-use regent_fencer::lease::Lease;
-use regent_fencer::receipt::{ExitStatus, Proof, Reason, Receipt};
-use regent_fencer::wire::{Bound, LeaseView, Protection, StopMode};
+use regent_fencer::FencerDeadline;
+use regent_fencer::lease::FencerLease;
+use regent_fencer::receipt::{ProgramExit, StopRecord, TerminationProof, TerminationReason};
+use regent_fencer::wire::{Containment, FencerLeaseStatus, StartDeadline, StopMode};
 
 use super::agent::Agent;
 use super::cutovers::Aside;
@@ -30,9 +30,9 @@ pub struct Host {
     pub dir: Dir,
     pub aside: Aside,
     /// The agent's notebook, as it is fsynced.
-    pub book: Option<Notebook>,
+    pub book: Option<AgentState>,
     /// An image of both, taken earlier.
-    pub image: Option<(Dir, Notebook)>,
+    pub image: Option<(Dir, AgentState)>,
     pub fencer: Fencer,
     pub server: Option<Server>,
     pub agent: Option<Agent>,
@@ -42,8 +42,8 @@ pub struct Host {
 pub struct Fencer {
     pub up: bool,
     pub life: u64,
-    pub lease: Lease,
-    pub receipt: Option<Receipt>,
+    pub lease: FencerLease,
+    pub receipt: Option<StopRecord>,
     timer: u64,
 }
 
@@ -52,7 +52,7 @@ pub struct Fencer {
 pub struct Status {
     /// Something runs, and has no deadline.
     pub unbounded: bool,
-    pub lease: LeaseView,
+    pub lease: FencerLeaseStatus,
 }
 
 impl Host {
@@ -72,7 +72,13 @@ impl Host {
             aside: Aside::default(),
             book: None,
             image: None,
-            fencer: Fencer { up: false, life: 0, lease: Lease::default(), receipt: None, timer: 0 },
+            fencer: Fencer {
+                up: false,
+                life: 0,
+                lease: FencerLease::default(),
+                receipt: None,
+                timer: 0,
+            },
             server: None,
             agent: None,
         }
@@ -84,7 +90,7 @@ impl Host {
         let flushed = dir.wal.flushed;
         dir.wal.truncate(flushed);
         let receipt = self.fencer.receipt.clone();
-        let fencer = Fencer { up: false, life, lease: Lease::default(), receipt, timer: 0 };
+        let fencer = Fencer { up: false, life, lease: FencerLease::default(), receipt, timer: 0 };
         let (book, (server, agent)) = (self.book.clone(), (None, None));
         let (name, aside) = (self.name, Aside::default());
         Self { name, machine, up: true, boot, dir, aside, book, image: None, fencer, server, agent }
@@ -99,7 +105,7 @@ impl Host {
     /// Whether the end of what ran last is proven, to an agent that comes up.
     pub fn is_proven(&self) -> bool {
         let receipt = self.fencer.receipt.as_ref();
-        receipt.is_some_and(|receipt| receipt.proves_end(&self.boot.to_string()))
+        receipt.is_some_and(|receipt| receipt.proves_termination(&self.boot.to_string()))
     }
 
     /// Whether the fencer has something running.
@@ -128,11 +134,11 @@ impl World {
         }
         host.fencer.up = true;
         host.fencer.life += 1;
-        host.fencer.lease = Lease::after(host.fencer.receipt.as_ref());
+        host.fencer.lease = FencerLease::from_stop_record(host.fencer.receipt.as_ref());
     }
 
     /// A deadline is posted; posts arrive in their order.
-    pub fn post_arm(&mut self, i: usize, arm: Arm) {
+    pub fn post_arm(&mut self, i: usize, arm: FencerDeadline) {
         let place = self.fencer_place(i);
         self.later(200, place, move |world| world.arm(i, &arm));
     }
@@ -155,7 +161,7 @@ impl World {
     }
 
     /// A later deadline.
-    pub fn arm(&mut self, i: usize, arm: &Arm) {
+    pub fn arm(&mut self, i: usize, arm: &FencerDeadline) {
         let _ = self.hosts[i].fencer.lease.arm(arm);
         self.set_timer(i);
         self.fencer_says(i);
@@ -165,7 +171,7 @@ impl World {
         let host = &mut self.hosts[i];
         host.fencer.timer += 1;
         let (timer, now) = (host.fencer.timer, host.machine.read(self.now));
-        let Some(left) = host.fencer.lease.left_us(now) else { return };
+        let Some(left) = host.fencer.lease.remaining_us(now) else { return };
         let wait = host.machine.real_after(self.now, left) - self.now;
         let place = self.fencer_place(i);
         self.later(wait, place, move |world| {
@@ -179,10 +185,10 @@ impl World {
         let host = &mut self.hosts[i];
         let now = host.machine.read(self.now);
         let until = host.fencer.lease.view().until;
-        if !host.fencer.lease.due(now) {
+        if !host.fencer.lease.is_due(now) {
             return self.set_timer(i);
         }
-        host.fencer.lease.fire();
+        host.fencer.lease.mark_expired();
         self.check.stats.fired += 1;
         self.say(|| format!("{i}: the fencer fires"));
         // It ends everything within its budget of the deadline; after a sleep, at once.
@@ -190,11 +196,11 @@ impl World {
         let budget = (FENCE_BUDGET_MS * MS * 95 / 100).saturating_sub(late);
         let wait = if self.plan.at_bound { budget } else { self.random.between(0, budget) };
         let place = self.fencer_place(i);
-        self.later(wait, place, move |world| world.fenced(i, Reason::Deadline, None));
+        self.later(wait, place, move |world| world.fenced(i, TerminationReason::Deadline, None));
     }
 
     /// Everything under the fencer is ended, and a receipt says so.
-    pub fn fenced(&mut self, i: usize, reason: Reason, exit: Option<i32>) {
+    pub fn fenced(&mut self, i: usize, reason: TerminationReason, exit: Option<i32>) {
         if !self.hosts[i].runs_fenced() {
             return;
         }
@@ -206,30 +212,35 @@ impl World {
         let host = &mut self.hosts[i];
         let now = host.machine.read(self.now);
         let (view, sequence) = (host.fencer.lease.view(), host.fencer.sequence() + 1);
-        host.fencer.receipt = Some(Receipt {
+        host.fencer.receipt = Some(StopRecord {
             sequence,
             boot_id: host.boot.to_string(),
             fencer: Nonce(host.fencer.life),
             epoch: view.epoch,
             number: view.number,
             reason,
-            exit: exit.map(ExitStatus::Code),
+            exit: exit.map(ProgramExit::Code),
             protection: match weak {
-                true => Protection::Weak { reason: "there is no namespace".into() },
-                false => Protection::Namespace,
+                true => Containment::Weak { reason: "there is no namespace".into() },
+                false => Containment::Namespace,
             },
-            proof: if weak { Proof::Weak } else { Proof::Namespace },
+            proof: if weak { TerminationProof::Weak } else { TerminationProof::Namespace },
             started_at: None,
             killed_at: now,
             ended_at: now,
         });
-        host.fencer.lease.ended();
-        let in_order = reason == Reason::PostmasterExit && exit == Some(0);
+        host.fencer.lease.clear_deadline();
+        let in_order = reason == TerminationReason::PostmasterExit && exit == Some(0);
         self.say(|| format!("{i}: nothing runs any more ({reason:?})"));
         self.fencer_says(i);
-        let is_fired = reason == Reason::Deadline;
-        let end = ServerEnd { is_proven: !weak, is_in_order: in_order, is_fired, sequence };
-        self.tell(i, move |world| world.drive(i, Event::ServerEnded(end)));
+        let is_killed_at_deadline = reason == TerminationReason::Deadline;
+        let end = ServerEnd {
+            is_proven: !weak,
+            is_clean_exit: in_order,
+            is_killed_at_deadline,
+            sequence,
+        };
+        self.tell(i, move |world| world.drive(i, AgentEvent::ServerEnded(end)));
     }
 
     /// E1: a fencer without a namespace may miss a process, which goes on for a moment. Without
@@ -254,7 +265,7 @@ impl World {
     }
 
     /// The fencer starts the server. The number of the last receipt, or why not.
-    pub fn fenced_start(&mut self, i: usize, bound: &Bound) -> Result<u64, &'static str> {
+    pub fn fenced_start(&mut self, i: usize, bound: &StartDeadline) -> Result<u64, &'static str> {
         let host = &mut self.hosts[i];
         if !host.fencer.up {
             return Err("there is no fencer");
@@ -268,7 +279,7 @@ impl World {
         }
         let now = host.machine.read(self.now);
         host.fencer.lease =
-            host.fencer.lease.started(bound, now).map_err(|_| "the fencer refused")?;
+            host.fencer.lease.after_start(bound, now).map_err(|_| "the fencer refused")?;
         if let Some(server) = host.server.as_mut() {
             // A server that this fencer did not start has the directory: the new one ends at once.
             server.fenced = false;
@@ -295,7 +306,7 @@ impl World {
         if mode == StopMode::Kill {
             let wait = self.random.between(200, 8 * MS);
             self.later(wait, place, move |world| {
-                world.fenced(i, Reason::Stop(mode), None);
+                world.fenced(i, TerminationReason::Stop(mode), None);
                 told(world);
             });
             return;
@@ -312,7 +323,7 @@ impl World {
         self.later(wait + 60 * MS, place, move |world| {
             if world.run_of(i) == Some(run) {
                 world.hosts[i].dir.clean = world.shutdown_is_last(i);
-                world.fenced(i, Reason::Stop(mode), Some(0));
+                world.fenced(i, TerminationReason::Stop(mode), Some(0));
             }
             told(world);
         });
@@ -342,7 +353,9 @@ impl World {
     pub fn crash_server(&mut self, i: usize) {
         let place = self.fencer_place(i);
         let wait = self.random.between(100, 20 * MS);
-        self.later(wait, place, move |world| world.fenced(i, Reason::PostmasterExit, Some(1)));
+        self.later(wait, place, move |world| {
+            world.fenced(i, TerminationReason::PostmasterExit, Some(1))
+        });
     }
 
     /// The fencer dies, and with its namespace all that it started.

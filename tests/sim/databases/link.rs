@@ -1,14 +1,14 @@
 //! A model of the agent's link to the nodes (`src/agent/link.rs`): a session that is renewed, and a stream to
 //! one node at a time.
 
-use regent_core::agent::Reports;
-use regent_core::agent::machine::Event;
-use regent_core::agent::messages::Ask;
-use regent_core::authz::{Principal, Role};
-use regent_core::command::{Command, FullRenewal, SessionCommand};
+use regent_core::agent::RenewalReports;
+use regent_core::agent::machine::AgentEvent;
+use regent_core::agent::messages::AgentLogRequest;
+use regent_core::authz::{AccessRole, Principal};
+use regent_core::command::{RenewalWithReport, SessionCommand, StateCommand};
 use regent_core::id::{Nonce, RenewalNumber, SessionId};
-use regent_core::lease::holder::{Answer, HolderSession};
-use regent_core::lease::{HolderClock, Rules};
+use regent_core::lease::holder::{HolderSession, RenewalReply};
+use regent_core::lease::{ClockMargins, HolderClock};
 use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::reply::{RenewalOutcome, Reply};
 use regent_core::role::AgentStart;
@@ -70,8 +70,8 @@ impl World {
         let nonce = Nonce(self.random.between(1, u64::MAX - 1));
         let opening = self.fresh();
         self.agent(i).opening = opening;
-        let ask = regent_core::timing::TtlAsk::with_default_interval(ttl_ms, FENCE_BUDGET_MS);
-        let command = Command::Session(SessionCommand::Open {
+        let ask = regent_core::timing::TtlRequest::with_default_interval(ttl_ms, FENCE_BUDGET_MS);
+        let command = StateCommand::Session(SessionCommand::Open {
             ttl_ms,
             renew_interval_ms: ask.renew_interval_ms,
             fence_budget_ms: FENCE_BUDGET_MS,
@@ -89,13 +89,13 @@ impl World {
             };
             let rules = world.holder_rules();
             let clock = HolderClock::new(of, rules);
-            let (extended, unanswered, reports) = (0, None, Reports::default());
+            let (extended, unanswered, reports) = (0, None, RenewalReports::default());
             let open = Open { clock, id: session, ttl_ms, extended, unanswered, reports };
             world.agent(i).opened = Some(open);
             then(world, i);
         };
         self.carry_to_node(i, node, move |world| {
-            let by = Principal::new(Role::Agent, format!("s/{}", world.name_of(i)));
+            let by = Principal::new(AccessRole::Agent, format!("s/{}", world.name_of(i)));
             let told = move |world: &mut World, reply: &Reply| {
                 if let Reply::SessionOpened { session, .. } = reply {
                     let session = *session;
@@ -113,19 +113,19 @@ impl World {
     pub(super) fn close_session(&mut self, i: usize, open: &Open) {
         let of = open.clock.session();
         let command =
-            Command::Session(SessionCommand::Close { session: of.session, nonce: of.nonce });
+            StateCommand::Session(SessionCommand::Close { session: of.session, nonce: of.nonce });
         let node = self.agent(i).node;
         self.carry_to_node(i, node, move |world| {
-            let by = Principal::new(Role::Agent, format!("s/{}", world.name_of(i)));
+            let by = Principal::new(AccessRole::Agent, format!("s/{}", world.name_of(i)));
             world.propose(node, by, &command, Box::new(|_, _| {}));
         });
     }
 
     /// The rules by which a holder reads its clocks (C1).
-    pub(super) fn holder_rules(&self) -> Rules {
+    pub(super) fn holder_rules(&self) -> ClockMargins {
         let mut rules = self.rules;
         if leaves_out(Mutant::HolderMargin) {
-            rules.rho_ppm = 0;
+            rules.max_drift_ppm = 0;
         }
         rules
     }
@@ -142,7 +142,7 @@ impl World {
         }
         self.agent(i).stream = Some(self.connect(i, life, node, start));
         self.say(|| format!("{i}: attaches to node {node}"));
-        self.drive(i, Event::Attached);
+        self.drive(i, AgentEvent::Attached);
     }
 
     /// Announces another session on the open stream.
@@ -150,7 +150,7 @@ impl World {
         if self.agent(i).opened.is_some()
             && let Some((start, id)) = self.start(i).zip(self.agent(i).stream)
         {
-            self.ask(id, RESTART, Ask::Start(start));
+            self.ask(id, RESTART, AgentLogRequest::Start(start));
         }
     }
 
@@ -158,7 +158,7 @@ impl World {
     fn start(&mut self, i: usize) -> Option<Box<AgentStart>> {
         let agent = self.agent(i);
         let session = agent.opened.as_ref().or(agent.session.as_ref())?.id;
-        self.drive(i, Event::SessionOpened(session));
+        self.drive(i, AgentEvent::SessionOpened(session));
         self.agent(i).hello.take()
     }
 
@@ -182,7 +182,7 @@ impl World {
         if self.agent(i).stream == Some(id) {
             self.agent(i).stream = None;
             self.link_after(i, 50 * MS);
-            self.drive(i, Event::Detached);
+            self.drive(i, AgentEvent::Detached);
         }
     }
 
@@ -191,7 +191,9 @@ impl World {
         let agent = self.agent(i);
         agent.renewals += 1;
         let renewals = agent.renewals;
-        let Some(due) = agent.session.as_ref().and_then(|open| open.clock.due_at()) else { return };
+        let Some(due) = agent.session.as_ref().and_then(|open| open.clock.next_renewal_at()) else {
+            return;
+        };
         let wait = due.since(now).0.max(MS);
         let place = self.agent_place(i);
         self.later(wait, place, move |world| {
@@ -206,10 +208,10 @@ impl World {
         let agent = self.agent(i);
         let (mut node, life, stream) = (agent.node, agent.life, agent.stream);
         let Some(open) = &mut agent.session else { return };
-        let renewal = open.clock.next(now);
-        let report = open.reports.sent(renewal.number, now).map(Box::new);
+        let renewal = open.clock.next_renewal(now);
+        let report = open.reports.record_sent(renewal.number, now).map(Box::new);
         let (session, number) = (open.id, renewal.number);
-        let full = FullRenewal { renewal, report };
+        let full = RenewalWithReport { renewal, report };
         let since = *open.unanswered.get_or_insert(real);
         if real > since + open.ttl_ms * MS / 4 {
             open.unanswered = Some(real);
@@ -232,23 +234,23 @@ impl World {
         i: usize,
         session: SessionId,
         number: RenewalNumber,
-        answer: Answer,
+        answer: RenewalReply,
     ) {
         let now = self.hosts[i].machine.read(self.now);
         let agent = self.agent(i);
         let Some(open) = agent.session.as_mut().filter(|open| open.id == session) else { return };
         open.unanswered = None;
-        let taken = open.clock.answered(number, answer, now);
+        let taken = open.clock.handle_reply(number, answer, now);
         if taken {
             open.extended = open.extended.max(number.0);
         }
         let known = match answer {
-            Answer::Outcome(RenewalOutcome::Extended { number, .. }) => Some(number),
-            Answer::Outcome(RenewalOutcome::NumberStale { have }) => Some(have),
+            RenewalReply::Outcome(RenewalOutcome::Extended { number, .. }) => Some(number),
+            RenewalReply::Outcome(RenewalOutcome::NumberStale { have }) => Some(have),
             _ => None,
         };
         if let Some(number) = known {
-            open.reports.committed(number);
+            open.reports.record_committed(number);
         }
         let over = open.is_over(agent.machine.grant(), now) && agent.opening == 0;
         let (ttl, attached) = (open.ttl_ms, agent.stream.is_some());
@@ -273,15 +275,15 @@ impl World {
             });
         }
         self.plan_renewal(i);
-        self.drive(i, Event::Tick);
+        self.drive(i, AgentEvent::Tick);
     }
 
     /// A node's message arrives on the stream.
-    pub fn hears(&mut self, i: usize, id: u64, message: Event) {
+    pub fn hears(&mut self, i: usize, id: u64, message: AgentEvent) {
         if self.agent(i).stream != Some(id) {
             return;
         }
-        let ends = matches!(message, Event::HelloRefused { .. });
+        let ends = matches!(message, AgentEvent::HelloRefused { .. });
         self.drive(i, message);
         if ends {
             self.end_stream(id);

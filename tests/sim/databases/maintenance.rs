@@ -4,8 +4,8 @@
 //! In this profile a restarted agent finds the same run of its fencer, as a real one does. In all others it
 //! is a stranger to the lease, which is the harder case for the rules of E2.
 
-use regent_core::agent::machine::Event;
-use regent_core::spec::Mode;
+use regent_core::agent::machine::AgentEvent;
+use regent_core::spec::ReplicationMode;
 
 use super::world::{Place, World};
 use crate::agents::machine::{MS, SECOND, Time};
@@ -32,7 +32,7 @@ impl World {
         let Some(holder) = self.holder() else { return };
         let down = self.random.between(100 * MS, 8 * SECOND);
         self.stop_agent_for(holder, down);
-        if self.plan.mode == Mode::Quorum && self.random.chance(300) {
+        if self.plan.mode == ReplicationMode::Quorum && self.random.chance(300) {
             self.plan.degrade = !self.plan.degrade;
             self.later(down / 2, Place::World, World::change_policy);
         }
@@ -60,7 +60,7 @@ impl World {
     fn stop_agent_for(&mut self, i: usize, down: Time) {
         if self.hosts[i].agent.is_some() {
             self.agent(i).down_for = down;
-            self.later(0, self.agent_place(i), move |world| world.drive(i, Event::AgentStops));
+            self.later(0, self.agent_place(i), move |world| world.drive(i, AgentEvent::AgentStops));
         }
     }
 }

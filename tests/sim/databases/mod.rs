@@ -66,7 +66,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use regent_core::mutant::Mutant;
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 
 pub use crate::agents::Class;
 pub use aims::Aim;
@@ -189,7 +189,7 @@ pub struct Options {
     /// In the profile `proofs`: only this aim; else the seed chooses.
     pub aim: Option<Aim>,
     /// Only this mode; else the seed chooses.
-    pub mode: Option<Mode>,
+    pub mode: Option<ReplicationMode>,
     /// Whether an instance must serve in the end (S13).
     pub liveness: bool,
     /// Whether agents are asked which instance is primary (S8).

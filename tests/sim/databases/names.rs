@@ -1,7 +1,7 @@
 //! The steps that change `synchronous_standby_names`
 //! (`src/engine/postgres/replication/synchronous_standbys.rs`).
 
-use regent_core::agent::Done;
+use regent_core::agent::StepResult;
 use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::role::SyncSet;
 
@@ -23,7 +23,7 @@ impl World {
         self.then(at, wait, move |world| {
             world.put_names(at.i, Names::Blocked);
             let number = world.own_commit(at.i, Kind::Write, COMMIT, Box::new(|_, _| {}));
-            world.block(at, Names::Blocked, number, by, Done::Blocked(Names::Blocked.text()));
+            world.block(at, Names::Blocked, number, by, StepResult::Blocked(Names::Blocked.text()));
         });
     }
 
@@ -32,7 +32,7 @@ impl World {
         let revision = set.revision;
         if !self.hosts[i].runs_fenced() {
             return self.then(at, MS, move |world| {
-                world.done(at, Done::WillHaveNames(revision));
+                world.done(at, StepResult::WillHaveNames(revision));
             });
         }
         let names = match set.is_degraded() {
@@ -48,7 +48,7 @@ impl World {
         let by = self.now + COMMIT;
         let wait = self.small();
         let primary = self.hosts[i].server.as_ref().is_some_and(|server| server.primary);
-        let change = Done::HasNames(revision, names.text());
+        let change = StepResult::HasNames(revision, names.text());
         if !primary {
             return self.then(at, wait, move |world| {
                 world.put_names(i, names);
@@ -83,7 +83,7 @@ impl World {
     }
 
     /// Until no walsender holds the old names and a probe is seen waiting.
-    fn block(&mut self, at: At, names: Names, probe: u64, by: Time, change: Done) {
+    fn block(&mut self, at: At, names: Names, probe: u64, by: Time, change: StepResult) {
         let i = at.i;
         let Some(server) = self.hosts[i].server.as_ref() else {
             return self.failed(at, "it ended");
@@ -113,7 +113,7 @@ impl World {
     }
 
     /// Until a commit that was begun under the names has returned.
-    fn prove_names(&mut self, at: At, names: Names, by: Time, change: Done) {
+    fn prove_names(&mut self, at: At, names: Names, by: Time, change: StepResult) {
         if leaves_out(Mutant::CoveredByNewTransaction) {
             return self.ok(at, change);
         }

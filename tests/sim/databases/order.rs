@@ -1,7 +1,7 @@
 //! The judge of role changes: one at a time, each step after the one that it needs (protocol.md D).
 
-use regent_core::role::{Order, Phase, Proof};
-use regent_core::state::role::plan;
+use regent_core::role::{DesiredRole, FenceAckKind, RoleChangePhase};
+use regent_core::state::role::announcement;
 use regent_core::state::role::row::{Fence, ServiceRole};
 
 use super::plan::service_name;
@@ -35,7 +35,7 @@ impl World {
         let same = now.fence.as_ref().filter(|it| it.fence == open.fence);
         // The receipt and the cut may be of one entry.
         let proof = |of: &Fence| Some(of.receipts.get(old?)?.proof);
-        let early = |it: &Fence| !it.uncut && proof(it) != Some(Proof::Resigned);
+        let early = |it: &Fence| !it.uncut && proof(it) != Some(FenceAckKind::Resigned);
         if open.uncut && same.is_some_and(early) {
             self.check.broken("D: standbys are cut from a primary that has not resigned".into());
         }
@@ -47,7 +47,7 @@ impl World {
                 self.check.broken(text);
             }
             let order = before.instances.get(new).map(|row| &row.directive.order);
-            self.check.stats.fetched += u64::from(matches!(order, Some(Order::Fetch { .. })));
+            self.check.stats.fetched += u64::from(matches!(order, Some(DesiredRole::Fetch { .. })));
         }
         if let Some(same) = same {
             self.judge_receipts(open, same);
@@ -62,13 +62,13 @@ impl World {
             return;
         }
         let operations = self.coord.state.operations();
-        let open = operations.values().filter(|row| !row.phase.is_over()).count();
+        let open = operations.values().filter(|row| !row.phase.is_finished()).count();
         if open > 1 {
             self.check.broken(format!("D: {open} role changes are under way"));
         }
         let newest = now.operation.filter(|id| before.operation != Some(*id));
         let phase = newest.and_then(|id| operations.get(&(service_name(), id))).map(|it| it.phase);
-        if phase != Some(Phase::Prepare) {
+        if phase != Some(RoleChangePhase::Prepare) {
             return;
         }
         self.check.stats.announced += 1;
@@ -95,16 +95,18 @@ impl World {
         }
         let operations = self.coord.state.operations();
         let row = before.operation.and_then(|id| operations.get(&(service_name(), id)));
-        let closed = row.and_then(|row| row.history.iter().rfind(|it| it.0 == Phase::Drain));
+        let closed =
+            row.and_then(|row| row.history.iter().rfind(|it| it.0 == RoleChangePhase::Drain));
         let routers = self.coord.facts.routers(&service_name());
-        let all_left = closed.zip(routers).is_some_and(|(it, all)| all.share_has(it.1, 100));
+        let all_left =
+            closed.zip(routers).is_some_and(|(it, all)| all.has_share_applied(it.1, 100));
         self.check.stats.left += u64::from(all_left);
     }
 
     /// D, fetch: from a recruit of the same fence only.
     fn judge_fetches(&mut self, before: &ServiceRole, now: &ServiceRole) {
         for (name, row) in &now.instances {
-            let Order::Fetch { fence, from, .. } = &row.directive.order else { continue };
+            let DesiredRole::Fetch { fence, from, .. } = &row.directive.order else { continue };
             let same = before.instances.get(name).is_some_and(|was| was.directive == row.directive);
             if same {
                 continue;
@@ -112,7 +114,7 @@ impl World {
             self.check.stats.fetches += 1;
             let open = now.fence.as_ref().filter(|open| open.fence == *fence);
             let of = open.and_then(|open| open.receipts.get(from));
-            if of.is_none_or(|receipt| receipt.proof != Proof::Recruited) {
+            if of.is_none_or(|receipt| receipt.proof != FenceAckKind::Recruited) {
                 let text =
                     format!("D: {name} is told to fetch from {from}, no recruit of its fence");
                 self.check.broken(text);
@@ -137,7 +139,7 @@ impl World {
     fn judge_takeover(&mut self, was: &Fence, is: &Fence) {
         self.check.stats.taken_over += 1;
         let takes = was.kind.is_planned() && is.taken_over == Some(was.fence);
-        let left = is.receipts.values().all(|receipt| receipt.proof == Proof::Resigned);
+        let left = is.receipts.values().all(|receipt| receipt.proof == FenceAckKind::Resigned);
         if !takes || !left || is.kind.is_planned() {
             self.check.broken(format!("D: {is:?} takes the place of {was:?}"));
         }
@@ -145,8 +147,9 @@ impl World {
 
     /// Whether a role change is under way that has granted the role to no instance yet.
     pub(super) fn is_changing(&self) -> bool {
-        let announced =
-            |role: &ServiceRole| plan::unfenced(&self.coord.state, &service_name(), role).is_some();
+        let announced = |role: &ServiceRole| {
+            announcement::announced_operation_id(&self.coord.state, &service_name(), role).is_some()
+        };
         self.coord.role().is_some_and(|role| role.fence.is_some() || announced(role))
     }
 }

@@ -7,10 +7,10 @@
 
 use std::collections::BTreeMap;
 
-use regent_core::agent::Naming;
+use regent_core::agent::PrimaryValidity;
 use regent_core::id::{Epoch, RenewalNumber, SessionId};
 use regent_core::limits::PAUSE_MARGIN_MS;
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 
 use super::host::FENCE_BUDGET_MS;
 use super::plan::service_name;
@@ -94,8 +94,10 @@ impl World {
         let host = &self.hosts[i];
         let awake = host.up && host.machine.runs(self.now);
         let agent = host.agent.as_ref().filter(|it| awake && it.silent_until <= self.now)?;
-        let page = agent.machine.page();
-        page.naming.holds(host.machine.read(self.now)).then_some(page.summary.led)
+        let page = agent.machine.local_status();
+        page.primary_validity
+            .is_valid_at(host.machine.read(self.now))
+            .then_some(page.summary.last_primary_epoch)
     }
 
     /// S8, at this instant.
@@ -112,7 +114,7 @@ impl World {
         let agent = self.agent(i);
         let held_up = agent.frozen_until;
         let told_ms = agent.machine.instruction().map(|told| told.spec.policy.ttl_ms);
-        let record = agent.machine.notebook().hold.as_ref();
+        let record = agent.machine.agent_state().hold.as_ref();
         let ttl_ms = told_ms.or(record.map(|it| it.terms.ttl_ms.max(it.lease_ttl_ms))).unwrap_or(0);
         self.check.stats.continued += u64::from(told_ms.is_none());
         self.check.stats.named += 1;
@@ -132,7 +134,7 @@ impl World {
             let text = format!("S8: {at} {i} is named under {epoch}, whose end {next} rests on");
             // In quorum mode the names of a set can prove the end of a primary, and the next grant waits
             // for no lease. An image of a disk can then give receipts in the place of the disk (A2).
-            match self.plan.mode == Mode::Quorum && self.check.copied {
+            match self.plan.mode == ReplicationMode::Quorum && self.check.copied {
                 true => self.check.stats.overlaps += 1,
                 false => self.check.broken_within(text),
             }
@@ -143,10 +145,11 @@ impl World {
     /// nothing. Its last renewal in the log must say that it obeys a pause, or the log has none
     /// from it under this epoch.
     fn goes_by_pause(&self, i: usize, epoch: Epoch) -> bool {
-        let page = self.hosts[i].agent.as_ref().map(|agent| agent.machine.page().naming);
+        let page =
+            self.hosts[i].agent.as_ref().map(|agent| agent.machine.local_status().primary_validity);
         let row = self.coord.state.holders().get(&service_name());
         let last = row.and_then(|row| row.renewal.as_ref()).filter(|last| last.epoch == epoch);
         let own = last.filter(|it| it.instance == self.name_of(i));
-        page == Some(Naming::Paused) && own.is_none_or(|it| it.report.pause.is_some())
+        page == Some(PrimaryValidity::Paused) && own.is_none_or(|it| it.report.pause.is_some())
     }
 }

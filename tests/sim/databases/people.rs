@@ -1,12 +1,12 @@
 //! What people do: role changes that they ask for, as the node's handlers put them into the log
 //! (`src/node/rpc/operation.rs`), pauses, answers, and the care for what is quarantined.
 
-use regent_core::command::{Command, Expect, RoleCommand, SpecCommand};
+use regent_core::command::{Expect, RoleCommand, SpecCommand, StateCommand};
 use regent_core::id::InstanceName;
-use regent_core::role::{FenceKind, Order};
-use regent_core::spec::Mode;
-use regent_core::state::role::plan;
-use regent_core::state::version::PREPARE_LEVEL;
+use regent_core::role::{DesiredRole, FenceKind};
+use regent_core::spec::ReplicationMode;
+use regent_core::state::role::announcement;
+use regent_core::state::version::PREPARED_SWITCHOVER_LEVEL;
 
 use super::net::End;
 use super::plan::{HARD_RPO_MS, index_of, instance_name, service_name};
@@ -18,11 +18,11 @@ impl World {
     pub(super) fn switch_over(&mut self, to: Option<InstanceName>) {
         let Some(role) = self.coord.role() else { return };
         let (seen, reason, service) = (role.epoch, "because".into(), service_name());
-        let command = match self.coord.state.cluster().feature_level < PREPARE_LEVEL {
-            false => Command::Role(service, RoleCommand::PlanSwitchover { to, seen, reason }),
+        let command = match self.coord.state.cluster().feature_level < PREPARED_SWITCHOVER_LEVEL {
+            false => StateCommand::Role(service, RoleCommand::PlanSwitchover { to, seen, reason }),
             true => {
                 let kind = FenceKind::Switchover { to };
-                Command::Role(service, RoleCommand::OpenFence { kind, seen, reason })
+                StateCommand::Role(service, RoleCommand::OpenFence { kind, seen, reason })
             }
         };
         self.person(&command);
@@ -37,15 +37,21 @@ impl World {
         let command = match open {
             Some(open) => {
                 // A takeover cannot name another candidate than the switchover does.
-                if to.is_some() && open.kind.wanted() != to.as_ref() {
+                if to.is_some() && open.kind.requested_candidate() != to.as_ref() {
                     return;
                 }
-                Command::Role(
+                StateCommand::Role(
                     service,
                     RoleCommand::TakeOverFence { fence: open.fence, verdict, reason },
                 )
             }
-            None => plan::failover(&self.coord.state, service, (verdict, to), role.epoch, reason),
+            None => announcement::failover_command(
+                &self.coord.state,
+                service,
+                (verdict, to),
+                role.epoch,
+                reason,
+            ),
         };
         self.person(&command);
     }
@@ -55,10 +61,10 @@ impl World {
         let service = service_name();
         let Some(role) = self.coord.role() else { return };
         let open = role.fence.as_ref().map(|open| open.fence);
-        let announced = || plan::unfenced(&self.coord.state, &service, role);
+        let announced = || announcement::announced_operation_id(&self.coord.state, &service, role);
         let Some(fence) = open.or_else(announced) else { return };
         let reason = "because".into();
-        self.person(&Command::Role(service, RoleCommand::CloseFence { fence, reason }));
+        self.person(&StateCommand::Role(service, RoleCommand::CloseFence { fence, reason }));
     }
 
     /// D: at most one role change is open. A request for another one in the middle of it is
@@ -87,10 +93,12 @@ impl World {
     /// C7: a policy changes under a holder.
     pub(super) fn change_policy(&mut self) {
         self.plan.ttl_ms = [2_500, 3_000, 4_500][self.random.index(3)];
-        if self.plan.mode == Mode::Quorum && self.plan.instances > 3 {
+        if self.plan.mode == ReplicationMode::Quorum && self.plan.instances > 3 {
             self.plan.two_needed = self.random.chance(400);
         }
-        if self.plan.mode == Mode::Quorum && self.options.profile == super::Profile::Regions {
+        if self.plan.mode == ReplicationMode::Quorum
+            && self.options.profile == super::Profile::Regions
+        {
             self.plan.hold_limit_ms = [0, 5_000, 9_000, 14_000][self.random.index(4)];
         }
         // A hunt for a rule needs the policy that its seed has drawn.
@@ -98,7 +106,11 @@ impl World {
             self.toggle_policies();
         }
         let spec = Box::new(self.plan.spec());
-        self.person(&Command::Spec(SpecCommand::Put { spec, expect: Expect::Any, settings: None }));
+        self.person(&StateCommand::Spec(SpecCommand::Put {
+            spec,
+            expect: Expect::Any,
+            settings: None,
+        }));
     }
 
     /// Turns the hold, the hard RPO and relays off and on. The draws are from a copy of the generator, so
@@ -126,7 +138,7 @@ impl World {
 
     pub(super) fn set_pause(&mut self, paused: bool) {
         let (service, reason) = (service_name(), "because".into());
-        self.person(&Command::Role(service, RoleCommand::SetPause { paused, reason }));
+        self.person(&StateCommand::Role(service, RoleCommand::SetPause { paused, reason }));
     }
 
     /// People look after what is quarantined, and answer what they are asked.
@@ -135,10 +147,10 @@ impl World {
         self.later(wait, Place::World, Self::people);
         let Some(role) = self.coord.role() else { return };
         let is_out = |row: &regent_core::state::role::row::InstanceRow| {
-            row.quarantined.is_some() && matches!(row.directive.order, Order::Quarantined)
+            row.quarantined.is_some() && matches!(row.directive.order, DesiredRole::Quarantined)
         };
         let out = role.instances.iter().filter(|(name, row)| {
-            let may_go = !role.counts(name) || self.replaced.contains(&index_of(name));
+            let may_go = !role.is_sync_member(name) || self.replaced.contains(&index_of(name));
             is_out(row) && role.holder.as_ref() != Some(name) && may_go
         });
         let out: Vec<usize> = out.map(|(name, _)| index_of(name)).collect();
@@ -155,7 +167,7 @@ impl World {
         }
         if let Some(approval) = asked.filter(|_| self.random.chance(self.plan.answers)) {
             let (service, reason) = (service_name(), "because".into());
-            self.person(&Command::Role(
+            self.person(&StateCommand::Role(
                 service,
                 RoleCommand::AnswerApproval { approval, granted: true, reason },
             ));

@@ -2,13 +2,14 @@
 
 use regent_core::id::{InstanceName, Locality, ServiceName};
 use regent_core::mutant::Mutant;
-use regent_core::role::Armed;
+use regent_core::role::FencerGuarantee;
 use regent_core::spec::{
-    Approvals, AwaitRouters, CoordinatorLoss, Engine, InstanceSpec, LossBound, Mode, OnRpo,
-    OnViolation, Placement, Policy, ServiceSpec, SyncScope, TooFewSync, TopologyKind,
+    ApprovalPolicy, AwaitRouters, CoordinatorLoss, EngineKind, InstanceSpec, LossBound, OnRpo,
+    OnViolation, Placement, Policy, ReplicationMode, ServiceSpec, SyncScope, TooFewSync,
+    TopologyKind,
 };
 use regent_core::state::version::{
-    ANNEX_LEVEL, DRAIN_LEVEL, FEATURE_LEVEL, PLACEMENT_LEVEL, ROLES_LEVEL,
+    FEATURE_LEVEL, PLACEMENT_LEVEL, ROLES_LEVEL, ROUTER_DRAIN_LEVEL, SERVICE_EXTRAS_LEVEL,
 };
 
 use super::faults::Weights;
@@ -19,7 +20,7 @@ use crate::agents::random::Random;
 /// One seed's choices.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    pub mode: Mode,
+    pub mode: ReplicationMode,
     pub instances: usize,
     pub writers: usize,
     pub degrade: bool,
@@ -81,10 +82,10 @@ pub const HARD_RPO_MS: u64 = 5_000;
 impl Plan {
     pub fn draw(options: &Options, random: &mut Random) -> Self {
         let mode = options.mode.unwrap_or(match random.chance(650) {
-            true => Mode::Quorum,
-            false => Mode::Lease,
+            true => ReplicationMode::Quorum,
+            false => ReplicationMode::Lease,
         });
-        let quorum = mode == Mode::Quorum;
+        let quorum = mode == ReplicationMode::Quorum;
         let (level, raised) = Self::draw_level(options, random);
         let instances = [2, 3, 3, 3, 3, 4, 5][random.index(7)];
         let approves = options.profile == Profile::Approvals;
@@ -123,7 +124,7 @@ impl Plan {
             at_bound: options.profile == Profile::Rates,
             level,
             raised,
-            awaits: level >= DRAIN_LEVEL && random.chance(400),
+            awaits: level >= ROUTER_DRAIN_LEVEL && random.chance(400),
             far: 0,
             hold_limit_ms: 0,
             scope: SyncScope::Everywhere,
@@ -145,7 +146,7 @@ impl Plan {
             Profile::Upkeep if random.chance(500) => Self {
                 has_episodes: true,
                 two_needed: false,
-                level: if random.chance(400) { ANNEX_LEVEL - 1 } else { FEATURE_LEVEL },
+                level: if random.chance(400) { SERVICE_EXTRAS_LEVEL - 1 } else { FEATURE_LEVEL },
                 raised: None,
                 ..plan
             },
@@ -166,7 +167,8 @@ impl Plan {
         };
         let is_regional = matches!(options.profile, Profile::Regions | Profile::Maintenance);
         let blocks = is_drawn && is_regional && self.far > 0;
-        let holds = is_drawn && self.mode == Mode::Lease && options.profile != Profile::Twins;
+        let holds =
+            is_drawn && self.mode == ReplicationMode::Lease && options.profile != Profile::Twins;
         Self {
             holds,
             hard_rpo_ms: if blocks { HARD_RPO_MS } else { 0 },
@@ -205,8 +207,8 @@ impl Plan {
         let is_maintained = options.profile == Profile::Maintenance;
         if options.profile == Profile::Regions || is_maintained && random.chance(400) {
             let (scope, hold_limit_ms) = match self.mode {
-                Mode::Quorum => (SyncScope::Region, 9_000),
-                Mode::Lease => (SyncScope::Everywhere, 0),
+                ReplicationMode::Quorum => (SyncScope::Region, 9_000),
+                ReplicationMode::Lease => (SyncScope::Everywhere, 0),
             };
             return Self {
                 instances: self.instances.max(4),
@@ -220,7 +222,7 @@ impl Plan {
         if options.mutant.is_some() || is_maintained {
             return self;
         }
-        let could = self.mode == Mode::Quorum && self.instances > 2 && !self.missing;
+        let could = self.mode == ReplicationMode::Quorum && self.instances > 2 && !self.missing;
         if !could || self.level < PLACEMENT_LEVEL || !random.chance(350) {
             return self;
         }
@@ -235,8 +237,8 @@ impl Plan {
     }
 
     /// What agents say of their fencers.
-    pub fn armed(&self) -> Armed {
-        if self.weak { Armed::Weak } else { Armed::Armed }
+    pub fn armed(&self) -> FencerGuarantee {
+        if self.weak { FencerGuarantee::Weak } else { FencerGuarantee::Armed }
     }
 
     pub(super) fn region(&self, i: usize) -> &'static str {
@@ -262,15 +264,15 @@ impl Plan {
                 usual.on_coordinator_loss
             },
             sync_standbys: match (self.mode, self.two_needed && self.peers() > 1) {
-                (Mode::Lease, _) => 0,
+                (ReplicationMode::Lease, _) => 0,
                 (_, true) => 2,
                 _ => 1,
             },
             on_too_few_sync: if self.degrade { TooFewSync::Degrade } else { TooFewSync::Block },
             loss_bound: accepts(LossBound {
                 max_ms: match self.mode {
-                    Mode::Lease => LossBound::usual_ms(self.ttl_ms.max(3_000)),
-                    Mode::Quorum => usual.loss_bound.max_ms,
+                    ReplicationMode::Lease => LossBound::default_max_ms(self.ttl_ms.max(3_000)),
+                    ReplicationMode::Quorum => usual.loss_bound.max_ms,
                 },
                 ..usual.loss_bound
             }),
@@ -281,9 +283,9 @@ impl Plan {
                 on_rpo: if self.hard_rpo_ms > 0 { OnRpo::Block } else { OnRpo::Alarm },
                 ..Placement::default()
             },
-            approvals: Approvals {
+            approvals: ApprovalPolicy {
                 approvers: self.guarded.then(|| "ann".to_owned()).into_iter().collect(),
-                ..Approvals::default()
+                ..ApprovalPolicy::default()
             },
             ..usual
         };
@@ -300,7 +302,7 @@ impl Plan {
         ServiceSpec {
             name: service_name(),
             description: String::new(),
-            engine: Engine::Postgres,
+            engine: EngineKind::Postgres,
             topology: TopologyKind::ActivePassive,
             instances: instances.collect(),
             partitions: Vec::new(),

@@ -8,17 +8,21 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::mpsc::{Sender, channel};
 
-use regent_core::agent::machine::Event as AgentEvent;
-use regent_core::command::{Command, Expect, SpecCommand};
-use regent_core::decide::forecast::{Event, Fate, Forecast, Forecaster, Host, may_shut_down};
-use regent_core::decide::roles::View;
+use regent_core::agent::machine::AgentEvent;
+use regent_core::command::{Expect, SpecCommand, StateCommand};
+use regent_core::decide::forecast::{
+    Forecast, ForecastEvent, Forecaster, HostSelector, RoleOutcome, may_shut_down,
+};
+use regent_core::decide::roles::LeaderView;
 use regent_core::decide::voters::Voter;
 use regent_core::id::{Epoch, InstanceName, Locality, NodeId};
 use regent_core::lease::skew::SkewVerdict;
 use regent_core::mutant::{self, Mutant};
-use regent_core::spec::{AskBefore, CoordinatorLoss, Mode, OnViolation, Scope, SyncScope};
+use regent_core::spec::{
+    CoordinatorLoss, FailoverApproval, FailoverScope, OnViolation, ReplicationMode, SyncScope,
+};
 use regent_core::state::moves::Area;
-use regent_core::state::permits::Answer;
+use regent_core::state::permits::StopCheckResult;
 use regent_core::time::WallMs;
 use regent_test_support::for_each_seed;
 
@@ -45,7 +49,7 @@ const FOREVER: Time = 1_000 * SECOND;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Judgement {
-    Right(Fate, bool),
+    Right(RoleOutcome, bool),
     Pessimistic(String),
     Optimistic(String),
 }
@@ -71,8 +75,8 @@ impl World {
         let policy = &mut spec.policy;
         match self.beside.below(16) {
             0 => policy.loss_bound.on_violation = OnViolation::Refuse,
-            1 => policy.max_failover_scope = Scope::Any,
-            2 => policy.ask_before_failover = Some(AskBefore::Always),
+            1 => policy.max_failover_scope = FailoverScope::Any,
+            2 => policy.ask_before_failover = Some(FailoverApproval::Always),
             3 => policy.on_coordinator_loss = CoordinatorLoss::Stop,
             4 | 5 => policy.placement.hold_limit_ms = 0,
             6 => self.freeze_until(FOREVER),
@@ -80,7 +84,11 @@ impl World {
             8 => policy.detection.silent_host_ms = policy.ttl_ms,
             _ => {}
         }
-        self.person(&Command::Spec(SpecCommand::Put { spec, expect: Expect::Any, settings: None }));
+        self.person(&StateCommand::Spec(SpecCommand::Put {
+            spec,
+            expect: Expect::Any,
+            settings: None,
+        }));
     }
 
     /// Begins a lasting fault of a standby, and describes it.
@@ -106,7 +114,7 @@ impl World {
                 self.die_for(standby, FOREVER);
                 format!("the agent of {standby} is down")
             }
-            5 | 6 if self.plan.spare && self.plan.mode == Mode::Lease => {
+            5 | 6 if self.plan.spare && self.plan.mode == ReplicationMode::Lease => {
                 self.upkeep.delayed = Some(last);
                 self.stall_replay(last, FOREVER);
                 self.crash_server(last);
@@ -151,27 +159,32 @@ impl World {
             };
             let shared =
                 spec.instances.get(n).filter(|_| is_shared).map(|one| one.locality.clone());
-            let (leads, is_current) = (self.coord.leader == n, self.coord.nodes[n].up);
-            Voter { node: NodeId(n as u64), place: shared.unwrap_or_else(alone), leads, is_current }
+            let (is_leader, is_current) = (self.coord.leader == n, self.coord.nodes[n].up);
+            Voter {
+                node: NodeId(n as u64),
+                locality: shared.unwrap_or_else(alone),
+                is_leader,
+                is_current,
+            }
         };
         (0..self.coord.nodes.len()).map(voter).collect()
     }
 
-    fn draw_event(&mut self, primary: usize) -> Event {
+    fn draw_event(&mut self, primary: usize) -> ForecastEvent {
         let (spec, standby) = (self.plan.spec(), self.other_than(primary));
         let any = if self.beside.chance(500) { primary } else { standby };
-        let (one, host) = (&spec.instances[any], Host::of(&spec.instances[any]));
+        let (one, host) = (&spec.instances[any], HostSelector::of_instance(&spec.instances[any]));
         let region = one.locality.region.clone();
         match self.beside.below(16) {
-            0 | 1 => Event::Kill(one.name.clone()),
-            2 => Event::Crash(one.name.clone()),
+            0 | 1 => ForecastEvent::Kill(one.name.clone()),
+            2 => ForecastEvent::Crash(one.name.clone()),
             3..6 if spec.instances[standby].priority > 0 => {
-                Event::Switchover(instance_name(standby))
+                ForecastEvent::Switchover(instance_name(standby))
             }
-            6 => Event::Down(Area { region, zone: one.locality.zone.clone() }),
-            7 | 8 if self.plan.far > 0 => Event::Down(Area { region, zone: String::new() }),
-            9..13 => Event::Shutdown(host),
-            _ => Event::HostDown(host),
+            6 => ForecastEvent::Down(Area { region, zone: one.locality.zone.clone() }),
+            7 | 8 if self.plan.far > 0 => ForecastEvent::Down(Area { region, zone: String::new() }),
+            9..13 => ForecastEvent::Shutdown(host),
+            _ => ForecastEvent::HostDown(host),
         }
     }
 
@@ -181,13 +194,13 @@ impl World {
         let coord = &self.coord;
         let (now, wall) = (coord.nodes[coord.leader].machine.read(self.now), WallMs(self.now / MS));
         let (state, facts, skew) = (&coord.state, &coord.facts, SkewVerdict::Agrees);
-        let view = View { state, facts, term: None, skew, now, wall };
+        let view = LeaderView { state, facts, term: None, skew, now, wall };
         let ask = || {
-            let forecast = Forecaster::new(&view, &events, &voters, None).of(&service_name());
-            let Event::Shutdown(host) = &events[0] else { return (forecast, false) };
+            let forecast = Forecaster::new(&view, &events, &voters, None).predict(&service_name());
+            let ForecastEvent::Shutdown(host) = &events[0] else { return (forecast, false) };
             let verdicts =
                 may_shut_down(&view, host, &voters, state.services().values().map(|it| &it.spec));
-            (forecast, verdicts.iter().all(|it| it.answer == Answer::Safe))
+            (forecast, verdicts.iter().all(|it| it.answer == StopCheckResult::Safe))
         };
         let (forecast, is_safe) = mutant::with(omitted, ask);
         let policy = &state.services()[&service_name()].spec.policy;
@@ -207,7 +220,7 @@ impl World {
             // A service that is down already cannot be harmed.
             is_called_safe: is_safe && self.now < coord.summary.committed_at + SECOND,
             before: (coord.role().expect("it has a holder").epoch, instance_name(primary)),
-            is_shutdown: matches!(events[0], Event::Shutdown(_)),
+            is_shutdown: matches!(events[0], ForecastEvent::Shutdown(_)),
             had_copy: self.has_copy(true),
             caused_at: self.now,
             longest_pause: 0,
@@ -217,21 +230,21 @@ impl World {
         self.watch(trial);
     }
 
-    fn make_happen(&mut self, event: &Event, voters: &[Voter]) {
-        for voter in voters.iter().filter(|it| event.stops_coordinator(&it.place)) {
+    fn make_happen(&mut self, event: &ForecastEvent, voters: &[Voter]) {
+        for voter in voters.iter().filter(|it| event.stops_coordinator(&it.locality)) {
             self.node_dies(voter.node.0 as usize, FOREVER);
             // A coordinator that stops cleanly hands its leadership over.
-            if voter.leads && matches!(event, Event::Shutdown(_)) {
+            if voter.is_leader && matches!(event, ForecastEvent::Shutdown(_)) {
                 self.elect();
             }
         }
         for (i, one) in
-            self.plan.spec().instances.iter().enumerate().filter(|(_, one)| event.hits(one))
+            self.plan.spec().instances.iter().enumerate().filter(|(_, one)| event.affects(one))
         {
             match event {
-                Event::Crash(_) => self.crash_server(i),
-                Event::Switchover(_) => self.switch_over(Some(one.name.clone())),
-                Event::Shutdown(_) if self.hosts[i].agent.is_some() => {
+                ForecastEvent::Crash(_) => self.crash_server(i),
+                ForecastEvent::Switchover(_) => self.switch_over(Some(one.name.clone())),
+                ForecastEvent::Shutdown(_) if self.hosts[i].agent.is_some() => {
                     self.drive(i, AgentEvent::HostStops)
                 }
                 _ => self.power_off(i),
@@ -270,7 +283,7 @@ impl World {
             None if real.takes_writes() && !trial.forecast.takes_writes() => {
                 Judgement::Pessimistic(tell("writes have returned"))
             }
-            None => Judgement::Right(real.fate, real.takes_writes()),
+            None => Judgement::Right(real.role_outcome, real.takes_writes()),
         };
         trial.result.send(judgement).expect("the test listens");
         self.finish();
@@ -279,8 +292,10 @@ impl World {
     /// How reality is worse than what the operator was told.
     fn how_worse(&self, trial: &Trial, real: &Forecast) -> Option<String> {
         let (said, pause_ms) = (&trial.forecast, trial.longest_pause / MS);
-        let is_expected =
-            real.candidate.as_ref().is_some_and(|it| said.primaries().any(|one| one == it));
+        let is_expected = real
+            .candidate
+            .as_ref()
+            .is_some_and(|it| said.possible_primaries().any(|one| one == it));
         // A switchover without a named candidate may choose any standby, which then fetches all WAL.
         let is_expected = is_expected || trial.is_shutdown && said.is_switchover;
         let loses_more = match (real.loss.ms, said.loss.ms) {
@@ -291,8 +306,10 @@ impl World {
         };
         // The ceiling of a request is that of its candidate before it has fetched the WAL that it lacks.
         let old = End::Instance(index_of(&trial.before.1));
-        let asks_before_fetch = real.fate == Fate::Asks
-            && real.primaries().any(|it| !self.net.joins(old, End::Instance(index_of(it))));
+        let asks_before_fetch = real.role_outcome == RoleOutcome::Asks
+            && real
+                .possible_primaries()
+                .any(|it| !self.net.joins(old, End::Instance(index_of(it))));
         Some(match said.pause_ms {
             _ if trial.is_called_safe && trial.longest_pause > SAFE_PAUSE => {
                 format!("the stop was called safe, and writes paused for {pause_ms} ms")
@@ -303,16 +320,18 @@ impl World {
             Some(ms) if trial.longest_pause > ms * MS + PAUSE_DIFFERS => {
                 format!("writes paused for {pause_ms} ms instead of {ms}")
             }
-            Some(_) if real.fate != said.fate || !is_expected => {
+            Some(_) if real.role_outcome != said.role_outcome || !is_expected => {
                 "another instance is the primary".to_owned()
             }
             Some(_) if said.has_copy && trial.had_copy && !self.has_copy(false) => {
                 "no standby has a copy".to_owned()
             }
-            None if said.fate == Fate::Asks && real.fate == Fate::Stuck => {
+            None if said.role_outcome == RoleOutcome::Asks
+                && real.role_outcome == RoleOutcome::Stuck =>
+            {
                 "no approval was requested".to_owned()
             }
-            _ if said.fate == real.fate && loses_more && !asks_before_fetch => {
+            _ if said.role_outcome == real.role_outcome && loses_more && !asks_before_fetch => {
                 format!("the loss bound is {:?} ms", real.loss.ms)
             }
             _ => return None,
@@ -383,7 +402,7 @@ fn no_forecast_is_optimistic_and_few_are_pessimistic() {
 
 #[test]
 fn a_forecast_that_lacks_any_one_fact_is_caught() {
-    for fact in Mutant::OF_THE_FORECAST {
+    for fact in Mutant::FORECAST_MUTANTS {
         let is_optimistic =
             |seed: &u64| matches!(trial(*seed, Some(fact)), Judgement::Optimistic(_));
         let found = (1..=10 * CASES).find(is_optimistic);

@@ -1,7 +1,7 @@
 //! What a simulated primary does for a switchover that is announced: it checkpoints beside its steps,
 //! while it serves (`src/agent/prepare.rs`).
 
-use regent_core::agent::machine::{Event, Sense};
+use regent_core::agent::machine::{AgentEvent, ProbeOutcome};
 use regent_core::id::Revision;
 use regent_core::time::Micros;
 
@@ -37,14 +37,15 @@ impl World {
             if world.run_of(i) != run || !world.answers(End::Instance(i), i) {
                 return world.later(PAUSE, place, move |world| world.checkpoint(i, operation));
             }
-            world.drive(i, Event::Sensed(Sense::Checkpointed(operation)));
+            world.drive(i, AgentEvent::Probed(ProbeOutcome::Checkpointed(operation)));
         });
     }
 
     /// Whether a stop has little left to write.
     pub(super) fn is_clean(&self, i: usize) -> bool {
         let agent = self.hosts[i].agent.as_ref();
-        let at = agent.and_then(|agent| agent.machine.local().prepared).map(|(_, at)| at);
+        let at =
+            agent.and_then(|agent| agent.machine.local().prepared_switchover).map(|(_, at)| at);
         let now = self.hosts[i].machine.read(self.now);
         at.is_some_and(|at| now.since(at) <= STILL_CLEAN)
     }

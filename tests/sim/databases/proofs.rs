@@ -3,32 +3,32 @@
 //! A role change is complete when its new primary has acknowledged a write to a client. The first grant of a
 //! service and a grant that was never served under must not count.
 
-use regent_core::role::{CompleteProof, OutProof};
+use regent_core::role::{CompletenessProof, FencingProof};
 
 use super::aims::Aim;
 
 /// One kind of proof.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Proof {
-    Out(OutProof),
-    Complete(CompleteProof),
+    Out(FencingProof),
+    Complete(CompletenessProof),
 }
 
 /// Each kind that a role change can rest on, with its published name and the aim that brings it about.
 pub const PROOFS: [(Proof, &str, Aim); 13] = [
-    (Proof::Out(OutProof::Stopped), "out: ended", Aim::Crash),
-    (Proof::Out(OutProof::Resigned), "out: resigned", Aim::Switchover),
-    (Proof::Out(OutProof::Lapsed), "out: lapsed lease", Aim::Lease),
-    (Proof::Out(OutProof::QuorumRevoked), "out: receipts", Aim::Receipts),
-    (Proof::Out(OutProof::SwitchedOff), "out: fence hook", Aim::Hook),
-    (Proof::Out(OutProof::Approved), "out: approval", Aim::Approval),
-    (Proof::Out(OutProof::HoldLapsed), "out: lapsed hold", Aim::Hold),
-    (Proof::Out(OutProof::NeverActed), "out: never acted", Aim::Heir),
-    (Proof::Complete(CompleteProof::HoldsResign), "complete: resignation", Aim::Switchover),
-    (Proof::Complete(CompleteProof::Recruits), "complete: recruits", Aim::Receipts),
-    (Proof::Complete(CompleteProof::LastHolder), "complete: last primary", Aim::Return),
-    (Proof::Complete(CompleteProof::WithinBound), "complete: loss bound", Aim::Lease),
-    (Proof::Complete(CompleteProof::Approved), "complete: approval", Aim::Approval),
+    (Proof::Out(FencingProof::Stopped), "out: ended", Aim::Crash),
+    (Proof::Out(FencingProof::Resigned), "out: resigned", Aim::Switchover),
+    (Proof::Out(FencingProof::Lapsed), "out: lapsed lease", Aim::Lease),
+    (Proof::Out(FencingProof::QuorumRevoked), "out: receipts", Aim::Receipts),
+    (Proof::Out(FencingProof::SwitchedOff), "out: fence hook", Aim::Hook),
+    (Proof::Out(FencingProof::Approved), "out: approval", Aim::Approval),
+    (Proof::Out(FencingProof::HoldLapsed), "out: lapsed hold", Aim::Hold),
+    (Proof::Out(FencingProof::NeverActed), "out: never acted", Aim::Heir),
+    (Proof::Complete(CompletenessProof::HoldsResign), "complete: resignation", Aim::Switchover),
+    (Proof::Complete(CompletenessProof::Recruits), "complete: recruits", Aim::Receipts),
+    (Proof::Complete(CompletenessProof::LastHolder), "complete: last primary", Aim::Return),
+    (Proof::Complete(CompletenessProof::WithinBound), "complete: loss bound", Aim::Lease),
+    (Proof::Complete(CompletenessProof::Approved), "complete: approval", Aim::Approval),
 ];
 
 /// Completed role changes.
@@ -41,7 +41,7 @@ pub struct RoleChanges {
 
 impl RoleChanges {
     /// Counts a grant under which a write was acknowledged, unless it is a first grant.
-    pub fn completed(&mut self, out: OutProof, complete: CompleteProof) {
+    pub fn completed(&mut self, out: FencingProof, complete: CompletenessProof) {
         let place = |proof| PROOFS.iter().position(|(kind, ..)| *kind == proof);
         if let Some((out, complete)) = place(Proof::Out(out)).zip(place(Proof::Complete(complete)))
         {

@@ -1,7 +1,7 @@
 //! What happens to a whole region: it is cut off, evacuated, or returned to.
 
-use regent_core::command::{Command, MoveCommand};
-use regent_core::state::moves::{Area, MoveKind, Wish};
+use regent_core::command::{MoveCommand, StateCommand};
+use regent_core::state::moves::{Area, MoveKind, MoveRequest};
 
 use super::net::End;
 use super::plan::index_of;
@@ -40,8 +40,13 @@ impl World {
     pub(super) fn begin_move(&mut self) {
         let kind = [MoveKind::Planned, MoveKind::Forced, MoveKind::Failback][self.random.index(3)];
         let area = Area { region: self.plan.region(0).to_owned(), zone: String::new() };
-        let wish =
-            Wish { kind, area, to_region: String::new(), parallel: 1, reason: "because".into() };
-        self.person(&Command::Move(MoveCommand::Begin { wish: Box::new(wish) }));
+        let wish = MoveRequest {
+            kind,
+            area,
+            to_region: String::new(),
+            parallel: 1,
+            reason: "because".into(),
+        };
+        self.person(&StateCommand::Move(MoveCommand::Begin { wish: Box::new(wish) }));
     }
 }

@@ -3,8 +3,8 @@
 //! Most new hosts begin without data. To some, people bring a copy that is older than what the lost
 //! host acknowledged.
 
-use regent_core::authz::{Principal, Role};
-use regent_core::command::{Command, RoleCommand};
+use regent_core::authz::{AccessRole, Principal};
+use regent_core::command::{RoleCommand, StateCommand};
 use regent_core::reply::Reply;
 
 use super::plan::{instance_name, service_name};
@@ -47,11 +47,11 @@ impl World {
             return self.power_on(i, 0);
         }
         let (service, instance) = (service_name(), instance_name(i));
-        let command = Command::Role(
+        let command = StateCommand::Role(
             service,
             RoleCommand::ReplaceInstance { instance, reason: "because".into() },
         );
-        let (leader, by) = (self.coord.leader, Principal::new(Role::Operator, "ann"));
+        let (leader, by) = (self.coord.leader, Principal::new(AccessRole::Operator, "ann"));
         let brought = backup.clone();
         let told = move |world: &mut Self, reply: &Reply| {
             if matches!(reply, Reply::Rejected(_)) || world.hosts[i].up {

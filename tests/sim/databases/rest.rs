@@ -2,9 +2,9 @@
 
 use std::sync::mpsc::{Sender, channel};
 
-use regent_core::agent::calm::BEAT;
+use regent_core::agent::idle_polling::TICK_INTERVAL;
 use regent_core::decide::roles::verdict::SILENT_AFTER;
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_core::state::version::FEATURE_LEVEL;
 
 use super::net::End;
@@ -27,7 +27,9 @@ impl World {
         sign: Sign,
         to: Sender<Option<Time>>,
     ) {
-        if (0..self.plan.instances).any(|i| self.agent(i).machine.tempo().rest() <= Some(BEAT)) {
+        if (0..self.plan.instances).any(|i| {
+            self.agent(i).machine.poll_mode().idle_polling_interval() <= Some(TICK_INTERVAL)
+        }) {
             return self.later(SECOND, Place::World, move |it| it.strike_at_rest(fault, sign, to));
         }
         let primary = self.holder().expect("the service has begun");
@@ -48,7 +50,7 @@ impl World {
 /// For each seed, the time from the fault to the sign; `None`: it did not come.
 fn times(fault: fn(&mut World, usize), sign: Sign) -> Vec<Option<Time>> {
     let (result, results) = channel();
-    let (profile, mode) = (Profile::Quiet, Some(Mode::Quorum));
+    let (profile, mode) = (Profile::Quiet, Some(ReplicationMode::Quorum));
     let options = Options { profile, mode, liveness: false, ..Options::default() };
     let worlds = (1..).map(|seed| (seed, World::new(seed, &options)));
     let worlds = worlds.filter(|(_, it)| it.plan.level == FEATURE_LEVEL && it.plan.far == 0);
@@ -88,7 +90,7 @@ fn a_standby_that_loses_its_primary_for_a_while_causes_no_failover() {
 fn a_primary_that_loses_all_nodes_certifies_before_it_would_have_to_close() {
     let times = times(
         |world, primary| world.cut_for(world.ends(primary, false), 9 * SECOND),
-        |world, primary| !world.agent(primary).machine.page().summary.is_open,
+        |world, primary| !world.agent(primary).machine.local_status().summary.accepts_writes,
     );
     assert_eq!(times, [None; SEEDS as usize]);
 }

@@ -9,14 +9,16 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use regent_core::agent::instruct::Rows;
+use regent_core::agent::instruct::InstructionRows;
 use regent_core::decide;
-use regent_core::effect::{Applied, ClockEffect};
+use regent_core::effect::{AppliedEntry, ClockEffect};
 use regent_core::id::{Epoch, Revision, SessionId};
-use regent_core::lease::{NodeClock, Rules};
+use regent_core::lease::{ClockMargins, NodeClock};
 use regent_core::reply::Reply;
-use regent_core::role::OutProof;
-use regent_core::route::table::{Belief, Fitnesses, Heard, Routes, Write};
+use regent_core::role::FencingProof;
+use regent_core::route::table::{
+    FitnessByInstance, LeaseBelief, ReceivedFitness, Routes, WriteRoute,
+};
 
 use super::net::End;
 use super::plan::service_name;
@@ -28,7 +30,7 @@ struct Entry {
     at: Revision,
     clocks: Vec<(ClockEffect, u64)>,
     /// Where they changed.
-    rows: Option<Rc<Rows>>,
+    rows: Option<Rc<InstructionRows>>,
 }
 
 /// One node.
@@ -39,7 +41,7 @@ struct Node {
     applied: usize,
     /// Until when it applies none.
     lags: Time,
-    rows: Rc<Rows>,
+    rows: Rc<InstructionRows>,
 }
 
 /// What the judge knows, and the nodes.
@@ -57,7 +59,7 @@ pub struct Routers {
 }
 
 impl Routers {
-    pub fn new(nodes: usize, rules: Rules) -> Self {
+    pub fn new(nodes: usize, rules: ClockMargins) -> Self {
         let node = || Node {
             clock: NodeClock::new(rules),
             boot: 1,
@@ -72,7 +74,11 @@ impl Routers {
 
 impl World {
     /// An entry is committed.
-    pub(super) fn routes_committed(&mut self, applied: &Applied, rows: Option<Rc<Rows>>) {
+    pub(super) fn routes_committed(
+        &mut self,
+        applied: &AppliedEntry,
+        rows: Option<Rc<InstructionRows>>,
+    ) {
         let sessions = self.coord.state.sessions();
         let ttl = |effect: &ClockEffect| match effect {
             ClockEffect::Renewed(session) => sessions.get(session).map_or(0, |row| row.ttl_ms),
@@ -92,7 +98,7 @@ impl World {
         }
     }
 
-    fn note_epoch(&mut self, rows: &Rows) {
+    fn note_epoch(&mut self, rows: &InstructionRows) {
         let (Some(service), Some(role)) = (&rows.service, &rows.role) else { return };
         let routers = &mut self.routers;
         routers.longest_ttl_ms = routers.longest_ttl_ms.max(service.spec.policy.ttl_ms);
@@ -100,8 +106,8 @@ impl World {
         if before != role.epoch {
             let out = rows.operation.as_ref().and_then(|(_, row)| row.out);
             let grace_ms = match out {
-                Some(OutProof::Lapsed) => 0,
-                _ => self.rules.long(routers.longest_ttl_ms).as_ms(),
+                Some(FencingProof::Lapsed) => 0,
+                _ => self.rules.extended_ttl(routers.longest_ttl_ms).as_ms(),
             };
             routers.replaced.insert(before, self.now + grace_ms * MS);
         }
@@ -170,12 +176,12 @@ impl World {
             }
             let (coord, answer) = (&world.coord, world.coord.state.revision());
             let now = coord.nodes[leader].machine.read(world.now);
-            let holds = decide::held_routes::confirmed(&coord.state, &coord.facts, now);
+            let holds = decide::failsafe_routes::confirmed_routes(&coord.state, &coord.facts, now);
             world.later(back, Place::Node(n, boot), move |world| {
                 let node = &mut world.routers.nodes[n];
                 if node.boot == boot {
-                    node.clock.read_index_answered(sent, answer);
-                    node.clock.holds_confirmed(sent, holds);
+                    node.clock.record_read_index(sent, answer);
+                    node.clock.record_failsafe_confirmations(sent, holds);
                 }
             });
         });
@@ -191,16 +197,16 @@ impl World {
             (0..self.routers.nodes.len()).partition(|n| {
                 self.is_node_awake(*n) && self.net.joins(End::Node(leader), End::Node(*n))
             });
-        let applied = hears.into_iter().map(|n| self.routers.nodes[n].rows.at.1).collect();
-        let routers = decide::facts::Routers { applied, silent_nodes: silent.len() };
-        self.coord.facts.followed(&service_name(), routers);
+        let applied = hears.into_iter().map(|n| self.routers.nodes[n].rows.read_at.1).collect();
+        let routers = decide::facts::RouterProgress { applied, silent_coordinators: silent.len() };
+        self.coord.facts.record_routers(&service_name(), routers);
     }
 
     /// K9, at this instant.
     fn judge_held_route(&mut self, n: usize) {
         let (node, now) = (&self.routers.nodes[n], self.coord.nodes[n].machine.read(self.now));
         let Some(role) = node.rows.role.as_ref().filter(|role| role.routes_open) else { return };
-        if !node.clock.believes_hold(&service_name(), role.epoch, now) {
+        if !node.clock.is_failsafe_confirmed(&service_name(), role.epoch, now) {
             return;
         }
         self.check.stats.routed_held += u64::from(role.lease.is_none());
@@ -216,7 +222,7 @@ impl World {
     /// S8, at this instant.
     fn judge_routes(&mut self, n: usize) {
         let node = &self.routers.nodes[n];
-        let Rows { service, role, operation, .. } = &*node.rows;
+        let InstructionRows { service, role, operation, .. } = &*node.rows;
         let (Some(service), Some(role)) = (service, role) else { return };
         let Some(lease) = &role.lease else { return };
         self.check.stats.routed += 1;
@@ -224,15 +230,16 @@ impl World {
         let Some(over) = self.routers.over.get(&lease.session).copied() else { return };
         self.check.stats.routed_late += 1;
         let now = self.coord.nodes[n].machine.read(self.now);
-        let believes = |_| match node.clock.believed_live(lease.session, now) {
-            true => Belief::Live,
-            false => Belief::Over,
+        let believes = |_| match node.clock.is_known_live(lease.session, now) {
+            true => LeaseBelief::Live,
+            false => LeaseBelief::Over,
         };
-        let (rows, at) = (Fitnesses::new(), self.coord.state.incarnation());
-        let heard = Heard { rows: &rows, settled: true };
+        let (rows, at) = (FitnessByInstance::new(), self.coord.state.incarnation());
+        let heard = ReceivedFitness { rows: &rows, settled: true };
         let newest = operation.as_ref().map(|(_, row)| row.as_ref());
-        let routes = Routes::of((at, node.rows.at.1), service, Some(role), newest, heard, believes);
-        if let (Write::To(to), true) = (&routes.write, self.options.pages) {
+        let routes =
+            Routes::build((at, node.rows.read_at.1), service, Some(role), newest, heard, believes);
+        if let (WriteRoute::To(to), true) = (&routes.write, self.options.pages) {
             let at = format!("at {}.{:06} s", self.now / SECOND, self.now % SECOND);
             let (name, late) = (&to.instance, (self.now - over) / MS);
             let text =

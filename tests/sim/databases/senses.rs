@@ -1,13 +1,13 @@
 //! What a simulated agent feels without being asked: looks at its server, fresh connections, own
 //! commits (`src/agent/probes.rs`, `peer_probe.rs`).
 
-use regent_core::agent::calm::{PING_WITHIN, TEST_EVERY};
-use regent_core::agent::machine::{Event, Sense};
-use regent_core::agent::{Found, Seen, SeenReceiver};
+use regent_core::agent::idle_polling::{IDLE_TEST_INTERVAL, PING_WITHIN};
+use regent_core::agent::machine::{AgentEvent, ProbeOutcome};
+use regent_core::agent::{DataDirContents, ServerSnapshot, WalReceiverSnapshot};
 use regent_core::id::Revision;
 use regent_core::role::Lsn;
-use regent_core::role::observe::Sender;
-use regent_core::time::{Micros, Reading};
+use regent_core::role::observe::WalSenderStatus;
+use regent_core::time::{ClockReading, Micros};
 
 use super::agent::{PROBE_EVERY, Tried};
 use super::net::End;
@@ -19,12 +19,12 @@ use super::world::World;
 use crate::agents::machine::{MS, SECOND, Time};
 
 /// What lies in a data directory.
-pub(super) fn found(dir: &Dir) -> Found {
+pub(super) fn found(dir: &Dir) -> DataDirContents {
     match dir {
-        Dir { broken: true, .. } => Found::Broken("it was interrupted".into()),
-        Dir { present: false, .. } => Found::Empty,
-        Dir { signal, generation, origin, .. } => Found::Cluster {
-            system: origin.system + 1,
+        Dir { broken: true, .. } => DataDirContents::Broken("it was interrupted".into()),
+        Dir { present: false, .. } => DataDirContents::Empty,
+        Dir { signal, generation, origin, .. } => DataDirContents::Cluster {
+            system_id: origin.system + 1,
             generation: *generation,
             is_standby: *signal,
         },
@@ -35,9 +35,12 @@ impl World {
     pub(super) fn observes(&mut self, i: usize) {
         let now = self.hosts[i].machine.read(self.now);
         let machine = &self.agent(i).machine;
-        let since = now.since(machine.local().sampled).0;
+        let since = now.since(machine.local().poll_started_at).0;
         // The kernel tells a resting agent of the end of its walreceiver.
-        let rests = machine.tempo().rest().is_some_and(|rest| since + 60 * MS < rest.0);
+        let rests = machine
+            .poll_mode()
+            .idle_polling_interval()
+            .is_some_and(|rest| since + 60 * MS < rest.0);
         let seen = self.look_at_server(i);
         let is_same = seen.as_ref().is_some_and(|(_, it)| !it.in_recovery || it.receiver.is_some());
         let running = self.agent(i).machine.local().running;
@@ -64,34 +67,34 @@ impl World {
         });
     }
 
-    pub(super) fn deliver(&mut self, i: usize, seen: Option<(Reading, Seen)>) {
-        let Some((asked, seen)) = seen else { return };
+    pub(super) fn deliver(&mut self, i: usize, seen: Option<(ClockReading, ServerSnapshot)>) {
+        let Some((polled_at, seen)) = seen else { return };
         let wait = self.random.between(50, 2 * MS);
         let place = self.agent_place(i);
-        let seen = Sense::Seen { asked, seen: Box::new(seen), foreign: Vec::new() };
-        self.later(wait, place, move |world| world.drive(i, Event::Sensed(seen)));
+        let seen = ProbeOutcome::Seen { polled_at, seen: Box::new(seen), foreign: Vec::new() };
+        self.later(wait, place, move |world| world.drive(i, AgentEvent::Probed(seen)));
     }
 
-    pub(super) fn look_at_server(&self, i: usize) -> Option<(Reading, Seen)> {
+    pub(super) fn look_at_server(&self, i: usize) -> Option<(ClockReading, ServerSnapshot)> {
         if !self.answers(End::Instance(i), i) {
             return None;
         }
         let host = &self.hosts[i];
         let server = host.server.as_ref()?;
         let receiver = server.receiver.and_then(|id| self.conns.get(&id));
-        let receiver = receiver.map(|conn| SeenReceiver {
+        let receiver = receiver.map(|conn| WalReceiverSnapshot {
             address: address_of(conn.from),
-            streams: true,
+            is_streaming: true,
             silent_ms: (self.now - conn.alive) / MS,
-            head: Lsn(0),
+            upstream_end_lsn: Lsn(0),
         });
-        let sender = |it: &super::postgres::Sender| Sender {
-            to: instance_name(it.name),
-            streams: it.flushed.is_some(),
+        let sender = |it: &super::postgres::Sender| WalSenderStatus {
+            standby: instance_name(it.name),
+            is_streaming: it.flushed.is_some(),
             is_sync: true,
-            flushed: Lsn(it.flushed.unwrap_or_default() as u64),
+            flush_lsn: Lsn(it.flushed.unwrap_or_default() as u64),
         };
-        let seen = Seen {
+        let seen = ServerSnapshot {
             in_recovery: !server.primary,
             position: host.dir.wal.position(host.dir.wal.flushed),
             replay_lag_bytes: self.backlog_of(i).unwrap_or(0),
@@ -103,7 +106,7 @@ impl World {
                 .map(sender)
                 .collect(),
             sync_names: server.names.text(),
-            lowers_commits: false,
+            is_sync_commit_lowered: false,
             overrides: Vec::new(),
             disk_free_bytes: 0,
         };
@@ -116,15 +119,19 @@ impl World {
         self.later(PROBE_EVERY, place, move |world| world.probes(i));
         self.probe_neighbours(i);
         let login = match self.answers(End::Instance(i), i) {
-            true => Sense::LoggedIn { took: Micros(MS) },
-            false => Sense::LoginFailed { why: "silent".into(), works: false, tried: Micros(0) },
+            true => ProbeOutcome::LoggedIn { took: Micros(MS) },
+            false => ProbeOutcome::LoginFailed {
+                why: "silent".into(),
+                is_postmaster_active: false,
+                elapsed: Micros(0),
+            },
         };
-        self.drive(i, Event::Sensed(login));
+        self.drive(i, AgentEvent::Probed(login));
     }
 
     pub(super) fn probe_neighbours(&mut self, i: usize) {
         let (now, machine) = (self.now, &self.agent(i).machine);
-        let neighbours = machine.neighbours().into_iter();
+        let neighbours = machine.peers_to_probe().into_iter();
         let neighbours: Vec<usize> = neighbours.map(|one| index_of(&one.name)).collect();
         self.agent(i).sights.retain(|other, _| neighbours.contains(other));
         let mut is_news = false;
@@ -144,8 +151,13 @@ impl World {
         }
         if is_news {
             // A resting agent reports a ping when it is late.
-            let wait = self.agent(i).machine.tempo().rest().map_or(0, |_| PING_WITHIN.0);
-            let news = Event::Sensed(Sense::NeighbourChanged);
+            let wait = self
+                .agent(i)
+                .machine
+                .poll_mode()
+                .idle_polling_interval()
+                .map_or(0, |_| PING_WITHIN.0);
+            let news = AgentEvent::Probed(ProbeOutcome::NeighbourChanged);
             self.later(wait, self.agent_place(i), move |world| world.drive(i, news));
         }
     }
@@ -161,7 +173,9 @@ impl World {
     /// Waits for the next own commit. The last one began at `since`.
     fn certifies_again(&mut self, i: usize, since: Time) {
         self.later(PROBE_EVERY, self.agent_place(i), move |world| {
-            match world.agent(i).machine.commits_seldom() && world.now < since + TEST_EVERY.0 {
+            match world.agent(i).machine.has_idle_commit_rate()
+                && world.now < since + IDLE_TEST_INTERVAL.0
+            {
                 true => world.certifies_again(i, since),
                 false => world.certifies(i),
             }
@@ -178,8 +192,14 @@ impl World {
         let returned = move |world: &mut World, has_returned: bool| {
             let same = world.agent(i).canary.filter(|now| *now == set);
             world.certifies_again(i, since);
-            world.drive(i, Event::Sensed(Sense::Committed { sent, set: same, has_returned }));
-            if has_returned && world.agent(i).machine.right().certificate == Some((sent, set)) {
+            world.drive(
+                i,
+                AgentEvent::Probed(ProbeOutcome::Committed { sent, set: same, has_returned }),
+            );
+            if has_returned
+                && world.agent(i).machine.write_permission().quorum_confirmation
+                    == Some((sent, set))
+            {
                 world.pages.certified(i, since);
                 world.check.stats.certificates += 1;
             }
@@ -218,7 +238,7 @@ impl World {
             if wal.flushed >= end && wal.holds(end, id) {
                 world.pages.certified(i, since);
                 world.check.stats.nudges += 1;
-                world.drive(i, Event::Sensed(Sense::Nudged(sent)));
+                world.drive(i, AgentEvent::Probed(ProbeOutcome::Nudged(sent)));
             }
         });
     }

@@ -1,12 +1,12 @@
 //! The deeds of a simulated agent: `src/agent/steps.rs` and what the engine does for it. Each takes
 //! time, and may fail, be aborted or be overtaken by a crash at any instant of it.
 
-use regent_core::agent::machine::{Event, Job, StepId};
-use regent_core::agent::{Done, Step};
+use regent_core::agent::machine::{AgentEvent, StepId, StepJob};
+use regent_core::agent::{AgentStep, StepResult};
 use regent_core::id::Epoch;
 use regent_core::mutant::{Mutant, leaves_out};
-use regent_fencer::Arm;
-use regent_fencer::wire::{Bound, StopMode};
+use regent_fencer::FencerDeadline;
+use regent_fencer::wire::{StartDeadline, StopMode};
 
 use super::net::End;
 use super::plan::index_of;
@@ -36,7 +36,7 @@ pub struct At {
 impl World {
     pub(super) fn is_at(&self, at: At) -> bool {
         let agent = self.hosts[at.i].agent.as_ref();
-        agent.and_then(|agent| agent.machine.step()).is_some_and(|(id, _)| id == at.id)
+        agent.and_then(|agent| agent.machine.running_step()).is_some_and(|(id, _)| id == at.id)
     }
 
     /// After a while, unless the step was aborted.
@@ -49,7 +49,7 @@ impl World {
         });
     }
 
-    pub fn ok(&mut self, at: At, change: Done) {
+    pub fn ok(&mut self, at: At, change: StepResult) {
         // Word of what was done may be lost: the step failed, and was done all the same.
         if self.random.chance(self.plan.weights.doubt) {
             return self.failed(at, "its answer was lost");
@@ -58,11 +58,11 @@ impl World {
     }
 
     pub fn failed(&mut self, at: At, why: &'static str) {
-        self.drive(at.i, Event::StepEnded(at.id, Err(why.to_owned())));
+        self.drive(at.i, AgentEvent::StepEnded(at.id, Err(why.to_owned())));
     }
 
-    pub(super) fn done(&mut self, at: At, done: Done) {
-        self.drive(at.i, Event::StepEnded(at.id, Ok(done)));
+    pub(super) fn done(&mut self, at: At, done: StepResult) {
+        self.drive(at.i, AgentEvent::StepEnded(at.id, Ok(done)));
     }
 
     /// The server of the instance answers its agent: else the step fails in time.
@@ -92,20 +92,22 @@ impl World {
     }
 
     /// Does a step.
-    pub fn deed(&mut self, i: usize, Job { id, step, arm, input }: Job) {
+    pub fn deed(&mut self, i: usize, StepJob { id, step, fencer_deadline, input }: StepJob) {
         let at = At { i, id };
         if !self.is_at(at) {
             return;
         }
         self.say(|| format!("{i}: {step:?}"));
         match step {
-            Step::Kill | Step::Withdraw | Step::Restart(_) => self.kill(at),
-            Step::ShutDown | Step::RestartPrimary => self.shut_down(at, step == Step::ShutDown),
-            Step::CloseOnDisk => self.close_on_disk(at),
-            Step::FindEnd => self.find_end(at, input.may_carry),
-            Step::Detach => self.detach(at),
-            Step::Replay => self.replay(at),
-            Step::StartStandby(upstream) => {
+            AgentStep::Kill | AgentStep::Withdraw | AgentStep::Restart(_) => self.kill(at),
+            AgentStep::ShutDown | AgentStep::RestartPrimary => {
+                self.shut_down(at, step == AgentStep::ShutDown)
+            }
+            AgentStep::CloseOnDisk => self.close_on_disk(at),
+            AgentStep::FindEnd => self.find_end(at, input.max_wal_epoch),
+            AgentStep::Detach => self.detach(at),
+            AgentStep::Replay => self.replay(at),
+            AgentStep::StartStandby(upstream) => {
                 let wait = self.small();
                 self.then(at, wait, move |world| {
                     let host = &mut world.hosts[i];
@@ -115,40 +117,40 @@ impl World {
                     (host.dir.signal, host.dir.names) = (true, Names::Blocked);
                     host.dir.upstream = upstream.as_ref().map(index_of);
                     host.dir.is_relayed = false;
-                    match world.fenced_start(i, &Bound::Unbound) {
+                    match world.fenced_start(i, &StartDeadline::Unbound) {
                         Ok(after) => {
-                            world.ok(at, Done::StartedStandby { after, upstream });
+                            world.ok(at, StepResult::StartedStandby { after, upstream });
                         }
                         Err(why) => world.failed(at, why),
                     }
                 });
             }
-            Step::StartPrimary => self.start_primary(at, arm),
-            Step::Follow(name) => self.follow(at, name),
-            Step::Relay(name) => self.use_relay(at, name),
-            Step::AskUpstream(name) => self.ask_upstream(at, index_of(&name)),
-            Step::Compare(name) => self.compare(at, index_of(&name)),
-            Step::Rewind(name) => self.rebuild(at, index_of(&name), true),
-            Step::Clone(name) => self.rebuild(at, index_of(&name), false),
-            Step::EnsureSlots => self.ensure_slots(at),
-            Step::SetGates(_) => unreachable!("no service of this depth is a site"),
-            Step::SetNames(set) => self.set_names(at, &set),
-            Step::Block => self.block_commits(at),
-            Step::Promote(timeline) => self.promote(at, timeline, arm),
-            Step::WriteEpoch(epoch) => self.write_epoch(at, epoch),
-            Step::Open => self.open(at),
-            Step::Greet => self.greet(at),
-            Step::Close => self.close(at),
-            Step::ShutReaders => self.shut_readers(at),
-            Step::ShutOut => {
-                self.then(at, MS, move |world| world.ok(at, Done::ShutOut(Vec::new())))
+            AgentStep::StartPrimary => self.start_primary(at, fencer_deadline),
+            AgentStep::Follow(name) => self.follow(at, name),
+            AgentStep::Relay(name) => self.use_relay(at, name),
+            AgentStep::AskUpstream(name) => self.ask_upstream(at, index_of(&name)),
+            AgentStep::Compare(name) => self.compare(at, index_of(&name)),
+            AgentStep::Rewind(name) => self.rebuild(at, index_of(&name), true),
+            AgentStep::Clone(name) => self.rebuild(at, index_of(&name), false),
+            AgentStep::EnsureSlots => self.ensure_slots(at),
+            AgentStep::SetGates(_) => unreachable!("no service of this depth is a site"),
+            AgentStep::SetNames(set) => self.set_names(at, &set),
+            AgentStep::Block => self.block_commits(at),
+            AgentStep::Promote(timeline) => self.promote(at, timeline, fencer_deadline),
+            AgentStep::WriteEpoch(epoch) => self.write_epoch(at, epoch),
+            AgentStep::Open => self.open(at),
+            AgentStep::Greet => self.greet(at),
+            AgentStep::Close => self.close(at),
+            AgentStep::ShutReaders => self.shut_readers(at),
+            AgentStep::ShutOut => {
+                self.then(at, MS, move |world| world.ok(at, StepResult::ShutOut(Vec::new())))
             }
             _ => unreachable!("the machine does {step} itself"),
         }
     }
 
     /// The fencer has stopped the server; its agent hears of it.
-    fn ended(&mut self, at: At, change: Done) {
+    fn ended(&mut self, at: At, change: StepResult) {
         let wait = self.plan.after_stop + self.random.between(100, 2 * MS);
         self.then(at, wait, move |world| world.done(at, change));
     }
@@ -156,7 +158,7 @@ impl World {
     fn kill(&mut self, at: At) {
         self.fenced_stop(at.i, StopMode::Kill, move |world| {
             let proven = !world.plan.weak;
-            world.ended(at, Done::Ended { is_proven: proven });
+            world.ended(at, StepResult::Ended { is_proven: proven });
         });
     }
 
@@ -170,7 +172,7 @@ impl World {
                 server.slots = true;
             }
             world.hosts[at.i].dir.slots = true;
-            world.ok(at, Done::HasSlots);
+            world.ok(at, StepResult::HasSlots);
         });
     }
 
@@ -188,7 +190,7 @@ impl World {
                 let dir = &world.hosts[at.i].dir;
                 let clean = (dir.clean && resigns).then(|| dir.wal.position(dir.wal.end()));
                 let proven = !world.plan.weak;
-                world.ended(at, Done::Stopped { is_proven: proven, clean, is_closed: false });
+                world.ended(at, StepResult::Stopped { is_proven: proven, clean, is_closed: false });
             });
         });
     }
@@ -207,7 +209,7 @@ impl World {
             if !leaves_out(Mutant::ClosedOnDisk) {
                 (dir.signal, dir.upstream, dir.names) = (true, None, Names::Blocked);
             }
-            world.ok(at, Done::ClosedOnDisk);
+            world.ok(at, StepResult::ClosedOnDisk);
         });
     }
 
@@ -216,7 +218,7 @@ impl World {
         self.then(at, wait, move |world| {
             let host = &world.hosts[at.i];
             let end = host.dir.wal.position(host.dir.wal.end());
-            world.ok(at, Done::FoundEnd(end, may_carry));
+            world.ok(at, StepResult::FoundEnd(end, may_carry));
         });
     }
 
@@ -244,7 +246,7 @@ impl World {
                 if streams {
                     return world.failed(at, "the receiver does not end");
                 }
-                world.ok(at, Done::Detached(None));
+                world.ok(at, StepResult::Detached(None));
             });
         });
     }
@@ -264,11 +266,11 @@ impl World {
                 return world.failed(at, "it is not detached");
             }
             let end = host.dir.wal.position(host.dir.wal.flushed);
-            world.ok(at, Done::Replayed(end));
+            world.ok(at, StepResult::Replayed(end));
         });
     }
 
-    fn start_primary(&mut self, at: At, arm: Option<Arm>) {
+    fn start_primary(&mut self, at: At, arm: Option<FencerDeadline>) {
         let Some(arm) = arm else { return self.failed(at, "there is no deadline") };
         let wait = self.small();
         self.then(at, wait, move |world| {
@@ -277,8 +279,8 @@ impl World {
                 return world.failed(at, "quarantined");
             }
             (dir.signal, dir.upstream, dir.names) = (false, None, Names::Blocked);
-            match world.fenced_start(at.i, &Bound::Until(arm)) {
-                Ok(after) => world.ok(at, Done::StartedPrimary { after }),
+            match world.fenced_start(at.i, &StartDeadline::Until(arm)) {
+                Ok(after) => world.ok(at, StepResult::StartedPrimary { after }),
                 Err(why) => world.failed(at, why),
             }
         });
@@ -299,7 +301,7 @@ impl World {
                 Ok(true) => {
                     (world.hosts[i].dir.upstream, world.hosts[i].dir.is_relayed) = (Some(up), false)
                 }
-                Ok(false) => return world.ok(at, Done::Compared { has_diverged: true }),
+                Ok(false) => return world.ok(at, StepResult::Compared { has_diverged: true }),
                 Err(why) => return world.failed(at, why),
             }
             world.reload(i);
@@ -308,7 +310,7 @@ impl World {
                 if world.hosts[i].server.as_ref().is_none_or(|it| it.upstream != Some(up)) {
                     return world.failed(at, "it does not follow");
                 }
-                world.ok(at, Done::Follows(name));
+                world.ok(at, StepResult::Follows(name));
             });
         });
     }
@@ -320,7 +322,7 @@ impl World {
             (dir.upstream, dir.is_relayed) = (Some(index_of(&name)), true);
             world.check.stats.relayed += 1;
             world.reload(at.i);
-            world.ok(at, Done::Relayed(name));
+            world.ok(at, StepResult::Relayed(name));
         });
     }
 
@@ -347,7 +349,7 @@ impl World {
         let i = at.i;
         if !self.is_source(i, up) {
             let found = found(&self.hosts[i].dir);
-            return self.done(at, Done::NotRebuilt { found, needs_clone: false });
+            return self.done(at, StepResult::NotRebuilt { found, needs_clone: false });
         }
         let generation = self.fresh();
         let source = &self.hosts[up].dir;
@@ -368,14 +370,14 @@ impl World {
         (dir.timelines, dir.slots, dir.origin, dir.last_write) = (timelines, false, origin, 0);
         let found = found(dir);
         self.check.stats.rebuilt += 1;
-        self.ok(at, Done::Cloned(found, generation));
+        self.ok(at, StepResult::Cloned(found, generation));
     }
 
     // --- names ---
 
     // --- the primary ---
 
-    fn promote(&mut self, at: At, timeline: u32, arm: Option<Arm>) {
+    fn promote(&mut self, at: At, timeline: u32, arm: Option<FencerDeadline>) {
         let i = at.i;
         let Some(arm) = arm else { return self.failed(at, "there is no deadline") };
         self.then(at, 300, move |world| {
@@ -412,7 +414,7 @@ impl World {
                     return world.failed(at, "recovery did not end");
                 }
                 let timeline = host.dir.wal.timeline(host.dir.wal.end());
-                world.ok(at, Done::Promoted(timeline));
+                world.ok(at, StepResult::Promoted(timeline));
             });
         });
     }
@@ -424,7 +426,7 @@ impl World {
         let told = move |world: &mut Self, returned: bool| {
             if !world.is_at(at) {
             } else if returned {
-                world.ok(at, Done::Wrote(epoch));
+                world.ok(at, StepResult::Wrote(epoch));
             } else {
                 world.failed(at, "no commit returned");
             }
@@ -452,7 +454,7 @@ impl World {
                     world.judge_let_in(at.i);
                 }
             }
-            world.ok(at, Done::Opened(Vec::new()));
+            world.ok(at, StepResult::Opened(Vec::new()));
         });
     }
 
@@ -468,7 +470,7 @@ impl World {
             if let Some(server) = world.hosts[at.i].server.as_mut().filter(|it| !it.stopping) {
                 server.greets = true;
             }
-            world.ok(at, Done::Greeted);
+            world.ok(at, StepResult::Greeted);
         });
     }
 
@@ -485,7 +487,7 @@ impl World {
             if world.random.chance(150) {
                 world.slips_in(at.i);
             }
-            world.ok(at, Done::Closed);
+            world.ok(at, StepResult::Closed);
         });
     }
 
@@ -509,7 +511,7 @@ impl World {
                 return world.then(at, READERS, move |world| world.kill(at));
             }
             world.send_away(at.i);
-            world.ok(at, Done::Closed);
+            world.ok(at, StepResult::Closed);
         });
     }
 }

@@ -4,18 +4,18 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use regent_core::agent::instruct::{instruction, same};
-use regent_core::agent::machine::Event;
-use regent_core::agent::messages::{Ask, HELLO, Instruction};
-use regent_core::authz::{Principal, Role};
-use regent_core::command::{Command, RoleCommand};
+use regent_core::agent::instruct::{build_instruction, has_same_content};
+use regent_core::agent::machine::AgentEvent;
+use regent_core::agent::messages::{AgentLogRequest, HELLO_REQUEST_NUMBER, Instruction};
+use regent_core::authz::{AccessRole, Principal};
+use regent_core::command::{RoleCommand, StateCommand};
 use regent_core::id::{Nonce, Revision, SessionId};
 use regent_core::reply::{Rejection, Reply};
 use regent_core::role::AgentStart;
-use regent_core::role::condition::{Condition, ConditionKind};
+use regent_core::role::condition::{ConditionKind, InstanceCondition};
 use regent_core::role::observe::Observation;
 use regent_core::state::cutover::CutoverChange;
-use regent_core::state::version::{ANNEX_LEVEL, FEATURE_LEVEL, REPORTS_LEVEL};
+use regent_core::state::version::{FEATURE_LEVEL, RENEWAL_REPORTS_LEVEL, SERVICE_EXTRAS_LEVEL};
 use regent_core::time::Micros;
 
 use super::net::End;
@@ -35,7 +35,7 @@ struct Stream {
     node: usize,
     accepted: Option<Accepted>,
     told: Option<Instruction>,
-    asks: VecDeque<(u64, Ask)>,
+    asks: VecDeque<(u64, AgentLogRequest)>,
     under_way: bool,
     /// What is sent arrives in the order in which it was sent.
     up: Time,
@@ -66,12 +66,12 @@ impl World {
             down: self.now,
         };
         self.coord.streams.open.insert(id, stream);
-        self.ask(id, HELLO, Ask::Start(start));
+        self.ask(id, HELLO_REQUEST_NUMBER, AgentLogRequest::Start(start));
         id
     }
 
     /// An ask on its way up.
-    pub fn ask(&mut self, id: u64, number: u64, ask: Ask) {
+    pub fn ask(&mut self, id: u64, number: u64, ask: AgentLogRequest) {
         self.up(id, move |world| {
             let Some(stream) = world.coord.streams.open.get_mut(&id) else { return };
             stream.asks.push_back((number, ask));
@@ -92,9 +92,9 @@ impl World {
             let (service, name) = (service_name(), world.name_of(i));
             if world.upkeep.delayed == Some(i) {
                 let (kind, detail) = (ConditionKind::ReplayDelayed, String::new());
-                seen.conditions.push(Condition::new(kind, 0, detail));
+                seen.conditions.push(InstanceCondition::new(kind, 0, detail));
             }
-            world.coord.facts.observed(&service, &name, seen, Micros(0), now);
+            world.coord.facts.record_observation(&service, &name, seen, Micros(0), now);
             world.coord.reported(&name);
             world.coord.streams.sources.insert(world.hosts[i].name, id);
         });
@@ -106,7 +106,7 @@ impl World {
         let is_reached = |n| self.is_node_awake(n) && self.net.joins(leader, End::Node(n));
         let open = self.coord.streams.open.iter().filter(|(_, it)| is_reached(it.node));
         for id in open.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.down(id, Event::Called);
+            self.down(id, AgentEvent::Called);
         }
     }
 
@@ -125,7 +125,7 @@ impl World {
         });
     }
 
-    fn down(&mut self, id: u64, message: Event) {
+    fn down(&mut self, id: u64, message: AgentEvent) {
         let delay = self.delay();
         let Some(stream) = self.coord.streams.open.get_mut(&id) else { return };
         stream.down = stream.down.max(self.now + delay);
@@ -158,7 +158,7 @@ impl World {
         if newest && self.net.joins(End::Node(stream.node), End::Node(leader)) {
             let now = self.coord.nodes[leader].machine.read(self.now);
             let name = self.name_of(stream.instance);
-            self.coord.facts.lost(&service_name(), &name, now);
+            self.coord.facts.record_disconnect(&service_name(), &name, now);
         }
     }
 
@@ -178,32 +178,35 @@ impl World {
         let Some((number, ask)) = stream.asks.pop_front() else { return };
         let (i, node) = (stream.instance, stream.node);
         let (service, instance) = (service_name(), instance_name(self.hosts[i].name));
-        let by = Principal::new(Role::Agent, format!("s/{instance}"));
+        let by = Principal::new(AccessRole::Agent, format!("s/{instance}"));
         let level = self.coord.state.cluster().feature_level;
         let command = match ask.clone() {
-            Ask::Start(start) => {
-                let level = (level >= ANNEX_LEVEL).then_some(FEATURE_LEVEL);
-                Command::Role(service, RoleCommand::AcceptStart { instance, start, level })
+            AgentLogRequest::Start(start) => {
+                let level = (level >= SERVICE_EXTRAS_LEVEL).then_some(FEATURE_LEVEL);
+                StateCommand::Role(service, RoleCommand::AcceptStart { instance, start, level })
             }
-            _ if stream.accepted.is_none() => return self.down(id, Event::AskRefused),
-            Ask::Receipt(receipt, stopped) => {
-                let stopped = stopped.filter(|_| level >= REPORTS_LEVEL);
-                Command::Role(service, RoleCommand::RecordReceipt { receipt, stopped })
+            _ if stream.accepted.is_none() => return self.down(id, AgentEvent::AskRefused),
+            AgentLogRequest::Receipt(receipt, stopped) => {
+                let stopped = stopped.filter(|_| level >= RENEWAL_REPORTS_LEVEL);
+                StateCommand::Role(service, RoleCommand::RecordReceipt { receipt, stopped })
             }
-            Ask::Site(_) => unreachable!("no service of this depth is a site"),
-            Ask::Verify(_) => unreachable!("no agent of this depth runs a verification"),
-            Ask::Cutover(report) => {
-                Command::Cutover(service, Box::new(CutoverChange::Report(*report)))
+            AgentLogRequest::Site(_) => unreachable!("no service of this depth is a site"),
+            AgentLogRequest::Verify(_) => {
+                unreachable!("no agent of this depth runs a verification")
             }
-            Ask::Covered { epoch, set } => {
-                Command::Role(service, RoleCommand::ConfirmCovered { epoch, set })
+            AgentLogRequest::Cutover(report) => {
+                StateCommand::Cutover(service, Box::new(CutoverChange::Report(*report)))
             }
-            Ask::History(epoch, history) => {
-                Command::Role(service, RoleCommand::RecordHistory { epoch, history })
+            AgentLogRequest::Covered { epoch, set } => {
+                StateCommand::Role(service, RoleCommand::ConfirmCovered { epoch, set })
             }
-            Ask::Promoted { epoch, timeline, switch } => {
-                Command::Role(service, RoleCommand::RecordPromotion { epoch, timeline, switch })
+            AgentLogRequest::History(epoch, history) => {
+                StateCommand::Role(service, RoleCommand::RecordHistory { epoch, history })
             }
+            AgentLogRequest::Promoted { epoch, timeline, switch } => StateCommand::Role(
+                service,
+                RoleCommand::RecordPromotion { epoch, timeline, switch },
+            ),
         };
         stream.under_way = true;
         self.propose(
@@ -227,11 +230,11 @@ impl World {
         });
     }
 
-    fn asked(&mut self, id: u64, number: u64, ask: &Ask, reply: &Reply) {
+    fn asked(&mut self, id: u64, number: u64, ask: &AgentLogRequest, reply: &Reply) {
         let Some(stream) = self.coord.streams.open.get_mut(&id) else { return };
         stream.under_way = false;
         let outcome = answer(number, ask, reply);
-        if let (Ask::Start(start), Event::StartAccepted { .. }) = (ask, &outcome) {
+        if let (AgentLogRequest::Start(start), AgentEvent::StartAccepted { .. }) = (ask, &outcome) {
             let (session, nonce) = (start.session, start.nonce);
             let since = reply.revision().unwrap_or_default();
             stream.accepted = Some(Accepted { session, nonce, since });
@@ -242,7 +245,7 @@ impl World {
                 return self.break_stream(id);
             }
         }
-        if matches!(outcome, Event::AskRefused | Event::HelloRefused { .. }) {
+        if matches!(outcome, AgentEvent::AskRefused | AgentEvent::HelloRefused { .. }) {
             self.say(|| format!("refused: {ask:?}: {reply:?}"));
         }
         self.down(id, outcome);
@@ -266,39 +269,40 @@ impl World {
         let Some(row) = role.instances.get(&name) else { return };
         // Rows of before that start know nothing of it. A start that changed nothing is in all rows.
         let has_it = (row.session, row.nonce) == (accepted.session, accepted.nonce);
-        let knows = rows.at.1 >= accepted.since || has_it;
+        let knows = rows.read_at.1 >= accepted.since || has_it;
         if !knows {
             return;
         }
         if row.nonce != accepted.nonce {
             return self.break_stream(id);
         }
-        let Some(told) = instruction(rows, &name, accepted.session) else { return };
-        if stream.told.as_ref().is_some_and(|before| same(before, &told)) {
+        let Some(told) = build_instruction(rows, &name, accepted.session) else { return };
+        if stream.told.as_ref().is_some_and(|before| has_same_content(before, &told)) {
             return;
         }
         if let Some(stream) = self.coord.streams.open.get_mut(&id) {
             stream.told = Some(told.clone());
         }
-        self.down(id, Event::Instructed(Box::new(told)));
+        self.down(id, AgentEvent::Instructed(Box::new(told)));
     }
 }
 
-fn answer(number: u64, ask: &Ask, reply: &Reply) -> Event {
+fn answer(number: u64, ask: &AgentLogRequest, reply: &Reply) -> AgentEvent {
     let refused = |is_quarantined| match number {
-        HELLO => Event::HelloRefused { is_transient: false, is_quarantined },
-        _ => Event::AskRefused,
+        HELLO_REQUEST_NUMBER => AgentEvent::HelloRefused { is_transient: false, is_quarantined },
+        _ => AgentEvent::AskRefused,
     };
     match (ask, reply) {
-        (_, Reply::StartAccepted { boot, lease_revision, .. }) => {
-            Event::StartAccepted { boot: *boot, mark: *lease_revision }
-        }
+        (_, Reply::StartAccepted { boot, lease_revision, .. }) => AgentEvent::StartAccepted {
+            accepted_start_count: *boot,
+            grant_revision: *lease_revision,
+        },
         (_, Reply::StartQuarantined { .. })
         | (_, Reply::Rejected(Rejection::InstanceQuarantined { .. })) => refused(true),
         (_, Reply::Rejected(_)) => refused(false),
-        (Ask::Receipt(receipt, _), _) => {
-            Event::AskCommitted { receipt: Some((receipt.fence, receipt.proof)) }
+        (AgentLogRequest::Receipt(receipt, _), _) => {
+            AgentEvent::AskCommitted { receipt: Some((receipt.fence, receipt.proof)) }
         }
-        _ => Event::AskCommitted { receipt: None },
+        _ => AgentEvent::AskCommitted { receipt: None },
     }
 }

@@ -1,7 +1,7 @@
 //! Judges the leader's health summary: it must not say "takes writes" for long while no commit returns.
 
-use regent_core::decide::roles::View;
-use regent_core::decide::summary::{Summaries, Writes};
+use regent_core::decide::roles::LeaderView;
+use regent_core::decide::summary::{HealthSummarizer, WriteAvailability};
 
 use crate::agents::machine::{MS, SECOND, Time};
 
@@ -11,7 +11,7 @@ const WRONG_FOR: Time = 5 * SECOND;
 /// The leader's summaries, beside what has really happened.
 #[derive(Default)]
 pub struct SummaryJudge {
-    summaries: Summaries,
+    summaries: HealthSummarizer,
     judged_at: Time,
     /// When a server that is open to clients last released a commit.
     pub committed_at: Time,
@@ -21,7 +21,7 @@ pub struct SummaryJudge {
 
 impl SummaryJudge {
     /// Samples as often as a node does, and returns the violation.
-    pub fn judge(&mut self, view: &View<'_>, now: Time) -> Option<String> {
+    pub fn judge(&mut self, view: &LeaderView<'_>, now: Time) -> Option<String> {
         if now < self.judged_at + 200 * MS {
             return None;
         }
@@ -31,7 +31,7 @@ impl SummaryJudge {
         }
         self.summaries.sample(view);
         let services = view.state.services().values().map(AsRef::as_ref);
-        if self.summaries.of(view, services).next()?.writes != Writes::Ok {
+        if self.summaries.summarize_all(view, services).next()?.writes != WriteAvailability::Ok {
             self.claimed_at = None;
             return None;
         }

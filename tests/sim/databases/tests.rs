@@ -24,18 +24,21 @@ fn the_same_seed_gives_the_same_trace_and_another_seed_another() {
 
 #[test]
 fn where_only_primaries_die_each_is_replaced_and_nothing_is_lost() {
-    let quorum =
-        Options { profile: Profile::Quiet, mode: Some(Mode::Quorum), ..Options::default() };
+    let quorum = Options {
+        profile: Profile::Quiet,
+        mode: Some(ReplicationMode::Quorum),
+        ..Options::default()
+    };
     let stats = sum(&quorum, 5);
     assert!(stats.acked > 1_000 && stats.grants > 20 && stats.certificates > 200, "{stats:?}");
     assert_eq!((stats.lost, stats.excused, stats.fired), (0, 0, 0), "{stats:?}");
-    let stats = sum(&Options { mode: Some(Mode::Lease), ..quorum }, 5);
+    let stats = sum(&Options { mode: Some(ReplicationMode::Lease), ..quorum }, 5);
     assert!(stats.acked > 1_000 && stats.grants > 20, "{stats:?}");
 }
 
 #[test]
 fn without_a_clock_nothing_acknowledged_is_lost_in_quorum_mode() {
-    let (class, mode) = (Class::Beyond, Some(Mode::Quorum));
+    let (class, mode) = (Class::Beyond, Some(ReplicationMode::Quorum));
     let clocks =
         Options { class, mode, liveness: false, profile: Profile::Clocks, ..Options::default() };
     let stats = sum(&clocks, 10);
@@ -57,63 +60,63 @@ const LATE: [(Mutant, u64); 5] = [
 ];
 
 /// Each rule that is left out, where that is looked for, and what it breaks.
-type Hunt = (Mutant, Profile, Mode, &'static str);
+type Hunt = (Mutant, Profile, ReplicationMode, &'static str);
 
 /// What a role change rests on.
 const PROOFS: [Hunt; 8] = [
-    (Mutant::OutCounts, Profile::Splits, Mode::Quorum, "S"),
-    (Mutant::CompleteOverSets, Profile::Crashes, Mode::Quorum, "S2"),
-    (Mutant::UncoveredKept, Profile::Crashes, Mode::Quorum, "S2"),
-    (Mutant::LossKept, Profile::Approvals, Mode::Quorum, "S2"),
-    (Mutant::SuccessorIsEmpty, Profile::Lost, Mode::Quorum, "S2"),
-    (Mutant::CoveredByNewTransaction, Profile::Detaches, Mode::Quorum, "S2"),
-    (Mutant::NamesThroughNobody, Profile::Flaps, Mode::Quorum, "S2"),
-    (Mutant::LossBound, Profile::Mixed, Mode::Lease, "S7"),
+    (Mutant::OutCounts, Profile::Splits, ReplicationMode::Quorum, "S"),
+    (Mutant::CompleteOverSets, Profile::Crashes, ReplicationMode::Quorum, "S2"),
+    (Mutant::UncoveredKept, Profile::Crashes, ReplicationMode::Quorum, "S2"),
+    (Mutant::LossKept, Profile::Approvals, ReplicationMode::Quorum, "S2"),
+    (Mutant::SuccessorIsEmpty, Profile::Lost, ReplicationMode::Quorum, "S2"),
+    (Mutant::CoveredByNewTransaction, Profile::Detaches, ReplicationMode::Quorum, "S2"),
+    (Mutant::NamesThroughNobody, Profile::Flaps, ReplicationMode::Quorum, "S2"),
+    (Mutant::LossBound, Profile::Mixed, ReplicationMode::Lease, "S7"),
 ];
 
 /// The order of its steps, and what lies on disks.
 const ORDER: [Hunt; 14] = [
-    (Mutant::StopChecked, Profile::Upkeep, Mode::Quorum, "V"),
-    (Mutant::PledgeSynced, Profile::Detaches, Mode::Quorum, "S4"),
-    (Mutant::LowerDirectiveRefused, Profile::Clocks, Mode::Lease, "S4"),
-    (Mutant::StartsJudged, Profile::Crashes, Mode::Quorum, "S2"),
-    (Mutant::DetachedOnDisk, Profile::Detaches, Mode::Quorum, "S2"),
-    (Mutant::ClosedOnDisk, Profile::Mixed, Mode::Lease, "S1"),
-    (Mutant::RenewalAfterCrash, Profile::Crashes, Mode::Quorum, "E4"),
-    (Mutant::FenceRefusesRenewals, Profile::Detaches, Mode::Quorum, "D"),
-    (Mutant::CutAfterResign, Profile::Switchovers, Mode::Quorum, "D"),
-    (Mutant::RenewalAfterStop, Profile::Switchovers, Mode::Quorum, "E4"),
-    (Mutant::EndCarriesDirective, Profile::Heirs, Mode::Quorum, "S2"),
-    (Mutant::ReadersShut, Profile::Switchovers, Mode::Quorum, "D"),
-    (Mutant::FollowCompares, Profile::Detaches, Mode::Quorum, "S2"),
-    (Mutant::RoutesFirst, Profile::Switchovers, Mode::Quorum, "S8"),
+    (Mutant::StopChecked, Profile::Upkeep, ReplicationMode::Quorum, "V"),
+    (Mutant::PromiseSynced, Profile::Detaches, ReplicationMode::Quorum, "S4"),
+    (Mutant::LowerDirectiveRefused, Profile::Clocks, ReplicationMode::Lease, "S4"),
+    (Mutant::StartsJudged, Profile::Crashes, ReplicationMode::Quorum, "S2"),
+    (Mutant::DetachedOnDisk, Profile::Detaches, ReplicationMode::Quorum, "S2"),
+    (Mutant::ClosedOnDisk, Profile::Mixed, ReplicationMode::Lease, "S1"),
+    (Mutant::RenewalAfterCrash, Profile::Crashes, ReplicationMode::Quorum, "E4"),
+    (Mutant::FenceRefusesRenewals, Profile::Detaches, ReplicationMode::Quorum, "D"),
+    (Mutant::CutAfterResign, Profile::Switchovers, ReplicationMode::Quorum, "D"),
+    (Mutant::RenewalAfterStop, Profile::Switchovers, ReplicationMode::Quorum, "E4"),
+    (Mutant::EndCarriesDirective, Profile::Heirs, ReplicationMode::Quorum, "S2"),
+    (Mutant::ReadersShut, Profile::Switchovers, ReplicationMode::Quorum, "D"),
+    (Mutant::FollowCompares, Profile::Detaches, ReplicationMode::Quorum, "S2"),
+    (Mutant::RoutesFirst, Profile::Switchovers, ReplicationMode::Quorum, "S8"),
 ];
 
 /// Leases, clocks and pauses.
 const LEASES: [Hunt; 16] = [
-    (Mutant::EachWitness, Profile::Splits, Mode::Lease, "S1"),
-    (Mutant::HoldNeedsWitness, Profile::Splits, Mode::Lease, "S1"),
-    (Mutant::WitnessAwaited, Profile::Splits, Mode::Lease, "S1"),
-    (Mutant::CertificatesEnd, Profile::Regions, Mode::Quorum, "S7"),
-    (Mutant::HoldWaited, Profile::Regions, Mode::Quorum, "S1"),
-    (Mutant::GrantRenewed, Profile::Crashes, Mode::Quorum, "C8"),
-    (Mutant::ShutKeepsDeadline, Profile::Pauses, Mode::Lease, "S1"),
-    (Mutant::PauseCommitted, Profile::Pauses, Mode::Lease, "S1"),
-    (Mutant::LapseUnpaused, Profile::Pauses, Mode::Lease, "S1"),
-    (Mutant::PauseNeedsLevel, Profile::Upgrades, Mode::Lease, "S1"),
-    (Mutant::StrangerWaits, Profile::Twins, Mode::Lease, "S1"),
-    (Mutant::ProofOfThisBoot, Profile::Twins, Mode::Lease, "S1"),
-    (Mutant::WeakProvesNothing, Profile::Weak, Mode::Lease, "S1"),
-    (Mutant::NamingEnds, Profile::Clocks, Mode::Lease, "S8"),
-    (Mutant::BelievedFromRound, Profile::Splits, Mode::Lease, "S8"),
-    (Mutant::RoutesBelieve, Profile::Splits, Mode::Lease, "S8"),
+    (Mutant::EachWitness, Profile::Splits, ReplicationMode::Lease, "S1"),
+    (Mutant::HoldNeedsWitness, Profile::Splits, ReplicationMode::Lease, "S1"),
+    (Mutant::WitnessAwaited, Profile::Splits, ReplicationMode::Lease, "S1"),
+    (Mutant::CertificatesEnd, Profile::Regions, ReplicationMode::Quorum, "S7"),
+    (Mutant::HoldWaited, Profile::Regions, ReplicationMode::Quorum, "S1"),
+    (Mutant::GrantRenewed, Profile::Crashes, ReplicationMode::Quorum, "C8"),
+    (Mutant::ShutKeepsDeadline, Profile::Pauses, ReplicationMode::Lease, "S1"),
+    (Mutant::PauseCommitted, Profile::Pauses, ReplicationMode::Lease, "S1"),
+    (Mutant::LapseUnpaused, Profile::Pauses, ReplicationMode::Lease, "S1"),
+    (Mutant::PauseNeedsLevel, Profile::Upgrades, ReplicationMode::Lease, "S1"),
+    (Mutant::StrangerWaits, Profile::Twins, ReplicationMode::Lease, "S1"),
+    (Mutant::ProofOfThisBoot, Profile::Twins, ReplicationMode::Lease, "S1"),
+    (Mutant::WeakProvesNothing, Profile::Weak, ReplicationMode::Lease, "S1"),
+    (Mutant::NamingEnds, Profile::Clocks, ReplicationMode::Lease, "S8"),
+    (Mutant::BelievedFromRound, Profile::Splits, ReplicationMode::Lease, "S8"),
+    (Mutant::RoutesBelieve, Profile::Splits, ReplicationMode::Lease, "S8"),
 ];
 
 /// Long leases, over long runs.
 const RATES: [Hunt; 3] = [
-    (Mutant::HolderMargin, Profile::Rates, Mode::Lease, "S1"),
-    (Mutant::FenceBudget, Profile::Rates, Mode::Lease, "S1"),
-    (Mutant::LaterClock, Profile::Rates, Mode::Lease, "S1"),
+    (Mutant::HolderMargin, Profile::Rates, ReplicationMode::Lease, "S1"),
+    (Mutant::FenceBudget, Profile::Rates, ReplicationMode::Lease, "S1"),
+    (Mutant::LaterClock, Profile::Rates, ReplicationMode::Lease, "S1"),
 ];
 
 /// Rules without which nothing breaks, because another rule stands behind them: `Mutant` says which.
@@ -175,7 +178,7 @@ fn every_rule_is_hunted_or_said_to_have_a_second_one_behind_it() {
             + SECOND
                 .iter()
                 .chain([&timeline])
-                .chain(&Mutant::OF_THE_CORE)
+                .chain(&Mutant::CORE_MUTANTS)
                 .filter(|it| **it == mutant)
                 .count();
         assert_eq!(times, 1, "{name}");
@@ -185,9 +188,9 @@ fn every_rule_is_hunted_or_said_to_have_a_second_one_behind_it() {
 #[test]
 fn witnesses_bound_the_loss_of_a_hold_in_lease_mode_and_of_a_hard_rpo() {
     let options = |profile, mode| Options { profile, mode: Some(mode), ..Options::default() };
-    let stats = sum(&options(Profile::Splits, Mode::Lease), 20);
+    let stats = sum(&options(Profile::Splits, ReplicationMode::Lease), 20);
     assert!(stats.nudges > 100 && stats.grants > 20, "{stats:?}");
-    for mode in [Mode::Quorum, Mode::Lease] {
+    for mode in [ReplicationMode::Quorum, ReplicationMode::Lease] {
         let stats = sum(&options(Profile::Regions, mode), 20);
         assert!(stats.blocks > 10 && stats.lost > 0, "{stats:?}");
         assert!(stats.relayed > 30 && stats.toggled > 2, "{stats:?}");
@@ -196,18 +199,18 @@ fn witnesses_bound_the_loss_of_a_hold_in_lease_mode_and_of_a_hard_rpo() {
 
 #[test]
 fn holds_and_pauses_outlive_the_agent_and_break_no_promise() {
-    for mode in [Mode::Quorum, Mode::Lease] {
+    for mode in [ReplicationMode::Quorum, ReplicationMode::Lease] {
         let options =
             Options { profile: Profile::Maintenance, mode: Some(mode), ..Options::default() };
         let stats = sum(&options, 40);
         assert!(stats.continued > 500 && stats.paused > 10 && stats.grants > 60, "{stats:?}");
-        assert_eq!(stats.graces > 0, mode == Mode::Quorum, "{stats:?}");
+        assert_eq!(stats.graces > 0, mode == ReplicationMode::Quorum, "{stats:?}");
     }
 }
 
 #[test]
 fn readers_are_sent_away_before_their_standby_is_promoted() {
-    for mode in [Mode::Quorum, Mode::Lease] {
+    for mode in [ReplicationMode::Quorum, ReplicationMode::Lease] {
         let options =
             Options { profile: Profile::Switchovers, mode: Some(mode), ..Options::default() };
         let stats = sum(&options, 20);
@@ -217,7 +220,7 @@ fn readers_are_sent_away_before_their_standby_is_promoted() {
 
 #[test]
 fn whoever_is_named_the_primary_may_be_also_while_its_agent_waits_for_a_disk() {
-    for mode in [Mode::Quorum, Mode::Lease] {
+    for mode in [ReplicationMode::Quorum, ReplicationMode::Lease] {
         let options = Options { profile: Profile::Clocks, mode: Some(mode), ..Options::default() };
         let stats = sum(&options, 50);
         assert!(stats.named > 5_000 && stats.held_up > 100, "{stats:?}");
@@ -227,7 +230,7 @@ fn whoever_is_named_the_primary_may_be_also_while_its_agent_waits_for_a_disk() {
 /// Nodes apply late, ask for read indexes, and name no instance whose session was taken.
 #[test]
 fn no_node_sends_anybody_to_a_primary_whose_time_was_over() {
-    for mode in [Mode::Quorum, Mode::Lease] {
+    for mode in [ReplicationMode::Quorum, ReplicationMode::Lease] {
         let options = Options { profile: Profile::Splits, mode: Some(mode), ..Options::default() };
         let stats = sum(&options, 50);
         assert!(stats.routed > 10_000 && stats.routed_late > 500, "{stats:?}");
@@ -236,7 +239,7 @@ fn no_node_sends_anybody_to_a_primary_whose_time_was_over() {
 
 #[test]
 fn the_route_of_a_primary_that_holds_ends_in_time() {
-    for mode in [Mode::Quorum, Mode::Lease] {
+    for mode in [ReplicationMode::Quorum, ReplicationMode::Lease] {
         let options =
             Options { profile: Profile::HeldRoutes, mode: Some(mode), ..Options::default() };
         let stats = sum(&options, 30);
@@ -247,7 +250,7 @@ fn the_route_of_a_primary_that_holds_ends_in_time() {
 #[test]
 fn somebody_serves_in_the_end_whatever_broke() {
     for (profile, name) in Profile::ALL {
-        for mode in [Mode::Quorum, Mode::Lease] {
+        for mode in [ReplicationMode::Quorum, ReplicationMode::Lease] {
             let options = Options { profile, mode: Some(mode), ..Options::default() };
             let stats = sum(&options, 6);
             assert!(stats.acked > 100, "{name}: {stats:?}");
@@ -280,8 +283,11 @@ fn no_restart_reinit_or_rename_stops_writes_beyond_its_announced_pause() {
 
 #[test]
 fn regions_that_are_cut_off_are_left_within_the_loss_that_was_shown() {
-    let options =
-        Options { profile: Profile::Regions, mode: Some(Mode::Quorum), ..Options::default() };
+    let options = Options {
+        profile: Profile::Regions,
+        mode: Some(ReplicationMode::Quorum),
+        ..Options::default()
+    };
     let stats = sum(&options, 40);
     assert!(stats.holds_lapsed > 10 && stats.lost > 100 && stats.moved > 3, "{stats:?}");
 }

@@ -4,9 +4,9 @@
 //! service survives, and then one voluntary disruption. There, each pause of writes is Regent's own doing,
 //! and must have been announced.
 
-use regent_core::command::{ClusterCommand, Command, WorkCommand};
-use regent_core::effect::Applied;
-use regent_core::role::WorkKind;
+use regent_core::command::{ClusterCommand, MaintenanceCommand, StateCommand};
+use regent_core::effect::AppliedEntry;
+use regent_core::role::MaintenanceKind;
 use regent_core::state::version::FEATURE_LEVEL;
 
 use super::plan::{index_of, instance_name, service_name};
@@ -69,15 +69,15 @@ impl World {
     /// An operator asks for a restart or a reinit.
     pub(super) fn ask_for_work(&mut self) {
         let one = instance_name(self.random.index(self.plan.instances));
-        let restart = WorkKind::Restart { in_place: self.random.chance(400) };
+        let restart = MaintenanceKind::Restart { in_place: self.random.chance(400) };
         let (kind, instances) = match self.random.below(4) {
-            0 => (WorkKind::Reinit { discard: false }, [one].into()),
+            0 => (MaintenanceKind::Reinit { discard: false }, [one].into()),
             1 => (restart, [one].into()),
             _ => (restart, [].into()),
         };
         self.say(|| format!("-- {kind:?} {instances:?}"));
-        let begin = WorkCommand::Begin { kind, instances, reason: "because".into() };
-        self.person(&Command::Work(service_name(), begin));
+        let begin = MaintenanceCommand::Begin { kind, instances, reason: "because".into() };
+        self.person(&StateCommand::Work(service_name(), begin));
     }
 
     /// Begins a lasting fault, and the disruption beside it.
@@ -89,7 +89,7 @@ impl World {
         let count = self.plan.instances;
         let standby = (primary + 1 + self.random.index(count - 1)) % count;
         let (end, renames) =
-            (self.now + SETTLES + EPISODE, self.coord.state.level() < FEATURE_LEVEL);
+            (self.now + SETTLES + EPISODE, self.coord.state.feature_level() < FEATURE_LEVEL);
         // The loss of a standby that commits need is an outage by itself.
         let is_dead = !renames && count > 2 && self.random.chance(500);
         if is_dead {
@@ -103,9 +103,11 @@ impl World {
         self.upkeep.has_spare = count - usize::from(is_dead) > 2;
         self.later(SETTLES, Place::World, move |world| {
             match renames {
-                true => world.commit_now(&Command::Cluster(ClusterCommand::RaiseFeatureLevel {
-                    to: FEATURE_LEVEL,
-                })),
+                true => {
+                    world.commit_now(&StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel {
+                        to: FEATURE_LEVEL,
+                    }))
+                }
                 false => world.ask_for_work(),
             }
             (world.upkeep.acked.1, world.upkeep.excused_until) = (world.now, 0);
@@ -114,11 +116,11 @@ impl World {
     }
 
     fn judge_pauses(&mut self, until: Time) {
-        let (acked, upkeep) = (self.check.stats.acked, &mut self.upkeep);
-        if acked > upkeep.acked.0 || self.now < upkeep.excused_until {
-            upkeep.acked = (acked, self.now);
+        let (acked, maintenance) = (self.check.stats.acked, &mut self.upkeep);
+        if acked > maintenance.acked.0 || self.now < maintenance.excused_until {
+            maintenance.acked = (acked, self.now);
         }
-        let pause = self.now - upkeep.acked.1;
+        let pause = self.now - maintenance.acked.1;
         if pause > UNNOTICED {
             self.check.broken(format!(
                 "V writes have paused for {} ms without an announcement",
@@ -134,16 +136,16 @@ impl World {
 
     /// Work that has waited for the fault goes on after it. The next episode begins without any.
     fn end_episode(&mut self) {
-        let row = self.coord.state.upkeep().get(&service_name());
-        if let Some(work) = row.and_then(|row| row.open_work()).map(|work| work.id) {
-            let end = WorkCommand::End { work, reason: "because".into() };
-            self.person(&Command::Work(service_name(), end));
+        let row = self.coord.state.maintenance().get(&service_name());
+        if let Some(work) = row.and_then(|row| row.running_task()).map(|work| work.id) {
+            let end = MaintenanceCommand::End { work, reason: "because".into() };
+            self.person(&StateCommand::Work(service_name(), end));
         }
         self.later(SETTLES, Place::World, Self::episode);
     }
 
     /// Reads the announcements in the audit records of an entry.
-    pub(super) fn hear_of_permits(&mut self, applied: &Applied) {
+    pub(super) fn hear_of_permits(&mut self, applied: &AppliedEntry) {
         for record in &applied.audit {
             let counts = &mut self.check.stats.upkeep;
             let (why, outcome) = (record.why.code(), record.outcome.code());

@@ -4,8 +4,8 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use regent_core::id::Epoch;
-use regent_core::lease::Rules;
-use regent_core::limits::RHO_PPM;
+use regent_core::lease::ClockMargins;
+use regent_core::limits::MAX_CLOCK_DRIFT_PPM;
 
 use super::check::Check;
 use super::clients::Writer;
@@ -85,7 +85,7 @@ pub struct World {
     end: Time,
     pub options: Options,
     pub plan: plan::Plan,
-    pub rules: Rules,
+    pub rules: ClockMargins,
     pub random: Random,
     /// Random numbers for what changes nothing, such as questions and reads.
     pub beside: Random,
@@ -117,7 +117,7 @@ impl World {
     pub fn new(seed: u64, options: &Options) -> Self {
         let mut random = Random::new(seed);
         let plan = plan::Plan::draw(options, &mut random);
-        let most = if plan.at_bound { RHO_PPM as i64 } else { 0 };
+        let most = if plan.at_bound { MAX_CLOCK_DRIFT_PPM as i64 } else { 0 };
         let mut machine = |ppm: i64| match ppm {
             0 => Machine::new(options.class, &mut random),
             _ => Machine::at_rate(ppm, &mut random),
@@ -132,19 +132,19 @@ impl World {
             calm,
             end: calm + super::LIVENESS_MS * MS,
             options: *options,
-            rules: Rules::LAW,
+            rules: ClockMargins::PRODUCTION,
             random,
             // Any other seed than that of the world.
             beside: Random::new(!seed),
             net: Net::default(),
-            coord: Coordinators::new(nodes, Rules::LAW, plan.hook_ms),
+            coord: Coordinators::new(nodes, ClockMargins::PRODUCTION, plan.hook_ms),
             hosts,
             writers: (0..plan.writers).map(|_| Writer::default()).collect(),
             readers: (0..READERS).map(|_| Reader::default()).collect(),
             conns: BTreeMap::new(),
             check: Check::new(options.class),
             pages: Pages::default(),
-            routers: Routers::new(3, Rules::LAW),
+            routers: Routers::new(3, ClockMargins::PRODUCTION),
             flapping: None,
             heir: None,
             replaced: BTreeSet::new(),

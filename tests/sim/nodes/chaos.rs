@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_core::command::{ClusterCommand, Command};
+use regent_core::command::{ClusterCommand, StateCommand};
 use regent_core::id::{Incarnation, NodeId, Revision};
 use regent_core::reason::Reason;
-use regent_raft::api::Member;
+use regent_raft::api::RaftMember;
 use regent_raft::store::sim_disk::SimDisk;
 use regent_raft::store::snapshot::SnapshotDir;
 use regent_raft::store::vfs::Vfs as _;
@@ -45,8 +45,8 @@ pub struct Site {
     weather_until: Option<Instant>,
 }
 
-pub(super) fn member(id: u64) -> Member {
-    Member { address: format!("node-{id}:7400"), ..Member::default() }
+pub(super) fn member(id: u64) -> RaftMember {
+    RaftMember { address: format!("node-{id}:7400"), ..RaftMember::default() }
 }
 
 impl Site {
@@ -75,7 +75,7 @@ impl Site {
             let begun = first.consensus.initialize(members).await;
             site.world.note(format!("initialized: {begun:?}"));
         }
-        let bootstrap = Command::Cluster(ClusterCommand::Bootstrap {
+        let bootstrap = StateCommand::Cluster(ClusterCommand::Bootstrap {
             incarnation: Incarnation { counter: 1, id: 7 },
             cluster: "sim".into(),
             timing: TIMING,
@@ -104,7 +104,7 @@ impl Site {
             let files = disk.list(dir).unwrap_or_default();
             let found =
                 SnapshotDir::open(Arc::new(disk), dir).and_then(|mut dir| dir.load_newest());
-            let refused = found.map(|found| found.refused);
+            let refused = found.map(|found| found.damage_warnings);
             self.world.note(format!("snapshots of node {id}: {files:?}, damaged: {refused:?}"));
         }
     }
@@ -168,8 +168,8 @@ impl Site {
         for node in self.world.nodes() {
             let status = node.consensus.status().borrow().clone();
             // With honest disks no node reports trouble. A follower that lost what it acknowledged does.
-            if !status.trouble.is_empty() {
-                self.world.violation(format!("node {}: {}", node.id, status.trouble));
+            if !status.warning.is_empty() {
+                self.world.violation(format!("node {}: {}", node.id, status.warning));
             }
             if status.role != "stopped" {
                 continue;
@@ -393,8 +393,8 @@ impl Site {
             self.disks[id].fail_syncs(0);
         }
         self.recover_due().await;
-        let act = Command::Cluster(ClusterCommand::RecordAct {
-            verb: regent_core::authz::Verb::MembersWrite,
+        let act = StateCommand::Cluster(ClusterCommand::RecordAct {
+            verb: regent_core::authz::Permission::MembersWrite,
             resource: "the end".into(),
             outcome: "done".into(),
             reason: Reason::NONE,
@@ -463,7 +463,7 @@ impl Site {
     }
 
     /// Writes through the leader; `None` when nothing came of it in time.
-    async fn write(&mut self, command: &Command, limit: Duration) -> Option<Revision> {
+    async fn write(&mut self, command: &StateCommand, limit: Duration) -> Option<Revision> {
         let end = Instant::now() + limit;
         while Instant::now() < end && self.world.checker().violation().is_none() {
             self.recover_due().await;

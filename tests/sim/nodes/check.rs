@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use regent_core::effect::{Applied, Change};
+use regent_core::effect::{AppliedEntry, RowChange};
 use regent_core::id::{ElectionName, Epoch, Revision, SessionId};
 use regent_core::reply::Reply;
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 use regent_core::state::election::Election;
 
 use super::options::{Mutant, Options};
@@ -118,7 +118,12 @@ impl Checker {
     }
 
     /// A node applied an entry.
-    pub fn applied(&mut self, node: u64, state: &State, applied: &Applied) -> Result<(), String> {
+    pub fn applied(
+        &mut self,
+        node: u64,
+        state: &ReplicatedState,
+        applied: &AppliedEntry,
+    ) -> Result<(), String> {
         let at = applied.revision;
         self.watch(node, state, applied)?;
         let mut hash = state.rolling_hash();
@@ -136,10 +141,12 @@ impl Checker {
     }
 
     /// An entry was applied for the first time anywhere.
-    fn first(&mut self, state: &State, applied: &Applied) -> Result<(), String> {
+    fn first(&mut self, state: &ReplicatedState, applied: &AppliedEntry) -> Result<(), String> {
         let at = applied.revision;
         self.stats.entries += 1;
-        state.check().map_err(|broken| format!("the state broke a rule at {at}: {broken:?}"))?;
+        state
+            .check_invariants()
+            .map_err(|broken| format!("the state broke a rule at {at}: {broken:?}"))?;
         for (name, row) in state.elections() {
             let holder = row.holder.as_ref().map(|holder| holder.session);
             let before = self.leases.get(name).copied().unwrap_or_default();
@@ -178,7 +185,12 @@ impl Checker {
         effect.map_err(|text| format!("S4: {election}: {text}"))
     }
 
-    fn watch(&mut self, node: u64, state: &State, applied: &Applied) -> Result<(), String> {
+    fn watch(
+        &mut self,
+        node: u64,
+        state: &ReplicatedState,
+        applied: &AppliedEntry,
+    ) -> Result<(), String> {
         let at = applied.revision;
         let watcher = self.watchers.entry(node).or_default();
         if at != watcher.at.next() {
@@ -190,10 +202,10 @@ impl Checker {
         watcher.at = at;
         for change in &applied.changes {
             match change {
-                Change::Election(name, Some(row)) => {
+                RowChange::Election(name, Some(row)) => {
                     watcher.rows.insert(name.clone(), row.clone());
                 }
-                Change::Election(name, None) => {
+                RowChange::Election(name, None) => {
                     watcher.rows.remove(name);
                 }
                 _ => {}
@@ -206,7 +218,7 @@ impl Checker {
     }
 
     /// A node's state was replaced.
-    pub fn installed(&mut self, node: u64, state: &State) -> Result<(), String> {
+    pub fn installed(&mut self, node: u64, state: &ReplicatedState) -> Result<(), String> {
         let at = state.revision();
         let watcher = self.watchers.entry(node).or_default();
         if at > watcher.at {

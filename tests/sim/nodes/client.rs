@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use parking_lot::Mutex;
-use regent_core::authz::{Principal, Role};
-use regent_core::command::{Command, ElectionCommand, Request, SessionCommand};
+use regent_core::authz::{AccessRole, Principal};
+use regent_core::command::{ElectionCommand, IdempotencyKey, SessionCommand, StateCommand};
 use regent_core::id::{ClientId, ElectionName, Epoch, Locality, Nonce, Serial, SessionId};
-use regent_core::lease::holder::{Answer as RenewalAnswer, HolderSession, Standing};
-use regent_core::lease::{HolderClock, Rules};
+use regent_core::lease::holder::{EpochStatus, HolderSession, RenewalReply as RenewalAnswer};
+use regent_core::lease::{ClockMargins, HolderClock};
 use regent_core::reply::{Rejection, Reply};
 use regent_core::state::election::Election;
 use regent_raft::runtime::SimNode;
@@ -104,15 +104,15 @@ impl Client {
         let renewal = {
             let mut core = self.core.lock();
             let Some(clock) = &mut core.holder else { return };
-            let due = clock.due_at();
+            let due = clock.next_renewal_at();
             if due.is_none_or(|due| due.boottime_us > now.boottime_us) {
                 return;
             }
-            clock.next(now)
+            clock.next_renewal(now)
         };
         let client = self.clone();
         let send = async move {
-            let command = Command::Session(SessionCommand::Renew {
+            let command = StateCommand::Session(SessionCommand::Renew {
                 renewals: vec![renewal],
                 reports: Vec::new(),
             });
@@ -125,7 +125,7 @@ impl Client {
                 let mut core = client.core.lock();
                 let clock = core.holder.as_mut().filter(|c| c.session().session == renewal.session);
                 if let (Some(clock), Some(outcome)) = (clock, outcomes.first()) {
-                    clock.answered(renewal.number, RenewalAnswer::Outcome(*outcome), now);
+                    clock.handle_reply(renewal.number, RenewalAnswer::Outcome(*outcome), now);
                 }
             }
             leases::look(&client.world);
@@ -164,10 +164,10 @@ impl Client {
         let epoch = self.core.lock().grants.get(&name).copied();
         let standing = epoch.and_then(|epoch| {
             let now = self.world.reading(self.addr);
-            self.core.lock().holder.as_mut().map(|clock| (epoch, clock.standing(now, epoch)))
+            self.core.lock().holder.as_mut().map(|clock| (epoch, clock.epoch_status(now, epoch)))
         });
         match standing {
-            Some((epoch, Standing::Held)) => {
+            Some((epoch, EpochStatus::Held)) => {
                 self.world.checker().stats.held += 1;
                 leases::write(&self.world, &name, epoch);
                 match self.world.below(20) {
@@ -176,8 +176,8 @@ impl Client {
                     _ => self.proclaim(&session, &name, epoch).await,
                 }
             }
-            Some((epoch, Standing::Over)) => self.resign(&session, &name, epoch).await,
-            Some((_, Standing::Unconfirmed)) => self.read(&session, &name).await,
+            Some((epoch, EpochStatus::Over)) => self.resign(&session, &name, epoch).await,
+            Some((_, EpochStatus::Unconfirmed)) => self.read(&session, &name).await,
             None => match self.world.below(40) {
                 0 => self.close(&session).await,
                 1..=15 => self.campaign(&session, &name).await,
@@ -187,11 +187,11 @@ impl Client {
     }
 
     async fn open(&self) {
-        let least = TIMING.least_ttl_ms(250);
+        let least = TIMING.min_ttl_ms(250);
         let ttl_ms = least + self.world.below(2) * 1_500;
         let renew_interval_ms = (ttl_ms / 10).clamp(1, 500);
         let nonce = self.core.lock().nonce;
-        let command = Command::Session(SessionCommand::Open {
+        let command = StateCommand::Session(SessionCommand::Open {
             ttl_ms,
             renew_interval_ms,
             fence_budget_ms: 250,
@@ -211,12 +211,12 @@ impl Client {
             fence_budget_ms: 250,
         };
         let mut core = self.core.lock();
-        core.holder = Some(HolderClock::new(of, Rules::LAW));
+        core.holder = Some(HolderClock::new(of, ClockMargins::PRODUCTION));
         core.grants.clear();
     }
 
     async fn campaign(&self, session: &HolderSession, name: &ElectionName) {
-        let command = Command::Election(
+        let command = StateCommand::Election(
             name.clone(),
             ElectionCommand::Campaign {
                 session: session.session,
@@ -241,7 +241,7 @@ impl Client {
             }
             let Some(clock) = core.holder.as_mut() else { return };
             if clock.session().session == session.session {
-                clock.granted(epoch);
+                clock.record_grant(epoch);
                 core.grants.insert(name.clone(), epoch);
             }
         }
@@ -252,7 +252,7 @@ impl Client {
         let mut core = self.core.lock();
         let clock = core.holder.as_mut().filter(|c| c.session().session == session.session);
         if let Some(clock) = clock {
-            clock.void(regent_core::lease::holder::VoidReason::SessionGone);
+            clock.invalidate(regent_core::lease::holder::VoidReason::SessionGone);
         }
     }
 
@@ -262,10 +262,10 @@ impl Client {
             core.over.insert(epoch);
             core.grants.remove(name);
             if let Some(clock) = core.holder.as_mut() {
-                clock.give_up(epoch);
+                clock.mark_resigned(epoch);
             }
         }
-        let command = Command::Election(
+        let command = StateCommand::Election(
             name.clone(),
             ElectionCommand::ResignEpoch { session: session.session, nonce: session.nonce, epoch },
         );
@@ -275,7 +275,7 @@ impl Client {
     async fn close(&self, session: &HolderSession) {
         self.core.lock().holder = None;
         self.core.lock().grants.clear();
-        let command = Command::Session(SessionCommand::Close {
+        let command = StateCommand::Session(SessionCommand::Close {
             session: session.session,
             nonce: session.nonce,
         });
@@ -284,7 +284,7 @@ impl Client {
 
     async fn proclaim(&self, session: &HolderSession, name: &ElectionName, epoch: Epoch) {
         let value = self.world.seed().to_be_bytes().to_vec();
-        let command = Command::Election(
+        let command = StateCommand::Election(
             name.clone(),
             ElectionCommand::Proclaim { session: session.session, epoch, value: value.clone() },
         );
@@ -364,22 +364,22 @@ impl Client {
     }
 
     /// A command under a number of its own, sent again until it is answered or hope is lost.
-    async fn command(&self, command: &Command) -> Option<Reply> {
+    async fn command(&self, command: &StateCommand) -> Option<Reply> {
         let request = {
             let mut core = self.core.lock();
             core.serial += 1;
-            Request { client: ClientId(core.nonce.0), serial: Serial(core.serial) }
+            IdempotencyKey { client: ClientId(core.nonce.0), serial: Serial(core.serial) }
         };
         self.propose(command, Some(request), 6).await
     }
 
     async fn propose(
         &self,
-        command: &Command,
-        request: Option<Request>,
+        command: &StateCommand,
+        request: Option<IdempotencyKey>,
         tries: u32,
     ) -> Option<Reply> {
-        let by = Principal::new(Role::Client, format!("c{}", self.addr));
+        let by = Principal::new(AccessRole::Client, format!("c{}", self.addr));
         let bytes = entry(by, request, command);
         for _ in 0..tries {
             let (home, bytes) = (self.core.lock().home, bytes.clone());

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use regent_core::id::{ElectionName, Epoch, SessionId};
-use regent_core::state::State;
-use regent_core::state::election::Holder;
+use regent_core::state::ReplicatedState;
+use regent_core::state::election::ElectionHolder;
 use regent_raft::store::sim_disk::split_mix;
 
 use super::node::Lease;
@@ -49,16 +49,16 @@ pub fn look(world: &World) {
 }
 
 /// A node may have begun to believe: looks at what it names.
-pub fn look_at(world: &World, node: u64, state: &State, lease: &Lease) {
+pub fn look_at(world: &World, node: u64, state: &ReplicatedState, lease: &Lease) {
     if world.within_a1() {
         misnamed(world, node, state, lease, &holders(world));
     }
 }
 
-fn misnamed(world: &World, node: u64, state: &State, lease: &Lease, holders: &Holders) {
+fn misnamed(world: &World, node: u64, state: &ReplicatedState, lease: &Lease, holders: &Holders) {
     let now = world.reading(node);
     let always = world.options().mutant == Some(Mutant::BelieveForever);
-    let believed = |h: &&Holder| always || lease.clock.believed_live(h.session, now);
+    let believed = |h: &&ElectionHolder| always || lease.clock.is_known_live(h.session, now);
     for (name, who) in holders {
         let row = state.elections().get(name);
         let Some(named) = row.and_then(|row| row.holder.as_ref()).filter(believed) else {

@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use futures::stream::{BoxStream, Stream, StreamExt};
 use futures::{FutureExt, SinkExt};
 use regent_core::id::NodeId;
-use regent_raft::api::{Member, RpcKind, Transport, TransportError};
+use regent_raft::api::{RaftMember, RpcKind, Transport, TransportError};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -85,7 +85,7 @@ impl Transport for Port {
     fn call(
         &self,
         to: NodeId,
-        _member: &Member,
+        _member: &RaftMember,
         kind: RpcKind,
         body: Bytes,
         ttl: Duration,
@@ -111,7 +111,7 @@ impl Transport for Port {
     fn stream_append(
         &self,
         to: NodeId,
-        _member: &Member,
+        _member: &RaftMember,
         input: BoxStream<'static, Bytes>,
     ) -> Option<
         BoxFuture<
@@ -126,7 +126,7 @@ impl Transport for Port {
     fn snapshot(
         &self,
         to: NodeId,
-        _member: &Member,
+        _member: &RaftMember,
         head: Bytes,
         data: Arc<Vec<u8>>,
         ttl: Duration,

@@ -7,19 +7,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use parking_lot::Mutex;
-use regent_core::authz::{Principal, Role};
-use regent_core::command::{Command, Entry, Lapsed, Request, SessionCommand};
-use regent_core::decide::Expiry;
-use regent_core::decide::expiry::View;
-use regent_core::effect::Applied;
+use regent_core::authz::{AccessRole, Principal};
+use regent_core::command::{
+    CommandEntry, ExpiredSession, IdempotencyKey, SessionCommand, StateCommand,
+};
+use regent_core::decide::ExpiryDecider;
+use regent_core::decide::expiry::ExpiryView;
+use regent_core::effect::AppliedEntry;
 use regent_core::id::{NodeId, Revision};
 use regent_core::lease::skew::SkewVerdict;
-use regent_core::lease::{NodeClock, Rules};
+use regent_core::lease::{ClockMargins, NodeClock};
 use regent_core::reply::Reply;
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 use regent_core::time::WallMs;
 use regent_core::timing::Timing;
-use regent_raft::api::{ConsensusError, Sink};
+use regent_raft::api::{ApplyListener, ConsensusError};
 use regent_raft::runtime::SimNode;
 use regent_raft::store::sim_disk::SimDisk;
 use regent_raft::store::vfs::Vfs;
@@ -57,7 +59,7 @@ pub struct Lease {
     /// C2 and C3.
     pub clock: NodeClock,
     /// C4 and C8, when it leads.
-    pub expiry: Expiry,
+    pub expiry: ExpiryDecider,
 }
 
 /// Hears what a node applies, as the real shell does, and tells the checker.
@@ -67,8 +69,8 @@ struct Ear {
     lease: Arc<Mutex<Lease>>,
 }
 
-impl Sink for Ear {
-    fn applied(&self, state: &State, applied: &Applied) {
+impl ApplyListener for Ear {
+    fn applied(&self, state: &ReplicatedState, applied: &AppliedEntry) {
         let now = self.world.reading(self.id);
         {
             let mut lease = self.lease.lock();
@@ -86,7 +88,7 @@ impl Sink for Ear {
         leases::look_at(&self.world, self.id, state, &self.lease.lock());
     }
 
-    fn installed(&self, state: &State) {
+    fn installed(&self, state: &ReplicatedState) {
         let now = self.world.reading(self.id);
         let sessions = state.sessions().iter().map(|(id, row)| (*id, row.ttl_ms));
         self.lease.lock().clock.reset(state.revision(), sessions, now);
@@ -105,8 +107,10 @@ pub async fn start(world: &World, id: u64, disk: &SimDisk) -> Result<(), StartEr
     config.snapshot_after_entries = 60;
     config.keep_entries = 20;
     config.snapshot_timeout = Duration::from_secs(3);
-    let lease =
-        Arc::new(Mutex::new(Lease { clock: NodeClock::new(Rules::LAW), expiry: Expiry::new() }));
+    let lease = Arc::new(Mutex::new(Lease {
+        clock: NodeClock::new(ClockMargins::PRODUCTION),
+        expiry: ExpiryDecider::new(),
+    }));
     let ear = Ear { id, world: world.clone(), lease: lease.clone() };
     let port = Port { me: id, world: world.clone() };
     let vfs: Arc<dyn Vfs> = match world.options().mutant {
@@ -124,13 +128,13 @@ pub async fn start(world: &World, id: u64, disk: &SimDisk) -> Result<(), StartEr
 }
 
 /// An entry for the log.
-pub fn entry(by: Principal, request: Option<Request>, command: &Command) -> Bytes {
-    Bytes::from(Entry::new(WallMs(0), by, request, command).encode())
+pub fn entry(by: Principal, request: Option<IdempotencyKey>, command: &StateCommand) -> Bytes {
+    Bytes::from(CommandEntry::new(WallMs(0), by, request, command).encode())
 }
 
 /// The leader's own principal.
 pub fn node_principal(id: u64) -> Principal {
-    Principal::new(Role::Node, format!("n{id}"))
+    Principal::new(AccessRole::Node, format!("n{id}"))
 }
 
 /// The leader proposes what lapsed, once per tick, in terms whose first entry it has applied.
@@ -162,21 +166,21 @@ async fn leader_tick(node: Handle) {
     }
 }
 
-fn decide(node: &Handle, term: Option<u64>) -> Vec<Command> {
+fn decide(node: &Handle, term: Option<u64>) -> Vec<StateCommand> {
     let state = node.consensus.state();
     let state = state.read();
     let mut lease = node.lease.lock();
     if term.is_some() && node.world.options().mutant == Some(Mutant::EagerExpiry) {
         let session = state.sessions().iter().next_back();
-        let lapsed = session.map(|(id, row)| Lapsed { session: *id, seen: row.renewed });
+        let lapsed = session.map(|(id, row)| ExpiredSession { session: *id, seen: row.renewed });
         if node.world.chance(20) {
-            return vec![Command::Session(SessionCommand::Expire {
+            return vec![StateCommand::Session(SessionCommand::Expire {
                 lapsed: lapsed.into_iter().collect(),
             })];
         }
     }
     let now = node.world.reading(node.id);
-    let view = View { state: &state, term, skew: SkewVerdict::Agrees, now };
+    let view = ExpiryView { state: &state, term, skew: SkewVerdict::Agrees, now };
     let Lease { clock, expiry } = &mut *lease;
     expiry.decide(&view, clock).commands
 }
@@ -188,7 +192,7 @@ async fn rounds(node: Handle) {
         let sent = node.world.reading(node.id);
         if let Some(revision) = read_index(&node, ASK).await {
             let mut lease = node.lease.lock();
-            lease.clock.read_index_answered(sent, revision);
+            lease.clock.record_read_index(sent, revision);
             leases::look_at(&node.world, node.id, &node.consensus.state().read(), &lease);
         }
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use regent_core::time::Reading;
+use regent_core::time::ClockReading;
 use regent_raft::store::sim_disk::split_mix;
 use tokio::time::Instant;
 
@@ -167,11 +167,11 @@ impl World {
     }
 
     /// What the clock at an address shows.
-    pub fn reading(&self, who: Addr) -> Reading {
+    pub fn reading(&self, who: Addr) -> ClockReading {
         let ppm = self.0.inner.lock().clocks.get(&who).copied().unwrap_or(0);
         let real = i128::from(self.real_us());
         let shown = real + real * i128::from(ppm) / 1_000_000;
-        Reading::at_us(shown as u64)
+        ClockReading::at_us(shown as u64)
     }
 
     /// Adds to the trace: three numbers are hashed always, the text is only made when it is shown.

@@ -4,9 +4,13 @@
 
 use regent_core::id::Epoch;
 use regent_core::role::{HolderInstant, Lsn};
-use regent_core::site::judge::{BEAT_EVERY_MS, BeforeShut, is_stalled, may_shut, unheard_from};
+use regent_core::site::checks::{
+    HEARTBEAT_INTERVAL_MS, HandoverReadiness, check_handover_ready, first_unreplicated_lsn,
+    is_stalled,
+};
 use regent_core::site::{
-    Beat, Export, Fact, Heard, Hearing, Recorded, Side, SiteOrder, Stream, Survey, Task,
+    AppliedPosition, LostTransactionExport, PairSide, RecordedAssignment, SiteFact, SiteHeartbeat,
+    SiteInventory, SiteOrder, SiteReplicationState, SiteTask, SubscriptionState,
 };
 
 use super::Mutant;
@@ -35,17 +39,17 @@ pub struct Agent {
     pub order: Option<SiteOrder>,
     /// The order whose gates are set, and since when.
     obeyed: (Epoch, u64),
-    done: Option<(Epoch, Task, Fact)>,
+    done: Option<(Epoch, SiteTask, SiteFact)>,
     /// The hearing of the last order whose gates were set.
-    pub hearing: Option<Hearing>,
+    pub hearing: Option<SubscriptionState>,
     /// The fact that this hearing has ended with.
-    pub heard: Option<Fact>,
+    pub heard: Option<SiteFact>,
     pub attached: Option<Epoch>,
     pub load: Option<Load>,
     /// The newest beat of the other site, and its echo.
-    pulse: (Option<Beat>, Option<Beat>),
+    pulse: (Option<SiteHeartbeat>, Option<SiteHeartbeat>),
     pub beaten_at: u64,
-    pub stream: Option<Stream>,
+    pub stream: Option<SiteReplicationState>,
     /// The export has failed for want of a slot, so people have to decide.
     pub lacks_slot: bool,
 }
@@ -56,19 +60,21 @@ impl Agent {
     }
 
     /// What the log does not have yet.
-    pub fn news(&self) -> Vec<Fact> {
+    pub fn news(&self) -> Vec<SiteFact> {
         let Some(order) = &self.order else { return Vec::new() };
         let done = self.done.as_ref().filter(|it| (it.0, &it.1) == (order.epoch, &order.task));
-        let heard = self.heard.as_ref().filter(|_| self.hearing.as_ref() == Some(&order.hearing));
+        let heard =
+            self.heard.as_ref().filter(|_| self.hearing.as_ref() == Some(&order.subscription));
         let stream = self.stream.as_ref().filter(|it| Some(*it) != order.stream.as_ref());
-        let all = [done.map(|it| it.2.clone()), heard.cloned(), stream.cloned().map(Fact::Stream)];
+        let all =
+            [done.map(|it| it.2.clone()), heard.cloned(), stream.cloned().map(SiteFact::Stream)];
         all.into_iter().flatten().collect()
     }
 }
 
 impl World {
     /// `regent.obey`. `None`: the order is older than the recorded one.
-    pub fn set_gates(&mut self, side: Side, order: &SiteOrder) -> Option<Gates> {
+    pub fn set_gates(&mut self, side: PairSide, order: &SiteOrder) -> Option<Gates> {
         let (mutant, db) = (self.options.mutant, &mut self.sites[side].db);
         if order.epoch < db.disk.epoch && mutant != Some(Mutant::OrderEpoch) {
             return None;
@@ -79,7 +85,7 @@ impl World {
         let (me, is_whole) = (site(side), db.disk.is_whole);
         let grants = order.gates.iter().filter_map(|gate| {
             let (owner, epoch) = gate.owner.as_ref()?;
-            Some(Recorded { value: gate.value, epoch: *epoch, is_own: *owner == me })
+            Some(RecordedAssignment { value: gate.value, epoch: *epoch, is_own: *owner == me })
         });
         let lacking: Flags = std::array::from_fn(|part| {
             let gate = &order.gates[part];
@@ -105,7 +111,7 @@ impl World {
     }
 
     /// One turn of the loop for orders.
-    pub fn obey(&mut self, side: Side, order: &SiteOrder) {
+    pub fn obey(&mut self, side: PairSide, order: &SiteOrder) {
         if self.sites[side].agent.obeyed.0 != order.epoch {
             let gates = self.set_gates(side, order);
 
@@ -115,10 +121,11 @@ impl World {
                 return;
             }
         }
-        let is_deaf = order.hearing == Hearing::Nothing && !self.leaves_out(Mutant::Pledge);
+        let is_deaf =
+            order.subscription == SubscriptionState::Nothing && !self.leaves_out(Mutant::Pledge);
         let me = &mut self.sites[side];
-        if me.agent.hearing.as_ref() != Some(&order.hearing) {
-            me.agent.hearing = Some(order.hearing.clone());
+        if me.agent.hearing.as_ref() != Some(&order.subscription) {
+            me.agent.hearing = Some(order.subscription.clone());
             (me.agent.attached, me.agent.heard, me.agent.load) = (None, None, None);
         }
         me.listens &= !is_deaf;
@@ -135,77 +142,79 @@ impl World {
     }
 
     /// `None`: the task is not done yet, or there is none.
-    fn task(&mut self, side: Side, order: &SiteOrder) -> Option<Fact> {
+    fn task(&mut self, side: PairSide, order: &SiteOrder) -> Option<SiteFact> {
         let mutant = self.options.mutant;
         let waited_ms = self.log.now - self.sites[side].agent.obeyed.1;
         let db = &mut self.sites[side].db;
         let fact = match order.task {
-            Task::Rest => return None,
-            Task::Confirm => Fact::Confirmed,
-            Task::Survey => Fact::Surveyed(Survey {
+            SiteTask::Rest => return None,
+            SiteTask::Confirm => SiteFact::Confirmed,
+            SiteTask::Inventory => SiteFact::Inventoried(SiteInventory {
                 grants: db.disk.grants.values().copied().collect(),
                 is_whole: db.disk.is_whole,
-                pledged: db.disk.is_pledged.then_some(db.disk.heard()),
+                detached_at: db.disk.is_pledged.then_some(db.disk.heard()),
             }),
-            Task::Check { value, drain_ms } => {
-                match may_shut(&self.before_shut(side, value), drain_ms) {
-                    Ok(()) => Fact::Ready,
-                    Err(why) => (waited_ms >= CHECK_FOR_MS).then_some(Fact::Refused(why))?,
+            SiteTask::Check { value, drain_ms } => {
+                match check_handover_ready(&self.before_shut(side, value), drain_ms) {
+                    Ok(()) => SiteFact::Ready,
+                    Err(why) => (waited_ms >= CHECK_FOR_MS).then_some(SiteFact::Refused(why))?,
                 }
             }
-            Task::Shut { value, drain_ms, .. } => {
+            SiteTask::Shut { value, drain_ms, .. } => {
                 let part = value as usize;
                 if mutant != Some(Mutant::Drain) && !db.drain(part..part + 1, waited_ms >= drain_ms)
                 {
                     return None;
                 }
                 db.commit(Record::Own(Change::Barrier(order.epoch)));
-                Fact::Shut
+                SiteFact::Shut
             }
-            Task::Hold if db.disk.barrier != order.epoch && mutant != Some(Mutant::Barrier) => {
+            SiteTask::Hold if db.disk.barrier != order.epoch && mutant != Some(Mutant::Barrier) => {
                 return None;
             }
-            Task::Hold if db.disk.slot.is_none() => Fact::Refused("it has no subscription".into()),
-            Task::Hold => Fact::Holds,
-            Task::Close | Task::Export { .. }
+            SiteTask::Hold if db.disk.slot.is_none() => {
+                SiteFact::Refused("it has no subscription".into())
+            }
+            SiteTask::Hold => SiteFact::Holds,
+            SiteTask::Close | SiteTask::Export { .. }
                 if !db.drain(0..PARTITIONS.len(), waited_ms >= CLOSE_MS) =>
             {
                 return None;
             }
-            Task::Close => Fact::Closed,
-            Task::Pledge if !db.disk.is_whole => return None,
-            Task::Pledge => self.pledge(side, order),
-            Task::Export { after } => self.export(side, after)?,
+            SiteTask::Close => SiteFact::Closed,
+            SiteTask::PromiseDetach if !db.disk.is_whole => return None,
+            SiteTask::PromiseDetach => self.pledge(side, order),
+            SiteTask::Export { after } => self.export(side, after)?,
         };
         self.sites[side].db.sync();
         Some(fact)
     }
 
-    fn before_shut(&self, side: Side, value: u32) -> BeforeShut {
+    fn before_shut(&self, side: PairSide, value: u32) -> HandoverReadiness {
         let (me, now) = (&self.sites[side], self.log.now);
         let writers = me.db.writers.iter().filter(|it| it.part == value as usize);
         let echo = me.agent.pulse.1.filter(|it| it.boot == me.boot);
-        BeforeShut {
+        HandoverReadiness {
             oldest_writer_ms: writers.map(|it| now - it.began_at).max().unwrap_or(0),
             echo_ms: echo.map(|it| HolderInstant(now * 1_000).since(it.at).as_ms()),
-            ..BeforeShut::default()
+            ..HandoverReadiness::default()
         }
     }
 
-    fn pledge(&mut self, side: Side, order: &SiteOrder) -> Fact {
+    fn pledge(&mut self, side: PairSide, order: &SiteOrder) -> SiteFact {
         if !self.leaves_out(Mutant::Pledge) {
             self.forget(side);
         }
         let db = &mut self.sites[side].db;
         db.lose_slots();
         db.commit(Record::Pledged);
-        let fact = Fact::Pledged { heard: db.disk.heard(), beat: db.disk.beat };
+        let fact = SiteFact::DetachPromised { heard: db.disk.heard(), heartbeat: db.disk.beat };
         self.check_pledge(side, order);
         fact
     }
 
-    fn export(&mut self, side: Side, heard: Heard) -> Option<Fact> {
-        let Lsn(after) = unheard_from(heard, &self.sites[side].db.history());
+    fn export(&mut self, side: PairSide, heard: AppliedPosition) -> Option<SiteFact> {
+        let Lsn(after) = first_unreplicated_lsn(heard, &self.sites[side].db.history());
         let skipped = usize::from(self.leaves_out(Mutant::ExportPosition));
         self.forget(side);
         let me = &mut self.sites[side];
@@ -223,7 +232,7 @@ impl World {
         let writes: Vec<_> = writes.skip(skipped).collect();
         self.check_export(side, &writes);
         let count = writes.len() as u64;
-        Some(Fact::Exported(Export {
+        Some(SiteFact::Exported(LostTransactionExport {
             transaction_count: count,
             row_count: count,
             file: "lost".into(),
@@ -231,26 +240,29 @@ impl World {
     }
 
     /// One turn of the loop for beats.
-    pub fn beat(&mut self, side: Side, order: &SiteOrder) {
+    pub fn beat(&mut self, side: PairSide, order: &SiteOrder) {
         let now = self.log.now;
-        if !now.is_multiple_of(BEAT_EVERY_MS) {
+        if !now.is_multiple_of(HEARTBEAT_INTERVAL_MS) {
             return;
         }
         let early_ms = if self.leaves_out(Mutant::BeatInstant) { 1_000 } else { 0 };
         let me = &mut self.sites[side];
-        let beat = Beat { boot: me.boot, at: HolderInstant((now + early_ms) * 1_000) };
+        let beat = SiteHeartbeat { boot: me.boot, at: HolderInstant((now + early_ms) * 1_000) };
         me.db.commit(Record::Own(Change::Beat { beat, echo: me.db.disk.beat }));
         let (agent, pulse) = (&mut me.agent, (me.db.disk.beat, me.db.disk.echo));
-        let hears = order.hearing != Hearing::Nothing;
+        let hears = order.subscription != SubscriptionState::Nothing;
         let is_new = std::mem::replace(&mut agent.pulse, pulse).0 != pulse.0;
         if is_new || !hears {
             agent.beaten_at = now;
         }
         agent.stream = match agent.attached {
             _ if !hears => None,
-            Some(source) if is_new => Some(Stream::Flows { source }),
+            Some(source) if is_new => Some(SiteReplicationState::Flows { source }),
             _ if is_stalled(now - agent.beaten_at, order.is_alone) => {
-                Some(Stream::Stalled { beat: pulse.0, why: "no beat arrives".into() })
+                Some(SiteReplicationState::Stalled {
+                    heartbeat: pulse.0,
+                    why: "no beat arrives".into(),
+                })
             }
             _ => return,
         };

@@ -8,8 +8,8 @@
 use std::collections::BTreeSet;
 
 use regent_core::id::Revision;
-use regent_core::route::table::{Belief, Fitnesses, Heard, Routes};
-use regent_core::site::{Side, SiteOrder};
+use regent_core::route::table::{FitnessByInstance, LeaseBelief, ReceivedFitness, Routes};
+use regent_core::site::{PairSide, SiteOrder};
 
 use super::database::{Rows, WriteId};
 use super::log::{PARTITIONS, name, site};
@@ -17,7 +17,7 @@ use super::world::World;
 
 #[derive(Clone, Copy, Debug)]
 struct Write {
-    side: Side,
+    side: PairSide,
     part: usize,
     acked_at: u64,
 }
@@ -40,23 +40,23 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    pub fn commit(&mut self, side: Side, part: usize) -> WriteId {
+    pub fn commit(&mut self, side: PairSide, part: usize) -> WriteId {
         self.writes.push(Write { side, part, acked_at: 0 });
         self.writes.len() - 1
     }
 
     /// People have seen this bound. It counts back from the end of the hold.
-    pub fn approved(&mut self, lost: Side, bound_ms: Option<u64>, holds_until: u64) {
+    pub fn approved(&mut self, lost: PairSide, bound_ms: Option<u64>, holds_until: u64) {
         self.is_unheard[lost] = false;
         self.safe_before[lost] = bound_ms.map_or(0, |ms| holds_until.saturating_sub(ms));
     }
 
-    pub fn waived(&mut self, lost: Side, holds_until: u64) {
+    pub fn waived(&mut self, lost: PairSide, holds_until: u64) {
         self.excused_until[lost] = holds_until;
     }
 
     /// A restored log does not know the fence, and gives the primary a new hold.
-    pub fn adopted(&mut self, side: Side, now: u64, holds_until: u64) {
+    pub fn adopted(&mut self, side: PairSide, now: u64, holds_until: u64) {
         if now < self.excused_until[side] {
             self.excused_until[side] = holds_until;
         }
@@ -68,7 +68,7 @@ impl World {
         self.ledger.violation.get_or_insert(format!("at {} ms: {why}", self.log.now));
     }
 
-    fn is_excused(&self, side: Side) -> bool {
+    fn is_excused(&self, side: PairSide) -> bool {
         self.log.now < self.ledger.excused_until[side]
     }
 
@@ -85,8 +85,9 @@ impl World {
 
     pub fn check_writers(&mut self) {
         for (part, partition) in PARTITIONS.into_iter().enumerate() {
-            let writes = |side: &Side| self.sites[*side].can_write(part) && !self.is_excused(*side);
-            let mut writers = Side::BOTH.into_iter().filter(writes);
+            let writes =
+                |side: &PairSide| self.sites[*side].can_write(part) && !self.is_excused(*side);
+            let mut writers = PairSide::BOTH.into_iter().filter(writes);
             let Some(side) = writers.next() else { continue };
             let why = match writers.next() {
                 Some(_) => Some(format!("both sites can write {partition}")),
@@ -98,7 +99,7 @@ impl World {
         }
     }
 
-    fn why_incomplete(&self, side: Side, part: usize) -> Option<String> {
+    fn why_incomplete(&self, side: PairSide, part: usize) -> Option<String> {
         let (rows, kept) = (&self.sites[side].db.disk.rows[part], &self.ledger.kept[part]);
         let (id, what) = match kept.difference(&rows.inserted).next() {
             Some(id) => (id, "lacks"),
@@ -112,7 +113,7 @@ impl World {
     }
 
     /// People give up what a role change takes from a site. They keep what the other site owns and has.
-    pub fn approve_loss(&mut self, side: Side, before: &[Rows]) {
+    pub fn approve_loss(&mut self, side: PairSide, before: &[Rows]) {
         let pair = self.log.pair();
         for (part, before) in before.iter().enumerate() {
             let is_theirs = pair.grants.get(PARTITIONS[part]).is_some_and(|it| it.owner != side);
@@ -130,7 +131,7 @@ impl World {
     }
 
     /// From the pledge on, what the heir lacks of the lost site's partitions is lost.
-    pub fn check_pledge(&mut self, heir: Side, order: &SiteOrder) {
+    pub fn check_pledge(&mut self, heir: PairSide, order: &SiteOrder) {
         let (lost, me) = (heir.other(), site(heir));
         self.ledger.is_unheard[lost] = true;
         for gate in order.gates.iter().filter(|it| it.owner.as_ref().is_none_or(|it| it.0 != me)) {
@@ -154,8 +155,8 @@ impl World {
         }
     }
 
-    pub fn check_export(&mut self, side: Side, exported: &[WriteId]) {
-        let has = |side: Side, id: &WriteId| {
+    pub fn check_export(&mut self, side: PairSide, exported: &[WriteId]) {
+        let has = |side: PairSide, id: &WriteId| {
             self.sites[side].db.disk.rows[self.ledger.writes[*id].part].inserted.contains(id)
         };
         let is_missed =
@@ -174,13 +175,13 @@ impl World {
         }
         let sites = pair.spec.sites.each_ref().map(|site| {
             let (at, role) = ((state.incarnation(), changed), state.roles().get(site));
-            let heard = Heard { rows: &Fitnesses::new(), settled: true };
-            Routes::of(at, &state.services()[site], role.map(|it| &**it), None, heard, |_| {
-                Belief::Live
+            let heard = ReceivedFitness { rows: &FitnessByInstance::new(), settled: true };
+            Routes::build(at, &state.services()[site], role.map(|it| &**it), None, heard, |_| {
+                LeaseBelief::Live
             })
         });
         for (part, route) in pair.spec.routes().enumerate() {
-            let routes = Routes::of_partition(&route, &pair, &name(PARTITIONS[part]), &sites);
+            let routes = Routes::for_partition(&route, &pair, &name(PARTITIONS[part]), &sites);
             let Some(primary) = routes.write.primary() else { continue };
             let is_right = pair.grants.get(PARTITIONS[part]).is_some_and(|grant| {
                 let other = grant.owner.other();

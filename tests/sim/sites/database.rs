@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use regent_core::id::Epoch;
 use regent_core::role::Lsn;
-use regent_core::site::{Beat, Heard, Recorded};
+use regent_core::site::{AppliedPosition, RecordedAssignment, SiteHeartbeat};
 
 use super::log::PARTITIONS;
 
@@ -29,7 +29,7 @@ pub struct Rows {
 #[derive(Clone, Debug)]
 pub enum Change {
     Write { part: usize, id: WriteId },
-    Beat { beat: Beat, echo: Option<Beat> },
+    Beat { beat: SiteHeartbeat, echo: Option<SiteHeartbeat> },
     Barrier(Epoch),
     Load(Vec<(usize, Rows)>),
 }
@@ -42,7 +42,7 @@ pub enum Record {
     Applied(Change, u64),
     Obeyed {
         epoch: Epoch,
-        grants: Vec<Recorded>,
+        grants: Vec<RecordedAssignment>,
         open: Flags,
         lacking: Flags,
     },
@@ -68,7 +68,7 @@ pub struct Disk {
     pub lacking: Flags,
     /// The epoch of the newest order.
     pub epoch: Epoch,
-    pub grants: BTreeMap<u32, Recorded>,
+    pub grants: BTreeMap<u32, RecordedAssignment>,
     pub is_whole: bool,
     pub is_pledged: bool,
     /// The slot that the subscription names; `None`: there is no subscription.
@@ -77,14 +77,14 @@ pub struct Disk {
     pub position: u64,
     pub timeline: u32,
     /// The other site's row of `regent.beat`.
-    pub beat: Option<Beat>,
-    pub echo: Option<Beat>,
+    pub beat: Option<SiteHeartbeat>,
+    pub echo: Option<SiteHeartbeat>,
     pub barrier: Epoch,
 }
 
 impl Disk {
-    pub fn heard(&self) -> Heard {
-        Heard { position: Lsn(self.position), timeline: self.timeline }
+    pub fn heard(&self) -> AppliedPosition {
+        AppliedPosition { position: Lsn(self.position), timeline: self.timeline }
     }
 
     /// As installed. The site with the data writes all partitions until its first order with owners.

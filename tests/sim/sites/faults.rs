@@ -1,11 +1,11 @@
 //! What breaks, and what people ask for and answer.
 
-use regent_core::decide::pairs::Pairs;
+use regent_core::decide::pairs::PairDecider;
 use regent_core::reply::Reply;
-use regent_core::site::{Side, Task};
+use regent_core::site::{PairSide, SiteTask};
 use regent_core::state::pair::PairChange;
 use regent_core::state::pair::row::TakeoverStage;
-use regent_core::state::role::question::Say;
+use regent_core::state::role::approval_request::VoteChoice;
 
 use super::log::{PARTITIONS, name, person, site};
 use super::world::World;
@@ -13,7 +13,7 @@ use super::world::World;
 impl World {
     /// About one fault in four seconds, and more requests for a hand-over than that.
     pub fn break_something(&mut self) {
-        let (side, now) = (Side::BOTH[self.random.index(2)], self.log.now);
+        let (side, now) = (PairSide::BOTH[self.random.index(2)], self.log.now);
         let (short, long) =
             (now + self.random.below(3_000), now + self.random.between(2_000, 16_000));
         let me = &mut self.sites[side];
@@ -53,11 +53,11 @@ impl World {
             }
             162..165 => {
                 self.log.restore(&self.backup);
-                self.leader = Pairs::default();
+                self.leader = PairDecider::default();
                 "fault: log restored"
             }
             165..171 => {
-                self.leader = Pairs::default();
+                self.leader = PairDecider::default();
                 "fault: new leader"
             }
             171..173 => {
@@ -76,7 +76,7 @@ impl World {
     }
 
     /// Half of the old primaries are dead. The others write on until their standbys leave.
-    fn fail_over(&mut self, side: Side, fault: &'static str) -> &'static str {
+    fn fail_over(&mut self, side: PairSide, fault: &'static str) -> &'static str {
         if self.random.chance(500) {
             self.stop(side);
         }
@@ -86,7 +86,7 @@ impl World {
         fault
     }
 
-    fn ask_for_takeover(&mut self, side: Side) -> &'static str {
+    fn ask_for_takeover(&mut self, side: PairSide) -> &'static str {
         self.log
             .change(&person(), PairChange::Ask { lost: site(side), reason: "it is gone".into() });
         "takeovers asked for"
@@ -106,7 +106,7 @@ impl World {
         let say = match (&open.stage, self.random.below(100)) {
             (TakeoverStage::Taken(_), 0..10) => {
                 let agent = &self.sites[open.lost].agent;
-                if agent.lacks_slot && matches!(pair.task(open.lost), Task::Export { .. }) {
+                if agent.lacks_slot && matches!(pair.task(open.lost), SiteTask::Export { .. }) {
                     let reason = "it cannot export".into();
                     self.log
                         .change(&person(), PairChange::Refill { site: site(open.lost), reason });
@@ -115,18 +115,18 @@ impl World {
             }
 
             _ if self.is_calm || open.asked.is_denied() => return,
-            (TakeoverStage::Asked, 0..10) => Say::Yes,
-            (TakeoverStage::Asked, 10..14) | (TakeoverStage::Fenced, 0) => Say::YesUnproven,
-            (TakeoverStage::Asked, 14) => Say::No,
-            (TakeoverStage::Fenced, 1) => Say::Withdraw,
+            (TakeoverStage::Asked, 0..10) => VoteChoice::Yes,
+            (TakeoverStage::Asked, 10..14) | (TakeoverStage::Fenced, 0) => VoteChoice::YesUnproven,
+            (TakeoverStage::Asked, 14) => VoteChoice::No,
+            (TakeoverStage::Fenced, 1) => VoteChoice::Withdraw,
             _ => return,
         };
         let vote =
             PairChange::Vote { question: open.asked.id, say, reason: "we have looked".into() };
         let is_taken = matches!(self.log.change(&person(), vote), Reply::Done { .. });
-        if is_taken && matches!(say, Say::Yes | Say::YesUnproven) {
+        if is_taken && matches!(say, VoteChoice::Yes | VoteChoice::YesUnproven) {
             let (holds_until, is_waived) =
-                (self.sites[open.lost].holds_until, say == Say::YesUnproven);
+                (self.sites[open.lost].holds_until, say == VoteChoice::YesUnproven);
             if open.stage == TakeoverStage::Asked {
                 self.ledger.approved(open.lost, open.asked.loss.ms, holds_until);
             }

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use regent_core::authz::{Principal, Role};
+use regent_core::authz::{AccessRole, Principal};
 use regent_core::command::{
-    ClusterCommand, Command, Entry, Expect, FullRenewal, Lapsed, Renewal, RoleCommand,
-    SessionCommand, SpecCommand,
+    ClusterCommand, CommandEntry, Expect, ExpiredSession, Renewal, RenewalWithReport, RoleCommand,
+    SessionCommand, SpecCommand, StateCommand,
 };
 use regent_core::id::{
     Epoch, Incarnation, InstanceName, Locality, Nonce, RenewalNumber, ServiceName,
@@ -13,16 +13,17 @@ use regent_core::id::{
 use regent_core::reason::Reason;
 use regent_core::reply::{Rejection, RenewalOutcome, Reply};
 use regent_core::role::{
-    AgentStart, Armed, DataIdentity, FenceKind, HolderInstant, HolderReport, Loss, Lsn,
-    MachineBoot, Position, Proof, Receipt,
+    AgentStart, DataIdentity, DataLoss, FenceAckKind, FenceKind, FencerGuarantee, HolderInstant,
+    HolderReport, Lsn, MachineBoot, Position, Receipt,
 };
-use regent_core::site::Side;
+use regent_core::site::PairSide;
 use regent_core::spec::{
-    Engine, InstanceSpec, Mode, PairSpec, PartitionSpec, Policy, ServiceSpec, TopologyKind,
+    EngineKind, InstanceSpec, PairSpec, PartitionSpec, Policy, ReplicationMode, ServiceSpec,
+    TopologyKind,
 };
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 use regent_core::state::pair::PairChange;
-use regent_core::state::pair::row::Pair;
+use regent_core::state::pair::row::PairRow;
 use regent_core::state::role::row::ServiceRole;
 use regent_core::state::version::FEATURE_LEVEL;
 use regent_core::time::WallMs;
@@ -38,19 +39,19 @@ pub fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
     text.parse().expect("the simulator's names are valid")
 }
 
-pub fn site(side: Side) -> ServiceName {
+pub fn site(side: PairSide) -> ServiceName {
     name(["eu", "us"][side])
 }
 
-pub fn agent(side: Side, instance: &InstanceName) -> Principal {
-    Principal::new(Role::Agent, format!("{}/{instance}", site(side)))
+pub fn agent(side: PairSide, instance: &InstanceName) -> Principal {
+    Principal::new(AccessRole::Agent, format!("{}/{instance}", site(side)))
 }
 
 pub fn person() -> Principal {
-    Principal::new(Role::Admin, "ann")
+    Principal::new(AccessRole::Admin, "ann")
 }
 
-fn service(side: Side) -> ServiceSpec {
+fn service(side: PairSide) -> ServiceSpec {
     let site = site(side);
     let instance = |it: &str| InstanceSpec {
         name: name(it),
@@ -62,13 +63,13 @@ fn service(side: Side) -> ServiceSpec {
         address: format!("{site}-{it}:5432"),
         priority: 1,
     };
-    let mut policy = Policy::default_for(Mode::Quorum);
+    let mut policy = Policy::default_for(ReplicationMode::Quorum);
     policy.placement.hold_limit_ms = HOLD_MS;
     ServiceSpec {
         instances: INSTANCES.map(instance).into(),
         name: site,
         description: String::new(),
-        engine: Engine::Postgres,
+        engine: EngineKind::Postgres,
         topology: TopologyKind::ActivePassive,
         partitions: Vec::new(),
         policy,
@@ -79,24 +80,24 @@ fn pair() -> PairSpec {
     let partition = |(it, value): (&str, u32)| PartitionSpec {
         name: name(it),
         value,
-        home: site(Side::BOTH[value as usize % 2]),
+        home: site(PairSide::BOTH[value as usize % 2]),
     };
     PairSpec {
         name: name("shop"),
         description: String::new(),
-        sites: Side::BOTH.map(site),
+        sites: PairSide::BOTH.map(site),
         database: "shop".into(),
         column: "part".into(),
         shared: Vec::new(),
         local: Vec::new(),
         partitions: PARTITIONS.into_iter().zip(0..).map(partition).collect(),
-        drain_ms: PairSpec::USUAL_DRAIN_MS,
+        drain_ms: PairSpec::DEFAULT_DRAIN_MS,
         routers_ms: 0,
     }
 }
 
 pub struct Log {
-    pub state: State,
+    pub state: ReplicatedState,
     /// The one clock of the world, in milliseconds.
     pub now: u64,
     /// The actions of the audit records that the world has not counted yet.
@@ -107,11 +108,12 @@ pub struct Log {
 impl Log {
     /// Two sites without primaries, and their pair.
     pub fn new(trace: bool) -> Self {
-        let mut log = Self { state: State::default(), now: 1_000, actions: Vec::new(), trace };
+        let mut log =
+            Self { state: ReplicatedState::default(), now: 1_000, actions: Vec::new(), trace };
         let incarnation = Incarnation { counter: 1, id: 7 };
         log.must(
             &person(),
-            Command::Cluster(ClusterCommand::Bootstrap {
+            StateCommand::Cluster(ClusterCommand::Bootstrap {
                 incarnation,
                 cluster: "lab".into(),
                 timing: Timing::LAN,
@@ -119,13 +121,13 @@ impl Log {
         );
         log.must(
             &person(),
-            Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: FEATURE_LEVEL }),
+            StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to: FEATURE_LEVEL }),
         );
-        for side in Side::BOTH {
+        for side in PairSide::BOTH {
             let spec = Box::new(service(side));
             log.must(
                 &person(),
-                Command::Spec(SpecCommand::Put { spec, expect: Expect::Any, settings: None }),
+                StateCommand::Spec(SpecCommand::Put { spec, expect: Expect::Any, settings: None }),
             );
         }
         log.change(&person(), PairChange::Declare { spec: pair(), expect: Expect::Any });
@@ -138,10 +140,15 @@ impl Log {
         }
     }
 
-    pub fn apply(&mut self, by: &Principal, command: &Command) -> Reply {
-        let entry =
-            Entry::at_level(self.state.level(), WallMs(self.now), by.clone(), None, command)
-                .encode();
+    pub fn apply(&mut self, by: &Principal, command: &StateCommand) -> Reply {
+        let entry = CommandEntry::at_level(
+            self.state.feature_level(),
+            WallMs(self.now),
+            by.clone(),
+            None,
+            command,
+        )
+        .encode();
         let applied = self.state.apply(self.state.revision().next(), &entry);
         for it in &applied.audit {
             self.say(format_args!(
@@ -156,7 +163,7 @@ impl Log {
     }
 
     /// Applies a command that the state has no reason to refuse.
-    fn must(&mut self, by: &Principal, command: Command) -> Reply {
+    fn must(&mut self, by: &Principal, command: StateCommand) -> Reply {
         let reply = self.apply(by, &command);
         let is_refused = matches!(reply, Reply::Rejected(_) | Reply::StartQuarantined { .. });
         assert!(!is_refused, "{command:?}: {reply:?}");
@@ -164,22 +171,22 @@ impl Log {
     }
 
     pub fn change(&mut self, by: &Principal, change: PairChange) -> Reply {
-        self.apply(by, &Command::Pair(name("shop"), Box::new(change)))
+        self.apply(by, &StateCommand::Pair(name("shop"), Box::new(change)))
     }
 
-    pub fn pair(&self) -> Arc<Pair> {
+    pub fn pair(&self) -> Arc<PairRow> {
         self.state.pairs()["shop"].clone()
     }
 
     /// The role of a site, if it has a holder.
-    pub fn role(&self, side: Side) -> Option<Arc<ServiceRole>> {
+    pub fn role(&self, side: PairSide) -> Option<Arc<ServiceRole>> {
         self.state.roles().get(&site(side)).filter(|it| it.holder.is_some()).cloned()
     }
 
     /// A new session of an instance's agent. For the holder it becomes the lease.
-    pub fn start(&mut self, side: Side, instance: &InstanceName, is_primary: bool) {
+    pub fn start(&mut self, side: PairSide, instance: &InstanceName, is_primary: bool) {
         let (by, nonce, service) = (agent(side, instance), Nonce(1), site(side));
-        let open = Command::Session(SessionCommand::Open {
+        let open = StateCommand::Session(SessionCommand::Open {
             ttl_ms: TTL_MS,
             renew_interval_ms: 300,
             fence_budget_ms: 250,
@@ -190,7 +197,7 @@ impl Log {
             unreachable!("a session is opened or refused")
         };
         let row = self.state.roles().get(&service).and_then(|it| it.instances.get(instance));
-        let (boot, seen) = row.map(|it| (it.boot, it.pledged)).unwrap_or_default();
+        let (boot, seen) = row.map(|it| (it.boot, it.promised_directive)).unwrap_or_default();
         let data = Some(DataIdentity {
             system: 1,
             generation: 1,
@@ -198,11 +205,11 @@ impl Log {
             position: None,
             out_of_recovery: is_primary,
         });
-        let (fencer, run) = (Armed::Armed, Nonce(0));
+        let (fencer, run) = (FencerGuarantee::Armed, Nonce(0));
         let start = Box::new(AgentStart { session, nonce, boot, disk: 1, seen, data, fencer, run });
         self.must(
             &by,
-            Command::Role(
+            StateCommand::Role(
                 service,
                 RoleCommand::AcceptStart { instance: instance.clone(), start, level: None },
             ),
@@ -210,32 +217,38 @@ impl Log {
     }
 
     /// The first grant in this life of the cluster.
-    pub fn adopt(&mut self, side: Side, primary: &InstanceName) {
+    pub fn adopt(&mut self, side: PairSide, primary: &InstanceName) {
         for it in INSTANCES {
             self.start(side, &name(it), it == primary.as_str());
         }
         let grant =
-            Command::Role(site(side), RoleCommand::GrantFirst { candidate: primary.clone() });
+            StateCommand::Role(site(side), RoleCommand::GrantFirst { candidate: primary.clone() });
         self.must(&Principal::cluster(), grant);
     }
 
-    pub fn open_fence(&mut self, side: Side, seen: Epoch) {
+    pub fn open_fence(&mut self, side: PairSide, seen: Epoch) {
         let kind = FenceKind::Failover { verdict: "dead".into(), to: None };
-        let fence = Command::Role(
+        let fence = StateCommand::Role(
             site(side),
             RoleCommand::OpenFence { kind, seen, reason: "it failed".into() },
         );
         self.must(&Principal::cluster(), fence);
     }
 
-    fn receipt(&mut self, side: Side, role: &ServiceRole, instance: &InstanceName, proof: Proof) {
+    fn receipt(
+        &mut self,
+        side: PairSide,
+        role: &ServiceRole,
+        instance: &InstanceName,
+        proof: FenceAckKind,
+    ) {
         let Some(fence) = role.fence.as_ref().map(|it| it.fence) else { return };
         let position = Position { epoch: role.epoch, end: Lsn(1), timeline: role.timeline };
         let receipt = Box::new(Receipt {
             instance: instance.clone(),
             fence,
             proof,
-            position: (proof == Proof::Recruited).then_some(position),
+            position: (proof == FenceAckKind::Recruited).then_some(position),
             boot: role.instances[instance].boot,
             nonce: Nonce(1),
             generation: 1,
@@ -243,22 +256,23 @@ impl Log {
         });
         self.must(
             &agent(side, instance),
-            Command::Role(site(side), RoleCommand::RecordReceipt { receipt, stopped: None }),
+            StateCommand::Role(site(side), RoleCommand::RecordReceipt { receipt, stopped: None }),
         );
     }
 
     /// Grants the role to a standby. If it `loses` commits, the sync set is not met, and people approve.
-    pub fn grant_next(&mut self, side: Side, role: &ServiceRole, loses: bool) {
+    pub fn grant_next(&mut self, side: PairSide, role: &ServiceRole, loses: bool) {
         let (Some(holder), Some(open)) = (&role.holder, &role.fence) else { return };
-        let (mut standbys, fence, loss) = (role.others(holder), open.fence, Loss::default());
-        standbys.sort_by_key(|it| role.counts(it));
+        let (mut standbys, fence, loss) =
+            (role.other_instances(holder), open.fence, DataLoss::default());
+        standbys.sort_by_key(|it| role.is_sync_member(it));
         let (candidate, mut approval) = (standbys[0].clone(), None);
-        self.receipt(side, role, &candidate, Proof::Recruited);
+        self.receipt(side, role, &candidate, FenceAckKind::Recruited);
         if loses {
-            self.receipt(side, role, holder, Proof::Stopped);
+            self.receipt(side, role, holder, FenceAckKind::Stopped);
             let (service, candidate, question) =
                 (site(side), candidate.clone(), "lose commits?".into());
-            let ask = Command::Role(
+            let ask = StateCommand::Role(
                 service,
                 RoleCommand::OpenApproval { fence, candidate, loss, without_out: false, question },
             );
@@ -267,48 +281,52 @@ impl Log {
                 (site(side), self.state.revision(), "no other is left".into());
             self.must(
                 &person(),
-                Command::Role(
+                StateCommand::Role(
                     service,
                     RoleCommand::AnswerApproval { approval: id, granted: true, reason },
                 ),
             );
             approval = Some(id);
         } else {
-            self.receipt(side, role, &standbys[1], Proof::Recruited);
+            self.receipt(side, role, &standbys[1], FenceAckKind::Recruited);
         }
-        let grant =
-            Command::Role(site(side), RoleCommand::GrantRole { fence, candidate, loss, approval });
+        let grant = StateCommand::Role(
+            site(side),
+            RoleCommand::GrantRole { fence, candidate, loss, approval },
+        );
         self.must(&Principal::cluster(), grant);
     }
 
-    pub fn record_promotion(&mut self, side: Side, role: &ServiceRole) {
+    pub fn record_promotion(&mut self, side: PairSide, role: &ServiceRole) {
         let (by, epoch, timeline) = (Principal::cluster(), role.epoch, role.timeline);
         self.must(
             &by,
-            Command::Role(
+            StateCommand::Role(
                 site(side),
                 RoleCommand::RecordPromotion { epoch, timeline, switch: Lsn(1) },
             ),
         );
     }
 
-    pub fn confirm_covered(&mut self, side: Side, role: &ServiceRole) {
+    pub fn confirm_covered(&mut self, side: PairSide, role: &ServiceRole) {
         if let Some(set) = role.set.as_ref().map(|it| it.revision) {
-            let covered =
-                Command::Role(site(side), RoleCommand::ConfirmCovered { epoch: role.epoch, set });
+            let covered = StateCommand::Role(
+                site(side),
+                RoleCommand::ConfirmCovered { epoch: role.epoch, set },
+            );
             self.must(&Principal::cluster(), covered);
         }
     }
 
     /// Whether the lease was extended.
-    pub fn renew(&mut self, side: Side, role: &ServiceRole, boot: MachineBoot) -> bool {
+    pub fn renew(&mut self, side: PairSide, role: &ServiceRole, boot: MachineBoot) -> bool {
         let Some(lease) = &role.lease else { return false };
         let (session, known_grant) = (lease.session, lease.lease_revision);
         let acked = self.state.sessions()[&session].renewed;
         let number = RenewalNumber(acked.0 + 1);
         let renewal = Renewal { session, nonce: Nonce(1), number, acked, known_grant };
         let report = Some(Box::new(HolderReport {
-            armed: Armed::Armed,
+            armed: FencerGuarantee::Armed,
             boot,
             sent: HolderInstant(self.now * 1_000),
             watermark: None,
@@ -318,7 +336,7 @@ impl Log {
             hold_limit_ms: HOLD_MS,
             promises: None,
         }));
-        let renew = Command::renew(&[FullRenewal { renewal, report }], FEATURE_LEVEL);
+        let renew = StateCommand::renew(&[RenewalWithReport { renewal, report }], FEATURE_LEVEL);
         let reply = self.must(&Principal::cluster(), renew);
         let Reply::Renewed { outcomes, .. } = reply else { return false };
         matches!(outcomes[0], RenewalOutcome::Extended { .. })
@@ -326,12 +344,13 @@ impl Log {
 
     pub fn expire(&mut self, role: &ServiceRole) {
         let Some(session) = role.lease.as_ref().map(|it| it.session) else { return };
-        let lapsed = vec![Lapsed { session, seen: self.state.sessions()[&session].renewed }];
-        self.must(&Principal::cluster(), Command::Session(SessionCommand::Expire { lapsed }));
+        let lapsed =
+            vec![ExpiredSession { session, seen: self.state.sessions()[&session].renewed }];
+        self.must(&Principal::cluster(), StateCommand::Session(SessionCommand::Expire { lapsed }));
     }
 
     /// Records that the hold has ended, unless the log has that already.
-    pub fn lapse_hold(&mut self, side: Side, role: &ServiceRole) {
+    pub fn lapse_hold(&mut self, side: PairSide, role: &ServiceRole) {
         let service = site(side);
         let last = self.state.holders().get(&service).and_then(|it| it.renewal.as_ref());
         let (Some(last), Some(fence)) = (last, role.fence.as_ref().map(|it| it.fence)) else {
@@ -339,10 +358,13 @@ impl Log {
         };
         let lapsed = self.state.outs().get(&service).and_then(|it| it.lapsed);
         if lapsed.is_none_or(|(under, _)| under != fence) {
-            let last = Lapsed { session: last.session, seen: last.number };
+            let last = ExpiredSession { session: last.session, seen: last.number };
             self.apply(
                 &Principal::cluster(),
-                &Command::Role(service, RoleCommand::LapseHold { fence, last, limit_ms: HOLD_MS }),
+                &StateCommand::Role(
+                    service,
+                    RoleCommand::LapseHold { fence, last, limit_ms: HOLD_MS },
+                ),
             );
         }
     }
@@ -350,11 +372,11 @@ impl Log {
     /// Begins a new life of the cluster from a backup.
     pub fn restore(&mut self, backup: &[u8]) {
         let incarnation = Incarnation { counter: self.state.incarnation().counter + 1, id: 7 };
-        self.state = State::decode_snapshot(backup).expect("the state wrote it");
+        self.state = ReplicatedState::decode_snapshot(backup).expect("the state wrote it");
         let reason = Reason::from("the nodes are lost");
         self.must(
             &person(),
-            Command::Cluster(ClusterCommand::BeginIncarnation {
+            StateCommand::Cluster(ClusterCommand::BeginIncarnation {
                 incarnation,
                 reason,
                 hold_ms: None,

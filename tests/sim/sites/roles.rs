@@ -1,8 +1,8 @@
 //! Leases, holds and role changes inside one site. The proofs of a role change are always at hand here.
 
-use regent_core::lease::Rules;
+use regent_core::lease::ClockMargins;
 use regent_core::role::MachineBoot;
-use regent_core::site::Side;
+use regent_core::site::PairSide;
 use regent_core::state::role::row::ServiceRole;
 
 use super::Mutant;
@@ -16,7 +16,7 @@ const LOSS_AT_MOST: u64 = 30;
 
 impl World {
     /// The fencer ends a primary whose hold is over.
-    pub fn end_hold(&mut self, side: Side) {
+    pub fn end_hold(&mut self, side: PairSide) {
         let me = &self.sites[side];
         if me.is_running && self.log.now >= me.holds_until {
             self.log.say(format_args!("the hold of {} ends", site(side)));
@@ -24,7 +24,7 @@ impl World {
         }
     }
 
-    pub fn drive_role(&mut self, side: Side) {
+    pub fn drive_role(&mut self, side: PairSide) {
         let (now, me) = (self.log.now, &self.sites[side]);
         let (is_away, silent_ms) = (now < me.away_until, now - me.renewed_at);
         match self.log.role(side) {
@@ -56,28 +56,29 @@ impl World {
         }
     }
 
-    fn renew(&mut self, side: Side, role: &ServiceRole) {
+    fn renew(&mut self, side: PairSide, role: &ServiceRole) {
         let (now, me) = (self.log.now, &mut self.sites[side]);
         if self.log.renew(side, role, me.boot) {
-            (me.renewed_at, me.holds_until) = (now, now + Rules::LAW.short(HOLD_MS).as_ms());
+            (me.renewed_at, me.holds_until) =
+                (now, now + ClockMargins::PRODUCTION.shortened_ttl(HOLD_MS).as_ms());
         }
     }
 
     /// All processes of the primary end.
-    pub fn stop(&mut self, side: Side) {
+    pub fn stop(&mut self, side: PairSide) {
         let me = &mut self.sites[side];
         (me.is_running, me.is_open, me.listens) = (false, false, false);
         me.db.writers.clear();
     }
 
     /// A primary that runs is adopted with its clients and its gates.
-    fn adopt(&mut self, side: Side) {
+    fn adopt(&mut self, side: PairSide) {
         self.log.adopt(side, &self.sites[side].instance);
         self.take_role(side);
         self.ledger.adopted(side, self.log.now, self.sites[side].holds_until);
     }
 
-    fn promote(&mut self, side: Side, role: &ServiceRole) {
+    fn promote(&mut self, side: PairSide, role: &ServiceRole) {
         let (now, me) = (self.log.now, &mut self.sites[side]);
         let runs_on = me.db.disk.slot.filter(|_| me.listens && self.random.chance(500));
         me.old_primary = runs_on.map(|slot| (slot, now + 3_000));
@@ -109,7 +110,7 @@ impl World {
         self.count("role changes");
     }
 
-    fn take_role(&mut self, side: Side) {
+    fn take_role(&mut self, side: PairSide) {
         let role = self.log.role(side).expect("it has just been granted");
         let me = &mut self.sites[side];
         me.instance = role.holder.clone().expect("the role has a holder");
@@ -122,7 +123,7 @@ impl World {
     }
 
     /// A new primary sets its gates before it lets clients in (P3).
-    pub fn open(&mut self, side: Side) {
+    pub fn open(&mut self, side: PairSide) {
         let Some(order) = self.sites[side].agent.order.clone() else { return };
         self.sites[side].is_open =
             self.leaves_out(Mutant::GatesAtStart) || self.set_gates(side, &order).is_some();

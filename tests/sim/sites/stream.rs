@@ -3,8 +3,8 @@
 
 use regent_core::id::Epoch;
 use regent_core::role::Lsn;
-use regent_core::site::judge::{Offered, may_resume};
-use regent_core::site::{Fact, Hearing, Side};
+use regent_core::site::checks::{PublisherState, check_resume};
+use regent_core::site::{PairSide, SiteFact, SubscriptionState};
 
 use super::Mutant;
 use super::database::{Change, Record, Rows};
@@ -24,13 +24,13 @@ pub struct Load {
 
 impl World {
     /// Whether `side` reaches the other site's primary of this epoch.
-    fn reaches(&self, side: Side, source: Epoch) -> bool {
+    fn reaches(&self, side: PairSide, source: Epoch) -> bool {
         let there = &self.sites[side.other()];
         self.log.now >= self.line_cut_until && there.is_open && there.role == source
     }
 
     /// The worker confirms what its own disk has, before the sync set has it.
-    pub fn apply_changes(&mut self, side: Side) {
+    pub fn apply_changes(&mut self, side: PairSide) {
         let me = &self.sites[side];
         let Some(slot) = me.db.disk.slot.filter(|_| me.listens) else { return };
         // The subscription names a server, and that server outlasts an epoch when it is adopted.
@@ -48,7 +48,7 @@ impl World {
     }
 
     /// The worker of an old primary that runs on confirms changes that its site will never have.
-    pub fn apply_at_old_primary(&mut self, side: Side) {
+    pub fn apply_at_old_primary(&mut self, side: PairSide) {
         let Some((slot, _)) = self.sites[side].old_primary.filter(|it| self.log.now < it.1) else {
             return;
         };
@@ -59,14 +59,14 @@ impl World {
     }
 
     /// One turn of the loop for the stream.
-    pub fn hear(&mut self, side: Side) {
+    pub fn hear(&mut self, side: PairSide) {
         let agent = &self.sites[side].agent;
         let fact = match agent.hearing.clone().filter(|_| agent.heard.is_none()) {
-            None | Some(Hearing::Nothing) => None,
-            Some(Hearing::From(source)) => self.listen(side, source.epoch),
-            Some(Hearing::Refill { id, source, values }) => self
+            None | Some(SubscriptionState::Nothing) => None,
+            Some(SubscriptionState::From(source)) => self.listen(side, source.epoch),
+            Some(SubscriptionState::Refill { id, source, values }) => self
                 .refill(side, source.epoch, values.as_deref())
-                .map(|row_count| Fact::Refilled { id, row_count }),
+                .map(|row_count| SiteFact::Refilled { id, row_count }),
         };
         if let Some(fact) = fact {
             self.log.say(format_args!("{} ends its hearing: {fact:?}", site(side)));
@@ -75,7 +75,7 @@ impl World {
         }
     }
 
-    fn listen(&mut self, side: Side, source: Epoch) -> Option<Fact> {
+    fn listen(&mut self, side: PairSide, source: Epoch) -> Option<SiteFact> {
         let me = &self.sites[side];
         let is_silent = self.log.now - me.agent.beaten_at >= DOUBT_AFTER_MS;
         if me.agent.attached.is_none() || is_silent || !me.listens {
@@ -91,15 +91,15 @@ impl World {
         None
     }
 
-    fn attach(&mut self, side: Side, source: Epoch) -> Result<(), Fact> {
+    fn attach(&mut self, side: PairSide, source: Epoch) -> Result<(), SiteFact> {
         let (reaches, mutant) = (self.reaches(side, source), self.options.mutant);
         let (me, there) = self.both(side);
         let slot = (me.role, source);
         let Some(had) = me.db.disk.slot else {
-            return Err(Fact::Broken { why: "it has no subscription".into(), both: false });
+            return Err(SiteFact::Broken { why: "it has no subscription".into(), both: false });
         };
         if me.db.disk.lacking.contains(&true) {
-            return Err(Fact::Broken { why: "it has lost a barrier".into(), both: false });
+            return Err(SiteFact::Broken { why: "it has lost a barrier".into(), both: false });
         }
         me.listens &= had == slot;
         me.agent.attached = None;
@@ -112,12 +112,14 @@ impl World {
                 there.db.slots.get(&had).copied().filter(|_| mutant == Some(Mutant::TrailingSlot));
             there.db.drop_slots(me.role);
             let heard = me.db.disk.heard();
-            let mut offered =
-                Offered { history: there.db.history(), keeps_from: there.db.trailing.map(Lsn) };
+            let mut offered = PublisherState {
+                history: there.db.history(),
+                keeps_from: there.db.trailing.map(Lsn),
+            };
             if mutant == Some(Mutant::History) {
                 offered.history.push((heard.timeline, heard.position));
             }
-            may_resume(heard, &offered)?;
+            check_resume(heard, &offered)?;
             there.db.slots.extend(old.or(there.db.trailing).map(|from| (slot, from)));
         }
         if !me.listens {
@@ -128,7 +130,7 @@ impl World {
     }
 
     /// Drops the subscription.
-    pub fn forget(&mut self, side: Side) {
+    pub fn forget(&mut self, side: PairSide) {
         let me = &mut self.sites[side];
         me.listens = false;
         if me.db.disk.slot.is_some() {
@@ -137,7 +139,7 @@ impl World {
     }
 
     /// Returns the number of rows when the refill has committed.
-    fn refill(&mut self, side: Side, source: Epoch, values: Option<&[u32]>) -> Option<u64> {
+    fn refill(&mut self, side: PairSide, source: Epoch, values: Option<&[u32]>) -> Option<u64> {
         self.forget(side);
         if !self.reaches(side, source) {
             self.sites[side].agent.load = None;
@@ -168,7 +170,12 @@ impl World {
     }
 
     /// A new slot waits for the transactions that are open, so its snapshot has only synced commits.
-    fn take_snapshot(&mut self, side: Side, source: Epoch, values: Option<&[u32]>) -> Option<Load> {
+    fn take_snapshot(
+        &mut self,
+        side: PairSide,
+        source: Epoch,
+        values: Option<&[u32]>,
+    ) -> Option<Load> {
         let now = self.log.now;
         let (me, there) = self.both(side);
         let is_named = |part: usize| values.is_none_or(|all| all.contains(&(part as u32)));

@@ -1,15 +1,15 @@
 //! Time, messages and clients. One tick gives each part of each site one turn.
 
 use regent_core::authz::Principal;
-use regent_core::decide::facts::Facts;
-use regent_core::decide::pairs::Pairs;
-use regent_core::decide::roles::View;
+use regent_core::decide::facts::LeaderFacts;
+use regent_core::decide::pairs::PairDecider;
+use regent_core::decide::roles::LeaderView;
 use regent_core::id::{Epoch, InstanceName};
 use regent_core::lease::skew::SkewVerdict;
 use regent_core::role::MachineBoot;
-use regent_core::site::{Side, SiteOrder, SiteReport};
+use regent_core::site::{PairSide, SiteOrder, SiteReport};
 use regent_core::state::pair::PairChange;
-use regent_core::time::{Reading, WallMs};
+use regent_core::time::{ClockReading, WallMs};
 
 use super::agent::Agent;
 use super::check::Ledger;
@@ -57,9 +57,9 @@ pub struct Site {
 }
 
 impl Site {
-    fn new(side: Side) -> Self {
+    fn new(side: PairSide) -> Self {
         Self {
-            db: Database::new(side == Side::First),
+            db: Database::new(side == PairSide::First),
             agent: Agent::default(),
             instance: name("a"),
             role: Epoch::NONE,
@@ -95,7 +95,7 @@ pub struct World {
     pub random: Random,
     pub log: Log,
     pub sites: [Site; 2],
-    pub leader: Pairs,
+    pub leader: PairDecider,
     pub ledger: Ledger,
     pub line_cut_until: u64,
     /// A snapshot of the state, for a restore.
@@ -104,7 +104,7 @@ pub struct World {
     pub is_calm: bool,
     pub stats: Stats,
     /// Each with the instant of its arrival, and its site.
-    messages: Vec<(u64, Side, Message)>,
+    messages: Vec<(u64, PairSide, Message)>,
 }
 
 impl World {
@@ -115,8 +115,8 @@ impl World {
             random: Random::new(seed),
             backup: log.state.encode_snapshot(),
             log,
-            sites: Side::BOTH.map(Site::new),
-            leader: Pairs::default(),
+            sites: PairSide::BOTH.map(Site::new),
+            leader: PairDecider::default(),
             ledger: Ledger::default(),
             line_cut_until: 0,
             is_calm: false,
@@ -132,7 +132,7 @@ impl World {
         }
         self.is_calm = true;
         self.settle();
-        if let Err(broken) = self.log.state.check() {
+        if let Err(broken) = self.log.state.check_invariants() {
             self.violated(broken.to_string());
         }
         let hash = u128::from_le_bytes(self.log.state.rolling_hash()) as u64;
@@ -150,7 +150,7 @@ impl World {
         let before = self.stats.get("hand-overs").copied();
         while self.ledger.violation.is_none() {
             let has_moved = self.stats.get("hand-overs").copied() > before;
-            if !has_moved && self.log.state.why_no_hand_over(&self.log.pair()).is_none() {
+            if !has_moved && self.log.state.hand_over_blocker(&self.log.pair()).is_none() {
                 self.ask_for_hand_over();
             }
             self.tick(!has_moved);
@@ -158,7 +158,7 @@ impl World {
                 if has_moved { self.why_unsettled() } else { Some("no hand-over succeeds".into()) };
             let Some(why) = why else { return };
             if self.log.now >= until {
-                let hindrance = self.log.state.why_no_hand_over(&self.log.pair());
+                let hindrance = self.log.state.hand_over_blocker(&self.log.pair());
                 self.violated(format!("after the faults {why}; {}", hindrance.unwrap_or_default()));
             }
         }
@@ -166,8 +166,8 @@ impl World {
 
     fn tick(&mut self, has_clients: bool) {
         self.log.now += TICK_MS;
-        Side::BOTH.into_iter().for_each(|side| self.end_hold(side));
-        for side in Side::BOTH {
+        PairSide::BOTH.into_iter().for_each(|side| self.end_hold(side));
+        for side in PairSide::BOTH {
             self.drive_role(side);
             self.send_order(side);
             self.deliver(side);
@@ -185,7 +185,7 @@ impl World {
         }
     }
 
-    fn work(&mut self, side: Side) {
+    fn work(&mut self, side: PairSide) {
         self.apply_at_old_primary(side);
         self.apply_changes(side);
         let me = &self.sites[side];
@@ -209,7 +209,7 @@ impl World {
         }
     }
 
-    fn send_order(&mut self, side: Side) {
+    fn send_order(&mut self, side: PairSide) {
         let Some(role) = self.log.role(side) else { return };
         let order = self.log.state.site_order(&site(side)).expect("the service is a site");
         if self.sites[side].agent.order.as_ref() != Some(&order) {
@@ -218,7 +218,7 @@ impl World {
     }
 
     /// Senders repeat a message until it has had its effect, so a late one is also a duplicate.
-    fn send(&mut self, side: Side, message: Message) {
+    fn send(&mut self, side: PairSide, message: Message) {
         let delay_ms = match self.random.below(if self.is_calm { 80 } else { 100 }) {
             0..60 => 0,
             60..80 => self.random.below(300),
@@ -230,7 +230,7 @@ impl World {
         }
     }
 
-    fn deliver(&mut self, side: Side) {
+    fn deliver(&mut self, side: PairSide) {
         let now = self.log.now;
         let due = self.messages.extract_if(.., |(at, to, _)| *at <= now && *to == side);
         for (.., message) in due.collect::<Vec<_>>() {
@@ -248,7 +248,7 @@ impl World {
     }
 
     /// Clients follow no routes: they try each partition in each site.
-    fn serve_clients(&mut self, side: Side, has_clients: bool) {
+    fn serve_clients(&mut self, side: PairSide, has_clients: bool) {
         let (now, me) = (self.log.now, &mut self.sites[side]);
         if !me.is_open {
             return;
@@ -285,12 +285,12 @@ impl World {
     }
 
     fn lead(&mut self) {
-        let view = View {
+        let view = LeaderView {
             state: &self.log.state,
-            facts: &Facts::default(),
+            facts: &LeaderFacts::default(),
             term: Some(1),
             skew: SkewVerdict::Agrees,
-            now: Reading::at_us(self.log.now * 1_000),
+            now: ClockReading::at_us(self.log.now * 1_000),
             wall: WallMs(self.log.now),
         };
         for command in self.leader.decide(&view).commands {
@@ -301,9 +301,9 @@ impl World {
     }
 
     /// This site, and the other one.
-    pub fn both(&mut self, side: Side) -> (&mut Site, &mut Site) {
+    pub fn both(&mut self, side: PairSide) -> (&mut Site, &mut Site) {
         let [first, second] = &mut self.sites;
-        if side == Side::First { (first, second) } else { (second, first) }
+        if side == PairSide::First { (first, second) } else { (second, first) }
     }
 
     pub fn leaves_out(&self, mutant: Mutant) -> bool {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use regent_core::calendar::utc;
+use regent_core::calendar::format_utc;
 use regent_core::id::ServiceName;
 use regent_core::role::Lsn;
 use regent_core::role::condition::ConditionKind;
@@ -11,58 +11,60 @@ use regent_core::time::WallMs;
 use regent_rpc::client::Client;
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::convert::observe::backlog_bytes;
-use regent_rpc::convert::words::WindowKind;
+use regent_rpc::convert::string_enums::WindowKind;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::observation::Run;
 use serde_json::{Value, json};
 
 use super::instance::{replication_state, state};
-use crate::roster::{Member, tags_of, typed};
-use crate::status::{Page, Published};
+use crate::roster::{RosterMember, tags_of, tags_to_json};
+use crate::status::{PublishedStatus, StatusPage};
 
 /// Requests within this time share one answer of the nodes, so that the open port cannot load them.
-const SHARED_FOR: Duration = Duration::from_millis(500);
-const WITHIN: Duration = Duration::from_secs(2);
+const CACHE_TTL: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// An older report says nothing about the present. A resting standby reports more often.
-const RECENT_MS: u64 = 5_000;
+const MAX_REPORT_AGE_MS: u64 = 5_000;
 
 /// One answer of the nodes.
 #[derive(Debug, Default)]
-pub struct Known {
+pub struct CoordinatorView {
     explained: v1::ExplainResponse,
     windows: Vec<v1::Window>,
 }
 
 /// Asks the nodes when the page is requested, and at no other time.
-pub struct Nodes {
+pub struct CoordinatorViewCache {
     client: Client,
     service: ServiceName,
-    last: tokio::sync::Mutex<Option<(Instant, Option<Arc<Known>>)>>,
+    last: tokio::sync::Mutex<Option<(Instant, Option<Arc<CoordinatorView>>)>>,
 }
 
-impl Nodes {
+impl CoordinatorViewCache {
     pub fn new(client: Client, service: ServiceName) -> Self {
-        Self { client: client.with_timeout(WITHIN), service, last: Default::default() }
+        Self { client: client.with_timeout(REQUEST_TIMEOUT), service, last: Default::default() }
     }
 
-    pub(super) async fn ask(&self) -> Option<Arc<Known>> {
+    pub(super) async fn fetch(&self) -> Option<Arc<CoordinatorView>> {
         let mut last = self.last.lock().await;
-        if let Some((_, known)) = last.as_ref().filter(|(at, _)| at.elapsed() < SHARED_FOR) {
+        if let Some((_, known)) = last.as_ref().filter(|(at, _)| at.elapsed() < CACHE_TTL) {
             return known.clone();
         }
         let windows = self.client.list_windows(Freshness::Linearizable);
         let both = tokio::try_join!(self.client.explain(&self.service), windows).ok();
-        let known =
-            both.map(|(explained, all)| Arc::new(Known { explained, windows: all.windows }));
+        let known = both
+            .map(|(explained, all)| Arc::new(CoordinatorView { explained, windows: all.windows }));
         *last = Some((Instant::now(), known.clone()));
         known
     }
 }
 
-impl Known {
-    fn report(&self, name: &str) -> Option<&v1::Observation> {
+impl CoordinatorView {
+    fn recent_observation(&self, name: &str) -> Option<&v1::Observation> {
         let fact = self.explained.instances.iter().find(|it| it.instance == name)?.fact.as_ref()?;
-        fact.observation.as_ref().filter(|_| fact.lost_ms.is_none() && fact.age_ms <= RECENT_MS)
+        fact.observation
+            .as_ref()
+            .filter(|_| fact.lost_ms.is_none() && fact.age_ms <= MAX_REPORT_AGE_MS)
     }
 
     fn scheduled_switchover(&self, service: &str, from: &str) -> Option<Value> {
@@ -71,7 +73,8 @@ impl Known {
         let own = planned
             .filter(|(_, it)| it.kind() == WindowKind::Switchover && it.services == [service]);
         let (at_ms, spec) = own.min_by_key(|(at_ms, _)| *at_ms)?;
-        let mut shown = json!({ "at": utc(WallMs(at_ms)).replace('Z', "+00:00"), "from": from });
+        let mut shown =
+            json!({ "at": format_utc(WallMs(at_ms)).replace('Z', "+00:00"), "from": from });
         if !spec.to.is_empty() {
             shown["to"] = spec.to.as_str().into();
         }
@@ -80,22 +83,27 @@ impl Known {
 }
 
 /// Without `known`, the page has what this agent sees by itself.
-pub fn page(page: &Page, now: &Published, known: Option<&Known>) -> Value {
+pub fn cluster_json(
+    page: &StatusPage,
+    now: &PublishedStatus,
+    known: Option<&CoordinatorView>,
+) -> Value {
     let roster = &page.roster;
-    let leader = roster.members.iter().find(|one| one.leads).map_or("", |one| &one.name);
-    let leader_end = known.and_then(|it| it.report(leader)?.position).map_or(0, |at| at.end);
+    let leader = roster.members.iter().find(|one| one.is_primary).map_or("", |one| &one.name);
+    let leader_end =
+        known.and_then(|it| it.recent_observation(leader)?.position).map_or(0, |at| at.end);
     // Patroni lists no member whose manager is silent, and checks count the members.
-    let is_listed = |one: &&Member| {
-        one.name == roster.me || known.is_none_or(|it| it.report(&one.name).is_some())
+    let is_listed = |one: &&RosterMember| {
+        one.name == roster.me || known.is_none_or(|it| it.recent_observation(&one.name).is_some())
     };
     let members = roster.members.iter().filter(is_listed).map(|one| {
-        let report = known.map(|it| it.report(&one.name));
+        let report = known.map(|it| it.recent_observation(&one.name));
         // This agent probes a new primary only some time after its promotion.
-        let answers = one.answers
+        let is_reachable = one.is_reachable
             || report
                 .flatten()
                 .is_some_and(|it| it.serving.is_some_and(|epoch| epoch.revision > 0));
-        let mut shown = member(&Member { answers, ..one.clone() }, page, now);
+        let mut shown = member(&RosterMember { is_reachable, ..one.clone() }, page, now);
         if let Some(report) = report {
             add_report(&mut shown, one, report, leader_end);
         }
@@ -114,25 +122,25 @@ pub fn page(page: &Page, now: &Published, known: Option<&Known>) -> Value {
     shown
 }
 
-fn member(one: &Member, page: &Page, now: &Published) -> Value {
+fn member(one: &RosterMember, page: &StatusPage, now: &PublishedStatus) -> Value {
     let is_me = one.name == page.roster.me;
     let (host, port) = one.address.rsplit_once(':').unwrap_or((&one.address, ""));
     // Scripts send writes to the leader. So none is named that may have lost its right (S8).
-    let serves = if is_me { now.open } else { now.is_current && one.answers };
-    let role = match (one.leads, one.is_sync) {
+    let serves = if is_me { now.open } else { now.is_current && one.is_reachable };
+    let role = match (one.is_primary, one.is_sync) {
         (true, _) if serves => "leader",
         (true, _) => "unknown",
         (false, true) => "quorum_standby",
         (false, false) => "replica",
     };
-    let state = match (is_me, one.answers) {
+    let state = match (is_me, one.is_reachable) {
         (true, _) => replication_state(now).unwrap_or(state(now)),
         (false, true) => "running",
         (false, false) => "unknown",
     };
-    let tags = match &page.roster.told {
+    let tags = match &page.roster.instruction {
         _ if is_me => page.roster.tags_json(),
-        Some(told) => typed(&tags_of(told, &one.name)),
+        Some(instruction) => tags_to_json(&tags_of(instruction, &one.name)),
         None => json!({}),
     };
     let mut shown = json!({
@@ -146,14 +154,19 @@ fn member(one: &Member, page: &Page, now: &Published) -> Value {
         "timeline": if is_me { now.timeline } else { 0 },
         "tags": tags,
     });
-    if !one.leads {
+    if !one.is_primary {
         let is_known = is_me && now.run == "standby";
         shown["lag"] = if is_known { now.lag_bytes.into() } else { "unknown".into() };
     }
     shown
 }
 
-fn add_report(shown: &mut Value, one: &Member, report: Option<&v1::Observation>, leader_end: u64) {
+fn add_report(
+    shown: &mut Value,
+    one: &RosterMember,
+    report: Option<&v1::Observation>,
+    leader_end: u64,
+) {
     let Some(report) = report else {
         shown["state"] = "unknown".into();
         return;
@@ -178,7 +191,7 @@ fn add_report(shown: &mut Value, one: &Member, report: Option<&v1::Observation>,
     let at = report.position.filter(|_| matches!(report.run(), Run::Primary | Run::Standby));
     let Some(at) = at else { return };
     shown["timeline"] = at.timeline.into();
-    if !one.leads {
+    if !one.is_primary {
         // As in Patroni, `lag` counts the WAL that has not arrived, by two reports of different ages.
         let unreceived = leader_end.saturating_sub(at.end);
         (shown["lag"], shown["receive_lag"]) = (unreceived.into(), unreceived.into());
@@ -210,7 +223,7 @@ mod tests {
     }
 
     fn shown(age_ms: u64) -> Value {
-        let (shared, mut known) = (shared(primary()), Known::default());
+        let (shared, mut known) = (shared(primary()), CoordinatorView::default());
         known.explained.instances =
             vec![view("pg1", Run::Primary, 900, 0), view("pg2", Run::Standby, 100, age_ms)];
         known.explained.role =
@@ -226,7 +239,7 @@ mod tests {
         };
         known.windows = vec![window("other", 0), window("orders", 60_000)];
         let own = shared.lock();
-        page(&own, &own.at(regent_fencer::clock::now()), Some(&known))
+        cluster_json(&own, &own.status_at(regent_fencer::clock::now()), Some(&known))
     }
 
     #[test]
@@ -247,9 +260,9 @@ mod tests {
 
     #[test]
     fn a_primary_that_serves_is_the_leader_before_this_agent_has_probed_it() {
-        let (shared, mut known) = (shared(primary()), Known::default());
+        let (shared, mut known) = (shared(primary()), CoordinatorView::default());
         let mut own = shared.lock();
-        (own.roster.me, own.roster.members[0].answers) = ("pg2".into(), false);
+        (own.roster.me, own.roster.members[0].is_reachable) = ("pg2".into(), false);
         for (revision, role) in [(0, "unknown"), (7, "leader")] {
             let serving = Some(v1::Epoch { revision, ..Default::default() });
             let mut view = view("pg1", Run::Primary, 900, 0);
@@ -258,14 +271,15 @@ mod tests {
                 .flat_map(|it| &mut it.observation)
                 .for_each(|it| it.serving = serving);
             known.explained.instances = vec![view];
-            let shown = page(&own, &own.at(regent_fencer::clock::now()), Some(&known));
+            let shown =
+                cluster_json(&own, &own.status_at(regent_fencer::clock::now()), Some(&known));
             assert_eq!(shown["members"][0]["role"], role);
         }
     }
 
     #[test]
     fn a_member_with_an_old_report_is_not_listed() {
-        let members = &shown(RECENT_MS + 1)["members"];
+        let members = &shown(MAX_REPORT_AGE_MS + 1)["members"];
         assert!(
             members.as_array().expect("a list").iter().all(|it| it["name"] != "pg2"),
             "{members}"

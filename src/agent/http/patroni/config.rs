@@ -1,11 +1,11 @@
 //! `/config`: the declaration, under the keys of Patroni's dynamic configuration.
 
-use regent_core::spec::{CoordinatorLoss, LossBound, Mode, TooFewSync};
+use regent_core::spec::{CoordinatorLoss, LossBound, ReplicationMode, TooFewSync};
 use regent_rpc::convert::agent::Instruction;
 use serde_json::{Value, json};
 
 /// Whether a value is a number, a size, a time or a switch. Any other text may have a password in it.
-fn is_plain(name: &str, value: &str) -> bool {
+fn is_safe_to_show(name: &str, value: &str) -> bool {
     const WORDS: [&str; 8] = ["on", "off", "true", "false", "try", "always", "replica", "logical"];
     const UNITS: [&str; 12] = ["", "B", "kB", "MB", "GB", "TB", "us", "ms", "s", "min", "h", "d"];
     let unit = value.trim_start_matches(|c: char| c.is_ascii_digit() || "-.".contains(c));
@@ -14,11 +14,16 @@ fn is_plain(name: &str, value: &str) -> bool {
         && (WORDS.contains(&value) || unit.len() < value.len() && UNITS.contains(&unit.trim()))
 }
 
-pub fn page(told: &Instruction) -> Value {
-    let (policy, is_quorum) = (&told.spec.policy, told.spec.policy.mode == Mode::Quorum);
-    let parameters = told.settings.iter().flat_map(|it| &it.parameters).map(|(name, value)| {
-        (name.clone(), Value::from(if is_plain(name, value) { value } else { "(hidden)" }))
-    });
+pub fn config_json(instruction: &Instruction) -> Value {
+    let (policy, is_quorum) =
+        (&instruction.spec.policy, instruction.spec.policy.mode == ReplicationMode::Quorum);
+    let parameters =
+        instruction.settings.iter().flat_map(|it| &it.parameters).map(|(name, value)| {
+            (
+                name.clone(),
+                Value::from(if is_safe_to_show(name, value) { value } else { "(hidden)" }),
+            )
+        });
     let parameters = Value::from_iter(parameters);
     let mut shown = json!({
         "ttl": policy.ttl_ms.div_ceil(1_000),
@@ -28,12 +33,12 @@ pub fn page(told: &Instruction) -> Value {
         "failsafe_mode": policy.on_coordinator_loss == CoordinatorLoss::Hold,
         "postgresql": { "use_pg_rewind": true, "use_slots": true, "parameters": parameters },
         // Monitors hash the page, and must also notice a change of a hidden value.
-        "regent": { "revision": told.policy.0 },
+        "regent": { "revision": instruction.policy_revision.0 },
     });
     if policy.loss_bound.max_bytes != LossBound::ANY_BYTES {
         shown["maximum_lag_on_failover"] = policy.loss_bound.max_bytes.into();
     }
-    if told.paused.is_some() {
+    if instruction.paused.is_some() {
         shown["pause"] = true.into();
     }
     shown
@@ -46,11 +51,11 @@ mod tests {
     #[test]
     fn only_numbers_and_switches_are_shown() {
         for value in ["100", "-1", "0.9", "4GB", "30 min", "on"] {
-            assert!(is_plain("work_mem", value), "{value}");
+            assert!(is_safe_to_show("work_mem", value), "{value}");
         }
         for value in ["hunter2", "s", "1234secret", "cp %p /x", "password=1", ""] {
-            assert!(!is_plain("archive_command", value), "{value}");
+            assert!(!is_safe_to_show("archive_command", value), "{value}");
         }
-        assert!(!is_plain("app.pin", "1234"));
+        assert!(!is_safe_to_show("app.pin", "1234"));
     }
 }

@@ -3,14 +3,14 @@
 use regent_core::role::condition::ConditionKind;
 use serde_json::{Value, json};
 
-use crate::status::{Page, Published};
+use crate::status::{PublishedStatus, StatusPage};
 
-pub fn has(now: &Published, kind: ConditionKind) -> bool {
+pub fn has_condition(now: &PublishedStatus, kind: ConditionKind) -> bool {
     now.conditions.contains_key(kind.as_str())
 }
 
 /// The state of the server. A standby's stream is another field.
-pub fn state(now: &Published) -> &'static str {
+pub fn state(now: &PublishedStatus) -> &'static str {
     match now.run {
         "primary" | "standby" if now.answers => "running",
         "primary" | "standby" => "unknown",
@@ -21,22 +21,23 @@ pub fn state(now: &Published) -> &'static str {
     }
 }
 
-pub fn replication_state(now: &Published) -> Option<&'static str> {
+pub fn replication_state(now: &PublishedStatus) -> Option<&'static str> {
     match now.run {
         "standby" if now.streams => Some("streaming"),
-        "standby" if has(now, ConditionKind::ReadsArchive) => Some("in archive recovery"),
+        "standby" if has_condition(now, ConditionKind::ReadsArchive) => Some("in archive recovery"),
         _ => None,
     }
 }
 
 /// Whether this agent knows of no primary that holds its lease.
-pub fn is_unlocked(page: &Page, now: &Published) -> bool {
-    let leader = page.roster.members.iter().find(|one| one.leads);
-    let is_fenced = page.roster.told.as_ref().is_some_and(|told| told.fence.is_some());
+pub fn is_unlocked(page: &StatusPage, now: &PublishedStatus) -> bool {
+    let leader = page.roster.members.iter().find(|one| one.is_primary);
+    let is_fenced =
+        page.roster.instruction.as_ref().is_some_and(|instruction| instruction.fence.is_some());
     !now.is_current || is_fenced || leader.is_none()
 }
 
-pub fn instance(page: &Page, now: &Published) -> Value {
+pub fn instance_json(page: &StatusPage, now: &PublishedStatus) -> Value {
     let (roster, is_primary) = (&page.roster, now.run == "primary");
     let mut shown = json!({
         "state": state(now),
@@ -44,7 +45,7 @@ pub fn instance(page: &Page, now: &Published) -> Value {
         "tags": roster.tags_json(),
         "dcs_last_seen": page.renewed_at_s,
         "patroni": {
-            "version": super::VERSION.map(|it| it.to_string()).join("."),
+            "version": super::PATRONI_VERSION.map(|it| it.to_string()).join("."),
             "regent": regent_rpc::release::version(),
             "scope": roster.service,
             "name": roster.me,
@@ -56,8 +57,8 @@ pub fn instance(page: &Page, now: &Published) -> Value {
             true => json!({ "location": now.end }),
             false => json!({
                 "received_location": now.end,
-                "replayed_location": page.replayed,
-                "paused": has(now, ConditionKind::ReplayPaused),
+                "replayed_location": page.replayed_lsn,
+                "paused": has_condition(now, ConditionKind::ReplayPaused),
             }),
         };
     }
@@ -66,7 +67,7 @@ pub fn instance(page: &Page, now: &Published) -> Value {
     }
     let flags = [
         ("quorum_standby", now.is_sync),
-        ("pending_restart", has(now, ConditionKind::RestartPending)),
+        ("pending_restart", has_condition(now, ConditionKind::RestartPending)),
         ("pause", roster.is_paused()),
         ("cluster_unlocked", is_unlocked(page, now)),
         ("failsafe_mode_is_active", now.held),

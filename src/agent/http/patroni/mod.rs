@@ -19,95 +19,95 @@ use regent_rpc::client::{Client, ClientOptions, OpenError};
 use regent_rpc::tls::{PublicTls, Tls};
 use serde_json::{Value, json};
 
-use self::cluster::Nodes;
-pub use self::instance::instance;
+use self::cluster::CoordinatorViewCache;
+pub use self::instance::instance_json;
 use super::SharedPage;
-use crate::config::Host;
+use crate::config::HostConfig;
 
 /// Tools parse the version as three numbers, and choose by it how to read the pages. These pages are those of
 /// Patroni 4.0, and no release of it has this number.
-const VERSION: [u32; 3] = [4, 0, 99];
+const PATRONI_VERSION: [u32; 3] = [4, 0, 99];
 
 /// The sources of the pages beside the agent's own page.
 #[derive(Default)]
-pub struct Sources {
+pub struct EndpointSources {
     /// `None`: no node can be asked.
-    nodes: Option<Nodes>,
+    coordinators: Option<CoordinatorViewCache>,
     data_dir: PathBuf,
     /// `/metrics` has Patroni's metrics too.
-    pub has_metrics: bool,
+    pub has_patroni_metrics: bool,
     /// The port also speaks TLS.
     pub tls: Option<Arc<PublicTls>>,
 }
 
-impl Sources {
+impl EndpointSources {
     /// The client connects to a node only for the first request of `/cluster`.
-    pub(crate) fn of(
-        Host { config, data_dir, .. }: &Host,
+    pub(crate) fn from_host(
+        HostConfig { config, data_dir, .. }: &HostConfig,
         tls: Arc<Tls>,
     ) -> Result<Self, OpenError> {
         let client = Client::new(&config.nodes, tls, ClientOptions::default())?;
         Ok(Self {
-            nodes: Some(Nodes::new(client, config.service.clone())),
+            coordinators: Some(CoordinatorViewCache::new(client, config.service.clone())),
             data_dir: data_dir.clone(),
-            has_metrics: config.http.patroni_metrics,
+            has_patroni_metrics: config.http.patroni_metrics,
             tls: config.http.tls.as_ref().map(|it| Arc::new(PublicTls::new(&it.cert, &it.key))),
         })
     }
 }
 
-type Shared = State<(SharedPage, Arc<Sources>)>;
-type Answer = (StatusCode, Json<Value>);
+type PatroniState = State<(SharedPage, Arc<EndpointSources>)>;
+type JsonResponse = (StatusCode, Json<Value>);
 
-fn answer(is_sure: bool, body: Value) -> Answer {
+fn respond(is_sure: bool, body: Value) -> JsonResponse {
     (if is_sure { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, Json(body))
 }
 
-pub fn paths(page: SharedPage, sources: Arc<Sources>) -> Router {
+pub fn routes(page: SharedPage, sources: Arc<EndpointSources>) -> Router {
     Router::new()
-        .route("/patroni", get(of_instance))
-        .route("/cluster", get(of_cluster))
-        .route("/config", get(of_config))
-        .route("/history", get(of_history))
+        .route("/patroni", get(get_patroni))
+        .route("/cluster", get(get_cluster))
+        .route("/config", get(get_config))
+        .route("/history", get(get_history))
         .with_state((page, sources))
 }
 
-async fn of_instance(State((page, _)): Shared) -> Answer {
+async fn get_patroni(State((page, _)): PatroniState) -> JsonResponse {
     let page = page.lock();
-    answer(true, instance(&page, &page.at(regent_fencer::clock::now())))
+    respond(true, instance_json(&page, &page.status_at(regent_fencer::clock::now())))
 }
 
-async fn of_cluster(State((page, sources)): Shared) -> Answer {
-    let known = match &sources.nodes {
-        Some(nodes) => nodes.ask().await,
+async fn get_cluster(State((page, sources)): PatroniState) -> JsonResponse {
+    let known = match &sources.coordinators {
+        Some(nodes) => nodes.fetch().await,
         None => None,
     };
     let page = page.lock();
-    let now = page.at(regent_fencer::clock::now());
-    answer(known.is_some(), cluster::page(&page, &now, known.as_deref()))
+    let now = page.status_at(regent_fencer::clock::now());
+    respond(known.is_some(), cluster::cluster_json(&page, &now, known.as_deref()))
 }
 
-async fn of_config(State((page, _)): Shared) -> Answer {
+async fn get_config(State((page, _)): PatroniState) -> JsonResponse {
     let page = page.lock();
-    let body = page.roster.told.as_deref().map(config::page);
-    answer(
-        page.at(regent_fencer::clock::now()).is_current && body.is_some(),
+    let body = page.roster.instruction.as_deref().map(config::config_json);
+    respond(
+        page.status_at(regent_fencer::clock::now()).is_current && body.is_some(),
         body.unwrap_or(json!({})),
     )
 }
 
-async fn of_history(State((page, sources)): Shared) -> Answer {
+async fn get_history(State((page, sources)): PatroniState) -> JsonResponse {
     let timeline = page.lock().published.timeline;
     let file = sources.data_dir.join(format!("pg_wal/{timeline:08X}.history"));
     let text = match timeline {
         1 => Some(String::new()),
         _ => tokio::fs::read_to_string(file).await.ok(),
     };
-    answer(text.is_some(), history(&text.unwrap_or_default()))
+    respond(text.is_some(), history_to_json(&text.unwrap_or_default()))
 }
 
 /// One entry for each earlier timeline: its number, the position at which it ends, and the reason.
-fn history(text: &str) -> Value {
+fn history_to_json(text: &str) -> Value {
     let entry = |line: &str| {
         let mut fields = line.splitn(3, '\t');
         let timeline: u32 = fields.next()?.trim().parse().ok()?;
@@ -129,6 +129,6 @@ mod tests {
             [1, 0x300_0158, "no recovery target specified"],
             [3, 0x1_0000_0010_u64, "before noon"]
         ]);
-        assert_eq!(history(file), wanted);
+        assert_eq!(history_to_json(file), wanted);
     }
 }

@@ -8,15 +8,15 @@ use regent_rpc::pb::v1::preview_role_change_request::Change;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::approvals::Say;
-use super::nodes::Nodes;
+use super::approvals::ApprovalChoice;
+use super::coordinators::CoordinatorMonitor;
 use crate::command::{explanation, simulate, work};
-use crate::connect::Cluster;
-use crate::error::{CliError, Outcome};
-use crate::render::question;
+use crate::connect::ClusterClient;
+use crate::error::{CliError, CliResult};
+use crate::render::approval_request;
 
 #[derive(Deserialize)]
-pub struct Wish {
+pub struct SwitchoverTarget {
     service: String,
     /// Empty: the best candidate.
     to: String,
@@ -24,7 +24,7 @@ pub struct Wish {
 
 /// The parts of a forecast that an operator agrees to.
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Plan {
+struct ConfirmablePlan {
     service: String,
     epoch: (u64, u64),
     from: String,
@@ -37,20 +37,20 @@ struct Plan {
 }
 
 #[derive(Deserialize)]
-pub struct Order {
-    plan: Plan,
+pub struct ConfirmedSwitchover {
+    plan: ConfirmablePlan,
     reason: String,
 }
 
 #[derive(Deserialize)]
-pub struct Vote {
+pub struct ApprovalSubmission {
     service: String,
     approval: u64,
-    say: Say,
+    say: ApprovalChoice,
     reason: String,
 }
 
-impl Plan {
+impl ConfirmablePlan {
     fn request(&self, reason: &str) -> v1::SwitchoverRequest {
         v1::SwitchoverRequest {
             service: self.service.clone(),
@@ -62,10 +62,14 @@ impl Plan {
     }
 }
 
-async fn foresee(cluster: &Cluster, Wish { service, to }: Wish) -> Outcome<(Plan, v1::Forecast)> {
-    let role = explanation::ask(cluster, &service).await?.role.unwrap_or_default();
+async fn forecast_switchover(
+    cluster: &ClusterClient,
+    SwitchoverTarget { service, to }: SwitchoverTarget,
+) -> CliResult<(ConfirmablePlan, v1::Forecast)> {
+    let role = explanation::fetch(cluster, &service).await?.role.unwrap_or_default();
     let epoch = role.epoch.map_or((0, 0), |it| (it.incarnation, it.revision));
-    let mut plan = Plan { service, epoch, from: role.holder, to, ..Plan::default() };
+    let mut plan =
+        ConfirmablePlan { service, epoch, from: role.holder, to, ..ConfirmablePlan::default() };
     loop {
         let change = Some(Change::Switchover(plan.request("a preview")));
         let request = v1::PreviewRoleChangeRequest { change };
@@ -81,19 +85,27 @@ async fn foresee(cluster: &Cluster, Wish { service, to }: Wish) -> Outcome<(Plan
         }
         let (outcome, takes_writes) = (forecast.outcome.clone(), forecast.takes_writes);
         let loss_ms = forecast.loss.and_then(|it| it.ms);
-        return Ok((Plan { outcome, takes_writes, loss_ms, missed, ..plan }, forecast));
+        return Ok((ConfirmablePlan { outcome, takes_writes, loss_ms, missed, ..plan }, forecast));
     }
 }
 
-pub async fn preview(nodes: &Nodes, wish: Wish) -> Outcome<Value> {
-    let (plan, forecast) = foresee(&nodes.for_action()?, wish).await?;
-    Ok(json!({ "plan": plan, "forecast": simulate::as_json(&forecast), "note": work::UNLOGGED }))
+pub async fn preview(nodes: &CoordinatorMonitor, target: SwitchoverTarget) -> CliResult<Value> {
+    let (plan, forecast) = forecast_switchover(&nodes.client_for_action()?, target).await?;
+    Ok(
+        json!({ "plan": plan, "forecast": simulate::as_json(&forecast), "note": work::UNLOGGED_TABLES_NOTE }),
+    )
 }
 
-pub async fn switchover(nodes: &Nodes, Order { plan, reason }: Order) -> Outcome<Value> {
-    let cluster = nodes.for_action()?;
-    let (now, _) =
-        foresee(&cluster, Wish { service: plan.service.clone(), to: plan.to.clone() }).await?;
+pub async fn switchover(
+    nodes: &CoordinatorMonitor,
+    ConfirmedSwitchover { plan, reason }: ConfirmedSwitchover,
+) -> CliResult<Value> {
+    let cluster = nodes.client_for_action()?;
+    let (now, _) = forecast_switchover(
+        &cluster,
+        SwitchoverTarget { service: plan.service.clone(), to: plan.to.clone() },
+    )
+    .await?;
     if now != plan {
         return Err(CliError::refused(
             "the switchover was not started, because the plan has changed since the preview",
@@ -107,24 +119,25 @@ pub async fn switchover(nodes: &Nodes, Order { plan, reason }: Order) -> Outcome
         )
         .because(plan.missed));
     }
-    let request = v1::SwitchoverRequest { request: cluster.request(), ..plan.request(&reason) };
+    let request =
+        v1::SwitchoverRequest { request: cluster.next_request_id(), ..plan.request(&reason) };
     let answer = cluster.call("start the switchover", method::SWITCHOVER, &request);
     Ok(json!({ "operation": answer.await?.operation }))
 }
 
-pub async fn answer(
-    nodes: &Nodes,
-    Vote { service, approval, say, reason }: Vote,
-) -> Outcome<Value> {
-    let cluster = nodes.for_action()?;
+pub async fn answer_approval(
+    nodes: &CoordinatorMonitor,
+    ApprovalSubmission { service, approval, say, reason }: ApprovalSubmission,
+) -> CliResult<Value> {
+    let cluster = nodes.client_for_action()?;
     let request = v1::AnswerApprovalRequest {
-        request: cluster.request(),
+        request: cluster.next_request_id(),
         service,
         approval,
-        granted: say != Say::Deny,
-        unproven_fence: say == Say::ApproveUnproven,
+        granted: say != ApprovalChoice::Deny,
+        unproven_fence: say == ApprovalChoice::ApproveUnproven,
         reason,
     };
     let answer = cluster.call("answer the approval request", method::ANSWER_APPROVAL, &request);
-    Ok(json!({ "approval": answer.await?.approval.as_ref().map(question::as_json) }))
+    Ok(json!({ "approval": answer.await?.approval.as_ref().map(approval_request::as_json) }))
 }

@@ -9,91 +9,107 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use futures::FutureExt as _;
-use regent_core::authz::{Principal, Verb, allows};
+use regent_core::authz::{Permission, Principal, allows};
 use regent_rpc::pb::v1;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::cache::Cache;
-use super::fleet::{self, Fleet, Page};
-use super::nodes::Nodes;
+use super::cache::ResponseCache;
+use super::coordinators::CoordinatorMonitor;
+use super::fleet::{self, FleetSnapshot, PageQuery};
 use super::{actions, approvals, assets, screens};
 use crate::command::demo::Playground;
 use crate::command::{notify, recovery};
-use crate::error::{CliError, Context as _, Kind, Outcome};
+use crate::error::{CliError, CliErrorKind, CliResult, ErrorContext as _};
 
 /// How long viewers share an answer that shows a failover.
-const LIVE: Duration = Duration::from_millis(150);
+const LIVE_CACHE_TTL: Duration = Duration::from_millis(150);
 /// The same for histories.
-const CALM: Duration = Duration::from_secs(2);
+const HISTORY_CACHE_TTL: Duration = Duration::from_secs(2);
 /// The leader judges each service for a fleet, so each service adds this to the life of that answer.
-const PER_SERVICE: Duration = Duration::from_micros(500);
+const CACHE_TTL_PER_SERVICE: Duration = Duration::from_micros(500);
 /// An action has a few names and a reason.
 const MAX_BODY_BYTES: usize = 16 << 10;
 
 pub struct Console {
-    nodes: Arc<Nodes>,
+    nodes: Arc<CoordinatorMonitor>,
     identity: Principal,
     lab: Option<Arc<Playground>>,
-    fleet: Cache<Fleet>,
-    recovery: Cache<Vec<v1::Recovery>>,
-    operations: Cache<Vec<v1::Operation>>,
-    screens: Cache<Value>,
+    fleet: ResponseCache<FleetSnapshot>,
+    recovery: ResponseCache<Vec<v1::Recovery>>,
+    operations: ResponseCache<Vec<v1::Operation>>,
+    screens: ResponseCache<Value>,
 }
 
 /// What a screen is about.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Subject {
+struct ScreenQuery {
     service: String,
     id: u64,
 }
 
 impl Console {
-    pub fn new(nodes: Arc<Nodes>, identity: Principal, lab: Option<Arc<Playground>>) -> Self {
+    pub fn new(
+        nodes: Arc<CoordinatorMonitor>,
+        identity: Principal,
+        lab: Option<Arc<Playground>>,
+    ) -> Self {
         let (fleet, recovery, operations, screens) = Default::default();
         Self { nodes, identity, lab, fleet, recovery, operations, screens }
     }
 
-    fn may(&self, verb: Verb) -> bool {
+    fn has_permission(&self, verb: Permission) -> bool {
         allows(self.identity.role, verb)
     }
 
-    async fn fleet(&self) -> Outcome<Arc<Fleet>> {
-        let life = LIVE + PER_SERVICE * self.nodes.best().map_or(0, |it| it.services as u32);
-        self.fleet.get("", life.min(CALM), self.nodes.read(|it| Fleet::read(it).boxed())).await
+    async fn fleet(&self) -> CliResult<Arc<FleetSnapshot>> {
+        let life = LIVE_CACHE_TTL
+            + CACHE_TTL_PER_SERVICE * self.nodes.newest_status().map_or(0, |it| it.services as u32);
+        self.fleet
+            .get(
+                "",
+                life.min(HISTORY_CACHE_TTL),
+                self.nodes.read(|it| FleetSnapshot::read(it).boxed()),
+            )
+            .await
     }
 
-    async fn recovery(&self) -> Outcome<Arc<Vec<v1::Recovery>>> {
+    async fn recovery(&self) -> CliResult<Arc<Vec<v1::Recovery>>> {
         let read = self.nodes.read(|it| {
-            async move { recovery::fetch(it.leader()?, "", screens::DAYS).await }.boxed()
+            async move { recovery::fetch(it.require_leader()?, "", screens::SLO_PERIOD_DAYS).await }.boxed()
         });
-        self.recovery.get("", CALM, read).await
+        self.recovery.get("", HISTORY_CACHE_TTL, read).await
     }
 
-    async fn operations(&self) -> Outcome<Arc<Vec<v1::Operation>>> {
+    async fn operations(&self) -> CliResult<Arc<Vec<v1::Operation>>> {
         let read = self
             .nodes
             .read(|it| async move { screens::operations(&it.cluster, "", false).await }.boxed());
-        self.operations.get("", CALM, read).await
+        self.operations.get("", HISTORY_CACHE_TTL, read).await
     }
 
     /// What each screen shows around itself. It answers without any node too.
     async fn overview(&self) -> Value {
         let fleet = self.fleet().await;
-        let unknown = fleet.as_ref().map_or_else(Some, |it| it.unknown.as_ref());
+        let unknown = fleet.as_ref().map_or_else(Some, |it| it.health_error.as_ref());
         json!({
             "identity": self.identity.to_string(),
-            "may_run": self.may(Verb::OperationsRun),
-            "may_answer": self.may(Verb::ApprovalsAnswer),
+            "may_run": self.has_permission(Permission::OperationsRun),
+            "may_answer": self.has_permission(Permission::ApprovalsAnswer),
             "lab": self.lab.is_some(),
-            "unknown": unknown.map(fleet::failure),
+            "unknown": unknown.map(fleet::error_json),
             "totals": fleet.as_ref().ok().map(|it| it.totals()),
             "coordinators": screens::coordinators(&self.nodes, unknown),
         })
     }
 
-    async fn screen(&self, name: &str, subject: &Subject, page: &Page) -> Outcome<Value> {
+    async fn screen(
+        &self,
+        name: &str,
+        subject: &ScreenQuery,
+        page: &PageQuery,
+    ) -> CliResult<Value> {
         match name {
             "overview" => Ok(self.overview().await),
             "fleet" => {
@@ -101,27 +117,27 @@ impl Console {
                 Ok(fleet?.page(page, &recovery.unwrap_or_default()))
             }
             "problems" => {
-                let (fleet, notify) = tokio::join!(self.fleet(), self.shared("notify", "", 0));
+                let (fleet, notify) =
+                    tokio::join!(self.fleet(), self.cached_screen("notify", "", 0));
                 let mut value = fleet?.problems(page)?;
                 match notify {
                     Ok(notify) => value["notify"] = notify,
-                    Err(why) => value["unread"] = fleet::failure(&why),
+                    Err(why) => value["unread"] = fleet::error_json(&why),
                 }
                 Ok(value)
             }
-            "recoveries" => Ok(screens::recoveries(&self.recovery().await?, page)),
+            "recoveries" => Ok(screens::recovery_page(&self.recovery().await?, page)),
             "operations" => Ok(screens::history(&self.operations().await?, page)),
-            "approvals" => self.fleet().await?.requests(page),
-            "audit" if !self.may(Verb::AuditRead) => Err(CliError::refused(format!(
-                "{} is not allowed to read the audit log",
-                self.identity
-            ))
+            "approvals" => self.fleet().await?.approval_requests_page(page),
+            "audit" if !self.has_permission(Permission::AuditRead) => Err(CliError::refused(
+                format!("{} is not allowed to read the audit log", self.identity),
+            )
             .hint("start the console with the certificate of an auditor or an admin")),
-            _ => self.shared(name, &subject.service, subject.id).await,
+            _ => self.cached_screen(name, &subject.service, subject.id).await,
         }
     }
 
-    async fn shared(&self, name: &str, service: &str, id: u64) -> Outcome<Value> {
+    async fn cached_screen(&self, name: &str, service: &str, id: u64) -> CliResult<Value> {
         let read = self.nodes.read(|source| match name {
             "service" => screens::service(source, service).boxed(),
             "operation" => screens::operation(source, service, id).boxed(),
@@ -129,14 +145,18 @@ impl Console {
             "report" => screens::report(source, service, id).boxed(),
             "recovery" => screens::recovery(source, service).boxed(),
             "routes" => screens::routes(source, service).boxed(),
-            "notify" => {
-                async move { Ok(notify::as_json(&notify::fetch(source.leader()?).await?)) }.boxed()
+            "notify" => async move {
+                Ok(notify::as_json(&notify::fetch_alerts(source.require_leader()?).await?))
             }
+            .boxed(),
             "audit" => screens::audit(source, id).boxed(),
             _ => std::future::ready(Err(CliError::usage("the console has no such page"))).boxed(),
         });
-        let life =
-            if matches!(name, "report" | "recovery" | "audit" | "notify") { CALM } else { LIVE };
+        let life = if matches!(name, "report" | "recovery" | "audit" | "notify") {
+            HISTORY_CACHE_TTL
+        } else {
+            LIVE_CACHE_TTL
+        };
         let answer = self.screens.get(&format!("{name} {id} {service}"), life, read).await?;
         Ok(Value::clone(&answer))
     }
@@ -145,18 +165,18 @@ impl Console {
 /// Only the actions of the certificate's role have a route, and only a lab has faults.
 pub fn router(console: Console) -> Router {
     let mut router = Router::new().route("/api/{screen}", get(screen));
-    if console.may(Verb::OperationsRun) {
+    if console.has_permission(Permission::OperationsRun) {
         router = router
             .route("/api/do/preview", post(preview))
             .route("/api/do/switchover", post(switchover));
     }
-    if console.may(Verb::ApprovalsAnswer) {
+    if console.has_permission(Permission::ApprovalsAnswer) {
         router = router.route("/api/do/answer", post(answer));
     }
     if let Some(lab) = &console.lab {
         router = router
-            .route("/api/lab", get(hosts).with_state(Arc::clone(lab)))
-            .route("/api/do/fault", post(fault).with_state(Arc::clone(lab)));
+            .route("/api/lab", get(lab_hosts).with_state(Arc::clone(lab)))
+            .route("/api/do/fault", post(inject_fault).with_state(Arc::clone(lab)));
     }
     router
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
@@ -164,54 +184,62 @@ pub fn router(console: Console) -> Router {
         .merge(assets::router())
 }
 
-type Shared = State<Arc<Console>>;
+type ConsoleState = State<Arc<Console>>;
 
 async fn screen(
-    console: Shared,
+    console: ConsoleState,
     name: Path<String>,
-    subject: Query<Subject>,
-    page: Query<Page>,
+    subject: Query<ScreenQuery>,
+    page: Query<PageQuery>,
 ) -> Response {
     reply(console.screen(&name, &subject, &page).await)
 }
 
-async fn preview(console: Shared, Json(wish): Json<actions::Wish>) -> Response {
-    reply(actions::preview(&console.nodes, wish).await)
+async fn preview(console: ConsoleState, Json(target): Json<actions::SwitchoverTarget>) -> Response {
+    reply(actions::preview(&console.nodes, target).await)
 }
 
-async fn switchover(console: Shared, Json(order): Json<actions::Order>) -> Response {
+async fn switchover(
+    console: ConsoleState,
+    Json(order): Json<actions::ConfirmedSwitchover>,
+) -> Response {
     reply(actions::switchover(&console.nodes, order).await)
 }
 
-async fn answer(console: Shared, Json(vote): Json<actions::Vote>) -> Response {
-    reply(actions::answer(&console.nodes, vote).await)
+async fn answer(console: ConsoleState, Json(vote): Json<actions::ApprovalSubmission>) -> Response {
+    reply(actions::answer_approval(&console.nodes, vote).await)
 }
 
 #[derive(Deserialize)]
-struct Fault {
+struct InjectFaultRequest {
     action: String,
     target: String,
 }
 
-async fn hosts(State(lab): State<Arc<Playground>>) -> Response {
-    reply(blocking(move || lab.as_json()).await)
+async fn lab_hosts(State(lab): State<Arc<Playground>>) -> Response {
+    reply(run_blocking(move || lab.as_json()).await)
 }
 
-async fn fault(State(lab): State<Arc<Playground>>, Json(it): Json<Fault>) -> Response {
-    reply(blocking(move || lab.act(&it.action, &it.target).map(|()| json!({}))).await)
+async fn inject_fault(
+    State(lab): State<Arc<Playground>>,
+    Json(it): Json<InjectFaultRequest>,
+) -> Response {
+    reply(run_blocking(move || lab.apply_action(&it.action, &it.target).map(|()| json!({}))).await)
 }
 
-async fn blocking(work: impl FnOnce() -> Outcome<Value> + Send + 'static) -> Outcome<Value> {
+async fn run_blocking(
+    work: impl FnOnce() -> CliResult<Value> + Send + 'static,
+) -> CliResult<Value> {
     tokio::task::spawn_blocking(work).await.or_internal(|| "cannot use the lab".to_owned())?
 }
 
-fn reply(outcome: Outcome<Value>) -> Response {
+fn reply(outcome: CliResult<Value>) -> Response {
     let code = match outcome.as_ref().map_err(|error| error.kind) {
         Ok(_) => StatusCode::OK,
-        Err(Kind::Usage) => StatusCode::BAD_REQUEST,
-        Err(Kind::Refused) => StatusCode::CONFLICT,
-        Err(Kind::Unreachable) => StatusCode::SERVICE_UNAVAILABLE,
-        Err(Kind::Internal) => StatusCode::INTERNAL_SERVER_ERROR,
+        Err(CliErrorKind::Usage) => StatusCode::BAD_REQUEST,
+        Err(CliErrorKind::Refused) => StatusCode::CONFLICT,
+        Err(CliErrorKind::Unreachable) => StatusCode::SERVICE_UNAVAILABLE,
+        Err(CliErrorKind::Internal) => StatusCode::INTERNAL_SERVER_ERROR,
     };
     (code, Json(outcome.unwrap_or_else(|error| error.to_json()))).into_response()
 }

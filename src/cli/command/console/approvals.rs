@@ -1,22 +1,22 @@
 //! Approval requests, each with the answers that can succeed now, their effects and their risks.
 
-use regent_rpc::convert::words::{InstanceState, OperationKind, Phase};
+use regent_rpc::convert::string_enums::{InstanceState, OperationKind, Phase};
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::service_health::Instance;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::nodes::Source;
+use super::coordinators::SelectedCoordinator;
 use super::{fleet, screens};
 use crate::command::{database, explanation};
-use crate::connect::Cluster;
-use crate::error::{CliError, Outcome};
-use crate::render::{question, role};
+use crate::connect::ClusterClient;
+use crate::error::{CliError, CliResult};
+use crate::render::{approval_request, role};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Say {
+pub enum ApprovalChoice {
     Approve,
     /// As `regent approve --unproven-fence`.
     ApproveUnproven,
@@ -24,8 +24,8 @@ pub enum Say {
 }
 
 #[derive(Serialize)]
-pub struct Offer {
-    pub say: Say,
+pub struct AnswerOption {
+    pub say: ApprovalChoice,
     effect: String,
     risk: String,
     /// What the approver must make sure of, because Regent will not.
@@ -33,17 +33,22 @@ pub struct Offer {
 }
 
 /// The open requests, and the granted ones whose approvers can still waive a missing proof.
-pub async fn waiting(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::Operation>> {
+pub async fn awaiting_approval(
+    cluster: &ClusterClient,
+    service: &str,
+) -> CliResult<Vec<v1::Operation>> {
     let request = v1::ListApprovalsRequest { service: service.to_owned(), ..Default::default() };
     let open = cluster.call("list the approval requests", method::LIST_APPROVALS, &request);
     let mut rows = open.await?.operations;
     for row in screens::operations(cluster, service, true).await? {
-        let Some(asked) = row.approval.as_ref().filter(|it| !it.without_out && !is_plain(it))
+        let Some(approval) =
+            row.approval.as_ref().filter(|it| !it.without_out && !waives_no_proof(it))
         else {
             continue;
         };
-        let is_granted = asked.answer.as_ref().is_some_and(|it| it.granted);
-        if is_granted && promotes(&row) && matches!(row.phase(), Phase::Approval | Phase::Fence) {
+        let is_granted = approval.answer.as_ref().is_some_and(|it| it.granted);
+        if is_granted && is_promotion(&row) && matches!(row.phase(), Phase::Approval | Phase::Fence)
+        {
             rows.retain(|it| (&it.service, it.id) != (&row.service, row.id));
             rows.push(row);
         }
@@ -51,39 +56,39 @@ pub async fn waiting(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::Operat
     Ok(rows)
 }
 
-fn promotes(row: &v1::Operation) -> bool {
+fn is_promotion(row: &v1::Operation) -> bool {
     role::is_role_change(row) || row.kind() == OperationKind::Takeover
 }
 
 /// Whether the request waives no proof.
-fn is_plain(asked: &v1::Approval) -> bool {
-    question::plain_answers(asked).is_some()
+fn waives_no_proof(approval: &v1::Approval) -> bool {
+    approval_request::effects_without_waiver(approval).is_some()
 }
 
-fn sentence(words: &str) -> String {
+fn as_sentence(words: &str) -> String {
     let (first, rest) = words.split_at(1);
     format!("{}{rest}.", first.to_uppercase())
 }
 
-pub async fn request(source: Source, service: &str, id: u64) -> Outcome<Value> {
-    let cluster = source.leader()?;
-    let rows = waiting(cluster, service).await?;
+pub async fn request(source: SelectedCoordinator, service: &str, id: u64) -> CliResult<Value> {
+    let cluster = source.require_leader()?;
+    let rows = awaiting_approval(cluster, service).await?;
     let found =
         rows.iter().find_map(|row| Some((row, row.approval.as_ref().filter(|it| it.id == id)?)));
-    let (row, asked) = found
+    let (row, approval) = found
         .ok_or_else(|| CliError::refused(format!("approval request {id} is no longer open")))?;
     let (mut seen, mut notes) = (v1::ExplainResponse::default(), Vec::new());
     if role::is_role_change(row) {
-        seen = explanation::ask(cluster, service).await?;
-        notes = question::parts(asked).0;
-    } else if !promotes(row)
+        seen = explanation::fetch(cluster, service).await?;
+        notes = approval_request::blockers_and_likely_loss(approval).0;
+    } else if !is_promotion(row)
         && !matches!(row.kind(), OperationKind::Policy | OperationKind::SourceTakeover)
     {
-        notes = database::newest(cluster, service).await?.notes;
+        notes = database::fetch_latest_cutover(cluster, service).await?.notes;
     }
-    let terms = asked.terms.clone().unwrap_or_default();
-    let unanswered = match question::plain_answers(asked) {
-        _ if asked.answer.is_some() => {
+    let terms = approval.terms.clone().unwrap_or_default();
+    let unanswered = match approval_request::effects_without_waiver(approval) {
+        _ if approval.answer.is_some() => {
             "The request is approved. Regent is still waiting for the missing proof, such as \
              confirmation that the old primary has stopped."
                 .to_owned()
@@ -97,32 +102,42 @@ pub async fn request(source: Source, service: &str, id: u64) -> Outcome<Value> {
         None => "Without an answer, Regent keeps waiting.".to_owned(),
     };
     Ok(json!({
-        "operation": role::operation(row),
+        "operation": role::operation_json(row),
         "health": seen.health.as_ref().map(fleet::summary),
         "notes": notes,
-        "needs": question::needs_of(asked, &terms),
-        "old_host": host_of(&seen, &row.from),
-        "protection": protection(&seen, &row.from, &asked.candidate),
-        "old_primary": (promotes(row) && !is_plain(asked)).then(|| question::goes_on(&terms)),
-        "offers": offers(row, asked, question::expects_proof(&seen, &row.from, &terms)),
-        "proof": question::proof(asked),
-        "is_plain": is_plain(asked),
+        "needs": approval_request::approval_progress_for_request(approval, &terms),
+        "old_host": describe_host(&seen, &row.from),
+        "protection": describe_remaining_standbys(&seen, &row.from, &approval.candidate),
+        "old_primary": (is_promotion(row) && !waives_no_proof(approval)).then(|| approval_request::describe_commit_time_limit(&terms)),
+        "offers": answer_options(row, approval, approval_request::is_fencing_proof_expected(&seen, &row.from, &terms)),
+        "proof": approval_request::cited_proof(approval),
+        "is_plain": waives_no_proof(approval),
         "unanswered": unanswered,
     }))
 }
 
 /// Where an approver finds the machine of this instance.
-fn host_of(seen: &v1::ExplainResponse, instance: &str) -> Option<String> {
-    let address = &seen.instances.iter().find(|it| it.instance == instance)?.address;
-    let place =
-        seen.health.as_ref()?.instances.iter().find(|it| it.name == instance)?.locality.clone()?;
+fn describe_host(explanation: &v1::ExplainResponse, instance: &str) -> Option<String> {
+    let address = &explanation.instances.iter().find(|it| it.instance == instance)?.address;
+    let place = explanation
+        .health
+        .as_ref()?
+        .instances
+        .iter()
+        .find(|it| it.name == instance)?
+        .locality
+        .clone()?;
     let host = if place.host.is_empty() { String::new() } else { format!("host {}, ", place.host) };
     Some(format!("{host}{address}, in {}/{}", place.region, place.zone))
 }
 
 /// The standbys that the new primary would have.
-fn protection(seen: &v1::ExplainResponse, old: &str, new: &str) -> Option<String> {
-    let all = &seen.health.as_ref()?.instances;
+fn describe_remaining_standbys(
+    explanation: &v1::ExplainResponse,
+    old: &str,
+    new: &str,
+) -> Option<String> {
+    let all = &explanation.health.as_ref()?.instances;
     let is_left = |it: &&Instance| {
         ![old, new].contains(&&*it.name) && it.state() != Some(InstanceState::Silent)
     };
@@ -137,19 +152,23 @@ fn protection(seen: &v1::ExplainResponse, old: &str, new: &str) -> Option<String
     })
 }
 
-fn offer(say: Say, effect: &str, risk: &str) -> Offer {
-    Offer { say, effect: effect.to_owned(), risk: risk.to_owned(), pledge: None }
+fn answer_option(say: ApprovalChoice, effect: &str, risk: &str) -> AnswerOption {
+    AnswerOption { say, effect: effect.to_owned(), risk: risk.to_owned(), pledge: None }
 }
 
-pub fn offers(row: &v1::Operation, asked: &v1::Approval, expects_proof: bool) -> Vec<Offer> {
-    if let Some([yes, no, _]) = question::plain_answers(asked) {
-        let risk = match asked.loss.and_then(|loss| loss.ms) {
+pub fn answer_options(
+    row: &v1::Operation,
+    approval: &v1::Approval,
+    expects_proof: bool,
+) -> Vec<AnswerOption> {
+    if let Some([yes, no, _]) = approval_request::effects_without_waiver(approval) {
+        let risk = match approval.loss.and_then(|loss| loss.ms) {
             Some(0) => "Clients connect to another instance. No acknowledged commit is lost.",
             _ => "The failover may lose commits, up to the limit set by loss_bound.",
         };
         return vec![
-            offer(Say::Approve, &sentence(yes), risk),
-            offer(Say::Deny, &sentence(no), "The outage lasts longer."),
+            answer_option(ApprovalChoice::Approve, &as_sentence(yes), risk),
+            answer_option(ApprovalChoice::Deny, &as_sentence(no), "The outage lasts longer."),
         ];
     }
     let [yes, yes_risk, no, no_risk] = match () {
@@ -165,30 +184,41 @@ pub fn offers(row: &v1::Operation, asked: &v1::Approval, expects_proof: bool) ->
             "The service keeps replicating from the source.",
             "A takeover needs a new request.",
         ],
-        () if !promotes(row) => [
+        () if !is_promotion(row) => [
             "The operation continues.",
             "The operation replaces or removes data of the service.",
             "Regent aborts the operation, and the data is unchanged.",
             "A new attempt starts from the beginning.",
         ],
-        () => return promotions(row, asked, expects_proof),
+        () => return promotion_options(row, approval, expects_proof),
     };
-    vec![offer(Say::Approve, yes, yes_risk), offer(Say::Deny, no, no_risk)]
+    vec![
+        answer_option(ApprovalChoice::Approve, yes, yes_risk),
+        answer_option(ApprovalChoice::Deny, no, no_risk),
+    ]
 }
 
-fn promotions(row: &v1::Operation, asked: &v1::Approval, expects_proof: bool) -> Vec<Offer> {
+fn promotion_options(
+    row: &v1::Operation,
+    approval: &v1::Approval,
+    expects_proof: bool,
+) -> Vec<AnswerOption> {
     let (old, new) = (
         &row.from,
-        if row.kind() == OperationKind::Takeover { &row.wanted } else { &asked.candidate },
+        if row.kind() == OperationKind::Takeover { &row.wanted } else { &approval.candidate },
     );
     let loss = format!("Commits that {new} has not received are lost.");
-    let (is_open, mut all) = (asked.answer.is_none(), Vec::new());
-    if is_open && expects_proof && !asked.without_out {
+    let (is_open, mut all) = (approval.answer.is_none(), Vec::new());
+    if is_open && expects_proof && !approval.without_out {
         let effect = format!("{new} is promoted once Regent has proof that {old} has stopped.");
-        all.push(offer(Say::Approve, &effect, &loss));
+        all.push(answer_option(ApprovalChoice::Approve, &effect, &loss));
     }
-    all.push(Offer {
-        say: if asked.without_out { Say::Approve } else { Say::ApproveUnproven },
+    all.push(AnswerOption {
+        say: if approval.without_out {
+            ApprovalChoice::Approve
+        } else {
+            ApprovalChoice::ApproveUnproven
+        },
         effect: format!("{new} is promoted without proof that {old} has stopped."),
         risk: format!("{loss} If {old} is still running, both accept writes: split brain."),
         pledge: Some(format!("I have made sure that {old} is off")),
@@ -198,7 +228,7 @@ fn promotions(row: &v1::Operation, asked: &v1::Approval, expects_proof: bool) ->
             "Regent waits for {old} to return or for proof that a failover is safe, and discards \
              no commits."
         );
-        all.push(offer(Say::Deny, &effect, "The outage lasts longer."));
+        all.push(answer_option(ApprovalChoice::Deny, &effect, "The outage lasts longer."));
     }
     all
 }

@@ -9,35 +9,35 @@ macro_rules! files {
     };
 }
 
-type File = (&'static str, &'static [u8]);
+type StaticAsset = (&'static str, &'static [u8]);
 
-const OWN: &[File] = files!("web/":
+const CONSOLE_ASSETS: &[StaticAsset] = files!("web/":
     "icon.svg", "frame.css", "parts.css", "screens.css",
     "app.js", "api.js", "preact.js", "format.js", "parts.js", "icons.js", "dialog.js",
     "fleet.js", "service.js", "topology.js", "switchover.js", "operations.js", "report.js",
     "approvals.js", "recovery.js", "routes.js", "audit.js", "coordinators.js", "lab.js",
     "problems.js"
 );
-const VENDORED: &[File] = files!("../../../../vendor/web/":
+const VENDORED: &[StaticAsset] = files!("../../../../vendor/web/":
     "preact/preact.umd.js", "preact/hooks.umd.js", "preact/LICENSE", "htm/htm.umd.js", "htm/LICENSE",
     "inter/inter-latin-wght-normal.woff2", "inter/LICENSE"
 );
-const RENAMED: &[File] = &[
+const ALIASED_ASSETS: &[StaticAsset] = &[
     ("/", include_bytes!("web/index.html")),
     ("/report.css", regent_cli_base::page::STYLE.as_bytes()),
 ];
 
-fn all() -> impl Iterator<Item = File> {
-    [OWN, VENDORED, RENAMED].into_iter().flatten().copied()
+fn all() -> impl Iterator<Item = StaticAsset> {
+    [CONSOLE_ASSETS, VENDORED, ALIASED_ASSETS].into_iter().flatten().copied()
 }
 
-pub fn has(path: &str) -> bool {
+pub fn is_asset_path(path: &str) -> bool {
     all().any(|(known, _)| known == path)
 }
 
 /// The page for a proxy that strips `prefix`. The browser's address may lack the last slash, so
 /// relative links would leave the prefix.
-pub fn page_below(prefix: &str) -> String {
+pub fn index_with_prefix(prefix: &str) -> String {
     include_str!("web/index.html")
         .replace("href=\"", &format!("href=\"{prefix}/"))
         .replace("src=\"", &format!("src=\"{prefix}/"))

@@ -3,35 +3,35 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use regent_rpc::convert::words::{Severity, Writes};
+use regent_rpc::convert::string_enums::{Severity, WriteAvailability};
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::service_health::Problem;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::approvals;
-use super::nodes::Source;
-use crate::command::election::Read;
+use super::coordinators::SelectedCoordinator;
+use crate::command::election::ReadOptions;
 use crate::command::status::gather;
 use crate::command::{partitions, role_change, services};
-use crate::error::{CliError, Outcome};
+use crate::error::{CliError, CliResult};
 use crate::render::{health, role};
 
 pub const PAGE_ROWS: usize = 50;
 /// A node answers such a read from its own copy of the log, without a leader.
-pub const ANY_AGE: Read = Read { max_age: Some(Duration::from_secs(30 * 86_400)) };
+pub const STALE_READ: ReadOptions = ReadOptions { max_age: Some(Duration::from_secs(30 * 86_400)) };
 
 /// The part of a list that a viewer wants.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub struct Page {
+pub struct PageQuery {
     /// Each of its words must occur in a row.
     pub filter: String,
     pub page: usize,
 }
 
-impl Page {
-    pub fn of<'r, T: 'r>(
+impl PageQuery {
+    pub fn paginate<'r, T: 'r>(
         &self,
         rows: impl IntoIterator<Item = &'r T>,
         words: impl Fn(&T) -> String,
@@ -47,45 +47,50 @@ impl Page {
     }
 }
 
-pub struct Fleet {
+pub struct FleetSnapshot {
     /// The troubled ones first.
     services: Vec<v1::ServiceHealth>,
     /// Why the leader has not judged. The services are then those of one node's log.
-    pub unknown: Option<CliError>,
-    requests: Outcome<Vec<v1::Operation>>,
+    pub health_error: Option<CliError>,
+    approval_requests: CliResult<Vec<v1::Operation>>,
     pairs: Vec<v1::Pair>,
 }
 
-impl Fleet {
-    pub async fn read(source: Source) -> Outcome<Self> {
-        let (judged, requests, pairs) = tokio::join!(
-            async { gather::health(source.leader()?, "").await },
-            async { approvals::waiting(source.leader()?, "").await },
-            partitions::find(&source.cluster, "", ANY_AGE.to_wire()),
+impl FleetSnapshot {
+    pub async fn read(source: SelectedCoordinator) -> CliResult<Self> {
+        let (judged, approval_requests, pairs) = tokio::join!(
+            async { gather::health(source.require_leader()?, "").await },
+            async { approvals::awaiting_approval(source.require_leader()?, "").await },
+            partitions::find(&source.cluster, "", STALE_READ.to_wire()),
         );
-        let (mut services, unknown) = match judged {
+        let (mut services, health_error) = match judged {
             Ok(services) => (services, None),
-            Err(why) => (from_log(&source).await.ok_or_else(|| why.clone())?, Some(why)),
+            Err(why) => {
+                (health_from_local_state(&source).await.ok_or_else(|| why.clone())?, Some(why))
+            }
         };
-        services.sort_by_key(|it| health::rank(&it.severity));
-        Ok(Self { services, unknown, requests, pairs })
+        services.sort_by_key(|it| health::severity_rank(&it.severity));
+        Ok(Self { services, health_error, approval_requests, pairs })
     }
 
     pub fn totals(&self) -> Value {
         let with = |writes| self.services.iter().filter(move |it| it.writes() == Some(writes));
-        let (ok, down) = (with(Writes::Ok).count(), with(Writes::Down).count());
-        let follow = with(Writes::Follows).count();
-        let worst =
-            self.services.iter().find(|it| !it.writes().is_some_and(Writes::is_as_declared));
+        let (ok, down) =
+            (with(WriteAvailability::Ok).count(), with(WriteAvailability::Down).count());
+        let follow = with(WriteAvailability::Follows).count();
+        let worst = self
+            .services
+            .iter()
+            .find(|it| !it.writes().is_some_and(WriteAvailability::is_as_declared));
         json!({
             "services": self.services.len(),
             "ok": ok,
             "down": down,
             "unknown": self.services.len() - ok - down - follow,
-            "warnings": with(Writes::Ok).filter(|it| it.severity() != Some(Severity::Ok)).count(),
+            "warnings": with(WriteAvailability::Ok).filter(|it| it.severity() != Some(Severity::Ok)).count(),
             "problems": self.open_problems().len(),
             "at_risk": self.at_risk().map(summary),
-            "approvals": self.requests.as_ref().ok().map(Vec::len),
+            "approvals": self.approval_requests.as_ref().ok().map(Vec::len),
             "worst": worst.map(summary),
         })
     }
@@ -93,7 +98,10 @@ impl Fleet {
     /// A service that takes writes, and has a critical problem.
     fn at_risk(&self) -> Option<&v1::ServiceHealth> {
         let is_critical = |it: &&v1::ServiceHealth| it.severity() == Some(Severity::Critical);
-        self.services.iter().filter(is_critical).find(|it| it.writes() == Some(Writes::Ok))
+        self.services
+            .iter()
+            .filter(is_critical)
+            .find(|it| it.writes() == Some(WriteAvailability::Ok))
     }
 
     /// The problems of all services without the remarks, the most urgent first.
@@ -103,18 +111,18 @@ impl Fleet {
             .iter()
             .flat_map(|one| one.problems.iter().map(|it| (one.service.as_str(), it)));
         let mut all = Vec::from_iter(all.filter(|(_, it)| it.severity != Severity::Ok.as_str()));
-        all.sort_by_key(|(_, it)| health::rank(&it.severity));
+        all.sort_by_key(|(_, it)| health::severity_rank(&it.severity));
         all
     }
 
-    pub fn problems(&self, page: &Page) -> Outcome<Value> {
-        if let Some(why) = &self.unknown {
+    pub fn problems(&self, page: &PageQuery) -> CliResult<Value> {
+        if let Some(why) = &self.health_error {
             return Err(why.clone());
         }
         let words = |(service, it): &(&str, &Problem)| {
             format!("{service} {} {} {}", it.code, it.severity, it.instance)
         };
-        Ok(page.of(&self.open_problems(), words, |(service, it)| {
+        Ok(page.paginate(&self.open_problems(), words, |(service, it)| {
             let mut row = health::problem_as_json(it);
             row["service"] = json!(service);
             row
@@ -122,14 +130,14 @@ impl Fleet {
     }
 
     /// `recovery` is sorted by service.
-    pub fn page(&self, page: &Page, recovery: &[v1::Recovery]) -> Value {
+    pub fn page(&self, page: &PageQuery, recovery: &[v1::Recovery]) -> Value {
         let words = |it: &v1::ServiceHealth| {
             let primary = it.instances.iter().find(|one| one.name == it.primary);
             let place = primary.and_then(|one| one.locality.clone()).unwrap_or_default();
             let v1::ServiceHealth { service, writes, severity, primary, .. } = it;
             format!("{service} {writes} {severity} {primary} {} {}", place.region, place.zone)
         };
-        let mut value = page.of(&self.services, words, |it| {
+        let mut value = page.paginate(&self.services, words, |it| {
             let (mut row, at) =
                 (summary(it), recovery.binary_search_by(|one| one.service.cmp(&it.service)));
             if let Ok(found) = at.map(|at| &recovery[at]) {
@@ -141,24 +149,24 @@ impl Fleet {
         value
     }
 
-    pub fn requests(&self, page: &Page) -> Outcome<Value> {
-        let rows = self.requests.as_ref().map_err(CliError::clone)?;
-        Ok(page.of(rows, |it| format!("{} {}", it.service, it.kind), role::operation))
+    pub fn approval_requests_page(&self, page: &PageQuery) -> CliResult<Value> {
+        let rows = self.approval_requests.as_ref().map_err(CliError::clone)?;
+        Ok(page.paginate(rows, |it| format!("{} {}", it.service, it.kind), role::operation_json))
     }
 }
 
-async fn from_log(source: &Source) -> Option<Vec<v1::ServiceHealth>> {
+async fn health_from_local_state(source: &SelectedCoordinator) -> Option<Vec<v1::ServiceHealth>> {
     let (declared, roles) = tokio::join!(
-        services::all(&source.cluster, &ANY_AGE),
-        role_change::roles(&source.cluster, "", &ANY_AGE),
+        services::fetch_all(&source.cluster, &STALE_READ),
+        role_change::try_fetch_roles(&source.cluster, "", &STALE_READ),
     );
     let roles: BTreeMap<_, _> = roles?.into_iter().map(|it| (it.service.clone(), it)).collect();
     let specs = declared.ok()?.services.into_iter().filter_map(|it| it.spec);
-    Some(specs.map(|spec| unjudged(&spec, roles.get(&spec.name))).collect())
+    Some(specs.map(|spec| unknown_health(&spec, roles.get(&spec.name))).collect())
 }
 
 /// What the log alone says of a service: its instances and their roles, and nothing of their health.
-pub fn unjudged(spec: &v1::ServiceSpec, role: Option<&v1::Role>) -> v1::ServiceHealth {
+pub fn unknown_health(spec: &v1::ServiceSpec, role: Option<&v1::Role>) -> v1::ServiceHealth {
     let set = role.and_then(|it| it.set.as_ref());
     let instance = |it: &v1::InstanceSpec| v1::service_health::Instance {
         name: it.name.clone(),
@@ -187,7 +195,7 @@ pub fn summary(it: &v1::ServiceHealth) -> Value {
     value
 }
 
-pub fn failure(error: &CliError) -> Value {
+pub fn error_json(error: &CliError) -> Value {
     error.to_json()["error"].take()
 }
 
@@ -205,13 +213,13 @@ mod tests {
                 vec![Problem { code: word, severity: severity.clone(), ..Default::default() }];
             let service =
                 v1::ServiceHealth { writes: "ok".into(), severity, problems, ..Default::default() };
-            let fleet = Fleet {
+            let fleet = FleetSnapshot {
                 services: vec![service],
-                unknown: None,
-                requests: Ok(Vec::new()),
+                health_error: None,
+                approval_requests: Ok(Vec::new()),
                 pairs: Vec::new(),
             };
-            let page = fleet.problems(&Page::default()).expect("a leader has judged");
+            let page = fleet.problems(&PageQuery::default()).expect("a leader has judged");
             let is_remark = code.severity() == summary::Severity::Ok;
             assert_eq!(page["rows"][0]["code"], json!((!is_remark).then_some(code.as_str())));
             let is_critical = code.severity() == summary::Severity::Critical;

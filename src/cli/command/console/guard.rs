@@ -16,15 +16,15 @@ use axum::routing::get;
 use axum::{Json, Router};
 
 use super::assets;
-use crate::error::{CliError, Context as _, Outcome};
+use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::render::text;
 
 /// 128 bits in hexadecimal.
 const MIN_TOKEN_CHARS: usize = 32;
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     font-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
-const HEADERS: [(&str, &str); 6] = [
-    ("content-security-policy", POLICY),
+const SECURITY_HEADERS: [(&str, &str); 6] = [
+    ("content-security-policy", CONTENT_SECURITY_POLICY),
     ("x-content-type-options", "nosniff"),
     // With `no-referrer`, a browser may send `Origin: null` for the page's own actions.
     ("referrer-policy", "same-origin"),
@@ -54,8 +54,8 @@ impl PublicUrl {
         };
         let (host, prefix) =
             (uri.host().ok_or(shape)?.to_lowercase(), uri.path().trim_end_matches('/'));
-        let is_own = prefix.split('/').nth(1) == Some("api") || assets::has(prefix);
-        if text.contains(['?', '#', '@']) || !is_plain(prefix, "/-_.") || is_own {
+        let is_own = prefix.split('/').nth(1) == Some("api") || assets::is_asset_path(prefix);
+        if text.contains(['?', '#', '@']) || !is_alphanumeric_or(prefix, "/-_.") || is_own {
             return Err(shape);
         }
         let port = uri.port_u16().filter(|port| *port != usual).map(|port| format!(":{port}"));
@@ -68,16 +68,16 @@ impl PublicUrl {
     }
 }
 
-fn is_plain(text: &str, marks: &str) -> bool {
+fn is_alphanumeric_or(text: &str, marks: &str) -> bool {
     text.chars().all(|c| c.is_ascii_alphanumeric() || marks.contains(c))
 }
 
 /// The token of this file, or a random one.
-pub fn token(file: Option<&Path>) -> Outcome<String> {
+pub fn load_or_generate_token(file: Option<&Path>) -> CliResult<String> {
     let Some(file) = file else { return Ok(text::hex(&rand::random::<[u8; 20]>())) };
     let what = || format!("cannot use the token in {}", file.display());
     let token = std::fs::read_to_string(file).or_usage(what)?.trim().to_owned();
-    if token.len() < MIN_TOKEN_CHARS || !is_plain(&token, "-_") {
+    if token.len() < MIN_TOKEN_CHARS || !is_alphanumeric_or(&token, "-_") {
         return Err(CliError::usage(what())
             .because(format!(
                 "the token needs at least {MIN_TOKEN_CHARS} characters, and only letters, \
@@ -88,30 +88,30 @@ pub fn token(file: Option<&Path>) -> Outcome<String> {
     Ok(token)
 }
 
-pub struct Guard {
+pub struct ConsoleAccessGuard {
     pub token: String,
     /// With it, the console is read-only.
     pub public: Option<PublicUrl>,
 }
 
-impl Guard {
+impl ConsoleAccessGuard {
     /// Guards each route. They exist below the prefix too, because a proxy may or may not strip it.
-    pub fn around(self, mut router: Router) -> Router {
+    pub fn protect(self, mut router: Router) -> Router {
         if !self.prefix().is_empty() {
             let home = format!("{}/", self.prefix());
             let redirect = Redirect::temporary(&home);
             router = router.clone().nest(&home, router).route(self.prefix(), get(redirect));
-            let page = Html(assets::page_below(self.prefix()));
+            let page = Html(assets::index_with_prefix(self.prefix()));
             router = Router::new().route("/", get(page)).fallback_service(router);
         }
-        router.layer(middleware::from_fn_with_state(Arc::new(self), admit))
+        router.layer(middleware::from_fn_with_state(Arc::new(self), check_access))
     }
 
     fn prefix(&self) -> &str {
         self.public.as_ref().map_or("", |it| &it.prefix)
     }
 
-    fn refusal(
+    fn rejection_reason(
         &self,
         method: &Method,
         path: &str,
@@ -138,12 +138,12 @@ impl Guard {
         if !header("origin").map_or(only_reads, is_own) {
             return Some((StatusCode::FORBIDDEN, "cross-origin requests are not allowed"));
         }
-        let is_file = |path: &str| path.is_empty() || assets::has(path);
+        let is_file = |path: &str| path.is_empty() || assets::is_asset_path(path);
         if only_reads && (is_file(path) || path.strip_prefix(self.prefix()).is_some_and(is_file)) {
             return None;
         }
         let given = header("authorization").and_then(|it| it.strip_prefix("Bearer "));
-        if !given.is_some_and(|it| is_same(it, &self.token)) {
+        if !given.is_some_and(|it| constant_time_eq(it, &self.token)) {
             return Some((
                 StatusCode::UNAUTHORIZED,
                 "the token is missing or wrong; open the \
@@ -156,19 +156,23 @@ impl Guard {
 }
 
 /// The time of the comparison does not depend on where the texts differ.
-fn is_same(given: &str, token: &str) -> bool {
+fn constant_time_eq(given: &str, token: &str) -> bool {
     let differences =
         given.bytes().zip(token.bytes()).fold(0, |all, (a, b)| black_box(all | (a ^ b)));
     given.len() == token.len() && differences == 0
 }
 
-async fn admit(State(guard): State<Arc<Guard>>, request: Request, next: Next) -> Response {
-    let refusal = guard.refusal(request.method(), request.uri().path(), request.headers());
+async fn check_access(
+    State(guard): State<Arc<ConsoleAccessGuard>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let refusal = guard.rejection_reason(request.method(), request.uri().path(), request.headers());
     let mut response = match refusal {
         Some((code, why)) => (code, Json(CliError::refused(why).to_json())).into_response(),
         None => next.run(request).await,
     };
-    for (name, value) in HEADERS {
+    for (name, value) in SECURITY_HEADERS {
         response.headers_mut().insert(name, HeaderValue::from_static(value));
     }
     response

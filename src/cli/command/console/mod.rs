@@ -11,9 +11,9 @@ mod api;
 mod approvals;
 mod assets;
 mod cache;
+mod coordinators;
 mod fleet;
 mod guard;
-mod nodes;
 mod screens;
 #[cfg(test)]
 mod tests;
@@ -22,16 +22,16 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use regent_core::authz::{Principal, Role, Verb, allows};
+use regent_core::authz::{AccessRole, Permission, Principal, allows};
 use regent_rpc::tls::{Tls, TlsFiles};
 use serde_json::json;
 use tokio::net::TcpListener;
 
-use self::guard::{Guard, PublicUrl};
+use self::guard::{ConsoleAccessGuard, PublicUrl};
 use super::demo::{self, Playground};
-use crate::connect::Settings;
-use crate::context::{Context, Stop};
-use crate::error::{CliError, Context as _, Outcome};
+use crate::connect::ConnectionSettings;
+use crate::context::{CommandContext, ShutdownSignals};
+use crate::error::{CliError, CliResult, ErrorContext as _};
 
 /// Options of `console`.
 #[derive(Debug, Default, clap::Args)]
@@ -58,41 +58,45 @@ pub struct Args {
 }
 
 /// Runs it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
-    let (settings, mut stop) = (Settings::resolve(&context.globals)?, Stop::listen()?);
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+    let (settings, mut stop) =
+        (ConnectionSettings::resolve(&context.globals)?, ShutdownSignals::listen()?);
     tokio::select! {
         served = serve(context, args, settings, None) => served,
-        () = stop.told() => Ok(()),
+        () = stop.recv() => Ok(()),
     }
 }
 
 /// Runs `demo --console`.
-pub async fn demo(context: &Context, args: demo::Args) -> Outcome {
+pub async fn demo(context: &CommandContext, args: demo::Args) -> CliResult {
     let serve_lab = |lab: Playground| async move {
         serve(context, Args::default(), lab.settings(context.globals.timeout)?, Some(lab)).await
     };
-    demo::keep(context, args, serve_lab).await
+    demo::run_with_console(context, args, serve_lab).await
 }
 
 async fn serve(
-    context: &Context,
+    context: &CommandContext,
     args: Args,
-    settings: Settings,
+    settings: ConnectionSettings,
     lab: Option<Playground>,
-) -> Outcome {
-    let nodes = nodes::Nodes::follow(settings.clone())?;
-    let identity = identity(settings)?;
-    may_serve(&identity, args.public_url.is_some())?;
-    let guard = Guard { token: guard::token(args.token_file.as_deref())?, public: args.public_url };
-    let wanted = SocketAddr::from((Ipv4Addr::LOCALHOST, args.port.unwrap_or(0)));
-    let what = || format!("cannot listen on {wanted}");
-    let listener = TcpListener::bind(wanted).await.or_usage(what)?;
+) -> CliResult {
+    let nodes = coordinators::CoordinatorMonitor::start(settings.clone())?;
+    let identity = certificate_identity(settings)?;
+    check_identity(&identity, args.public_url.is_some())?;
+    let guard = ConsoleAccessGuard {
+        token: guard::load_or_generate_token(args.token_file.as_deref())?,
+        public: args.public_url,
+    };
+    let requested_address = SocketAddr::from((Ipv4Addr::LOCALHOST, args.port.unwrap_or(0)));
+    let what = || format!("cannot listen on {requested_address}");
+    let listener = TcpListener::bind(requested_address).await.or_usage(what)?;
     let address = listener.local_addr().or_internal(what)?;
     let base = guard.public.as_ref().map_or_else(|| format!("http://{address}"), PublicUrl::base);
     // A token that outlives this process must not reach a journal.
     let token = if args.token_file.is_some() { "TOKEN" } else { &guard.token };
     let url = format!("{base}/#token={token}");
-    context.out.value(
+    context.out.print(
         || json!({ "url": url, "address": address, "identity": identity.to_string() }),
         || {
             format!(
@@ -101,21 +105,21 @@ async fn serve(
         },
     );
     let router = api::router(api::Console::new(nodes, identity, lab.map(Arc::new)));
-    let served = axum::serve(listener, guard.around(router)).await;
+    let served = axum::serve(listener, guard.protect(router)).await;
     served.or_internal(|| "the console has stopped".to_owned())
 }
 
-fn identity(settings: Settings) -> Outcome<Principal> {
-    let Settings { cert, key, ca, trust_domain: trust, .. } = settings;
+fn certificate_identity(settings: ConnectionSettings) -> CliResult<Principal> {
+    let ConnectionSettings { cert, key, ca, trust_domain: trust, .. } = settings;
     let tls = Tls::load(TlsFiles { cert, key, ca, revoked: None, trust });
     Ok(tls.or_usage(|| "cannot use these certificates".to_owned())?.principal())
 }
 
-fn may_serve(identity: &Principal, is_shared: bool) -> Outcome {
-    let why = if is_shared && identity.role != Role::Observer {
+fn check_identity(identity: &Principal, is_shared: bool) -> CliResult {
+    let why = if is_shared && identity.role != AccessRole::Observer {
         "--public-url requires a certificate with the observer role, because every viewer gets \
          the certificate's permissions"
-    } else if !allows(identity.role, Verb::OperationsRead) {
+    } else if !allows(identity.role, Permission::OperationsRead) {
         "this certificate's role is not allowed to read the health of services"
     } else {
         return Ok(());

@@ -6,123 +6,140 @@ use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use super::fleet::{self, ANY_AGE, PAGE_ROWS, Page};
-use super::nodes::{Nodes, Source};
+use super::coordinators::{CoordinatorMonitor, SelectedCoordinator};
+use super::fleet::{self, PAGE_ROWS, PageQuery, STALE_READ};
 use crate::command::drill::schedule;
-use crate::command::status::gather::{self, Status};
+use crate::command::status::gather::{self, ClusterStatus};
 use crate::command::status::screen;
 use crate::command::windows;
 use crate::command::{explain, explanation, recovery, report, role_change, routes};
-use crate::connect::Cluster;
-use crate::error::{CliError, Kind, Outcome};
+use crate::connect::ClusterClient;
+use crate::error::{CliError, CliErrorKind, CliResult};
 use crate::render::{drill, json, role};
 
 /// The period of the recovery figures, as in `regent slo report`.
-pub const DAYS: u32 = 30;
+pub const SLO_PERIOD_DAYS: u32 = 30;
 /// The screen of a service lists so many operations.
 const RECENT_OPERATIONS: usize = 5;
 
 /// `unknown` says why no leader has judged the services.
-pub fn coordinators(nodes: &Nodes, unknown: Option<&CliError>) -> Option<Value> {
-    let mut best = nodes.best().ok()?;
+pub fn coordinators(nodes: &CoordinatorMonitor, unknown: Option<&CliError>) -> Option<Value> {
+    let mut newest_view = nodes.newest_status().ok()?;
     // A node that has just lost its majority still names a leader for some seconds.
-    if unknown.is_some_and(|why| why.kind == Kind::Unreachable) {
-        best.leader = 0;
+    if unknown.is_some_and(|why| why.kind == CliErrorKind::Unreachable) {
+        newest_view.leader = 0;
     }
-    let views = nodes.views(&best.members);
+    let views = nodes.views(&newest_view.members);
     let member = |it: &v1::Member| {
-        let own =
-            views.iter().find(|view| view.is_of(it.id)).and_then(|view| view.answer.as_ref().ok());
+        let own = views
+            .iter()
+            .find(|view| view.is_from(it.id))
+            .and_then(|view| view.answer.as_ref().ok());
         let mut value = json::member(it);
-        value["leader"] = json!(it.id == best.leader);
+        value["leader"] = json!(it.id == newest_view.leader);
         value["own"] = json!(own.map(json::status));
         value
     };
-    let members = Value::from_iter(best.members.iter().map(member));
+    let members = Value::from_iter(newest_view.members.iter().map(member));
     let (roles, windows, last_known) = Default::default();
-    let status =
-        Status { service: None, best, views, health: Ok(Vec::new()), roles, windows, last_known };
+    let status = ClusterStatus {
+        service: None,
+        newest_view,
+        views,
+        health: Ok(Vec::new()),
+        roles,
+        windows,
+        last_known,
+    };
     Some(json!({
-        "cluster": status.best.cluster,
+        "cluster": status.newest_view.cluster,
         "members": members,
-        "outlook": screen::coordinators(&status),
+        "outlook": screen::coordinators_summary(&status),
         "warnings": screen::warnings(&status),
     }))
 }
 
-pub async fn service(source: Source, name: &str) -> Outcome<Value> {
+pub async fn service(source: SelectedCoordinator, name: &str) -> CliResult<Value> {
     let cluster = &*source.cluster;
-    let request = v1::GetServiceRequest { name: name.to_owned(), read: ANY_AGE.to_wire() };
+    let request = v1::GetServiceRequest { name: name.to_owned(), read: STALE_READ.to_wire() };
     let declared = cluster.call("read the service", method::GET_SERVICE, &request);
-    let explained = async { explanation::ask(source.leader()?, name).await };
-    let foreseen =
-        async { gather::health(source.leader().ok()?, name).await.ok()?.pop()?.next_failover };
+    let explained = async { explanation::fetch(source.require_leader()?, name).await };
+    let foreseen = async {
+        gather::health(source.require_leader().ok()?, name).await.ok()?.pop()?.next_failover
+    };
     let (declared, explained, next_failover, recent) =
         tokio::join!(declared, explained, foreseen, operations(cluster, name, false));
     let spec = declared?.service.and_then(|it| it.spec).unwrap_or_default();
     let seen = match explained {
         Ok(seen) => seen,
         Err(why) => {
-            let role = role_change::roles(cluster, name, &ANY_AGE).await.ok_or(why)?.pop();
+            let role =
+                role_change::try_fetch_roles(cluster, name, &STALE_READ).await.ok_or(why)?.pop();
             v1::ExplainResponse { role, ..Default::default() }
         }
     };
     let mut value = explain::as_json(&seen);
-    let health = seen.health.unwrap_or_else(|| fleet::unjudged(&spec, seen.role.as_ref()));
+    let health = seen.health.unwrap_or_else(|| fleet::unknown_health(&spec, seen.role.as_ref()));
     value["health"] = fleet::summary(&v1::ServiceHealth { next_failover, ..health });
     value["description"] = json!(spec.description);
-    value["operations"] = recent?.iter().take(RECENT_OPERATIONS).map(role::operation).collect();
+    value["operations"] =
+        recent?.iter().take(RECENT_OPERATIONS).map(role::operation_json).collect();
     Ok(value)
 }
 
 /// The operations of one service or of all: those under way, and then the newest.
 pub async fn operations(
-    cluster: &Cluster,
+    cluster: &ClusterClient,
     service: &str,
     only_open: bool,
-) -> Outcome<Vec<v1::Operation>> {
+) -> CliResult<Vec<v1::Operation>> {
     let open_since = only_open.then_some(u64::MAX);
-    let all =
-        crate::command::operations::fetch(cluster, service, open_since, ANY_AGE.to_wire()).await?;
+    let all = crate::command::operations::fetch(cluster, service, open_since, STALE_READ.to_wire())
+        .await?;
     let mut rows = all.operations;
     rows.sort_by_key(|it| (it.over, Reverse(it.id)));
     Ok(rows)
 }
 
-pub fn history(rows: &[v1::Operation], page: &Page) -> Value {
+pub fn history(rows: &[v1::Operation], page: &PageQuery) -> Value {
     let words =
         |it: &v1::Operation| format!("{} {} {} {} {}", it.service, it.id, it.kind, it.phase, it.by);
-    page.of(rows, words, role::operation)
+    page.paginate(rows, words, role::operation_json)
 }
 
-pub async fn operation(source: Source, service: &str, operation: u64) -> Outcome<Value> {
-    let (service, read) = (service.to_owned(), ANY_AGE.to_wire());
+pub async fn operation(
+    source: SelectedCoordinator,
+    service: &str,
+    operation: u64,
+) -> CliResult<Value> {
+    let (service, read) = (service.to_owned(), STALE_READ.to_wire());
     let request = v1::ShowOperationRequest { service, operation, read, all_kinds: true };
     let answer = source.cluster.call("show the operation", method::SHOW_OPERATION, &request);
-    Ok(role::operation(&answer.await?.operation.unwrap_or_default()))
+    Ok(role::operation_json(&answer.await?.operation.unwrap_or_default()))
 }
 
-pub async fn report(source: Source, service: &str, id: u64) -> Outcome<Value> {
+pub async fn report(source: SelectedCoordinator, service: &str, id: u64) -> CliResult<Value> {
     let page =
-        report::draft(source.leader()?, (!service.is_empty()).then_some(service), id).await?;
+        report::generate(source.require_leader()?, (!service.is_empty()).then_some(service), id)
+            .await?;
     Ok(json!({ "html": page.html(), "md": page.markdown(), "json": page.json().to_string() }))
 }
 
 /// The services that have missed a target come first.
-pub fn recoveries(all: &[v1::Recovery], page: &Page) -> Value {
+pub fn recovery_page(all: &[v1::Recovery], page: &PageQuery) -> Value {
     let mut rows = Vec::from_iter(all);
     rows.sort_by_key(|it| {
         Reverse((it.outages.iter().any(|one| !one.missed.is_empty()), it.drill_due, it.down_ms))
     });
-    page.of(rows, |it| it.service.clone(), recovery::as_json)
+    page.paginate(rows, |it| it.service.clone(), recovery::as_json)
 }
 
-pub async fn recovery(source: Source, service: &str) -> Outcome<Value> {
-    let cluster = source.leader()?;
+pub async fn recovery(source: SelectedCoordinator, service: &str) -> CliResult<Value> {
+    let cluster = source.require_leader()?;
     let request = v1::ListDrillsRequest { service: service.to_owned() };
     let drills = cluster.call("list the drills", method::LIST_DRILLS, &request);
     let (figures, drills, schedules, health) = tokio::join!(
-        recovery::fetch(cluster, service, DAYS),
+        recovery::fetch(cluster, service, SLO_PERIOD_DAYS),
         drills,
         schedule::list(cluster, service),
         gather::health(cluster, service)
@@ -135,12 +152,12 @@ pub async fn recovery(source: Source, service: &str) -> Outcome<Value> {
     }))
 }
 
-pub async fn routes(source: Source, service: &str) -> Outcome<Value> {
+pub async fn routes(source: SelectedCoordinator, service: &str) -> CliResult<Value> {
     // The list waits for silent nodes, so the routes are read after it.
-    let followers = routes::routers(&source.cluster, service).await?;
+    let followers = routes::list_routers(&source.cluster, service).await?;
     let table = routes::resolve(&source.cluster, service, None).await?.routes.unwrap_or_default();
     let router = |it: &v1::Router| {
-        let mut value = routes::router(it);
+        let mut value = routes::router_json(it);
         value["state"] = json!(routes::router_state(it, table.epoch));
         value["current"] =
             json!(it.refused.is_empty() && it.epoch.is_some() && it.epoch == table.epoch);
@@ -154,7 +171,7 @@ pub async fn routes(source: Source, service: &str) -> Outcome<Value> {
 }
 
 /// One page of records, backwards from number `newest`. 0 names the head of the chain.
-pub async fn audit(source: Source, newest: u64) -> Outcome<Value> {
+pub async fn audit(source: SelectedCoordinator, newest: u64) -> CliResult<Value> {
     let rows = PAGE_ROWS as u64;
     let request = match newest {
         0 => v1::ListAuditRequest { from: 0, limit: 0, last: rows },

@@ -7,7 +7,7 @@ use axum::routing::any;
 use regent_rpc::pb::v1;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::approvals::Say;
+use super::approvals::ApprovalChoice;
 use super::*;
 
 const HOST: &str = "Host: 127.0.0.1:7480";
@@ -20,8 +20,8 @@ async fn expect(public: Option<&str>, line: &str, headers: &[&str], code: u16) {
     let counted = Arc::clone(&calls);
     let handler = move || async move { counted.fetch_add(1, Relaxed).to_string() };
     let public = public.map(|url| PublicUrl::parse(url).expect("a URL"));
-    let router = Guard { token: "secret".into(), public }
-        .around(assets::router().route("/api/x", any(handler)));
+    let router = ConsoleAccessGuard { token: "secret".into(), public }
+        .protect(assets::router().route("/api/x", any(handler)));
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("it is bound");
     let server = tokio::spawn(axum::serve(listener, router).into_future());
@@ -84,16 +84,19 @@ async fn a_team_only_reads_with_or_without_the_prefix() {
 
 #[test]
 fn a_team_needs_an_observer_a_plain_url_and_a_long_token() {
-    for role in Role::ALL {
-        assert_eq!(may_serve(&Principal::new(role, "a"), true).is_ok(), role == Role::Observer);
+    for role in AccessRole::ALL {
+        assert_eq!(
+            check_identity(&Principal::new(role, "a"), true).is_ok(),
+            role == AccessRole::Observer
+        );
     }
     for url in
         ["example.org", "ftp://a", "http://a/{b}", "http://a/?b", "http://b@a", "http://a/api"]
     {
         assert!(PublicUrl::parse(url).is_err(), "{url}");
     }
-    assert!(guard::token(Some("/dev/null".as_ref())).is_err());
-    assert_ne!(guard::token(None), guard::token(None));
+    assert!(guard::load_or_generate_token(Some("/dev/null".as_ref())).is_err());
+    assert_ne!(guard::load_or_generate_token(None), guard::load_or_generate_token(None));
 }
 
 #[test]
@@ -101,13 +104,16 @@ fn each_module_and_style_of_the_page_is_embedded() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/command/console/web");
     for file in std::fs::read_dir(folder).expect("the sources are there").flatten() {
         let path = format!("/{}", file.file_name().display());
-        assert!(assets::has(&path) || path == "/index.html" || path == "/types.d.ts", "{path}");
+        assert!(
+            assets::is_asset_path(&path) || path == "/index.html" || path == "/types.d.ts",
+            "{path}"
+        );
     }
 }
 
 #[tokio::test]
 async fn viewers_share_one_call_and_an_old_answer_hides_no_error() {
-    let (cache, calls) = (cache::Cache::default(), AtomicUsize::new(0));
+    let (cache, calls) = (cache::ResponseCache::default(), AtomicUsize::new(0));
     let fetch = || async {
         tokio::task::yield_now().await;
         Ok(calls.fetch_add(1, Relaxed))
@@ -124,17 +130,20 @@ async fn viewers_share_one_call_and_an_old_answer_hides_no_error() {
 fn an_answer_that_risks_a_split_brain_needs_a_pledge() {
     let offered = |kind: &str, without_out, expects_proof| {
         let row = v1::Operation { kind: kind.into(), ..Default::default() };
-        let all = approvals::offers(
+        let all = approvals::answer_options(
             &row,
             &v1::Approval { without_out, ..Default::default() },
             expects_proof,
         );
         Vec::from_iter(all.iter().map(|it| (it.say, it.pledge.is_some())))
     };
-    let (yes, unproven, no) =
-        ((Say::Approve, false), (Say::ApproveUnproven, true), (Say::Deny, false));
+    let (yes, unproven, no) = (
+        (ApprovalChoice::Approve, false),
+        (ApprovalChoice::ApproveUnproven, true),
+        (ApprovalChoice::Deny, false),
+    );
     assert_eq!(offered("takeover", false, true), [yes, unproven, no]);
     assert_eq!(offered("failover", false, false), [unproven, no]);
-    assert_eq!(offered("failover", true, true), [(Say::Approve, true), no]);
+    assert_eq!(offered("failover", true, true), [(ApprovalChoice::Approve, true), no]);
     assert_eq!(offered("restore", false, true), [yes, no]);
 }

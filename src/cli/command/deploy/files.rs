@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use rand::distr::{Alphanumeric, SampleString as _};
 use toml::Value;
 
-use super::hosts::{Host, Layout, Service};
+use super::hosts::{DeployHost, DeployedService, DeploymentLayout};
 
 const GRPC_PORT: u16 = 7400;
 const NODE_HTTP_PORT: u16 = 7401;
@@ -16,22 +16,22 @@ fn quoted(text: &str) -> Value {
     Value::from(text)
 }
 
-fn address(host: &Host, port: u16) -> Value {
+fn address(host: &DeployHost, port: u16) -> Value {
     quoted(&SocketAddr::new(host.ip, port).to_string())
 }
 
-fn endpoints(layout: &Layout) -> Value {
+fn endpoints(layout: &DeploymentLayout) -> Value {
     Value::Array(layout.nodes.iter().map(|host| address(host, GRPC_PORT)).collect())
 }
 
-fn locality(host: &Host) -> String {
+fn locality(host: &DeployHost) -> String {
     let parts = [("region", &host.region), ("zone", &host.zone), ("host", &host.name)];
     let said = parts.iter().filter(|(_, value)| !value.is_empty());
     let said: Vec<_> = said.map(|(key, value)| format!("{key} = {}", quoted(value))).collect();
     format!("{{ {} }}", said.join(", "))
 }
 
-pub fn client(layout: &Layout, stem: &str) -> String {
+pub fn client_config(layout: &DeploymentLayout, stem: &str) -> String {
     format!(
         r#"endpoints = {}
 cert = "pki/{stem}.crt"
@@ -42,7 +42,7 @@ ca = "pki/bundle.crt"
     )
 }
 
-pub fn node(layout: &Layout, id: usize, host: &Host) -> String {
+pub fn coordinator_config(layout: &DeploymentLayout, id: usize, host: &DeployHost) -> String {
     let (cluster, trust_domain) = (quoted(&layout.cluster), quoted(&layout.trust_domain));
     let (grpc, http) = (address(host, GRPC_PORT), address(host, NODE_HTTP_PORT));
     let profile = if layout.spans_regions() { "wan" } else { "lan" };
@@ -79,13 +79,17 @@ revoked = "/etc/regent/revoked"
     text
 }
 
-pub fn agent(layout: &Layout, service: &Service, host: &Host) -> String {
-    let Service { name, hosts, data_dir, port, is_valkey } = service;
+pub fn agent_config(
+    layout: &DeploymentLayout,
+    service: &DeployedService,
+    host: &DeployHost,
+) -> String {
+    let DeployedService { name, hosts, data_dir, port, is_valkey } = service;
     let (nodes, http) = (endpoints(layout), address(host, AGENT_HTTP_PORT));
     let (trust_domain, data_dir) = (quoted(&layout.trust_domain), quoted(data_dir));
-    let exact = |it: &Host| format!("{}/{}", it.ip, if it.ip.is_ipv4() { 32 } else { 128 });
+    let exact = |it: &DeployHost| format!("{}/{}", it.ip, if it.ip.is_ipv4() { 32 } else { 128 });
     let peers: Vec<_> = ["samenet".to_owned()].into_iter().chain(hosts.iter().map(exact)).collect();
-    let (peers, Host { name: instance, ip, .. }) = (Value::from(peers), host);
+    let (peers, DeployHost { name: instance, ip, .. }) = (Value::from(peers), host);
     let common = format!(
         r#"service = "{name}"
 instance = "{instance}"
@@ -141,7 +145,7 @@ ca = "/etc/regent/bundle.crt"
 }
 
 /// New users for Valkey: the files that each of its hosts gets, and the password of the clients.
-pub fn of_valkey() -> ([(&'static str, String); 3], String) {
+pub fn generate_valkey_credentials() -> ([(&'static str, String); 3], String) {
     let [own, replication, app] =
         [32; 3].map(|length| Alphanumeric.sample_string(&mut rand::rng(), length));
     let config = format!(
@@ -155,7 +159,7 @@ user app on >{app} ~* &* +@all -@admin
     ([("valkey.conf", config), ("valkey.password", own), ("valkey.replication", replication)], app)
 }
 
-pub fn declaration(layout: &Layout, service: &Service) -> String {
+pub fn declaration(layout: &DeploymentLayout, service: &DeployedService) -> String {
     // The profile "wan" allows no lease below 5,112 ms.
     let ttl_ms = if layout.spans_regions() { 6_000 } else { 3_000 };
     let mut text = format!(

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 /// One machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Host {
+pub struct DeployHost {
     /// Also the name of its folder and of its instance, and a name in its certificates.
     pub name: String,
     pub ip: IpAddr,
@@ -13,7 +13,7 @@ pub struct Host {
     pub zone: String,
 }
 
-impl FromStr for Host {
+impl FromStr for DeployHost {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use regent_core::id::ServiceName;
 use regent_lab_cli::lab::EngineName;
 
-pub use super::host::Host;
-use super::patroni::Files;
-use crate::error::{CliError, Outcome};
+pub use super::host::DeployHost;
+use super::patroni::PatroniFiles;
+use crate::error::{CliError, CliResult};
 
 /// Options of `deploy`.
 #[derive(Debug, clap::Args)]
@@ -24,13 +24,13 @@ Then copy each directory in DIR/hosts to its host, and run the `install` script 
 pub struct Args {
     /// Hosts that run both a coordinator and a database instance
     #[arg(value_name = "HOST")]
-    hosts: Vec<Host>,
+    hosts: Vec<DeployHost>,
     /// A host that runs only a coordinator
     #[arg(long, value_name = "HOST")]
-    node: Vec<Host>,
+    node: Vec<DeployHost>,
     /// A host that runs only a database instance
     #[arg(long, value_name = "HOST")]
-    database: Vec<Host>,
+    database: Vec<DeployHost>,
     /// Directory to create. Keep it safe, because it contains the private key of the CA
     #[arg(long, value_name = "DIR")]
     pub(super) dir: PathBuf,
@@ -62,16 +62,16 @@ pub struct Args {
 
 impl Args {
     /// An option that is given counts before Patroni's files.
-    fn complete(&mut self, files: &Files) -> Outcome {
+    fn apply_patroni_defaults(&mut self, files: &PatroniFiles) -> CliResult {
         if self.service.is_none() {
-            let scope = files.common("scope")?.map(str::parse::<ServiceName>).transpose();
+            let scope = files.common_value("scope")?.map(str::parse::<ServiceName>).transpose();
             let unfit = |error| {
                 CliError::usage(format!("Patroni's scope is not a valid service name: {error}"))
             };
             self.service = scope.map_err(|error| unfit(error).hint("add --service"))?;
         }
         if self.data_dir.is_none() {
-            self.data_dir = files.common("postgresql.data_dir")?.map(str::to_owned);
+            self.data_dir = files.common_value("postgresql.data_dir")?.map(str::to_owned);
         }
         if self.port.is_none() {
             self.port = files.port()?;
@@ -81,30 +81,31 @@ impl Args {
 }
 
 /// The database.
-pub struct Service {
+pub struct DeployedService {
     pub name: ServiceName,
     pub is_valkey: bool,
-    pub hosts: Vec<Host>,
+    pub hosts: Vec<DeployHost>,
     pub data_dir: String,
     pub port: u16,
 }
 
 /// What runs where.
-pub struct Layout {
+pub struct DeploymentLayout {
     pub cluster: String,
     pub trust_domain: String,
     pub admin: String,
     /// In the order of their ids.
-    pub nodes: Vec<Host>,
-    pub service: Option<Service>,
-    pub patroni: Option<Files>,
+    pub nodes: Vec<DeployHost>,
+    pub service: Option<DeployedService>,
+    pub patroni: Option<PatroniFiles>,
 }
 
-impl Layout {
+impl DeploymentLayout {
     /// Reports all mistakes at once.
-    pub fn of(mut args: Args, trust_domain: Option<String>) -> Outcome<Self> {
-        let patroni = (!args.patroni.is_empty()).then(|| Files::read(&args.patroni)).transpose()?;
-        patroni.iter().try_for_each(|files| args.complete(files))?;
+    pub fn from_args(mut args: Args, trust_domain: Option<String>) -> CliResult<Self> {
+        let patroni =
+            (!args.patroni.is_empty()).then(|| PatroniFiles::read(&args.patroni)).transpose()?;
+        patroni.iter().try_for_each(|files| args.apply_patroni_defaults(files))?;
         let mut problems = Vec::new();
         let (mut names, mut ips) = (BTreeSet::new(), BTreeSet::new());
         for host in args.hosts.iter().chain(&args.node).chain(&args.database) {
@@ -155,7 +156,7 @@ impl Layout {
                 true => ("/var/lib/regent-agent/valkey".to_owned(), 6379),
                 false => (format!("/var/lib/postgresql/{}", name.as_str().replace('/', "+")), 5432),
             };
-            Service {
+            DeployedService {
                 is_valkey,
                 data_dir: args.data_dir.unwrap_or(dir),
                 name,
@@ -168,7 +169,7 @@ impl Layout {
     }
 
     /// Each host once.
-    pub fn hosts(&self) -> impl Iterator<Item = &Host> {
+    pub fn hosts(&self) -> impl Iterator<Item = &DeployHost> {
         let others = self.service.iter().flat_map(|it| &it.hosts);
         self.nodes.iter().chain(others.filter(|host| !self.nodes.contains(host)))
     }
@@ -177,7 +178,7 @@ impl Layout {
         self.service.as_ref().is_some_and(|it| it.is_valkey)
     }
 
-    pub fn node_id(&self, host: &Host) -> Option<usize> {
+    pub fn node_id(&self, host: &DeployHost) -> Option<usize> {
         self.nodes.iter().position(|it| it == host).map(|at| at + 1)
     }
 

@@ -12,27 +12,27 @@ use std::fs;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::Path;
 
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use regent_rpc::pki;
 use serde_json::json;
 
 pub use self::hosts::Args;
-use self::hosts::{Host, Layout};
-use self::patroni::Import;
-use super::pki::refused;
-use crate::context::Context;
-use crate::error::{CliError, Context as _, Outcome};
+use self::hosts::{DeployHost, DeploymentLayout};
+use self::patroni::PatroniImport;
+use super::pki::to_cli_error;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult, ErrorContext as _};
 
-const APP_PASSWORD: &str = "app.password";
-const INSTALL: &str = include_str!("../../../../deploy/host/install");
+const APP_PASSWORD_FILE: &str = "app.password";
+const INSTALL_SCRIPT: &str = include_str!("../../../../deploy/host/install");
 const NODE_UNIT: &str = include_str!("../../../../deploy/systemd/regent.service");
 const AGENT_UNIT: &str = include_str!("../../../../deploy/systemd/regent-agent.service");
 
 /// Writes the directory, or nothing.
-pub fn run(context: &Context, args: Args) -> Outcome {
+pub fn run(context: &CommandContext, args: Args) -> CliResult {
     let dir = args.dir.clone();
-    let layout = Layout::of(args, context.globals.trust_domain.clone())?;
-    let import = make(&layout, &dir)?;
+    let layout = DeploymentLayout::from_args(args, context.globals.trust_domain.clone())?;
+    let import = create_deployment_dir(&layout, &dir)?;
     let folders: Vec<_> = layout.hosts().map(|host| dir.join("hosts").join(&host.name)).collect();
     let declaration = layout.service.as_ref().map(|_| dir.join("service.toml"));
     let client = dir.join("client.toml");
@@ -57,7 +57,7 @@ pub fn run(context: &Context, args: Args) -> Outcome {
         if layout.has_valkey() {
             text += &format!(
                 "{}: the password of the Valkey user `app`\n",
-                dir.join(APP_PASSWORD).display()
+                dir.join(APP_PASSWORD_FILE).display()
             );
         }
         text + &format!(
@@ -68,11 +68,14 @@ pub fn run(context: &Context, args: Args) -> Outcome {
     let notes = import.as_ref().map(|it| &it.notes);
     let value =
         || json!({ "hosts": folders, "client": client, "service": declaration, "patroni": notes });
-    context.out.value(value, text);
+    context.out.print(value, text);
     Ok(())
 }
 
-fn make(layout: &Layout, dir: &Path) -> Outcome<Option<Import>> {
+fn create_deployment_dir(
+    layout: &DeploymentLayout,
+    dir: &Path,
+) -> CliResult<Option<PatroniImport>> {
     fs::DirBuilder::new().mode(0o700).create(dir).map_err(|error| {
         let failed = CliError::usage(format!("cannot create {}", dir.display()));
         match error.kind() {
@@ -85,14 +88,14 @@ fn make(layout: &Layout, dir: &Path) -> Outcome<Option<Import>> {
             _ => failed.caused_by(error),
         }
     })?;
-    fill(layout, dir).inspect_err(|_| {
+    write_deployment_files(layout, dir).inspect_err(|_| {
         // The first error is the one that matters.
         let _ = fs::remove_dir_all(dir);
     })
 }
 
 /// Writes the declaration, with the settings of Patroni if its files are given.
-fn declare(layout: &Layout, dir: &Path) -> Outcome<Option<Import>> {
+fn write_declaration(layout: &DeploymentLayout, dir: &Path) -> CliResult<Option<PatroniImport>> {
     let Some(service) = &layout.service else { return Ok(None) };
     let usual = files::declaration(layout, service);
     let spec = crate::declare::parse("the list of hosts", &usual)?.spec;
@@ -105,44 +108,48 @@ fn declare(layout: &Layout, dir: &Path) -> Outcome<Option<Import>> {
     Ok(import)
 }
 
-fn fill(layout: &Layout, dir: &Path) -> Outcome<Option<Import>> {
-    let import = declare(layout, dir)?;
+fn write_deployment_files(
+    layout: &DeploymentLayout,
+    dir: &Path,
+) -> CliResult<Option<PatroniImport>> {
+    let import = write_declaration(layout, dir)?;
     let authority = dir.join("pki");
     pki::init(&authority, &layout.trust_domain, pki::CA_DAYS, false)
-        .map_err(|error| refused("cannot create the certificate authority", error))?;
-    let issue = |role: Role, name: String, host: Option<&Host>| {
+        .map_err(|error| to_cli_error("cannot create the certificate authority", error))?;
+    let issue = |role: AccessRole, name: String, host: Option<&DeployHost>| {
         let what = format!("cannot issue a certificate for {role}/{name}");
         let names = host.iter().flat_map(|it| [it.name.clone(), it.ip.to_string()]).collect();
-        let request = pki::Request { names, ..pki::Request::new(role, name) };
-        pki::issue(&authority, &request).map_err(|error| refused(&what, error))
+        let request = pki::CertificateRequest { names, ..pki::CertificateRequest::new(role, name) };
+        pki::issue(&authority, &request).map_err(|error| to_cli_error(&what, error))
     };
-    let admin = issue(Role::Admin, layout.admin.clone(), None)?;
+    let admin = issue(AccessRole::Admin, layout.admin.clone(), None)?;
     let stem = admin.cert.file_stem().unwrap_or_default().to_string_lossy();
-    write(&dir.join("client.toml"), &files::client(layout, &stem))?;
-    let valkey = layout.has_valkey().then(files::of_valkey);
+    write(&dir.join("client.toml"), &files::client_config(layout, &stem))?;
+    let valkey = layout.has_valkey().then(files::generate_valkey_credentials);
     if let Some((_, password)) = &valkey {
-        write_secret(&dir.join(APP_PASSWORD), password)?;
+        write_secret(&dir.join(APP_PASSWORD_FILE), password)?;
     }
     for host in layout.hosts() {
         let folder = dir.join("hosts").join(&host.name);
         let failed = || format!("cannot write {}", folder.display());
         fs::create_dir_all(&folder).or_internal(failed)?;
         let copy = |from: &Path, name: &str| fs::copy(from, folder.join(name)).or_internal(failed);
-        let process = |stem: &str, pair: pki::Issued, config: String| {
+        let process = |stem: &str, pair: pki::IssuedCertificate, config: String| {
             copy(&pair.cert, &format!("{stem}.crt"))?;
             copy(&pair.key, &format!("{stem}.key"))?;
             write(&folder.join(format!("{stem}.toml")), &config)
         };
         copy(&authority.join("bundle.crt"), "bundle.crt")?;
         if let Some(id) = layout.node_id(host) {
-            let pair = issue(Role::Node, id.to_string(), Some(host))?;
-            process("node", pair, files::node(layout, id, host))?;
+            let pair = issue(AccessRole::Node, id.to_string(), Some(host))?;
+            process("node", pair, files::coordinator_config(layout, id, host))?;
             write(&folder.join("regent.service"), NODE_UNIT)?;
         }
         if let Some(service) = layout.service.as_ref().filter(|it| it.hosts.contains(host)) {
-            let pair = issue(Role::Agent, format!("{}/{}", service.name, host.name), Some(host))?;
-            let usual = files::agent(layout, service, host);
-            let imported = import.as_ref().map(|it| it.agent(host, &usual)).transpose()?;
+            let pair =
+                issue(AccessRole::Agent, format!("{}/{}", service.name, host.name), Some(host))?;
+            let usual = files::agent_config(layout, service, host);
+            let imported = import.as_ref().map(|it| it.agent_config(host, &usual)).transpose()?;
             process("agent", pair, imported.unwrap_or(usual))?;
             write(&folder.join("regent-agent.service"), AGENT_UNIT)?;
             for (name, text) in valkey.iter().flat_map(|(files, _)| files) {
@@ -150,18 +157,18 @@ fn fill(layout: &Layout, dir: &Path) -> Outcome<Option<Import>> {
             }
         }
         let script = folder.join("install");
-        write(&script, INSTALL)?;
+        write(&script, INSTALL_SCRIPT)?;
         fs::set_permissions(script, fs::Permissions::from_mode(0o755)).or_internal(failed)?;
     }
     Ok(import)
 }
 
-fn write(path: &Path, text: &str) -> Outcome {
+fn write(path: &Path, text: &str) -> CliResult {
     fs::write(path, text).or_internal(|| format!("cannot write {}", path.display()))
 }
 
 /// The directory is private, and the mode protects the copies of the file.
-fn write_secret(path: &Path, text: &str) -> Outcome {
+fn write_secret(path: &Path, text: &str) -> CliResult {
     write(path, text)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o600))
         .or_internal(|| format!("cannot write {}", path.display()))

@@ -8,7 +8,7 @@ use regent_node::config::NodeConfig;
 
 use super::*;
 use crate::args::{Cli, Command};
-use crate::config::ClientFile;
+use crate::config::ClientConfigFile;
 
 /// A directory that does not exist yet, and is removed at the end.
 struct Scratch(PathBuf);
@@ -18,12 +18,15 @@ impl Scratch {
         Self(std::env::temp_dir().join(format!("regent-deploy-{}-{name}", std::process::id())))
     }
 
-    fn deploy(&self, words: &str) -> Outcome<Vec<patroni::Note>> {
+    fn deploy(&self, words: &str) -> CliResult<Vec<patroni::ImportNote>> {
         let line = format!("regent deploy --dir {} {words}", self.0.display());
         let cli = Cli::try_parse_from(line.split(' '))
             .map_err(|error| CliError::usage(error.to_string()))?;
         let Command::Deploy(args) = cli.command else { panic!("another verb") };
-        let import = make(&Layout::of(args, Some("example.org".to_owned()))?, &self.0)?;
+        let import = create_deployment_dir(
+            &DeploymentLayout::from_args(args, Some("example.org".to_owned()))?,
+            &self.0,
+        )?;
         Ok(import.into_iter().flat_map(|it| it.notes).collect())
     }
 
@@ -60,7 +63,7 @@ fn each_host_gets_the_files_of_its_parts_and_no_other_key() {
     let text = fs::read_to_string(dir.0.join("service.toml")).expect("it is there");
     let declared = crate::declare::parse("service.toml", &text).expect("it is a service");
     assert_eq!(declared.spec.validate(&node.timing()), [], "the nodes allow its lease");
-    let client = ClientFile::read(&dir.0.join("client.toml")).expect("a client reads it");
+    let client = ClientConfigFile::read(&dir.0.join("client.toml")).expect("a client reads it");
     for key in [client.key.expect("it is named"), dir.0.join("hosts/a/agent.key")] {
         assert_eq!(key.metadata().expect("it is there").permissions().mode() & 0o777, 0o600);
     }
@@ -133,7 +136,7 @@ postgresql:
 ";
 
 /// Deploys three hosts from these files.
-fn import(name: &str, files: &[&str]) -> (Scratch, Outcome<Vec<patroni::Note>>) {
+fn import(name: &str, files: &[&str]) -> (Scratch, CliResult<Vec<patroni::ImportNote>>) {
     let (given, dir) = (Scratch::new(&format!("{name}-files")), Scratch::new(name));
     fs::create_dir(&given.0).expect("a directory");
     let mut words = "a=10.0.0.1 b=10.0.0.2 c=10.0.0.3".to_owned();
@@ -153,12 +156,12 @@ fn declared(dir: &Scratch) -> crate::declare::Declaration {
 
 #[test]
 fn the_settings_that_patroni_has_in_force_come_along_and_each_key_has_a_fate() {
-    use patroni::Fate::*;
+    use patroni::ImportStatus::*;
     let other = "scope: shop\nname: b\npostgresql: { parameters: { work_mem: 9MB } }";
     let (dir, notes) = import("patroni", &[OF_A_HOST, DYNAMIC, other]);
     let (notes, crate::declare::Declaration { spec, settings, .. }) =
         (notes.expect("it is written"), declared(&dir));
-    assert!(spec.policy.holds_by_witnesses() && spec.policy.loss_bound.max_bytes == 1 << 20);
+    assert!(spec.policy.uses_witness_failsafe() && spec.policy.loss_bound.max_bytes == 1 << 20);
     let [a, b] = [0, 1].map(|at| &spec.instances[at]);
     assert_eq!(
         (spec.name.as_str(), &*b.address, a.priority, b.priority),

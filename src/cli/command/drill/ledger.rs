@@ -3,14 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use regent_core::drill::{Lost, Measured};
+use regent_core::drill::{DrillMeasurements, LostRows};
 
 /// The share of failed writes is taken over this time.
-const MINUTE_MS: u64 = 60_000;
+const ERROR_WINDOW_MS: u64 = 60_000;
 
 /// One write. Its time reaches from the end of the write before to its own end.
 #[derive(Clone, Copy, Debug)]
-struct Write {
+struct ProbeWrite {
     number: u64,
     from_ms: u64,
     until_ms: u64,
@@ -19,18 +19,23 @@ struct Write {
 
 /// The writes that count.
 #[derive(Debug, Default)]
-pub struct Ledger {
-    writes: Vec<Write>,
+pub struct ProbeWriteLog {
+    writes: Vec<ProbeWrite>,
     since_ms: u64,
-    error: String,
+    last_error: String,
 }
 
-impl Ledger {
+impl ProbeWriteLog {
     /// A write has ended.
-    pub fn note(&mut self, number: u64, now_ms: u64, outcome: Result<(), String>) {
+    pub fn record_write(&mut self, number: u64, now_ms: u64, outcome: Result<(), String>) {
         let from_ms = self.writes.last().map_or(self.since_ms, |last| last.until_ms);
-        self.writes.push(Write { number, from_ms, until_ms: now_ms, is_acked: outcome.is_ok() });
-        self.error = outcome.err().unwrap_or_default();
+        self.writes.push(ProbeWrite {
+            number,
+            from_ms,
+            until_ms: now_ms,
+            is_acked: outcome.is_ok(),
+        });
+        self.last_error = outcome.err().unwrap_or_default();
     }
 
     /// The drill had not started by then, so what came before is no part of it.
@@ -39,35 +44,37 @@ impl Ledger {
         self.since_ms = ms;
     }
 
-    fn acked(&self) -> impl Iterator<Item = &Write> {
+    fn acked(&self) -> impl Iterator<Item = &ProbeWrite> {
         self.writes.iter().filter(|write| write.is_acked)
     }
 
     /// The figures at this time. A gap that still lasts counts too.
-    pub fn measured(&self, now_ms: u64) -> Measured {
+    pub fn measured(&self, now_ms: u64) -> DrillMeasurements {
         let ends = || self.acked().map(|write| write.until_ms);
         let gaps = [self.since_ms].into_iter().chain(ends()).zip(ends().chain([now_ms]));
-        let (failed, lately) =
-            (self.writes.iter().filter(|write| !write.is_acked), now_ms.saturating_sub(MINUTE_MS));
+        let (failed, lately) = (
+            self.writes.iter().filter(|write| !write.is_acked),
+            now_ms.saturating_sub(ERROR_WINDOW_MS),
+        );
         let failed_ms: u64 = failed
             .clone()
             .map(|write| write.until_ms.saturating_sub(write.from_ms.max(lately)))
             .sum();
-        Measured {
+        DrillMeasurements {
             acked_count: ends().count() as u64,
             failed_count: failed.count() as u64,
             gap_ms: gaps.map(|(from, until)| until.saturating_sub(from)).max().unwrap_or(0),
-            errors_percent: (failed_ms * 100).div_ceil(MINUTE_MS),
-            error: self.error.clone(),
+            errors_percent: (failed_ms * 100).div_ceil(ERROR_WINDOW_MS),
+            error: self.last_error.clone(),
             lost: None,
         }
     }
 
     /// The acknowledged rows that are not among `there`.
-    pub fn lost(&self, there: &BTreeSet<u64>) -> Lost {
-        let (mut lost, mut since) = (Lost::default(), None);
+    pub fn lost_writes(&self, present_rows: &BTreeSet<u64>) -> LostRows {
+        let (mut lost, mut since) = (LostRows::default(), None);
         for write in self.acked() {
-            if there.contains(&write.number) {
+            if present_rows.contains(&write.number) {
                 since = None;
                 continue;
             }
@@ -85,7 +92,7 @@ mod tests {
 
     #[test]
     fn the_gap_spans_failed_writes_and_only_acknowledged_rows_can_be_lost() {
-        let mut ledger = Ledger::default();
+        let mut ledger = ProbeWriteLog::default();
         let ends = [
             (9_000, true),
             (9_020, true),
@@ -95,7 +102,11 @@ mod tests {
             (15_100, true),
         ];
         for (number, (ms, is_acked)) in (0..).zip(ends) {
-            ledger.note(number, ms, if is_acked { Ok(()) } else { Err("refused".to_owned()) });
+            ledger.record_write(
+                number,
+                ms,
+                if is_acked { Ok(()) } else { Err("refused".to_owned()) },
+            );
         }
         ledger.count_from(9_010);
         let seen = ledger.measured(15_110);
@@ -105,7 +116,7 @@ mod tests {
         );
         let later = ledger.measured(85_100);
         assert_eq!((later.gap_ms, later.errors_percent), (70_000, 0));
-        assert_eq!(ledger.lost(&[1, 2, 3, 5].into()), Lost::default());
-        assert_eq!(ledger.lost(&[1, 5].into()), Lost { row_count: 2, span_ms: 40 });
+        assert_eq!(ledger.lost_writes(&[1, 2, 3, 5].into()), LostRows::default());
+        assert_eq!(ledger.lost_writes(&[1, 5].into()), LostRows { row_count: 2, span_ms: 40 });
     }
 }

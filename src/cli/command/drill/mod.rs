@@ -10,17 +10,17 @@ mod waits;
 
 use std::path::{Path, PathBuf};
 
-use regent_cli_base::page::Origin;
+use regent_cli_base::page::ReportOrigin;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
 use crate::command::windows;
-use crate::connect::Cluster;
-use crate::context::Context;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
 use crate::declare::drill::TEMPLATE;
-use crate::error::{Context as _, Outcome};
-use crate::level::with_drills;
+use crate::error::{CliResult, ErrorContext as _};
+use crate::level::connect_for_drills;
 use crate::render::drill as render;
 
 /// The verbs of `drill`.
@@ -70,7 +70,7 @@ pub enum Verb {
 }
 
 /// Runs a verb of `drill`.
-pub async fn run(context: &Context, verb: Verb) -> Outcome {
+pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     match verb {
         Verb::Run(args) => run::run(context, args).await?,
         Verb::Add(args) => schedule::add(context, args).await?,
@@ -79,36 +79,40 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
         }
         Verb::Probe(args) => schedule::probe(context, args).await?,
         Verb::Template => {
-            context.out.value(|| json!({ "template": TEMPLATE }), || TEMPLATE.to_owned())
+            context.out.print(|| json!({ "template": TEMPLATE }), || TEMPLATE.to_owned())
         }
         Verb::List { service } => {
-            let cluster = with_drills(context, "drill").await?;
+            let cluster = connect_for_drills(context, "drill").await?;
             let (drills, schedules) =
                 (list(&cluster, &service).await?, schedule::list(&cluster, &service).await?);
             let rows = Vec::from_iter(drills.iter().map(render::as_json));
             let value = || json!({ "drills": rows, "schedules": windows::as_json(&schedules) });
             match schedules.is_empty() {
                 true => context.out.table(value, || render::table(&drills)),
-                false => context.out.value(value, || {
+                false => context.out.print(value, || {
                     format!("{}\n{}", render::table(&drills), windows::table(&schedules))
                 }),
             }
         }
         Verb::Show { id, page } => {
-            let cluster = with_drills(context, "drill").await?;
+            let cluster = connect_for_drills(context, "drill").await?;
             let request = v1::ShowDrillRequest { id, explains: false };
             let answer = cluster.call("show the drill", method::SHOW_DRILL, &request);
             let mut drill = answer.await?.drill.unwrap_or_default();
             if drill.ended_revision == 0 {
-                drill.waiting_for = waits::ask(&cluster, id).await;
+                drill.waiting_for = waits::fetch_wait_reason(&cluster, id).await;
             }
             page.as_deref().map(check_writable).transpose()?;
-            publish(context, &cluster, &drill, page.as_deref()).await?;
+            output_report(context, &cluster, &drill, page.as_deref()).await?;
         }
         Verb::Abort { id, stay, reason } => {
-            let cluster = with_drills(context, "drill").await?;
-            let request =
-                v1::AbortDrillRequest { request: cluster.request(), id, stays: stay, reason };
+            let cluster = connect_for_drills(context, "drill").await?;
+            let request = v1::AbortDrillRequest {
+                request: cluster.next_request_id(),
+                id,
+                stays: stay,
+                reason,
+            };
             let answer = cluster.call("abort the drill", method::ABORT_DRILL, &request);
             let drill = answer.await?.drill.unwrap_or_default();
             context
@@ -119,30 +123,34 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
     Ok(())
 }
 
-async fn list(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::Drill>> {
+async fn list(cluster: &ClusterClient, service: &str) -> CliResult<Vec<v1::Drill>> {
     let request = v1::ListDrillsRequest { service: service.to_owned() };
     Ok(cluster.call("list the drills", method::LIST_DRILLS, &request).await?.drills)
 }
 
-fn check_writable(file: &Path) -> Outcome {
+fn check_writable(file: &Path) -> CliResult {
     let opened = std::fs::File::options().create(true).append(true).open(file);
     opened.map(drop).or_usage(|| format!("cannot write {}", file.display()))
 }
 
 /// Writes the report to `file`, and prints it. The file is first, since a closed pipe ends the program.
-async fn publish(
-    context: &Context,
-    cluster: &Cluster,
+async fn output_report(
+    context: &CommandContext,
+    cluster: &ClusterClient,
     drill: &v1::Drill,
     file: Option<&Path>,
-) -> Outcome {
+) -> CliResult {
     // The report is of use without the earlier runs too.
     let all = list(cluster, drill.plan.as_ref().map_or("", |plan| &plan.service)).await;
-    let page = render::report_beside(drill, &all.unwrap_or_default(), Origin::of(cluster).await);
+    let page = render::report_with_history(
+        drill,
+        &all.unwrap_or_default(),
+        ReportOrigin::fetch(cluster).await,
+    );
     let written = file.map_or(Ok(()), |file| {
-        std::fs::write(file, page.for_file(file))
+        std::fs::write(file, page.render_for_file(file))
             .or_internal(|| format!("cannot write {}", file.display()))
     });
-    context.out.value(|| page.json(), || page.markdown());
+    context.out.print(|| page.json(), || page.markdown());
     written
 }

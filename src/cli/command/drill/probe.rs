@@ -3,41 +3,41 @@
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use regent_core::drill::{Lost, Measured};
+use regent_core::drill::{DrillMeasurements, LostRows};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::ledger::Ledger;
-use super::target::{Session, Target};
-use crate::command::routes::follow::{Follower, Wanted};
-use crate::connect::Cluster;
+use super::ledger::ProbeWriteLog;
+use super::target::{ProbeTarget, TargetSession};
+use crate::command::routes::follow::{RouteFollower, RouteSubscription};
+use crate::connect::ClusterClient;
 
 /// Between two writes: the precision of both figures.
-const PAUSE: Duration = Duration::from_millis(20);
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 /// A write that takes longer has failed, and the next one gets a new session.
-const WRITE_WITHIN: Duration = Duration::from_secs(5);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// One try to read all rows.
-const COUNT_WITHIN: Duration = Duration::from_secs(20);
+const COUNT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// One run's probe.
-pub struct Probe {
-    target: Target,
+pub struct DrillProbe {
+    target: ProbeTarget,
     /// Names the probe, and its rows.
-    pub run: u32,
+    pub run_id: u32,
     began: Instant,
-    ledger: Mutex<Ledger>,
+    ledger: Mutex<ProbeWriteLog>,
     /// The write route; empty: where the connection string says; `None`: it is closed.
     route: watch::Sender<Option<String>>,
     /// When it stopped writing, and what it has counted since.
-    end: Mutex<Option<(u64, Option<Lost>)>>,
+    end: Mutex<Option<(u64, Option<LostRows>)>>,
 }
 
-impl Probe {
-    pub fn new(target: Target) -> Self {
-        let route = watch::Sender::new(target.names_hosts().then(String::new));
+impl DrillProbe {
+    pub fn new(target: ProbeTarget) -> Self {
+        let route = watch::Sender::new(target.has_explicit_hosts().then(String::new));
         Self {
             target,
-            run: rand::random_range(1..=u32::MAX),
+            run_id: rand::random_range(1..=u32::MAX),
             began: Instant::now(),
             ledger: Mutex::default(),
             route,
@@ -54,20 +54,20 @@ impl Probe {
         self.ledger.lock().count_from(ms);
     }
 
-    pub fn measured(&self) -> Measured {
+    pub fn measured(&self) -> DrillMeasurements {
         let (ms, lost) = self.end.lock().unwrap_or((self.now_ms(), None));
-        Measured { lost, ..self.ledger.lock().measured(ms) }
+        DrillMeasurements { lost, ..self.ledger.lock().measured(ms) }
     }
 
     /// Follows the write route as a load balancer does. The last route stays while no node answers.
-    pub async fn follow_routes(&self, cluster: &Cluster, service: &str) {
-        let mut follower = Follower::new(
+    pub async fn follow_routes(&self, cluster: &ClusterClient, service: &str) {
+        let mut follower = RouteFollower::new(
             cluster,
-            Wanted { service: service.to_owned(), client: None, router: None },
+            RouteSubscription { service: service.to_owned(), client: None, router: None },
         );
-        while !self.target.names_hosts() {
+        while !self.target.has_explicit_hosts() {
             let Ok((_, routes)) = follower.next().await else {
-                follower.leave().await;
+                follower.switch_coordinator().await;
                 continue;
             };
             let to = routes.write.map(|it| it.address);
@@ -75,14 +75,14 @@ impl Probe {
                 self.route.send_if_modified(|now| std::mem::replace(now, to.clone()) != to);
             }
             if routes.unproven {
-                follower.leave().await;
+                follower.switch_coordinator().await;
             }
         }
     }
 
-    async fn open(&self) -> Result<Session, String> {
+    async fn open(&self) -> Result<TargetSession, String> {
         let route = self.route.borrow().clone().ok_or("the write route is closed")?;
-        self.target.open(route, self.run).await
+        self.target.open(route, self.run_id).await
     }
 
     /// Writes until a row is acknowledged after `is_over`, so that the last gap is whole. Then it counts.
@@ -102,11 +102,11 @@ impl Probe {
                 open.write(number).await.map(|()| open)
             };
             let written = tokio::select! {
-                written = timeout(WRITE_WITHIN, write) => written.unwrap_or(Err("no answer came".to_owned())),
+                written = timeout(WRITE_TIMEOUT, write) => written.unwrap_or(Err("no answer came".to_owned())),
                 _ = route.changed() => Err("the write route has changed".to_owned()),
             };
             session = None;
-            self.ledger.lock().note(
+            self.ledger.lock().record_write(
                 number,
                 self.now_ms(),
                 written.map(|open| session = Some(open)),
@@ -115,24 +115,24 @@ impl Probe {
                 break;
             }
             number += 1;
-            if timeout(PAUSE, route.changed()).await.is_ok() {
+            if timeout(WRITE_INTERVAL, route.changed()).await.is_ok() {
                 session = None;
             }
         }
         let ended_ms = self.now_ms();
         *self.end.lock() = Some((ended_ms, None));
         loop {
-            let count = async { self.open().await.ok()?.numbers(number).await };
-            if let Ok(Some(there)) = timeout(COUNT_WITHIN, count).await {
-                let lost = self.ledger.lock().lost(&there);
+            let count = async { self.open().await.ok()?.stored_numbers(number).await };
+            if let Ok(Some(there)) = timeout(COUNT_TIMEOUT, count).await {
+                let lost = self.ledger.lock().lost_writes(&there);
                 return *self.end.lock() = Some((ended_ms, Some(lost)));
             }
-            sleep(10 * PAUSE).await;
+            sleep(10 * WRITE_INTERVAL).await;
         }
     }
 
     /// Rows that stay are deleted by a later drill, so a failure is no error.
-    pub async fn clean(&self) {
-        let _ = timeout(WRITE_WITHIN, async { self.open().await.ok()?.clean().await }).await;
+    pub async fn delete_rows(&self) {
+        let _ = timeout(WRITE_TIMEOUT, async { self.open().await.ok()?.clean().await }).await;
     }
 }

@@ -6,40 +6,40 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use regent_core::drill::{Lost, Measured};
+use regent_core::drill::{DrillMeasurements, LostRows};
 use regent_engine::postgres::Archive;
-use regent_engine::postgres::staging::Recipe;
+use regent_engine::postgres::staging::RestoreDrillSpec;
 use serde::Deserialize;
 
-use crate::context::Context;
-use crate::error::{CliError, Context as _, Outcome};
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult, ErrorContext as _};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Entry {
+struct RecipeFileEntry {
     program: Vec<String>,
     dir: PathBuf,
     bin_dir: Option<PathBuf>,
     run_as: Option<String>,
-    checks: Vec<Check>,
+    checks: Vec<RecipeCheckQuery>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Check {
+struct RecipeCheckQuery {
     database: String,
     sql: String,
 }
 
 /// The recipe `name` of a file, for the archive of `service`.
-pub fn recipe(file: Option<&Path>, name: &str, service: &str) -> Outcome<Recipe> {
+pub fn load_recipe(file: Option<&Path>, name: &str, service: &str) -> CliResult<RestoreDrillSpec> {
     let file = file.ok_or_else(|| {
         CliError::usage("a drill that restores a backup needs a recipe file")
             .hint("add --recipes FILE")
     })?;
     let failed = || format!("cannot use the recipes in {}", file.display());
     let text = regent_rpc::text::read(file).or_usage(failed)?;
-    let mut all: BTreeMap<String, Entry> = toml::from_str(&text).or_usage(failed)?;
+    let mut all: BTreeMap<String, RecipeFileEntry> = toml::from_str(&text).or_usage(failed)?;
     let wrong = |why: String| CliError::usage(failed()).because(why);
     let it = all.remove(name).ok_or_else(|| wrong(format!("the file has no [{name}] section")))?;
     if !it.program.first().is_some_and(|path| regent_rpc::hook::can_run(Path::new(path))) {
@@ -54,7 +54,7 @@ pub fn recipe(file: Option<&Path>, name: &str, service: &str) -> Outcome<Recipe>
                 .into(),
         ));
     }
-    Ok(Recipe {
+    Ok(RestoreDrillSpec {
         archive: Archive { program: it.program, service: service.to_owned() },
         dir: it.dir,
         bin_dir: it.bin_dir,
@@ -64,19 +64,27 @@ pub fn recipe(file: Option<&Path>, name: &str, service: &str) -> Outcome<Recipe>
 }
 
 /// Restores, and leaves the figures in `measured`: its time as the gap, and the age of the data as the loss.
-pub async fn run(context: &Context, recipe: &Recipe, measured: &Mutex<Measured>) {
+pub async fn run(
+    context: &CommandContext,
+    recipe: &RestoreDrillSpec,
+    measured: &Mutex<DrillMeasurements>,
+) {
     let (begun, begun_ms) = (Instant::now(), crate::instant::now_ms());
-    let told = Mutex::new(None::<Instant>);
+    let last_printed = Mutex::new(None::<Instant>);
     let progress = |text: String| {
-        let mut told = told.lock();
-        if told.is_none_or(|at| at.elapsed().as_secs() >= 2) || text.starts_with(Recipe::CHECKS) {
-            *told = Some(Instant::now());
+        let mut last_printed = last_printed.lock();
+        if last_printed.is_none_or(|at| at.elapsed().as_secs() >= 2)
+            || text.starts_with(RestoreDrillSpec::CHECK_PROGRESS_PREFIX)
+        {
+            *last_printed = Some(Instant::now());
             context.out.note(&text);
         }
     };
     let ended = recipe.run(&progress).await;
-    let mut figures =
-        Measured { gap_ms: begun.elapsed().as_millis() as u64, ..Measured::default() };
+    let mut figures = DrillMeasurements {
+        gap_ms: begun.elapsed().as_millis() as u64,
+        ..DrillMeasurements::default()
+    };
     match ended {
         Ok(trial) => {
             context.out.note(&format!(
@@ -85,8 +93,10 @@ pub async fn run(context: &Context, recipe: &Recipe, measured: &Mutex<Measured>)
             ));
             trial.caveat.iter().for_each(|caveat| context.out.note(caveat));
             figures.acked_count = recipe.checks.len() as u64;
-            figures.lost =
-                Some(Lost { row_count: 0, span_ms: begun_ms.saturating_sub(trial.newest.0) });
+            figures.lost = Some(LostRows {
+                row_count: 0,
+                span_ms: begun_ms.saturating_sub(trial.newest_commit_time.0),
+            });
         }
         Err(error) => figures.error = CliError::refused("").caused_by(error).causes.join(": "),
     }

@@ -6,32 +6,32 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use regent_cli_base::driver;
-use regent_core::drill::Measured;
-use regent_core::state::drills::Stage;
-use regent_core::state::version::{CUTOVERS_LEVEL, RECOVERY_LEVEL};
-use regent_engine::postgres::probe_table::Login;
-use regent_engine::postgres::staging::Recipe;
-use regent_rpc::convert::drills::measured_out;
-use regent_rpc::convert::words::{DrillAction, DrillOutcome};
+use regent_core::drill::DrillMeasurements;
+use regent_core::state::drills::DrillStage;
+use regent_core::state::version::{CUTOVERS_LEVEL, DISASTER_RECOVERY_LEVEL};
+use regent_engine::postgres::probe_table::DsnLogin;
+use regent_engine::postgres::staging::RestoreDrillSpec;
+use regent_rpc::convert::drills::probe_figures_to_proto;
+use regent_rpc::convert::string_enums::{DrillAction, DrillOutcome};
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::service_spec::Engine;
 
-use super::probe::Probe;
-use super::target::{Drivers, Target};
-use super::{check_writable, publish, restore};
-use crate::connect::Cluster;
-use crate::context::{Context, Stop};
+use super::probe::DrillProbe;
+use super::target::{DriverPool, ProbeTarget};
+use super::{check_writable, output_report, restore};
+use crate::connect::ClusterClient;
+use crate::context::{CommandContext, ShutdownSignals};
 use crate::declare;
-use crate::error::{CliError, Context as _, Kind, Outcome};
-use crate::level::{needs_level, with_drills};
+use crate::error::{CliError, CliErrorKind, CliResult, ErrorContext as _};
+use crate::level::{connect_for_drills, require_level};
 
 /// Between two reports of the probe.
-const REPORT_EACH: Duration = Duration::from_millis(500);
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// A node that takes longer for a report is left for the next one, long before the probe counts as silent.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The command ends when no node has answered for this long.
-const NODES_AWAY: Duration = Duration::from_secs(60);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options of `drill run`.
 #[derive(Debug, clap::Args)]
@@ -55,12 +55,12 @@ pub struct Args {
     #[arg(long, value_name = "FILE")]
     page: Option<PathBuf>,
     #[command(flatten)]
-    host: Host,
+    host: ProbeHostArgs,
 }
 
 /// The options of the host that measures.
 #[derive(Debug, clap::Args)]
-pub struct Host {
+pub struct ProbeHostArgs {
     /// Connection string for the drill's test writes. If it has no host, they go to the current
     /// primary
     #[arg(
@@ -90,9 +90,10 @@ pub struct Host {
     pub recipes: Option<PathBuf>,
 }
 
-impl Host {
-    pub fn login(&self) -> Outcome<Login> {
-        let login = Login::new(&self.dsn, self.dsn_ca.as_deref(), |name| std::env::var(name).ok());
+impl ProbeHostArgs {
+    pub fn login(&self) -> CliResult<DsnLogin> {
+        let login =
+            DsnLogin::new(&self.dsn, self.dsn_ca.as_deref(), |name| std::env::var(name).ok());
         let login = login
             .or_usage(|| "cannot use the connection settings for the drill's probe".to_owned());
         login.map_err(|error| {
@@ -101,62 +102,64 @@ impl Host {
     }
 
     /// The recipe of a plan that restores a backup.
-    pub fn recipe(&self, plan: &v1::DrillPlan) -> Outcome<Option<Recipe>> {
+    pub fn recipe(&self, plan: &v1::DrillPlan) -> CliResult<Option<RestoreDrillSpec>> {
         let restore = plan.steps.iter().find(|step| step.action() == DrillAction::Restore);
-        let recipe =
-            restore.map(|it| restore::recipe(self.recipes.as_deref(), &it.recipe, &plan.service));
+        let recipe = restore
+            .map(|it| restore::load_recipe(self.recipes.as_deref(), &it.recipe, &plan.service));
         recipe.transpose()
     }
 
     /// The probe's way into a service.
-    pub async fn target(&self, cluster: &Cluster, service: &str) -> Outcome<Target> {
-        Ok(match crate::command::work::engine(cluster, service).await? {
-            Engine::Exec => Target::Port,
+    pub async fn target(&self, cluster: &ClusterClient, service: &str) -> CliResult<ProbeTarget> {
+        Ok(match crate::command::work::fetch_engine(cluster, service).await? {
+            Engine::Exec => ProbeTarget::Port,
             Engine::Driver => {
                 let own = regent_lab_cli::lab::own_binary()?.display().to_string();
                 let valkey = [&own, "driver", "valkey"].map(str::to_owned).into();
-                Target::Driver(Drivers {
-                    command: self.driver.as_deref().map_or(valkey, driver::words),
+                ProbeTarget::Driver(DriverPool {
+                    command: self.driver.as_deref().map_or(valkey, driver::split_command),
                     settings: self.driver_settings.clone(),
                     service: service.to_owned(),
-                    started: Default::default(),
+                    clients: Default::default(),
                 })
             }
-            Engine::Postgres | Engine::Unspecified => Target::Postgres(Box::new(self.login()?)),
+            Engine::Postgres | Engine::Unspecified => {
+                ProbeTarget::Postgres(Box::new(self.login()?))
+            }
         })
     }
 }
 
-pub fn read_plan(file: &Path) -> Outcome<v1::DrillPlan> {
+pub fn read_plan(file: &Path) -> CliResult<v1::DrillPlan> {
     let name = file.display().to_string();
     let text = regent_rpc::text::read(file).or_usage(|| format!("cannot read {name}"))?;
     declare::drill::parse(&name, &text)
 }
 
-pub async fn run(context: &Context, args: Args) -> Outcome {
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let plan = read_plan(&args.file)?;
     let recipe = args.host.recipe(&plan)?;
     args.host.login()?;
     args.page.as_deref().map(check_writable).transpose()?;
-    let (cluster, service) = (with_drills(context, "drill").await?, plan.service.clone());
+    let (cluster, service) = (connect_for_drills(context, "drill").await?, plan.service.clone());
     let target = args.host.target(&cluster, &service).await?;
     let moves = plan.steps.iter().any(|step| step.action() != DrillAction::Restore);
-    if moves && matches!(target, Target::Postgres(_)) {
-        context.out.note(crate::command::work::UNLOGGED);
+    if moves && matches!(target, ProbeTarget::Postgres(_)) {
+        context.out.note(crate::command::work::UNLOGGED_TABLES_NOTE);
     }
     for step in &plan.steps {
         let level = match step.action() {
             DrillAction::Restore => CUTOVERS_LEVEL,
             DrillAction::CutReplication | DrillAction::LoseZone | DrillAction::LoseRegion => {
-                RECOVERY_LEVEL
+                DISASTER_RECOVERY_LEVEL
             }
             _ => continue,
         };
-        needs_level(&cluster, &format!("the step {}", step.action), level).await?;
+        require_level(&cluster, &format!("the step {}", step.action), level).await?;
     }
-    let drill = conduct(context, &cluster, plan, (target, recipe), args.wait).await?;
+    let drill = start_and_measure(context, &cluster, plan, (target, recipe), args.wait).await?;
     let id = drill.id;
-    publish(context, &cluster, &drill, args.page.as_deref()).await?;
+    output_report(context, &cluster, &drill, args.page.as_deref()).await?;
     if drill.outcome() == Some(DrillOutcome::Passed) {
         return Ok(());
     }
@@ -172,18 +175,18 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
 }
 
 /// Asks for the drill, and measures it until it is over. It only follows a drill that another probe measures.
-pub async fn conduct(
-    context: &Context,
-    cluster: &Cluster,
+pub async fn start_and_measure(
+    context: &CommandContext,
+    cluster: &ClusterClient,
     plan: v1::DrillPlan,
-    (target, recipe): (Target, Option<Recipe>),
+    (target, recipe): (ProbeTarget, Option<RestoreDrillSpec>),
     waits: bool,
-) -> Outcome<v1::Drill> {
-    let (probe, service) = (Probe::new(target), plan.service.clone());
+) -> CliResult<v1::Drill> {
+    let (probe, service) = (DrillProbe::new(target), plan.service.clone());
     let request = v1::BeginDrillRequest {
-        request: cluster.request(),
+        request: cluster.next_request_id(),
         plan: Some(plan),
-        probe: probe.run.into(),
+        probe: probe.run_id.into(),
         waits,
     };
     let answer = cluster.call("start the drill", method::BEGIN_DRILL, &request);
@@ -191,19 +194,19 @@ pub async fn conduct(
     let (id, counts) = (drill.id, AtomicBool::new(false));
     let is_mine = drill.probe == request.probe;
     let drill = if let Some(recipe) = recipe.filter(|_| is_mine && drill.outcome.is_empty()) {
-        let (measured, mut stop) = (parking_lot::Mutex::default(), Stop::listen()?);
+        let (measured, mut stop) = (parking_lot::Mutex::default(), ShutdownSignals::listen()?);
         let work = futures::future::join(
             restore::run(context, &recipe, &measured),
             std::future::pending::<()>(),
         );
-        let figures = || (probe.run.into(), Measured::clone(&measured.lock()));
+        let figures = || (probe.run_id.into(), DrillMeasurements::clone(&measured.lock()));
         tokio::select! {
             ended = follow(context, cluster, drill, None, Some(&figures)) => ended?,
             _ = work => unreachable!("one of its parts never ends"),
-            () = stop.told() => return Err(CliError::refused("the restore was aborted and cleaned up")),
+            () = stop.recv() => return Err(CliError::refused("the restore was aborted and cleaned up")),
         }
     } else if is_mine && drill.outcome.is_empty() {
-        let figures = || (probe.run.into(), probe.measured());
+        let figures = || (probe.run_id.into(), probe.measured());
         context.out.note(&format!(
             "requested drill {id}; to stop it early, run `regent drill abort {id}`"
         ));
@@ -217,7 +220,7 @@ pub async fn conduct(
             ended = follow(context, cluster, drill, Some((&probe, &counts)), Some(&figures)) => ended?,
             _ = work => unreachable!("one of its parts never ends"),
         };
-        probe.clean().await;
+        probe.delete_rows().await;
         ended
     } else if is_mine {
         drill
@@ -233,49 +236,52 @@ pub async fn conduct(
 
 /// Follows the drill until it is over. A slow answer about its waits must not delay the probe's reports.
 async fn follow(
-    context: &Context,
-    cluster: &Cluster,
+    context: &CommandContext,
+    cluster: &ClusterClient,
     drill: v1::Drill,
-    probe: Option<(&Probe, &AtomicBool)>,
-    figures: Option<&(dyn Fn() -> (u64, Measured) + Sync)>,
-) -> Outcome<v1::Drill> {
+    probe: Option<(&DrillProbe, &AtomicBool)>,
+    figures: Option<&(dyn Fn() -> (u64, DrillMeasurements) + Sync)>,
+) -> CliResult<v1::Drill> {
     let id = drill.id;
     tokio::select! {
         ended = follow_steps(context, cluster, drill, probe, figures) => ended,
-        () = super::waits::tell(context, cluster, id) => unreachable!("it never returns"),
+        () = super::waits::print_wait_reasons(context, cluster, id) => unreachable!("it never returns"),
     }
 }
 
 /// Reports the probe's figures, or only looks, until the drill is over.
 async fn follow_steps(
-    context: &Context,
-    cluster: &Cluster,
+    context: &CommandContext,
+    cluster: &ClusterClient,
     mut drill: v1::Drill,
-    probe: Option<(&Probe, &AtomicBool)>,
-    figures: Option<&(dyn Fn() -> (u64, Measured) + Sync)>,
-) -> Outcome<v1::Drill> {
+    probe: Option<(&DrillProbe, &AtomicBool)>,
+    figures: Option<&(dyn Fn() -> (u64, DrillMeasurements) + Sync)>,
+) -> CliResult<v1::Drill> {
     let (id, mut heard) = (drill.id, Instant::now());
-    while drill.stage() != Some(Stage::Over) {
-        tokio::time::sleep(REPORT_EACH).await;
+    while drill.stage() != Some(DrillStage::Over) {
+        tokio::time::sleep(REPORT_INTERVAL).await;
         let sent_ms = probe.map_or(0, |(probe, _)| probe.now_ms());
-        let answer = cluster.ask("follow the drill", |channel| async move {
+        let answer = cluster.call_with("follow the drill", |channel| async move {
             let call = match figures.map(|figures| figures()) {
                 None => {
                     method::SHOW_DRILL.call(channel, &v1::ShowDrillRequest { id, explains: false })
                 }
                 Some((probe, measured)) => {
-                    let measured = Some(measured_out(measured));
+                    let measured = Some(probe_figures_to_proto(measured));
                     method::MEASURE_DRILL
                         .call(channel, &v1::MeasureDrillRequest { id, probe, measured })
                 }
             };
-            tokio::time::timeout(ANSWER_WITHIN, call)
+            tokio::time::timeout(REPORT_TIMEOUT, call)
                 .await
                 .map_err(|_| tonic::Status::unavailable("the request timed out"))?
         });
         let now = match answer.await {
             Ok(answer) => answer.drill.unwrap_or_default(),
-            Err(error) if error.kind == Kind::Unreachable && heard.elapsed() < NODES_AWAY => {
+            Err(error)
+                if error.kind == CliErrorKind::Unreachable
+                    && heard.elapsed() < UNREACHABLE_TIMEOUT =>
+            {
                 continue;
             }
             Err(error) => {
@@ -286,13 +292,15 @@ async fn follow_steps(
             }
         };
         match probe {
-            Some((probe, _)) if now.stage() == Some(Stage::Waiting) => probe.count_from(sent_ms),
+            Some((probe, _)) if now.stage() == Some(DrillStage::Waiting) => {
+                probe.count_from(sent_ms)
+            }
             Some((_, counts)) => {
-                counts.store(now.stage() == Some(Stage::Counting), Ordering::Relaxed)
+                counts.store(now.stage() == Some(DrillStage::Counting), Ordering::Relaxed)
             }
             None => {}
         }
-        if now.reason != drill.reason && now.stage() != Some(Stage::Over) {
+        if now.reason != drill.reason && now.stage() != Some(DrillStage::Over) {
             context.out.note(&format!("the drill is stopping: {}", now.reason));
         }
         for taken in now.taken.iter().skip(drill.taken.len()) {

@@ -4,22 +4,22 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use regent_core::state::version::RECOVERY_LEVEL;
-use regent_rpc::convert::words::DrillAction;
+use regent_core::state::version::DISASTER_RECOVERY_LEVEL;
+use regent_rpc::convert::string_enums::DrillAction;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 
-use super::run::{Host, conduct, read_plan};
+use super::run::{ProbeHostArgs, read_plan, start_and_measure};
 use crate::command::windows;
-use crate::connect::Cluster;
-use crate::context::{Context, Stop};
-use crate::error::{CliError, Outcome};
-use crate::level::{needs_level, with_drills};
+use crate::connect::ClusterClient;
+use crate::context::{CommandContext, ShutdownSignals};
+use crate::error::{CliError, CliResult};
+use crate::level::{connect_for_drills, require_level};
 
 /// Between two looks at the schedules.
-const LOOK_EACH: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A drill that did not start is asked for again after this long, while its window is open.
-const ASK_AGAIN: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Options of `drill add`.
 #[derive(Debug, clap::Args)]
@@ -55,10 +55,10 @@ pub struct ProbeArgs {
     /// The service whose scheduled drills to run
     service: String,
     #[command(flatten)]
-    host: Host,
+    host: ProbeHostArgs,
 }
 
-pub async fn add(context: &Context, args: AddArgs) -> Outcome {
+pub async fn add(context: &CommandContext, args: AddArgs) -> CliResult {
     let plan = read_plan(&args.file)?;
     if plan.window.is_none() {
         let error =
@@ -68,8 +68,12 @@ pub async fn add(context: &Context, args: AddArgs) -> Outcome {
                  an example",
         ));
     }
-    needs_level(&with_drills(context, "drill").await?, "scheduling a drill", RECOVERY_LEVEL)
-        .await?;
+    require_level(
+        &connect_for_drills(context, "drill").await?,
+        "scheduling a drill",
+        DISASTER_RECOVERY_LEVEL,
+    )
+    .await?;
     let (service, AddArgs { every_days, reason, .. }) = (plan.service.clone(), args);
     let spec = v1::WindowSpec {
         kind: "drill".to_owned(),
@@ -86,7 +90,7 @@ pub async fn add(context: &Context, args: AddArgs) -> Outcome {
 }
 
 /// The schedules in force; `service` is empty for all.
-pub async fn list(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::Window>> {
+pub async fn list(cluster: &ClusterClient, service: &str) -> CliResult<Vec<v1::Window>> {
     let mut all = windows::list(cluster, None).await?;
     let is_meant = |plan: &v1::DrillPlan| service.is_empty() || plan.service == service;
     all.retain(|it| it.next.is_some() && plan_of(it).is_some_and(is_meant));
@@ -97,18 +101,19 @@ fn plan_of(window: &v1::Window) -> Option<&v1::DrillPlan> {
     window.spec.as_ref()?.drill.as_ref()
 }
 
-pub async fn probe(context: &Context, args: ProbeArgs) -> Outcome {
+pub async fn probe(context: &CommandContext, args: ProbeArgs) -> CliResult {
     args.host.login()?;
-    let (cluster, mut stop) = (with_drills(context, "drill").await?, Stop::listen()?);
+    let (cluster, mut stop) =
+        (connect_for_drills(context, "drill").await?, ShutdownSignals::listen()?);
     // A mistyped service would wait for ever.
     let request =
         v1::ShowRecoveryRequest { service: args.service.clone(), days: 1, ..Default::default() };
     cluster.call("find the service", method::SHOW_RECOVERY, &request).await?;
-    let (mut asked, mut said) = (BTreeMap::new(), String::new());
+    let (mut last_attempts, mut said) = (BTreeMap::new(), String::new());
     let mut serve = async || loop {
         let state = match list(&cluster, &args.service).await {
             Ok(all) => {
-                run_due(context, &cluster, &args.host, &all, &mut asked).await;
+                run_due(context, &cluster, &args.host, &all, &mut last_attempts).await;
                 format!(
                     "{} has {} scheduled drills; waiting for their time windows",
                     args.service,
@@ -121,32 +126,35 @@ pub async fn probe(context: &Context, args: ProbeArgs) -> Outcome {
             context.out.note(&state);
             said = state;
         }
-        tokio::time::sleep(LOOK_EACH).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     tokio::select! {
         () = serve() => {}
-        () = stop.told() => {}
+        () = stop.recv() => {}
     }
     Ok(())
 }
 
 /// `asked` has the time at which each schedule was last asked for.
 async fn run_due(
-    context: &Context,
-    cluster: &Cluster,
-    host: &Host,
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    host: &ProbeHostArgs,
     all: &[v1::Window],
-    asked: &mut BTreeMap<u64, Instant>,
+    last_attempts: &mut BTreeMap<u64, Instant>,
 ) {
-    asked.retain(|_, at| at.elapsed() < ASK_AGAIN);
+    last_attempts.retain(|_, at| at.elapsed() < RETRY_INTERVAL);
     for (window, plan) in all.iter().filter_map(|it| Some((it, plan_of(it)?))) {
         let restores = plan.steps.iter().any(|step| step.action() == DrillAction::Restore);
-        if !window.open || asked.contains_key(&window.id) || restores && host.recipes.is_none() {
+        if !window.open
+            || last_attempts.contains_key(&window.id)
+            || restores && host.recipes.is_none()
+        {
             continue;
         }
         let run = async {
             let means = (host.target(cluster, &plan.service).await?, host.recipe(plan)?);
-            conduct(context, cluster, plan.clone(), means, true).await
+            start_and_measure(context, cluster, plan.clone(), means, true).await
         };
         context.out.note(&match run.await {
             Ok(drill) if drill.reason.is_empty() => {
@@ -155,6 +163,6 @@ async fn run_due(
             Ok(drill) => format!("drill {}: {}: {}", drill.id, drill.outcome, drill.reason),
             Err(error) => format!("cannot run the drill {}: {error}", plan.name),
         });
-        asked.insert(window.id, Instant::now());
+        last_attempts.insert(window.id, Instant::now());
     }
 }

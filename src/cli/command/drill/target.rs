@@ -8,64 +8,69 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use regent_driver::Client;
-use regent_engine::postgres::probe_table::{self, Login};
+use regent_driver::DriverClient;
+use regent_engine::postgres::probe_table::{self, DsnLogin};
 use serde_json::{Value, json};
 
 /// A read and a write fit into the time of one write of the probe.
-const CALL_WITHIN: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The way into a service.
-pub enum Target {
-    Postgres(Box<Login>),
-    Driver(Drivers),
+pub enum ProbeTarget {
+    Postgres(Box<DsnLogin>),
+    Driver(DriverPool),
     /// A program has no data, so an accepted connection counts as a write.
     Port,
 }
 
 /// One driver process for each address, so that a frozen server holds up no write to its successor.
-pub struct Drivers {
+pub struct DriverPool {
     pub command: Vec<String>,
     pub settings: Value,
     pub service: String,
-    pub started: Mutex<BTreeMap<String, Arc<Client>>>,
+    pub clients: Mutex<BTreeMap<String, Arc<DriverClient>>>,
 }
 
 /// A session with one instance.
-pub enum Session {
-    Table(probe_table::Session),
-    Key(Arc<Client>, String),
+pub enum TargetSession {
+    Table(probe_table::ProbeSession),
+    Key(Arc<DriverClient>, String),
     Port(String),
 }
 
-impl Target {
+impl ProbeTarget {
     /// Whether the probe ignores the routes.
-    pub fn names_hosts(&self) -> bool {
-        matches!(self, Self::Postgres(login) if login.names_hosts())
+    pub fn has_explicit_hosts(&self) -> bool {
+        matches!(self, Self::Postgres(login) if login.has_hosts())
     }
 
-    pub async fn open(&self, address: String, run: u32) -> Result<Session, String> {
+    pub async fn open(&self, address: String, run: u32) -> Result<TargetSession, String> {
         match self {
-            Self::Postgres(login) => {
-                login.open(&address, run).await.map(Session::Table).map_err(|error| error.words())
-            }
-            Self::Driver(Drivers { command, settings, service, started }) => {
-                let mut started = started.lock();
-                if !started.contains_key(&address) {
-                    let new = Client::new(command.clone(), settings.clone(), service, &address);
-                    started.insert(address.clone(), Arc::new(new.map_err(|it| it.to_string())?));
+            Self::Postgres(login) => login
+                .open(&address, run)
+                .await
+                .map(TargetSession::Table)
+                .map_err(|error| error.server_message()),
+            Self::Driver(DriverPool { command, settings, service, clients }) => {
+                let mut clients = clients.lock();
+                if !clients.contains_key(&address) {
+                    let new =
+                        DriverClient::new(command.clone(), settings.clone(), service, &address);
+                    clients.insert(address.clone(), Arc::new(new.map_err(|it| it.to_string())?));
                 }
-                Ok(Session::Key(started[&address].clone(), format!("regent_drill_{run}")))
+                Ok(TargetSession::Key(clients[&address].clone(), format!("regent_drill_{run}")))
             }
-            Self::Port => Ok(Session::Port(address)),
+            Self::Port => Ok(TargetSession::Port(address)),
         }
     }
 }
 
-impl Session {
+impl TargetSession {
     pub async fn prepare(&self) -> Result<(), String> {
         match self {
-            Self::Table(table) => table.prepare().await.map_err(|error| error.words()),
+            Self::Table(table) => {
+                table.create_table().await.map_err(|error| error.server_message())
+            }
             Self::Key(client, key) => read(client, key)
                 .await
                 .map(drop)
@@ -76,10 +81,10 @@ impl Session {
 
     pub async fn write(&self, number: u64) -> Result<(), String> {
         match self {
-            Self::Table(table) => table.write(number).await.map_err(|error| error.words()),
+            Self::Table(table) => table.write(number).await.map_err(|error| error.server_message()),
             Self::Key(client, key) => {
-                let value = json!(extended(read(client, key).await?, number)).to_string();
-                client.write(key, Some(value), CALL_WITHIN).await.map_err(|it| it.to_string())
+                let value = json!(append_number(read(client, key).await?, number)).to_string();
+                client.write(key, Some(value), CALL_TIMEOUT).await.map_err(|it| it.to_string())
             }
             Self::Port(address) => {
                 let connected = tokio::net::TcpStream::connect(address).await;
@@ -89,9 +94,9 @@ impl Session {
     }
 
     /// The numbers that the service has, after the probe's writes up to `last`.
-    pub async fn numbers(&self, last: u64) -> Option<BTreeSet<u64>> {
+    pub async fn stored_numbers(&self, last: u64) -> Option<BTreeSet<u64>> {
         let spans = match self {
-            Self::Table(table) => return table.numbers().await.ok(),
+            Self::Table(table) => return table.row_numbers().await.ok(),
             Self::Key(client, key) => read(client, key).await.ok()?,
             Self::Port(_) => vec![(0, last)],
         };
@@ -100,15 +105,15 @@ impl Session {
 
     pub async fn clean(&self) -> Option<()> {
         match self {
-            Self::Table(table) => table.clean().await.ok(),
-            Self::Key(client, key) => client.write(key, None, CALL_WITHIN).await.ok(),
+            Self::Table(table) => table.delete_rows().await.ok(),
+            Self::Key(client, key) => client.write(key, None, CALL_TIMEOUT).await.ok(),
             Self::Port(_) => Some(()),
         }
     }
 }
 
-async fn read(client: &Client, key: &str) -> Result<Vec<(u64, u64)>, String> {
-    let value = client.read(key, CALL_WITHIN).await.map_err(|error| error.to_string())?;
+async fn read(client: &DriverClient, key: &str) -> Result<Vec<(u64, u64)>, String> {
+    let value = client.read(key, CALL_TIMEOUT).await.map_err(|error| error.to_string())?;
     serde_json::from_str(value.as_deref().unwrap_or("[]")).map_err(|_| {
         format!(
             "the key {key} has a value that the drill's test client did not \
@@ -117,7 +122,7 @@ async fn read(client: &Client, key: &str) -> Result<Vec<(u64, u64)>, String> {
     })
 }
 
-fn extended(mut spans: Vec<(u64, u64)>, number: u64) -> Vec<(u64, u64)> {
+fn append_number(mut spans: Vec<(u64, u64)>, number: u64) -> Vec<(u64, u64)> {
     match spans.last_mut() {
         Some((_, to)) if number.checked_sub(1) == Some(*to) => *to = number,
         _ => spans.push((number, number)),
@@ -131,7 +136,7 @@ mod tests {
 
     #[test]
     fn writes_that_the_next_primary_lacks_leave_a_gap() {
-        let replicated = (0..=2).fold(Vec::new(), extended);
-        assert_eq!((5..=6).fold(replicated, extended), [(0, 2), (5, 6)]);
+        let replicated = (0..=2).fold(Vec::new(), append_number);
+        assert_eq!((5..=6).fold(replicated, append_number), [(0, 2), (5, 6)]);
     }
 }

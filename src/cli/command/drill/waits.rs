@@ -5,26 +5,26 @@ use std::time::Duration;
 use regent_rpc::method;
 use regent_rpc::pb::v1::ShowDrillRequest;
 
-use crate::connect::Cluster;
-use crate::context::Context;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
 
 /// The interval between two questions, and the timeout of each.
-const ASK_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Asks the leader. The text is empty if the drill is not waiting, or if the leader does not answer.
-pub async fn ask(cluster: &Cluster, id: u64) -> String {
+pub async fn fetch_wait_reason(cluster: &ClusterClient, id: u64) -> String {
     let request = ShowDrillRequest { id, explains: true };
     let call = cluster.call("find out what the drill is waiting for", method::SHOW_DRILL, &request);
-    let answer = tokio::time::timeout(ASK_EVERY, call).await.ok().and_then(Result::ok);
+    let answer = tokio::time::timeout(POLL_INTERVAL, call).await.ok().and_then(Result::ok);
     answer.and_then(|it| it.drill).map(|it| it.waiting_for).unwrap_or_default()
 }
 
 /// Prints each reason that two answers in a row give, because every step has short waits. Never returns.
-pub async fn tell(context: &Context, cluster: &Cluster, id: u64) {
+pub async fn print_wait_reasons(context: &CommandContext, cluster: &ClusterClient, id: u64) {
     let (mut previous, mut printed) = (String::new(), String::new());
     loop {
-        tokio::time::sleep(ASK_EVERY).await;
-        let text = ask(cluster, id).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let text = fetch_wait_reason(cluster, id).await;
         let reason = without_figures(&text);
         if !text.is_empty() && reason == previous && reason != printed {
             context.out.note(&format!("drill {id} is waiting: {text}"));

@@ -3,21 +3,23 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use regent_core::site::Side;
-use regent_engine::postgres::dsn::Login;
-use regent_engine::postgres::site::install::{Added, Unsettled, Wish, add};
-use regent_rpc::convert::pairs::pair_spec_in;
-use regent_rpc::convert::sentences;
-use regent_rpc::convert::words::SiteState;
+use regent_core::site::PairSide;
+use regent_engine::postgres::dsn::DsnLogin;
+use regent_engine::postgres::site::install::{
+    AddTablesOutcome, AddTablesRequest, PendingSiteSync, add,
+};
+use regent_rpc::convert::legacy_text;
+use regent_rpc::convert::pairs::pair_spec_from_proto;
+use regent_rpc::convert::string_enums::SiteState;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
-use super::{OfSite, get, of_site, show};
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Context as _, Outcome};
+use super::{SiteArgs, get, send_site_request, show};
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult, ErrorContext as _};
 
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// One for a refill under way, one for each stuck stream, and one for rows that differ.
 const MAX_PASSES: usize = 4;
 
@@ -55,7 +57,11 @@ pub struct Args {
     no_wait: bool,
 }
 
-fn login(args: &Args, side: Side, site: &v1::PairSite) -> Outcome<Option<(Login, String)>> {
+fn login(
+    args: &Args,
+    side: PairSide,
+    site: &v1::PairSite,
+) -> CliResult<Option<(DsnLogin, String)>> {
     if site.primary.is_empty() {
         let why = format!("{} currently has no primary", site.name);
         return if site.state() == SiteState::Lost {
@@ -64,14 +70,14 @@ fn login(args: &Args, side: Side, site: &v1::PairSite) -> Outcome<Option<(Login,
             Err(CliError::refused(why))
         };
     }
-    let dsn = args.second_dsn.as_ref().filter(|_| side == Side::Second).unwrap_or(&args.dsn);
-    let second = std::env::var("REGENT_SECOND_PASSWORD").ok().filter(|_| side == Side::Second);
+    let dsn = args.second_dsn.as_ref().filter(|_| side == PairSide::Second).unwrap_or(&args.dsn);
+    let second = std::env::var("REGENT_SECOND_PASSWORD").ok().filter(|_| side == PairSide::Second);
     let variable = |name: &str| {
         second.clone().filter(|_| name == "PGPASSWORD").or_else(|| std::env::var(name).ok())
     };
-    let login = Login::new(dsn, args.dsn_ca.as_deref(), variable);
+    let login = DsnLogin::new(dsn, args.dsn_ca.as_deref(), variable);
     let login = login.or_usage(|| "cannot use this connection string".to_owned())?;
-    if login.names_hosts() {
+    if login.has_hosts() {
         return Err(CliError::usage("the connection string must not specify a host")
             .hint("remove the host; Regent connects to the current primary of each site"));
     }
@@ -79,21 +85,25 @@ fn login(args: &Args, side: Side, site: &v1::PairSite) -> Outcome<Option<(Login,
 }
 
 /// One pass over both sites, with the pair as it was before.
-async fn pass(context: &Context, cluster: &Cluster, args: &Args) -> Outcome<(v1::Pair, Added)> {
+async fn run_setup_pass(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    args: &Args,
+) -> CliResult<(v1::Pair, AddTablesOutcome)> {
     let pair = get(cluster, &args.pair).await?;
     let odd = || {
         "the coordinator returned an invalid description of the active-active \
         pair"
             .to_owned()
     };
-    let spec = pair_spec_in(pair.spec.clone().unwrap_or_default()).or_internal(odd)?;
+    let spec = pair_spec_from_proto(pair.spec.clone().unwrap_or_default()).or_internal(odd)?;
     let [first, second] = &pair.sites[..] else { return Err(CliError::internal(odd())) };
     let owns_all =
-        |side: &Side| pair.partitions.iter().all(|it| it.owner == spec.sites[*side].as_str());
-    let wish = Wish {
+        |side: &PairSide| pair.partitions.iter().all(|it| it.owner == spec.sites[*side].as_str());
+    let wish = AddTablesRequest {
         spec: &spec,
-        sites: [login(args, Side::First, first)?, login(args, Side::Second, second)?],
-        sole_owner: Side::BOTH.into_iter().find(owns_all),
+        sites: [login(args, PairSide::First, first)?, login(args, PairSide::Second, second)?],
+        sole_owner: PairSide::BOTH.into_iter().find(owns_all),
         discard: args.discard,
     };
     let added = add(wish, &|step| context.out.note(&step)).await.map_err(|error| {
@@ -106,14 +116,14 @@ async fn pass(context: &Context, cluster: &Cluster, args: &Args) -> Outcome<(v1:
 }
 
 /// Refills the sites that a migration has left different, until their rows are equal. Returns these sites.
-async fn settle(
-    context: &Context,
-    cluster: &Cluster,
+async fn reload_diverged_sites(
+    context: &CommandContext,
+    cluster: &ClusterClient,
     args: &Args,
-    first: Option<Unsettled>,
-) -> Outcome<Vec<String>> {
+    first: Option<PendingSiteSync>,
+) -> CliResult<Vec<String>> {
     let (mut unsettled, mut refilled, mut passes) = (first, Vec::new(), 0..MAX_PASSES);
-    while let Some(Unsettled { why, refills }) = unsettled {
+    while let Some(PendingSiteSync { why, sites_to_refill }) = unsettled {
         let pair = get(cluster, &args.pair).await?;
         if passes.next().is_none() || args.no_wait {
             let hint = "run the command without --no-wait, so that each site reloads the other \
@@ -126,33 +136,43 @@ async fn settle(
             .hint(hint));
         }
         context.out.note(&why);
-        for site in refills.iter().map(|side| &pair.sites[*side as usize].name) {
+        for site in sites_to_refill.iter().map(|side| &pair.sites[*side as usize].name) {
             context.out.note(&format!("{site} is reloading the other site's partitions"));
             // The cause names tables, and so can be longer than a reason may be.
             let reason = format!("after a migration, {why}").chars().take(200).collect();
-            of_site(context, OfSite { pair: args.pair.clone(), site: site.clone(), reason }, false)
-                .await?;
+            send_site_request(
+                context,
+                SiteArgs { pair: args.pair.clone(), site: site.clone(), reason },
+                false,
+            )
+            .await?;
             refilled.push(site.clone());
         }
-        wait(context, cluster, &args.pair, Awaited::Streams).await?;
-        unsettled = pass(context, cluster, args).await?.1.unsettled;
+        wait(context, cluster, &args.pair, WaitCondition::Streams).await?;
+        unsettled = run_setup_pass(context, cluster, args).await?.1.pending_sync;
     }
     Ok(refilled)
 }
 
-pub(super) async fn run(context: &Context, cluster: &Cluster, args: Args) -> Outcome {
-    let (pair, mut added) = pass(context, cluster, &args).await?;
-    let refilled = settle(context, cluster, &args, added.unsettled.take()).await?;
+pub(super) async fn run(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    args: Args,
+) -> CliResult {
+    let (pair, mut added) = run_setup_pass(context, cluster, &args).await?;
+    let refilled =
+        reload_diverged_sites(context, cluster, &args, added.pending_sync.take()).await?;
     if !args.no_wait && pair.sites.iter().all(|site| site.state() != SiteState::Lost) {
         // The log hears of a dropped subscription only a moment later.
-        let refills =
-            added.refills.filter(|side| pair.sites[*side as usize].state() == SiteState::Streaming);
-        wait(context, cluster, &args.pair, Awaited::HandOvers { refills }).await?;
+        let refills = added
+            .site_to_refill
+            .filter(|side| pair.sites[*side as usize].state() == SiteState::Streaming);
+        wait(context, cluster, &args.pair, WaitCondition::HandOvers { refills }).await?;
     }
     let name = &args.pair;
-    context.out.value(
-        || json!({ "added": added.tables, "mended": added.mended, "refilled": refilled }),
-        || match (added.tables.len(), &added.mended[..]) {
+    context.out.print(
+        || json!({ "added": added.tables, "mended": added.repaired_tables, "refilled": refilled }),
+        || match (added.tables.len(), &added.repaired_tables[..]) {
             (0, _) if !refilled.is_empty() => {
                 format!(
                     "the sites of {name} have the same data again, after a refill of {} (a reload \
@@ -172,19 +192,24 @@ pub(super) async fn run(context: &Context, cluster: &Cluster, args: Args) -> Out
 
 /// What the command waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Awaited {
+enum WaitCondition {
     /// Both sites stream.
     Streams,
     /// A hand-over could begin. `refills` is a site that must be seen to stop streaming first.
-    HandOvers { refills: Option<Side> },
+    HandOvers { refills: Option<PairSide> },
 }
 
-async fn wait(context: &Context, cluster: &Cluster, name: &str, awaited: Awaited) -> Outcome {
+async fn wait(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    name: &str,
+    awaited: WaitCondition,
+) -> CliResult {
     let mut refills = match awaited {
-        Awaited::Streams => None,
-        Awaited::HandOvers { refills } => refills,
+        WaitCondition::Streams => None,
+        WaitCondition::HandOvers { refills } => refills,
     };
-    let mut said = String::new();
+    let mut last_status = String::new();
     loop {
         let pair = get(cluster, name).await?;
         refills.take_if(|side| {
@@ -192,28 +217,30 @@ async fn wait(context: &Context, cluster: &Cluster, name: &str, awaited: Awaited
         });
         let is_there = match awaited {
             // The next pass finds a stream that is stalled too.
-            Awaited::Streams => pair.sites.iter().all(|site| site.state() != SiteState::Refilling),
+            WaitCondition::Streams => {
+                pair.sites.iter().all(|site| site.state() != SiteState::Refilling)
+            }
             _ => pair.busy.is_empty() && pair.sites.iter().all(|site| site.problem.is_empty()),
         };
         if refills.is_none() && is_there {
             return Ok(());
         }
         // Until the agents have seen this command's work, their problem is the advice to run it.
-        let text = |site: &v1::PairSite| match sentences::advises_partitions_add(site) {
+        let text = |site: &v1::PairSite| match legacy_text::advises_partitions_add(site) {
             true => show::state_text(&v1::PairSite { problem: String::new(), ..site.clone() }),
             false => show::state_text(site),
         };
         let now = pair.sites.iter().map(|site| format!("{}: {}", site.name, text(site)));
         let now = now.collect::<Vec<_>>().join("; ");
-        if now != said
+        if now != last_status
             && pair
                 .sites
                 .iter()
-                .all(|site| site.state() != SiteState::Unreported || !said.is_empty())
+                .all(|site| site.state() != SiteState::Unreported || !last_status.is_empty())
         {
             context.out.note(&now);
         }
-        said = now;
-        tokio::time::sleep(LOOK_EVERY).await;
+        last_status = now;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

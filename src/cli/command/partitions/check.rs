@@ -3,15 +3,15 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use regent_engine::postgres::dsn::Login;
-use regent_engine::postgres::partitions::{Catalog, Finding, Report, check};
+use regent_engine::postgres::dsn::DsnLogin;
+use regent_engine::postgres::partitions::{SchemaCatalog, SchemaFinding, SchemaReport, check};
 use serde_json::{Value, json};
 
-use crate::context::Context;
-use crate::error::{CliError, Context as _, Outcome};
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult, ErrorContext as _};
 
 /// Bounds the login and all queries: a frozen server accepts connections and never answers.
-const READ_WITHIN: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 const SCRIPT_HEAD: &str = "\
 -- Run with `psql -X -v ON_ERROR_STOP=1 -f FILE` as the owner of the tables, outside a transaction.
 -- If a lock times out, run the check again to get the remaining statements.
@@ -38,7 +38,7 @@ pub struct CheckArgs {
     dsn_ca: Option<PathBuf>,
     /// The integer column that assigns each row to a partition (a set of rows that only one site
     /// may write)
-    #[arg(long, default_value = "part", value_parser = column)]
+    #[arg(long, default_value = "part", value_parser = parse_column_name)]
     column: String,
     /// Tables that only one site writes and both sites read, such as currencies or logins
     #[arg(long, value_name = "TABLE", value_delimiter = ',')]
@@ -51,24 +51,24 @@ pub struct CheckArgs {
     sql: bool,
 }
 
-fn column(text: &str) -> Result<String, &'static str> {
+fn parse_column_name(text: &str) -> Result<String, &'static str> {
     (1..=63)
         .contains(&text.len())
         .then(|| text.to_owned())
         .ok_or("a column name must be 1 to 63 bytes long")
 }
 
-pub(super) async fn run(context: &Context, args: CheckArgs) -> Outcome {
-    let report = check(&read(&args).await?, &args.shared, &args.local)
+pub(super) async fn run(context: &CommandContext, args: CheckArgs) -> CliResult {
+    let report = check(&read_catalog(&args).await?, &args.shared, &args.local)
         .or_usage(|| "cannot check the schema".to_owned())?;
     if report.tables.is_empty() {
         return Err(CliError::usage("the database has no tables")
             .hint("specify the application's database with dbname= in the connection string"));
     }
     if args.sql {
-        return script(context, &report);
+        return print_script(context, &report);
     }
-    context.out.value(|| as_json(&report), || screen(&report));
+    context.out.print(|| as_json(&report), || render_report(&report));
     let lacking = report.tables.values().filter(|(_, found)| !found.is_empty()).count();
     if lacking == 0 {
         return if report.server.is_empty() {
@@ -91,23 +91,23 @@ pub(super) async fn run(context: &Context, args: CheckArgs) -> Outcome {
         .hint(hint))
 }
 
-async fn read(args: &CheckArgs) -> Outcome<Catalog> {
+async fn read_catalog(args: &CheckArgs) -> CliResult<SchemaCatalog> {
     const HINT: &str =
         "use the form 'host=... user=... dbname=...'; for TLS, omit sslmode and add --dsn-ca FILE";
-    let login = Login::new(&args.dsn, args.dsn_ca.as_deref(), |name| std::env::var(name).ok());
+    let login = DsnLogin::new(&args.dsn, args.dsn_ca.as_deref(), |name| std::env::var(name).ok());
     let login = login
         .or_usage(|| "cannot use this connection string".to_owned())
         .map_err(|error| error.hint(HINT))?;
-    if !login.names_hosts() {
+    if !login.has_hosts() {
         return Err(CliError::usage("the connection string does not specify a host").hint(HINT));
     }
     let unread = |why: String| CliError::unreachable("cannot read the schema").because(why);
-    let read = tokio::time::timeout(READ_WITHIN, Catalog::read(login, &args.column)).await;
+    let read = tokio::time::timeout(READ_TIMEOUT, SchemaCatalog::read(login, &args.column)).await;
     read.map_err(|_| unread("the database did not respond within a minute".to_owned()))?
-        .map_err(|error| unread(error.words()))
+        .map_err(|error| unread(error.server_message()))
 }
 
-fn script(context: &Context, report: &Report) -> Outcome {
+fn print_script(context: &CommandContext, report: &SchemaReport) -> CliResult {
     let Some(script) = report.script() else {
         let manual = report.findings().filter(|(_, it)| it.is_manual());
         let error =
@@ -117,9 +117,10 @@ fn script(context: &Context, report: &Report) -> Outcome {
         }));
     };
     let statements = script.iter().map(|statement| format!("{statement};\n"));
-    context
-        .out
-        .verbatim(|| as_json(report), || SCRIPT_HEAD.to_owned() + &statements.collect::<String>());
+    context.out.print_verbatim(
+        || as_json(report),
+        || SCRIPT_HEAD.to_owned() + &statements.collect::<String>(),
+    );
     for it in &report.server {
         context.out.note(&format!("warning: {}; {}", it.problem, it.advice));
     }
@@ -129,19 +130,19 @@ fn script(context: &Context, report: &Report) -> Outcome {
     Ok(())
 }
 
-fn as_json(report: &Report) -> Value {
-    let one = |it: &Finding| {
+fn as_json(report: &SchemaReport) -> Value {
+    let one = |it: &SchemaFinding| {
         let statements = Value::from_iter(it.statements());
         json!({ "rule": it.rule, "problem": it.problem, "advice": it.advice, "statements": statements })
     };
-    let all = |found: &[Finding]| Value::from_iter(found.iter().map(one));
+    let all = |found: &[SchemaFinding]| Value::from_iter(found.iter().map(one));
     let tables = report.tables.iter().map(|(name, (kind, found))| {
         json!({ "name": name, "kind": kind.as_str(), "findings": all(found) })
     });
     json!({ "server": all(&report.server), "tables": Value::from_iter(tables), "script": report.script() })
 }
 
-fn screen(report: &Report) -> String {
+fn render_report(report: &SchemaReport) -> String {
     let tables = report
         .tables
         .iter()

@@ -2,19 +2,19 @@
 
 use std::time::{Duration, Instant};
 
-use regent_rpc::convert::words::HandOverStep;
+use regent_rpc::convert::string_enums::HandOverStep;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
 use super::get;
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
 
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The leader gives a hand-over up long before this. Only a new owner that fails can take longer.
-const ENDS_WITHIN: Duration = Duration::from_secs(60);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options of `partitions move`.
 #[derive(Debug, clap::Args)]
@@ -41,25 +41,29 @@ pub struct Args {
     reason: String,
 }
 
-pub(super) async fn run(context: &Context, cluster: &Cluster, args: Args) -> Outcome {
+pub(super) async fn run(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    args: Args,
+) -> CliResult {
     // The name of a pair may have a slash too.
     let (pair, only) = match (get(cluster, &args.what).await, args.what.rsplit_once('/')) {
         (Err(_), Some((pair, partition))) => (get(cluster, pair).await?, Some(partition)),
         (pair, _) => (pair?, None),
     };
     let spec = pair.spec.unwrap_or_default();
-    let wanted: Vec<_> =
+    let selected: Vec<_> =
         spec.partitions.iter().filter(|it| only.is_none_or(|only| only == it.name)).collect();
-    if wanted.is_empty() {
+    if selected.is_empty() {
         return Err(CliError::refused(format!("there is no partition {}", args.what))
             .hint(format!("see `regent partitions list {}`", spec.name)));
     }
     let mut moved = Vec::new();
-    for one in wanted {
+    for one in selected {
         let (route, to) =
             (format!("{}/{}", spec.name, one.name), args.to.as_ref().unwrap_or(&one.home));
         let request = v1::MovePartitionRequest {
-            request: cluster.request(),
+            request: cluster.next_request_id(),
             pair: spec.name.clone(),
             partition: one.name.clone(),
             to: to.clone(),
@@ -76,18 +80,19 @@ pub(super) async fn run(context: &Context, cluster: &Cluster, args: Args) -> Out
             .push(json!({ "partition": one.name, "owner": to, "changed": changed, "took_ms": ms }));
     }
     if context.out.is_json() {
-        context.out.value(|| json!({ "pair": spec.name, "partitions": moved }), String::new);
+        context.out.print(|| json!({ "pair": spec.name, "partitions": moved }), String::new);
     }
     Ok(())
 }
 
 /// Returns whether the owner has changed.
 async fn hand_over(
-    cluster: &Cluster,
+    cluster: &ClusterClient,
     route: &str,
     request: &v1::MovePartitionRequest,
-) -> Outcome<bool> {
-    let (what, until) = (format!("move {route} to {}", request.to), Instant::now() + ENDS_WITHIN);
+) -> CliResult<bool> {
+    let (what, until) =
+        (format!("move {route} to {}", request.to), Instant::now() + HANDOVER_TIMEOUT);
     let answer = cluster.call(&what, method::MOVE_PARTITION, request);
     let v1::PairsResponse { changed, revision, .. } = answer.await?;
     while Instant::now() < until {
@@ -103,7 +108,7 @@ async fn hand_over(
                 );
             }
             (None, Some(it)) if it.owner != request.to => break,
-            _ => tokio::time::sleep(LOOK_EVERY).await,
+            _ => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
     Err(CliError::refused(format!("cannot confirm that the hand-over of {route} has finished"))

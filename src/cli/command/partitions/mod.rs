@@ -9,9 +9,9 @@ use regent_rpc::pb::v1;
 pub use regent_verbs::command::pairs::{declared, find, show};
 use regent_verbs::command::pairs::{get, list, open, unknown};
 
-use super::election::Read;
-use crate::context::Context;
-use crate::error::Outcome;
+use super::election::ReadOptions;
+use crate::context::CommandContext;
+use crate::error::CliResult;
 
 /// The verbs of `partitions`.
 #[derive(Debug, clap::Subcommand)]
@@ -27,20 +27,20 @@ pub enum Verb {
         #[arg(default_value = "", hide_default_value = true)]
         pair: String,
         #[command(flatten)]
-        read: Read,
+        read: ReadOptions,
     },
     /// Make the other site the writer of a partition (a set of rows), without losing data
     Move(hand_over::Args),
     /// Request approval to give up a failed site, so that the other site accepts all writes
-    Takeover(OfSite),
+    Takeover(SiteArgs),
     /// Make a site copy again all rows that the other site owns. If the site was given up in a
     /// takeover, it can then no longer export the transactions that it never replicated
-    Refill(OfSite),
+    Refill(SiteArgs),
 }
 
 /// Options of the verbs for one site.
 #[derive(Debug, clap::Args)]
-pub struct OfSite {
+pub struct SiteArgs {
     /// Name of the pair (the two sites that replicate to each other)
     pair: String,
     /// The site to give up (`takeover`), or whose data to reload (`refill`)
@@ -51,7 +51,7 @@ pub struct OfSite {
 }
 
 /// Runs `partitions`.
-pub async fn run(context: &Context, verb: Verb) -> Outcome {
+pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     match verb {
         Verb::Check(args) => check::run(context, args).await,
         Verb::Add(args) => add::run(context, &open(context).await?, args).await,
@@ -61,22 +61,26 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
             if pairs.is_empty() && !pair.is_empty() {
                 return Err(unknown(&pair));
             }
-            show::pairs(context, &pairs);
+            show::print_pairs(context, &pairs);
             Ok(())
         }
         Verb::Takeover(args) => {
-            let pairs = of_site(context, args, true).await?;
-            pairs.iter().try_for_each(|pair| show::question(context, pair))
+            let pairs = send_site_request(context, args, true).await?;
+            pairs.iter().try_for_each(|pair| show::print_approval_request(context, pair))
         }
         Verb::Refill(args) => {
-            show::pairs(context, &of_site(context, args, false).await?);
+            show::print_pairs(context, &send_site_request(context, args, false).await?);
             Ok(())
         }
     }
 }
 
-async fn of_site(context: &Context, args: OfSite, is_takeover: bool) -> Outcome<Vec<v1::Pair>> {
-    let (cluster, OfSite { pair, site, reason }) = (open(context).await?, args);
+async fn send_site_request(
+    context: &CommandContext,
+    args: SiteArgs,
+    is_takeover: bool,
+) -> CliResult<Vec<v1::Pair>> {
+    let (cluster, SiteArgs { pair, site, reason }) = (open(context).await?, args);
     let (what, method) = match is_takeover {
         true => (
             format!(
@@ -87,6 +91,6 @@ async fn of_site(context: &Context, args: OfSite, is_takeover: bool) -> Outcome<
         ),
         false => (format!("refill {site}"), method::REFILL_SITE),
     };
-    let request = v1::SiteRequest { request: cluster.request(), pair, site, reason };
+    let request = v1::SiteRequest { request: cluster.next_request_id(), pair, site, reason };
     Ok(cluster.call(&what, method, &request).await?.pairs)
 }

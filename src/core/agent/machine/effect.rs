@@ -1,24 +1,24 @@
 //! The effects that the [machine](super) asks of its shell.
 
 use super::ServerEnd;
-use crate::agent::calm::Tempo;
-use crate::agent::messages::Ask;
-use crate::agent::right::Arm;
+use crate::agent::idle_polling::PollingMode;
+use crate::agent::messages::AgentLogRequest;
+use crate::agent::right::FencerDeadline;
 use crate::agent::streams::StreamNames;
-use crate::agent::{Notebook, Step, Wanted};
-use crate::drill::Fault;
+use crate::agent::{AgentState, AgentStep, RequiredLockout};
+use crate::drill::DrillFault;
 use crate::id::{Epoch, Revision};
-use crate::lease::holder::Pace;
+use crate::lease::holder::RenewalRate;
 use crate::role::condition::ConditionKind;
 use crate::role::observe::Observation;
 use crate::role::{AgentStart, Directive, DirectiveNumber, HolderReport};
-use crate::time::{Micros, Reading};
+use crate::time::{ClockReading, Micros};
 
 /// One effect.
 #[derive(Clone, Debug)]
-pub enum Effect {
+pub enum AgentEffect {
     /// Write and sync the notebook, then answer with [`super::Event::Stored`]. No effect follows this one.
-    Store(Box<Notebook>),
+    Store(Box<AgentState>),
     /// Read the facts again, and answer with [`super::Event::Tick`]. No effect follows this one.
     Turn,
     /// Send a tick after this long, unless another event comes first.
@@ -26,16 +26,16 @@ pub enum Effect {
     /// Stop the server in order, and end the agent.
     Exit,
     /// Write a line to the log.
-    Log(Notice),
+    Log(AgentNotice),
 
     /// Use the new session from now on, and present this start with it.
     Hello(Box<AgentStart>),
     /// Send an ask, under this number.
-    Ask(u64, Ask),
+    Ask(u64, AgentLogRequest),
     /// Send an observation. The shell adds the results of its probes of neighbours.
     Observe {
         /// The observation.
-        seen: Box<Observation>,
+        observation: Box<Observation>,
         /// Send a renewal that is nearly due in the same packet.
         with_renewal: bool,
     },
@@ -44,18 +44,18 @@ pub enum Effect {
     /// Renewals name this mark from now on (C8).
     Granted(Revision),
     /// Renew at this pace.
-    Pace(Pace),
+    SetRenewalSchedule(RenewalRate),
     /// For a drill: close the stream, and open none for this long.
     CutLink(Micros),
 
     /// Give the fencer a later deadline. Deadlines and disarmings must arrive in their order.
-    Arm(Arm),
+    Arm(FencerDeadline),
     /// Take the fencer's deadline away: for this pause (E5), or else because clients are shut out (K3) or an
     /// earlier deadline follows (E6).
     Disarm(Option<Revision>),
 
     /// Carry a step out, and answer with [`super::Event::StepEnded`].
-    Begin(Box<Job>),
+    Begin(Box<StepJob>),
     /// Abort the step that runs.
     Abort,
     /// Read the data directory when no step writes to it, and answer with [`super::Event::Inspected`].
@@ -70,9 +70,9 @@ pub enum Effect {
     /// Another instruction is in force. Pass its addresses and settings on to the tasks.
     Reconfigure,
     /// Query the server's state now.
-    Look,
+    PollServer,
     /// Probe the neighbours now.
-    LookAtNeighbours,
+    ProbePeers,
     /// Make own commits under this sync set, or stop making them (K1).
     Certify(Option<Revision>),
     /// Make own commits that wait for no standby, or stop making them (K7, H7).
@@ -80,11 +80,11 @@ pub enum Effect {
     /// Make a checkpoint for this switchover, or stop making one.
     Checkpoint(Option<Revision>),
     /// Probe at another tempo.
-    Tempo {
+    SetPollMode {
         /// The tempo.
-        tempo: Tempo,
+        poll_mode: PollingMode,
         /// Test commits may be seldom (Q5).
-        commits_seldom: bool,
+        allows_rare_commits: bool,
     },
 }
 
@@ -94,13 +94,13 @@ pub struct StepId(pub u64);
 
 /// A step to carry out.
 #[derive(Clone, Debug)]
-pub struct Job {
+pub struct StepJob {
     /// The answer repeats it.
     pub id: StepId,
     /// The step.
-    pub step: Step,
+    pub step: AgentStep,
     /// For a start as a primary and for a promotion: the deadline that the fencer must have first.
-    pub arm: Option<Arm>,
+    pub fencer_deadline: Option<FencerDeadline>,
     /// The rest of its input.
     pub input: StepInput,
 }
@@ -109,9 +109,9 @@ pub struct Job {
 #[derive(Clone, Debug, Default)]
 pub struct StepInput {
     /// The highest epoch that the WAL may carry.
-    pub may_carry: Epoch,
+    pub max_wal_epoch: Epoch,
     /// The roles and databases that the policy refuses, and the sessions that it terminates.
-    pub lowered: Wanted,
+    pub sync_commit_enforcement: RequiredLockout,
     /// The names under which the instances stream.
     pub stream_names: StreamNames,
     /// So many steps in a row have failed.
@@ -123,14 +123,14 @@ pub struct StepInput {
     /// A restart needs a session at the upstream: for its turn, or for the start that follows.
     pub needs_upstream: bool,
     /// The last servers ended before they answered.
-    pub starts_fail: bool,
+    pub are_starts_failing: bool,
     /// When this server finished its checkpoint for a switchover.
-    pub checkpointed: Option<Reading>,
+    pub checkpointed_at: Option<ClockReading>,
 }
 
 /// A decision or a finding that operators read in the agent's log.
 #[derive(Clone, Debug)]
-pub enum Notice {
+pub enum AgentNotice {
     /// A new directive is in force.
     Directed(Directive),
     /// A directive was refused, because a higher one is in force (S4).
@@ -147,10 +147,10 @@ pub enum Notice {
         /// The cause.
         error: String,
         /// The consequence.
-        so: &'static str,
+        consequence: &'static str,
     },
     /// A directive that the notebook cannot take ends this primary all the same.
-    MakesRoom,
+    KillingPrimaryUnrecorded,
     /// No new certificate counts, for this reason (K2).
     Latched(&'static str),
     /// The fencer loses its deadline for this pause (E5).
@@ -160,24 +160,24 @@ pub enum Notice {
     /// This start continues with the terms that the previous one has stored (K10).
     ContinuesFromRecord,
     /// A drill orders this fault.
-    Drilled(Fault),
+    Drilled(DrillFault),
     /// A step is about to begin. Test builds can stop here.
-    StepChosen(Step),
+    StepChosen(AgentStep),
     /// A pledge is on disk, and is about to be sent. Test builds can stop here.
-    Pledged(Step),
+    PromiseStored(AgentStep),
     /// A step has succeeded.
-    StepDone(Step),
+    StepDone(AgentStep),
     /// A step has failed.
     StepFailed {
         /// The step.
-        step: Step,
+        step: AgentStep,
         /// The cause.
         error: String,
         /// The last failure had the same cause.
         is_repeated: bool,
     },
     /// A step was aborted.
-    StepAborted(Step),
+    StepAborted(AgentStep),
     /// No process of the server is left.
     ServerEnded(ServerEnd),
     /// A condition began, with this sentence, or is over.

@@ -1,16 +1,16 @@
 //! The looks at a program, and at a server behind a driver (protocol.md N).
 
-use super::Machine;
-use crate::agent::{Data, OnDisk, Seen, SeenReceiver};
-use crate::role::Order;
-use crate::role::lineage::Holding;
-use crate::role::observe::{Run, Sender};
-use crate::spec::Engine;
-use crate::time::Reading;
+use super::AgentMachine;
+use crate::agent::{DataDirState, ServerSnapshot, StartupRole, WalReceiverSnapshot};
+use crate::role::DesiredRole;
+use crate::role::lineage::DriverDataState;
+use crate::role::observe::{ServerRunState, WalSenderStatus};
+use crate::spec::EngineKind;
+use crate::time::ClockReading;
 
 /// The result of one look.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Glimpse {
+pub enum EnginePollResult {
     /// A program has passed its health check.
     Healthy,
     /// A program has failed it too often.
@@ -24,43 +24,57 @@ pub enum Glimpse {
         /// It lets clients in.
         is_open: bool,
         /// Its data.
-        holding: Holding,
+        holding: DriverDataState,
         /// Its upstream.
-        receiver: Option<SeenReceiver>,
+        receiver: Option<WalReceiverSnapshot>,
         /// Its standbys.
-        senders: Vec<Sender>,
+        senders: Vec<WalSenderStatus>,
     },
 }
 
-impl Machine {
-    pub(super) fn glimpsed(&mut self, asked: Reading, glimpse: Glimpse) {
-        self.outbox.has_looked = true;
+impl AgentMachine {
+    pub(super) fn on_engine_polled(&mut self, polled_at: ClockReading, glimpse: EnginePollResult) {
+        self.outbox.has_polled = true;
         // A look from before the end of a step would undo its result.
-        if !self.local.running || asked.is_before(self.work.ended) {
+        if !self.local.running || polled_at.is_before(self.work.last_step_ended_at) {
             return;
         }
         match glimpse {
-            Glimpse::Healthy => self.seen(asked, Seen::default(), &[]),
-            Glimpse::Unhealthy => self.local.is_unhealthy = true,
-            Glimpse::Loading if self.local.run() == Run::Primary => {}
-            Glimpse::Loading => (self.local.seen, self.local.replayed) = (None, None),
-            Glimpse::Server { is_primary, is_open, holding, receiver, senders } => {
-                let position = self.book.lineage.position(holding);
-                let named = |it: &SeenReceiver| self.view.addresses.get(&it.address).cloned();
+            EnginePollResult::Healthy => {
+                self.record_server_status(polled_at, ServerSnapshot::default(), &[])
+            }
+            EnginePollResult::Unhealthy => self.local.is_unhealthy = true,
+            EnginePollResult::Loading if self.local.run_state() == ServerRunState::Primary => {}
+            EnginePollResult::Loading => {
+                (self.local.last_poll, self.local.replayed_end) = (None, None)
+            }
+            EnginePollResult::Server { is_primary, is_open, holding, receiver, senders } => {
+                let position = self.agent_state.lineage.position(holding);
+                let named = |it: &WalReceiverSnapshot| {
+                    self.view.instances_by_address.get(&it.address).cloned()
+                };
                 let upstream = receiver.as_ref().map(|it| named(it).unwrap_or(self.me().clone()));
                 // The first grant compares the positions in the agents' starts.
-                if self.order() == Some(&Order::Wait) && self.local.seen.is_none() {
-                    self.outbox.has_said_end = false;
+                if self.order() == Some(&DesiredRole::Wait) && self.local.last_poll.is_none() {
+                    self.outbox.has_reported_wal_end = false;
                 }
                 let local = &mut self.local;
-                local.data = Data::Present(OnDisk::Standby(upstream));
-                local.replayed.take_if(|at| *at != position);
-                (local.open, local.shut) = (local.open && is_open, local.shut && !is_open);
-                local.history = if let Holding::At(name, _) = holding { Some(name) } else { None };
+                local.data = DataDirState::Present(StartupRole::Standby(upstream));
+                local.replayed_end.take_if(|at| *at != position);
+                (local.accepts_clients, local.are_clients_locked_out) =
+                    (local.accepts_clients && is_open, local.are_clients_locked_out && !is_open);
+                local.history =
+                    if let DriverDataState::At(name, _) = holding { Some(name) } else { None };
                 let in_recovery = !is_primary;
-                self.seen(
-                    asked,
-                    Seen { in_recovery, position, receiver, senders, ..Seen::default() },
+                self.record_server_status(
+                    polled_at,
+                    ServerSnapshot {
+                        in_recovery,
+                        position,
+                        receiver,
+                        senders,
+                        ..ServerSnapshot::default()
+                    },
                     &[],
                 );
             }
@@ -68,21 +82,24 @@ impl Machine {
     }
 
     /// Whether this is the standby of a program, which runs nothing.
-    pub(super) fn stands_by(&self) -> bool {
-        self.local.engine == Engine::Exec
+    pub(super) fn is_program_standby(&self) -> bool {
+        self.local.engine == EngineKind::Exec
             && !self.local.running
             && matches!(
                 self.order(),
-                Some(Order::Wait | Order::Follow { .. } | Order::Detach { .. })
+                Some(DesiredRole::Wait | DesiredRole::Follow { .. } | DesiredRole::Detach { .. })
             )
     }
 
     /// Such a standby has nothing to restart.
-    pub(super) fn skip_work(&mut self) {
-        let due = self.view.work.filter(|(id, _)| self.stands_by() && *id > self.local.worked);
+    pub(super) fn skip_program_standby_work(&mut self) {
+        let due = self
+            .view
+            .maintenance_task
+            .filter(|(id, _)| self.is_program_standby() && *id > self.local.completed_maintenance);
         if let Some((id, _)) = due {
-            self.local.worked = id;
-            self.outbox.hurry();
+            self.local.completed_maintenance = id;
+            self.outbox.report_now();
         }
     }
 }

@@ -1,23 +1,23 @@
 //! The events that the shell reports to the [machine](super).
 
 use super::StepId;
-use crate::agent::Done;
+use crate::agent::StepResult;
 use crate::agent::messages::Instruction;
-use crate::agent::outside::SourceLook;
-use crate::agent::streams::Stream;
-use crate::agent::{Feeling, Found, Lowered, Seen};
-use crate::cutover::{Said, Stage};
+use crate::agent::outside::SourceProbeRound;
+use crate::agent::streams::ReplicationConnection;
+use crate::agent::{DataDirContents, HealthProbeResult, LoweredSessionScan, ServerSnapshot};
+use crate::cutover::{CutoverPhase, CutoverPhaseStatus};
 use crate::id::{InstanceName, Revision, SessionId};
+use crate::role::FenceAckKind;
 use crate::role::Position;
-use crate::role::Proof;
 use crate::role::condition::ConditionKind;
-use crate::site::Fact;
-use crate::time::{Micros, Reading};
+use crate::site::SiteFact;
+use crate::time::{ClockReading, Micros};
 use crate::verify::VerifyReport;
 
 /// One event.
 #[derive(Clone, Debug)]
-pub enum Event {
+pub enum AgentEvent {
     /// Time has passed, or the facts have changed.
     Tick,
     /// The answer to [`super::Effect::Store`]. After an error the disk has the old notebook or the new one.
@@ -31,14 +31,14 @@ pub enum Event {
     /// The log has this start.
     StartAccepted {
         /// The counter of accepted starts.
-        boot: u64,
+        accepted_start_count: u64,
         /// The mark of the session; 0: it holds nothing.
-        mark: Revision,
+        grant_revision: Revision,
     },
     /// The log has an ask.
     AskCommitted {
         /// For a receipt: its fence and its proof.
-        receipt: Option<(Revision, Proof)>,
+        receipt: Option<(Revision, FenceAckKind)>,
     },
     /// A node refused the start in the first message of a stream.
     HelloRefused {
@@ -58,7 +58,7 @@ pub enum Event {
     /// The fencer saw the postmaster crash, and kills the other processes.
     ServerCrashed {
         /// When it saw that.
-        at: Reading,
+        at: ClockReading,
     },
     /// The agent was told to stop. It exits when [`super::Machine::may_exit`] allows, and the server keeps
     /// running.
@@ -66,22 +66,22 @@ pub enum Event {
     /// The host shuts down.
     HostStops,
     /// A step is over. The error is a sentence for operators.
-    StepEnded(StepId, Result<Done, String>),
+    StepEnded(StepId, Result<StepResult, String>),
     /// The answer to [`super::Effect::Inspect`].
-    Inspected(Found),
+    Inspected(DataDirContents),
     /// The worker of cutovers has news.
     CutoverWorked {
         /// The logical upgrade whose copy needs the primary no more.
         drained: Revision,
         /// Its newest report.
-        report: Option<(Revision, Stage, Said)>,
+        report: Option<(Revision, CutoverPhase, CutoverPhaseStatus)>,
     },
     /// The loops of a site have facts that the log lacks.
-    SiteFound(Vec<(Topic, Fact)>),
+    SiteFound(Vec<(RequestTopic, SiteFact)>),
     /// The worker of verifications has news.
     Verified(Box<VerifyReport>),
     /// A probe has a result.
-    Sensed(Sense),
+    Probed(ProbeOutcome),
 }
 
 /// How a server ended.
@@ -90,31 +90,31 @@ pub struct ServerEnd {
     /// The kernel says that no process is left.
     pub is_proven: bool,
     /// PostgreSQL ended by itself with exit code 0.
-    pub is_in_order: bool,
+    pub is_clean_exit: bool,
     /// The fencer killed the server at its deadline.
-    pub is_fired: bool,
+    pub is_killed_at_deadline: bool,
     /// The number of the fencer's receipt.
     pub sequence: u64,
 }
 
 /// The result of a probe, or of another task beside the steps.
 #[derive(Clone, Debug)]
-pub enum Sense {
+pub enum ProbeOutcome {
     /// The server answered a query for its state.
     Seen {
         /// When the query began.
-        asked: Reading,
+        polled_at: ClockReading,
         /// The answer.
-        seen: Box<Seen>,
+        seen: Box<ServerSnapshot>,
         /// The streams that use the name or the slot of an instance, each with that instance (D18).
-        foreign: Vec<(Stream, InstanceName)>,
+        foreign: Vec<(ReplicationConnection, InstanceName)>,
     },
     /// A look at a program, or at a server behind a driver, and when it began.
-    Glimpsed(Reading, Box<super::Glimpse>),
+    Glimpsed(ClockReading, Box<super::EnginePollResult>),
     /// The server did not answer that query, for this reason.
     Unseen(String),
     /// The hosts of an outside primary were probed, or this host can have no copy of it.
-    Source(Result<SourceLook, String>),
+    Source(Result<SourceProbeRound, String>),
     /// Whether the record before this end of the copy's WAL is a shutdown checkpoint.
     LastRecord(Position, bool),
     /// A login worked.
@@ -127,29 +127,29 @@ pub enum Sense {
         /// The reason.
         why: String,
         /// The postmaster did some work meanwhile.
-        works: bool,
+        is_postmaster_active: bool,
         /// The duration of the attempt.
-        tried: Micros,
+        elapsed: Micros,
     },
     /// A commit of the agent's own is over (K1).
     Committed {
         /// When it began.
-        sent: Reading,
+        sent: ClockReading,
         /// The sync set that was wanted from its start to its end.
         set: Option<Revision>,
         /// It returned in time.
         has_returned: bool,
     },
     /// A commit that waits for no standby has returned. It began then.
-    Nudged(Reading),
+    Nudged(ClockReading),
     /// The checkpoint for this switchover is over.
     Checkpointed(Revision),
     /// These sessions lower `synchronous_commit`.
-    Sessions(Lowered),
+    Sessions(LoweredSessionScan),
     /// A condition holds, with this sentence, or is over.
     Condition(ConditionKind, Option<String>),
     /// A finding from which the agent judges conditions.
-    Felt(Feeling),
+    Felt(HealthProbeResult),
     /// Whether a standby replays nothing until it starts with higher settings.
     SettingsTooLow(bool),
     /// Other access rules are declared, so the list in use must be written again.
@@ -159,7 +159,7 @@ pub enum Sense {
         /// A sentence about them; `None`: there are none.
         detail: Option<String>,
         /// The restart lowers a setting that standbys need at least as high.
-        lowers: bool,
+        lowers_standby_minimum: bool,
     },
     /// The signal to reload for this work did not reach the server.
     NotReloaded(Revision),
@@ -169,7 +169,7 @@ pub enum Sense {
 
 /// The subject of an ask. The agent has at most one ask of each subject under way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Topic {
+pub enum RequestTopic {
     /// The start, said again.
     Start,
     /// The pledge.
@@ -183,7 +183,7 @@ pub enum Topic {
     /// The result of a site's task.
     SiteTask,
     /// The end of a site's subscription, or of its refill.
-    SiteHearing,
+    SiteSubscription,
     /// The state of a site's stream.
     SiteStream,
     /// The problem of a site.

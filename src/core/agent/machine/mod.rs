@@ -33,105 +33,111 @@ mod event;
 mod facts;
 mod grace;
 mod halt;
-mod notes;
+mod lease_validity;
 mod orders;
 mod outbox;
 mod outside;
+mod polling;
+mod probe_results;
 mod promises;
 mod restart;
-mod rights;
-mod senses;
-mod tempo;
+mod state_writes;
+mod step_execution;
 #[cfg(test)]
 pub(crate) mod tests;
-mod work;
 
-pub use effect::{Effect, Job, Notice, StepId, StepInput};
-pub use engines::Glimpse;
-pub use event::{Event, Sense, ServerEnd, Topic};
-pub use facts::{Facts, FencerFacts, LastEnd, SessionFacts};
-pub use outbox::{Page, Summary};
+pub use effect::{AgentEffect, AgentNotice, StepId, StepInput, StepJob};
+pub use engines::EnginePollResult;
+pub use event::{AgentEvent, ProbeOutcome, RequestTopic, ServerEnd};
+pub use facts::{AgentFacts, FencerFacts, ServerExitRecord, SessionFacts};
+pub use outbox::{LocalStatus, LocalStatusSummary};
 
-use super::leave::Leave;
+use super::host_shutdown::ShutdownAction;
 use super::messages::Instruction;
-use super::{Local, LogView, Notebook, Right, Step};
+use super::{AgentState, AgentStep, LocalInstanceState, LogView, WritePermission};
 use crate::id::{InstanceName, Nonce, Revision, SessionId};
 use crate::mutant::{Mutant, leaves_out};
-use crate::role::Order;
-use crate::role::observe::Run;
-use crate::time::{Micros, Reading};
+use crate::role::DesiredRole;
+use crate::role::observe::ServerRunState;
+use crate::time::{ClockReading, Micros};
 
 /// A step or a write of the notebook that failed is tried again after this long.
-pub const TRY_AGAIN: Micros = Micros::from_ms(100);
+pub const RETRY_DELAY: Micros = Micros::from_ms(100);
 
 /// The constants of one start of the agent.
 #[derive(Clone, Debug)]
-pub struct Setup {
+pub struct AgentSetup {
     /// Names this start (B).
     pub nonce: Nonce,
     /// The time that the fencer may take to kill the server (C6).
     pub fence_budget_ms: u64,
     /// The time between two observations while something happens.
-    pub report_every: Micros,
+    pub report_interval: Micros,
     /// Names this host and the instance's directory on it; `None`: unknown (K8).
-    pub host: Option<u64>,
+    pub host_id: Option<u64>,
 }
 
 /// One start of an agent.
 #[derive(Debug)]
-pub struct Machine {
-    setup: Setup,
+pub struct AgentMachine {
+    setup: AgentSetup,
     /// As it is on disk. Only the latch may be ahead of the disk.
-    book: Notebook,
-    local: Local,
+    agent_state: AgentState,
+    local: LocalInstanceState,
     view: LogView,
     instruction: Option<Box<Instruction>>,
     session: Option<SessionId>,
     /// The mark under which the session holds the role; 0: it holds none.
     grant: Revision,
-    notes: notes::Notes,
-    lease: rights::Lease,
-    promised: promises::Promised,
-    recording: restart::Recording,
-    grace: grace::Grace,
-    work: work::Work,
+    state_writes: state_writes::StateWrites,
+    lease: lease_validity::AgentLeaseState,
+    promised: promises::PromiseTracker,
+    failsafe_record_writes: restart::FailsafeRecordWrites,
+    grace: grace::ShutdownGrace,
+    work: step_execution::StepExecution,
     outbox: outbox::Outbox,
-    rhythm: tempo::Rhythm,
-    cutover: halt::Cutover,
-    drill: orders::Drill,
-    outside: outside::Outside,
+    polling: polling::AgentPollingState,
+    cutover: halt::AgentCutoverState,
+    drill: orders::DrillFaults,
+    outside: outside::ExternalFollowState,
     foreign_streams: super::streams::ForeignStreams,
     /// Of the present call.
-    facts: Facts,
-    effects: Vec<Effect>,
+    facts: AgentFacts,
+    effects: Vec<AgentEffect>,
 }
 
-impl Machine {
+impl AgentMachine {
     /// An agent that has stored its start in `book`, and has found `local` on its host.
-    pub fn new(setup: Setup, book: Notebook, mut local: Local, facts: Facts) -> Self {
+    pub fn new(
+        setup: AgentSetup,
+        agent_state: AgentState,
+        mut local: LocalInstanceState,
+        facts: AgentFacts,
+    ) -> Self {
         // K8: the server of that epoch ran on this host, and has ended with its fencer.
-        let is_here = setup.host.is_some_and(|host| book.held_on == Some((book.led, host)))
-            || leaves_out(Mutant::OwnHostProves) && book.held_on.is_some();
-        local.proven |= is_here && !local.running;
+        let is_here =
+            setup.host_id.is_some_and(|host| agent_state.held_on == Some((agent_state.led, host)))
+                || leaves_out(Mutant::OwnHostProves) && agent_state.held_on.is_some();
+        local.is_exit_proven |= is_here && !local.running;
         let mut machine = Self {
             setup,
-            work: work::Work::new(book.stream_names.clone()),
-            book,
+            work: step_execution::StepExecution::new(agent_state.stream_names.clone()),
+            agent_state,
             local,
             view: LogView::default(),
             instruction: None,
             session: None,
             grant: Revision(0),
-            notes: notes::Notes::default(),
-            lease: rights::Lease::new(facts.fencer.number),
-            promised: promises::Promised::new(facts.now),
-            recording: restart::Recording::default(),
-            grace: grace::Grace::default(),
+            state_writes: state_writes::StateWrites::default(),
+            lease: lease_validity::AgentLeaseState::new(facts.fencer.deadline_number),
+            promised: promises::PromiseTracker::new(facts.now),
+            failsafe_record_writes: restart::FailsafeRecordWrites::default(),
+            grace: grace::ShutdownGrace::default(),
             outbox: outbox::Outbox::new(facts.now),
-            rhythm: tempo::Rhythm::default(),
-            cutover: halt::Cutover::default(),
-            drill: orders::Drill::default(),
-            outside: outside::Outside::default(),
+            polling: polling::AgentPollingState::default(),
+            cutover: halt::AgentCutoverState::default(),
+            drill: orders::DrillFaults::default(),
+            outside: outside::ExternalFollowState::default(),
             foreign_streams: Default::default(),
             facts,
             effects: Vec::new(),
@@ -141,122 +147,128 @@ impl Machine {
     }
 
     /// Takes one event, with facts that were read after the effects of the last call.
-    pub fn on(&mut self, event: Event, facts: Facts) -> Vec<Effect> {
-        debug_assert_eq!(self.is_storing(), matches!(event, Event::Stored(_)), "{event:?}");
+    pub fn handle_event(&mut self, event: AgentEvent, facts: AgentFacts) -> Vec<AgentEffect> {
+        debug_assert_eq!(self.is_storing(), matches!(event, AgentEvent::Stored(_)), "{event:?}");
         self.facts = facts;
-        self.note_exposure();
-        self.take(event);
+        self.track_possible_commits();
+        self.dispatch_event(event);
         // An effect may change the facts, and a turn must not go by the old ones.
         if self.effects.is_empty() {
-            self.turn();
+            self.run_iteration();
         } else {
-            self.turn_again();
+            self.request_iteration();
         }
         std::mem::take(&mut self.effects)
     }
 
-    fn take(&mut self, event: Event) {
+    fn dispatch_event(&mut self, event: AgentEvent) {
         match event {
-            Event::Tick => {}
-            Event::Stored(result) => self.stored(result),
-            Event::SessionOpened(id) => self.session_opened(id),
-            Event::Attached => self.outbox.attached(),
-            Event::Detached => self.outbox.is_attached = false,
-            Event::StartAccepted { boot, mark } => self.start_accepted(boot, mark),
-            Event::AskCommitted { receipt } => self.ask_committed(receipt),
-            Event::HelloRefused { is_transient, is_quarantined } => {
-                self.hello_refused(is_transient, is_quarantined);
+            AgentEvent::Tick => {}
+            AgentEvent::Stored(result) => self.on_state_stored(result),
+            AgentEvent::SessionOpened(id) => self.on_session_opened(id),
+            AgentEvent::Attached => self.outbox.on_connected(),
+            AgentEvent::Detached => self.outbox.is_attached = false,
+            AgentEvent::StartAccepted { accepted_start_count, grant_revision } => {
+                self.on_start_accepted(accepted_start_count, grant_revision)
             }
-            Event::AskRefused => self.outbox.has_said_end = false,
-            Event::Instructed(told) => self.instructed(told),
-            Event::Called if self.tempo().rest().is_some() => self.outbox.hurry(),
-            Event::Called => {}
-            Event::ServerEnded(end) => self.server_ended(end),
-            Event::ServerCrashed { at } => self.server_crashed(at),
-            Event::AgentStops => self.agent_stops(),
-            Event::HostStops => self.host_stops(),
-            Event::StepEnded(id, result) => self.step_ended(id, result),
-            Event::Inspected(found) => self.inspected(found),
-            Event::CutoverWorked { drained, report } => self.cutover.worked(drained, report),
-            Event::SiteFound(news) => self.report_site(news),
-            Event::Verified(report) => self.outbox.verified = Some(report),
-            Event::Sensed(sense) => self.sensed(sense),
+            AgentEvent::AskCommitted { receipt } => self.on_request_committed(receipt),
+            AgentEvent::HelloRefused { is_transient, is_quarantined } => {
+                self.on_hello_refused(is_transient, is_quarantined);
+            }
+            AgentEvent::AskRefused => self.outbox.has_reported_wal_end = false,
+            AgentEvent::Instructed(instruction) => self.on_instruction(instruction),
+            AgentEvent::Called if self.poll_mode().idle_polling_interval().is_some() => {
+                self.outbox.report_now()
+            }
+            AgentEvent::Called => {}
+            AgentEvent::ServerEnded(end) => self.handle_server_exit(end),
+            AgentEvent::ServerCrashed { at } => self.handle_server_crash(at),
+            AgentEvent::AgentStops => self.on_stop_requested(),
+            AgentEvent::HostStops => self.on_host_shutdown(),
+            AgentEvent::StepEnded(id, result) => self.handle_step_result(id, result),
+            AgentEvent::Inspected(found) => self.handle_inspection_result(found),
+            AgentEvent::CutoverWorked { drained, report } => {
+                self.cutover.record_progress(drained, report)
+            }
+            AgentEvent::SiteFound(news) => self.report_site(news),
+            AgentEvent::Verified(report) => self.outbox.verify_report = Some(report),
+            AgentEvent::Probed(outcome) => self.handle_probe_result(outcome),
         }
     }
 
     /// Brings the notebook up to date, judges the right to serve, begins the next step, and reports.
-    fn turn(&mut self) {
-        if self.leave() == Some(Leave::Go) {
-            self.interrupt();
-            return self.emit(Effect::Exit);
+    fn run_iteration(&mut self) {
+        if self.host_shutdown_action() == Some(ShutdownAction::Go) {
+            self.interrupt_step();
+            return self.emit(AgentEffect::Exit);
         }
-        self.note_refusal();
-        if self.catch_up() {
-            return self.turn_again();
+        self.latch_on_refused_renewal();
+        if self.store_outstanding_change() {
+            return self.request_iteration();
         }
-        self.judge_right();
-        self.set_pace();
-        self.carry();
-        self.halt();
-        self.end_cut();
-        self.judge_lag();
+        self.update_write_deadline();
+        self.update_renewal_rate();
+        self.update_renewal_report();
+        self.update_halt();
+        self.expire_replication_cut();
+        self.update_rpo_lag();
         self.rename_streams();
-        self.judge_source();
+        self.choose_external_source();
         self.begin_steps();
-        self.note_change_of_names();
+        self.track_sync_set_change();
         if self.is_storing() {
             return;
         }
-        self.want_commits();
-        self.want_nudges();
-        self.want_checkpoint();
+        self.update_test_commits();
+        self.update_async_test_commits();
+        self.update_switchover_checkpoint();
         self.report_cutover();
         self.report_verification();
-        self.reload();
-        self.skip_work();
-        self.say_end();
-        self.publish();
-        self.set_tempo();
-        self.observe();
-        self.plan_turn();
+        self.reload_if_requested();
+        self.skip_program_standby_work();
+        self.report_wal_end();
+        self.update_local_status();
+        self.update_poll_mode();
+        self.send_observation_if_due();
+        self.schedule_next_iteration();
     }
 
-    fn turn_again(&mut self) {
+    fn request_iteration(&mut self) {
         if !self.is_storing() {
-            self.emit(Effect::Turn);
+            self.emit(AgentEffect::Turn);
         }
     }
 
-    fn emit(&mut self, effect: Effect) {
+    fn emit(&mut self, effect: AgentEffect) {
         debug_assert!(!self.is_storing(), "{effect:?} follows a write of the notebook");
         self.effects.push(effect);
     }
 
-    fn log(&mut self, notice: Notice) {
-        self.emit(Effect::Log(notice));
+    fn log(&mut self, notice: AgentNotice) {
+        self.emit(AgentEffect::Log(notice));
     }
 
-    fn now(&self) -> Reading {
+    fn now(&self) -> ClockReading {
         self.facts.now
     }
 
     /// Whether `at` has come. No time has always come.
-    fn has_come(&self, at: Option<Reading>) -> bool {
+    fn is_time_reached(&self, at: Option<ClockReading>) -> bool {
         at.is_none_or(|at| !self.now().is_before(at))
     }
 
     /// This instance.
     pub fn me(&self) -> &InstanceName {
-        &self.local.me
+        &self.local.instance_name
     }
 
     /// The notebook in force.
-    pub fn notebook(&self) -> &Notebook {
-        &self.book
+    pub fn agent_state(&self) -> &AgentState {
+        &self.agent_state
     }
 
     /// The agent's knowledge of its database.
-    pub fn local(&self) -> &Local {
+    pub fn local(&self) -> &LocalInstanceState {
         &self.local
     }
 
@@ -271,55 +283,57 @@ impl Machine {
     }
 
     /// The lease and the newest certificate.
-    pub fn right(&self) -> Right {
-        self.lease.right
+    pub fn write_permission(&self) -> WritePermission {
+        self.lease.write_permission
     }
 
     /// The step that runs.
-    pub fn step(&self) -> Option<(StepId, &Step)> {
-        self.work.busy.as_ref().map(|(id, step)| (*id, step))
+    pub fn running_step(&self) -> Option<(StepId, &AgentStep)> {
+        self.work.running_step.as_ref().map(|(id, step)| (*id, step))
     }
 
     /// The instances to probe. While replication has failed for a while these are all others, so that the
     /// leader learns whether another primary would have standbys.
-    pub fn neighbours(&self) -> Vec<&crate::spec::InstanceSpec> {
+    pub fn peers_to_probe(&self) -> Vec<&crate::spec::InstanceSpec> {
         /// A failover for a dead primary has begun by then, and no probe delays its promotion.
-        const UNANSWERED_MS: u64 = 1_200;
-        let Some(told) = self.instruction() else { return Vec::new() };
-        let is_cut_off = match (self.order(), self.local.run()) {
-            (Some(Order::Lead { set }), Run::Primary) => {
-                let streams = self.local.seen.iter().flat_map(|(seen, _)| &seen.senders);
-                streams.filter(|it| it.streams).count() < set.k as usize
+        const UPSTREAM_SILENCE_MS: u64 = 1_200;
+        let Some(instruction) = self.instruction() else { return Vec::new() };
+        let is_cut_off = match (self.order(), self.local.run_state()) {
+            (Some(DesiredRole::Lead { set }), ServerRunState::Primary) => {
+                let streams = self.local.last_poll.iter().flat_map(|(seen, _)| &seen.senders);
+                streams.filter(|it| it.is_streaming).count() < set.k as usize
             }
-            (Some(Order::Follow { .. }), Run::Standby) => self
+            (Some(DesiredRole::Follow { .. }), ServerRunState::Standby) => self
                 .facts
                 .upstream_answered_ms
-                .map_or(!self.local.streams(), |ms| ms > UNANSWERED_MS),
+                .map_or(!self.local.is_streaming(), |ms| ms > UPSTREAM_SILENCE_MS),
             _ => false,
         };
-        match is_cut_off && told.promoted && told.set.is_some() {
-            true => told.spec.instances.iter().filter(|one| one.name != *self.me()).collect(),
-            false => told.neighbours(self.me()).collect(),
+        match is_cut_off && instruction.promoted && instruction.sync_set.is_some() {
+            true => {
+                instruction.spec.instances.iter().filter(|one| one.name != *self.me()).collect()
+            }
+            false => instruction.peers_to_probe(self.me()).collect(),
         }
     }
 
     /// Whether the directive in force makes this instance the primary.
-    pub fn leads(&self) -> bool {
-        matches!(self.order(), Some(Order::Lead { .. }))
+    pub fn is_assigned_primary(&self) -> bool {
+        matches!(self.order(), Some(DesiredRole::Lead { .. }))
     }
 
     /// Whether this primary may work for its site. Before its first commit under the present epoch, a commit
     /// that returns proves nothing.
-    pub fn leads_site(&self) -> bool {
-        self.leads()
-            && self.local.run() == Run::Primary
-            && self.local.in_force.is_some()
-            && self
-                .instruction()
-                .is_some_and(|told| told.site.is_some() && self.local.written >= told.epoch)
+    pub fn is_ready_site_primary(&self) -> bool {
+        self.is_assigned_primary()
+            && self.local.run_state() == ServerRunState::Primary
+            && self.local.sync_set_in_effect.is_some()
+            && self.instruction().is_some_and(|instruction| {
+                instruction.site.is_some() && self.local.written_epoch >= instruction.epoch
+            })
     }
 
-    fn order(&self) -> Option<&Order> {
-        self.book.directive.as_ref().map(|directive| &directive.order)
+    fn order(&self) -> Option<&DesiredRole> {
+        self.agent_state.directive.as_ref().map(|directive| &directive.order)
     }
 }

@@ -1,205 +1,240 @@
 //! The machine's side of the link: sessions, answers and instructions.
 
-use super::notes::Purpose;
-use super::{Effect, Machine, Notice};
+use super::state_writes::StateWriteReason;
+use super::{AgentEffect, AgentMachine, AgentNotice};
+use crate::agent::agent_state::DirectiveOutcome;
 use crate::agent::messages::Instruction;
-use crate::agent::notebook::Taken;
-use crate::agent::{Step, Terms};
-use crate::drill::Fault;
+use crate::agent::{AgentStep, PrimaryTerms};
+use crate::drill::DrillFault;
 use crate::id::{Epoch, Revision, SessionId};
 use crate::mutant::{Mutant, leaves_out};
-use crate::role::observe::Run;
-use crate::role::{Order, Proof};
-use crate::spec::Follow;
-use crate::time::{Micros, Reading};
+use crate::role::observe::ServerRunState;
+use crate::role::{DesiredRole, FenceAckKind};
+use crate::spec::FollowPolicy;
+use crate::time::{ClockReading, Micros};
 
 /// An instance that is down waits so long for its upstream's promotion. It must not wait longer, because it
 /// may be the standby that the first commit waits for.
-const PROMOTES_WITHIN: Micros = Micros::from_ms(150);
+const UPSTREAM_PROMOTION_WAIT: Micros = Micros::from_ms(150);
 
 /// The faults that drills order. The agent causes each one at most once, and confirms it when it has hit.
 #[derive(Debug, Default)]
-pub(super) struct Drill {
+pub(super) struct DrillFaults {
     /// The newest fault, with the incarnation of the cluster; `None` before the first instruction.
-    told: Option<(u64, Revision)>,
+    handled_up_to: Option<(u64, Revision)>,
     /// A kill whose end the fencer has not reported yet.
-    killing: Option<Revision>,
+    pending_kill: Option<Revision>,
     /// The newest fault that has hit.
-    pub struck: Revision,
+    pub last_completed: Revision,
     /// The agent renews nothing until then.
-    pub cut_until: Reading,
+    pub link_cut_until: ClockReading,
     /// A cut of replication, and its end.
-    detached: Option<(Revision, Reading)>,
+    replication_cut: Option<(Revision, ClockReading)>,
 }
 
-impl Drill {
+impl DrillFaults {
     pub fn server_ended(&mut self) {
-        self.struck = self.killing.take().unwrap_or(self.struck);
+        self.last_completed = self.pending_kill.take().unwrap_or(self.last_completed);
     }
 }
 
-impl Machine {
-    pub(super) fn session_opened(&mut self, id: SessionId) {
-        self.note_refusal();
+impl AgentMachine {
+    pub(super) fn on_session_opened(&mut self, id: SessionId) {
+        self.latch_on_refused_renewal();
         if self.session.replace(id) != Some(id) {
             self.grant = Revision(0);
-            self.lease.session_changed();
+            self.lease.reset_for_new_session();
         }
-        let start = self.start(id);
-        self.emit(Effect::Hello(start));
+        let start = self.build_start_message(id);
+        self.emit(AgentEffect::Hello(start));
     }
 
-    pub(super) fn start_accepted(&mut self, boot: u64, mark: Revision) {
+    pub(super) fn on_start_accepted(&mut self, boot: u64, mark: Revision) {
         let nonce = self.setup.nonce;
-        self.change(Purpose::Start { mark }, |book| book.accepted(nonce, boot));
+        self.change_state(StateWriteReason::Start { mark }, |agent_state| {
+            agent_state.record_start_accepted(nonce, boot)
+        });
     }
 
-    pub(super) fn ask_committed(&mut self, receipt: Option<(Revision, Proof)>) {
-        if let (Some((fence, proof)), Some(pledge)) = (receipt, &self.book.pledge) {
-            let position = pledge.position.filter(|_| pledge.proof == proof);
-            self.view.committed = Some((fence, proof, position));
+    pub(super) fn on_request_committed(&mut self, receipt: Option<(Revision, FenceAckKind)>) {
+        if let (Some((fence, proof)), Some(promise)) = (receipt, &self.agent_state.promise) {
+            let position = promise.position.filter(|_| promise.proof == proof);
+            self.view.committed_fence_ack = Some((fence, proof, position));
         }
-        self.outbox.committed();
+        self.outbox.clear_pending_requests();
     }
 
-    pub(super) fn hello_refused(&mut self, is_transient: bool, is_quarantined: bool) {
-        self.view.accepted &= is_transient;
+    pub(super) fn on_hello_refused(&mut self, is_transient: bool, is_quarantined: bool) {
+        self.view.is_start_accepted &= is_transient;
         // B: an instance that forgot its promises must neither stream nor acknowledge.
         if is_quarantined && self.local.running {
-            self.interrupt();
-            if self.work.busy.is_none() {
-                self.begin(Step::Kill);
+            self.interrupt_step();
+            if self.work.running_step.is_none() {
+                self.launch_step(AgentStep::Kill);
             }
         }
     }
 
-    pub(super) fn take_mark(&mut self, mark: Revision) {
+    pub(super) fn adopt_grant(&mut self, mark: Revision) {
         // The log numbers sessions and grants in one sequence. So a mark from before this session belongs to
         // an earlier session. A renewal that named it would confirm a grant that this session never got.
         if self.session.is_some_and(|session| mark.0 > session.0) && mark != self.grant {
             self.grant = mark;
             // C4: the first renewal that names the grant must carry the holder's report.
-            self.carry();
-            self.emit(Effect::Granted(mark));
+            self.update_renewal_report();
+            self.emit(AgentEffect::Granted(mark));
         }
     }
 
-    pub(super) fn instructed(&mut self, told: Box<Instruction>) {
-        let mut book = self.book.clone();
-        told.lineage.0.iter().for_each(|branch| book.lineage.learn(*branch));
-        book.stream_names.take((told.at.0.counter, told.at.1), &told.stream_names);
-        let taken = match book.take(&told.directive) {
-            Taken::Stale { .. } if leaves_out(Mutant::LowerDirectiveRefused) => {
-                book.directive = Some(told.directive.clone());
-                Taken::New
+    pub(super) fn on_instruction(&mut self, instruction: Box<Instruction>) {
+        let mut agent_state = self.agent_state.clone();
+        instruction.lineage.0.iter().for_each(|branch| agent_state.lineage.record_branch(*branch));
+        agent_state.stream_names.update(
+            (instruction.read_at.0.counter, instruction.read_at.1),
+            &instruction.stream_names,
+        );
+        let taken = match agent_state.accept_directive(&instruction.directive) {
+            DirectiveOutcome::Stale { .. } if leaves_out(Mutant::LowerDirectiveRefused) => {
+                agent_state.directive = Some(instruction.directive.clone());
+                DirectiveOutcome::New
             }
             taken => taken,
         };
-        self.store(book, Purpose::Directive(told, taken));
+        self.store_state(agent_state, StateWriteReason::Directive(instruction, taken));
     }
 
     /// Puts an instruction in force whose directive the notebook has judged.
-    pub(super) fn obey(&mut self, told: Box<Instruction>, taken: Taken) {
+    pub(super) fn apply_instruction(
+        &mut self,
+        instruction: Box<Instruction>,
+        taken: DirectiveOutcome,
+    ) {
         match taken {
-            Taken::Stale { have } => {
-                return self.log(Notice::StaleDirective { have, got: told.directive.number() });
+            DirectiveOutcome::Stale { current } => {
+                return self.log(AgentNotice::StaleDirective {
+                    have: current,
+                    got: instruction.directive.number(),
+                });
             }
-            Taken::New => self.directed(&told),
-            Taken::Same => {}
+            DirectiveOutcome::New => self.on_new_directive(&instruction),
+            DirectiveOutcome::Same => {}
         }
-        if told.promoted && self.work.failure_count == 0 {
-            self.work.not_before = None;
+        if instruction.promoted && self.work.failure_count == 0 {
+            self.work.next_step_at = None;
         }
-        let is_another = told.holder.as_ref().is_some_and(|holder| holder != self.me());
-        if self.book.led != Epoch::NONE && (is_another || told.fence.is_some()) {
-            self.latch("another instance may be primary");
+        let is_another = instruction.holder.as_ref().is_some_and(|holder| holder != self.me());
+        if self.agent_state.led != Epoch::NONE && (is_another || instruction.fence.is_some()) {
+            self.set_failsafe_latch("another instance may be primary");
         }
-        self.outbox.has_said_end &= !told.repeat_start;
-        self.take_cutover(&told);
+        self.outbox.has_reported_wal_end &= !instruction.must_repeat_start;
+        self.update_cutover_order(&instruction);
         self.set_condition(
             crate::role::condition::ConditionKind::DataDiffers,
-            told.differs.clone(),
+            instruction.data_difference.clone(),
         );
-        self.take_view(&told);
-        let mut terms = Terms::of(&told, self.me());
-        terms.number_pause(self.lease.terms.as_ref(), self.facts.fencer.pause);
-        self.set_terms(terms);
-        let (mark, at, fault) = (told.mark, (told.at.0.counter, told.at.1), told.fault);
-        self.instruction = Some(told);
-        self.take_mark(mark);
-        self.take_fault(at, fault);
-        self.emit(Effect::Reconfigure);
-        self.emit(Effect::Look);
+        self.update_log_view(&instruction);
+        let mut terms = PrimaryTerms::from_instruction(&instruction, self.me());
+        terms.assign_pause_number(self.lease.terms.as_ref(), self.facts.fencer.pause);
+        self.set_lease_terms(terms);
+        let (mark, at, fault) = (
+            instruction.lease_revision,
+            (instruction.read_at.0.counter, instruction.read_at.1),
+            instruction.drill_fault,
+        );
+        self.instruction = Some(instruction);
+        self.adopt_grant(mark);
+        self.inject_drill_fault(at, fault);
+        self.emit(AgentEffect::Reconfigure);
+        self.emit(AgentEffect::PollServer);
     }
 
-    fn directed(&mut self, told: &Instruction) {
-        self.log(Notice::Directed(told.directive.clone()));
-        (self.outbox.eventful, self.work.directed) = (self.now(), self.now());
-        (self.local.diverged, self.local.replayed, self.view.committed) = (None, None, None);
+    fn on_new_directive(&mut self, instruction: &Instruction) {
+        self.log(AgentNotice::Directed(instruction.directive.clone()));
+        (self.outbox.last_urgent_change_at, self.work.directive_received_at) =
+            (self.now(), self.now());
+        (self.local.diverged, self.local.replayed_end, self.view.committed_fence_ack) =
+            (None, None, None);
         self.local.relay = Default::default();
         // A primary has no history to compare with before its promotion.
-        let follows = matches!(told.directive.order, Order::Follow { .. });
-        let waits = follows && !told.promoted && self.local.run() == Run::Down;
-        self.work.not_before = waits.then(|| self.now().plus(PROMOTES_WITHIN));
+        let follows = matches!(instruction.directive.order, DesiredRole::Follow { .. });
+        let waits =
+            follows && !instruction.promoted && self.local.run_state() == ServerRunState::Down;
+        self.work.next_step_at = waits.then(|| self.now().plus(UPSTREAM_PROMOTION_WAIT));
         self.work.failure_count = 0;
-        self.interrupt();
+        self.interrupt_step();
     }
 
-    fn take_view(&mut self, told: &Instruction) {
+    fn update_log_view(&mut self, instruction: &Instruction) {
         let view = &mut self.view;
-        (view.timeline, view.expected, view.work) = (told.timeline, told.expected, told.work);
-        view.promoted = if told.promoted { told.epoch } else { Epoch::NONE };
+        (view.timeline, view.is_expected_primary, view.maintenance_task) =
+            (instruction.timeline, instruction.is_expected_primary, instruction.maintenance_task);
+        view.promoted_epoch = if instruction.promoted { instruction.epoch } else { Epoch::NONE };
         // An announced switchover closes the routes itself.
-        view.unrouted =
-            told.promoted && !told.routes_open && told.fence.is_none() && told.prepare.is_none();
-        view.covered = told.set.as_ref().filter(|_| told.covered).map(|set| set.revision);
-        view.is_site = told.site.is_some();
-        view.addresses =
-            told.spec.instances.iter().map(|one| (one.address.clone(), one.name.clone())).collect();
-        view.addresses.extend(told.follows().into_iter().flat_map(Follow::named));
+        view.is_route_closed = instruction.promoted
+            && !instruction.routes_open
+            && instruction.fence.is_none()
+            && instruction.switchover_to_prepare.is_none();
+        view.covered_sync_set = instruction
+            .sync_set
+            .as_ref()
+            .filter(|_| instruction.is_sync_set_covered)
+            .map(|set| set.revision);
+        view.is_site = instruction.site.is_some();
+        view.instances_by_address = instruction
+            .spec
+            .instances
+            .iter()
+            .map(|one| (one.address.clone(), one.name.clone()))
+            .collect();
+        view.instances_by_address
+            .extend(instruction.external_primary().into_iter().flat_map(FollowPolicy::named_hosts));
         // The stream takes another login or another slot.
-        let was = self.instruction.as_ref().and_then(|was| was.follows());
-        if was.zip(told.follows()).is_some_and(|(was, now)| was != now) {
-            self.local.renamed(true, false);
+        let was = self.instruction.as_ref().and_then(|was| was.external_primary());
+        if was.zip(instruction.external_primary()).is_some_and(|(was, now)| was != now) {
+            self.local.record_streams_renamed(true, false);
             self.outside.clone_count = 0;
         }
     }
 
     /// A fault in the first instruction is not caused: an earlier start of the agent may have done that.
-    fn take_fault(&mut self, at: (u64, Revision), fault: Option<(Revision, Fault)>) {
-        let before = *self.drill.told.get_or_insert(at);
+    fn inject_drill_fault(&mut self, at: (u64, Revision), fault: Option<(Revision, DrillFault)>) {
+        let before = *self.drill.handled_up_to.get_or_insert(at);
         let Some((id, fault)) = fault.filter(|(id, _)| (at.0, *id) > before) else { return };
-        self.drill.told = Some((at.0, id));
-        self.log(Notice::Drilled(fault));
+        self.drill.handled_up_to = Some((at.0, id));
+        self.log(AgentNotice::Drilled(fault));
         match fault {
             // The agent must learn of the end as of any other crash, or the drill would rehearse nothing.
-            Fault::Kill => {
-                self.drill.killing = Some(id);
-                self.emit(Effect::KillPostmaster);
+            DrillFault::Kill => {
+                self.drill.pending_kill = Some(id);
+                self.emit(AgentEffect::KillPostmaster);
             }
-            Fault::Cut { seconds } => {
+            DrillFault::Cut { seconds } => {
                 let lasts = Micros::from_ms(u64::from(seconds) * 1_000);
                 // The first observation after the cut confirms it.
-                (self.drill.struck, self.drill.cut_until) = (id, self.now().plus(lasts));
+                (self.drill.last_completed, self.drill.link_cut_until) =
+                    (id, self.now().plus(lasts));
                 self.outbox.is_attached = false;
-                self.emit(Effect::CutLink(lasts));
+                self.emit(AgentEffect::CutLink(lasts));
             }
-            Fault::CutReplication { seconds } => {
+            DrillFault::CutReplication { seconds } => {
                 let lasts = Micros::from_ms(u64::from(seconds) * 1_000);
-                self.drill.detached = Some((id, self.now().plus(lasts)));
+                self.drill.replication_cut = Some((id, self.now().plus(lasts)));
             }
         }
     }
 
     /// A cut of replication ends with its time, or with its order.
-    pub(super) fn end_cut(&mut self) {
-        let (now, ordered) =
-            (self.now(), self.instruction().and_then(|told| told.fault).map(|it| it.0));
-        let is_over =
-            |(id, until): &mut (Revision, Reading)| ordered != Some(*id) || !now.is_before(*until);
-        if let Some((id, _)) = self.drill.detached.take_if(is_over) {
-            self.drill.struck = id;
+    pub(super) fn expire_replication_cut(&mut self) {
+        let (now, ordered) = (
+            self.now(),
+            self.instruction().and_then(|instruction| instruction.drill_fault).map(|it| it.0),
+        );
+        let is_over = |(id, until): &mut (Revision, ClockReading)| {
+            ordered != Some(*id) || !now.is_before(*until)
+        };
+        if let Some((id, _)) = self.drill.replication_cut.take_if(is_over) {
+            self.drill.last_completed = id;
         }
-        self.view.is_cut = self.drill.detached.is_some();
+        self.view.is_replication_cut = self.drill.replication_cut.is_some();
     }
 }

@@ -17,55 +17,57 @@ enum Upstream {
 
 /// A detached standby that was told to follow `p`, and never streams.
 struct Standby {
-    local: Local,
+    local: LocalInstanceState,
     now_ms: u64,
     backlog_bytes: u64,
 }
 
 impl Standby {
     fn new() -> Self {
-        let mut local = Local::new(name("s"));
-        local.started_standby(0, None);
-        (local.has_slots, local.open) = (true, true);
+        let mut local = LocalInstanceState::new(name("s"));
+        local.record_standby_started(0, None);
+        (local.has_slots, local.accepts_clients) = (true, true);
         Self { local, now_ms: 0, backlog_bytes: 0 }
     }
 
-    fn look(&mut self) -> Reading {
+    fn look(&mut self) -> ClockReading {
         self.now_ms += LOOK_MS;
         self.backlog_bytes = self.backlog_bytes.saturating_sub(1);
-        let seen = Seen {
+        let seen = ServerSnapshot {
             in_recovery: true,
             position: at(2, 10_000),
             replay_lag_bytes: self.backlog_bytes,
             receiver: None,
             senders: Vec::new(),
             sync_names: String::new(),
-            lowers_commits: false,
+            is_sync_commit_lowered: false,
             overrides: Vec::new(),
             disk_free_bytes: 0,
         };
-        let now = Reading::at_us(self.now_ms * 1_000);
-        self.local.observed(now, seen, now);
+        let now = ClockReading::at_us(self.now_ms * 1_000);
+        self.local.record_poll(now, seen, now);
         now
     }
 
     fn is_killed_within(&mut self, ms: u64, upstream: Upstream) -> bool {
-        let mut notebook = Notebook::default();
-        let order = Order::Follow { upstream: name("p") };
-        notebook.take(&Directive { epoch: epoch(7), revision: Revision(9), order });
+        let mut agent_state = AgentState::default();
+        let order = DesiredRole::Follow { upstream: name("p") };
+        agent_state.accept_directive(&Directive { epoch: epoch(7), revision: Revision(9), order });
         let upstream_answers = matches!(upstream, Upstream::Starting | Upstream::Primary);
         let is_primary = matches!(upstream, Upstream::Primary | Upstream::Far);
-        let told = LogView { accepted: true, upstream_answers, ..LogView::default() };
+        let told = LogView { is_start_accepted: true, upstream_answers, ..LogView::default() };
         (0..ms / LOOK_MS).any(|_| {
             let now = self.look();
-            let step = next(&notebook, &self.local.world(&told, now));
-            self.local.begins(&step);
+            let step = next_step(&agent_state, &self.local.snapshot(&told, now));
+            self.local.record_step_begun(&step);
             match &step {
-                Step::Follow(name) if is_primary => self.local.follows(name.clone()),
-                Step::AskUpstream(_) => self.local.asked_upstream(is_primary),
+                AgentStep::Follow(name) if is_primary => {
+                    self.local.record_new_upstream(name.clone())
+                }
+                AgentStep::AskUpstream(_) => self.local.record_upstream_probe(is_primary),
                 _ => {}
             }
-            step == Step::Kill
+            step == AgentStep::Kill
         })
     }
 }
@@ -105,9 +107,9 @@ fn a_standby_far_from_its_primary_is_compared_too() {
 #[test]
 fn a_report_separates_wal_that_has_not_arrived_from_wal_that_is_not_replayed() {
     let mut standby = Standby::new();
-    (standby.backlog_bytes, standby.local.head) = (301, Lsn(15_000));
+    (standby.backlog_bytes, standby.local.upstream_wal_end) = (301, Lsn(15_000));
     let now = standby.look();
-    let seen = standby.local.observation(&LogView::default(), &Notebook::default(), now);
+    let seen = standby.local.observation(&LogView::default(), &AgentState::default(), now);
     assert_eq!((seen.replay_lag_bytes, seen.unreceived_bytes), (300, 5_000));
     assert_eq!(standby.local.lag_bytes(), 5_300);
 }

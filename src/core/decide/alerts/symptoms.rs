@@ -3,50 +3,51 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Members;
+use super::AlertInfoByCoordinator;
 use super::wording;
 use crate::alert::AlertSeverity::{self, Critical, Info, Warning};
 use crate::alert::{AlertKind, Symptom};
-use crate::decide::doctor::{Advice, ClusterRisk, Finding, examine_voters};
-use crate::decide::roles::View;
+use crate::decide::doctor::{Advice, ClusterRisk, DoctorFinding, examine_voters};
+use crate::decide::roles::LeaderView;
 use crate::decide::summary::{
-    Code, InstanceState, Problem, ServiceSummary, Severity, Summaries, Writes,
+    Code, HealthProblem, HealthSummarizer, InstanceState, ServiceSummary, Severity,
+    WriteAvailability,
 };
 use crate::decide::voters::Voter;
 use crate::id::{InstanceName, Revision};
-use crate::reason::Field as _;
-use crate::role::OutProof;
+use crate::reason::ReasonField as _;
+use crate::role::FencingProof;
 use crate::spec::ServiceSpec;
 use crate::state::approvals::ApprovalRequest;
 use crate::state::version::PROBLEMS_LEVEL;
 
 /// How a symptom shows at this look.
-pub(super) struct Sign {
+pub(super) struct SymptomDetails {
     pub severity: AlertSeverity,
     /// A sentence that begins with the subject.
-    pub fact: String,
+    pub description: String,
     /// The operator's next step.
-    pub next: String,
+    pub next_step: String,
 }
 
-pub(super) struct Survey<'a> {
-    pub view: &'a View<'a>,
+pub(super) struct SymptomScan<'a> {
+    pub view: &'a LeaderView<'a>,
     pub summaries: BTreeMap<String, ServiceSummary>,
-    pub present: BTreeMap<Symptom, Sign>,
+    pub present: BTreeMap<Symptom, SymptomDetails>,
     unknown: BTreeSet<Symptom>,
     /// The services whose failover waits for approval.
-    pub asking: BTreeSet<String>,
+    pub awaiting_approval: BTreeSet<String>,
 }
 
 fn symptom(kind: AlertKind, subject: &impl ToString) -> Symptom {
     Symptom { kind, subject: subject.to_string(), operation: None, part: String::new() }
 }
 
-pub(super) fn of_request(request: &ApprovalRequest<'_>) -> Symptom {
+pub(super) fn approval_symptom(request: &ApprovalRequest<'_>) -> Symptom {
     Symptom { operation: Some(request.id()), ..symptom(AlertKind::Approval, request.service) }
 }
 
-fn urgency(problem: &Problem) -> AlertSeverity {
+fn alert_severity(problem: &HealthProblem) -> AlertSeverity {
     match problem.severity {
         _ if problem.is_planned => Info,
         Severity::Ok => Info,
@@ -55,7 +56,7 @@ fn urgency(problem: &Problem) -> AlertSeverity {
     }
 }
 
-fn next_of(problem: &Problem, service: &str) -> String {
+fn next_step_for(problem: &HealthProblem, service: &str) -> String {
     if problem.next.is_empty() {
         format!("regent status {service}")
     } else {
@@ -63,37 +64,38 @@ fn next_of(problem: &Problem, service: &str) -> String {
     }
 }
 
-impl<'a> Survey<'a> {
+impl<'a> SymptomScan<'a> {
     /// Operations that ended before `since` are no news. `active` has the symptoms of open alerts.
-    pub fn take(
-        view: &'a View<'a>,
-        summaries: &Summaries,
-        members: &Members,
+    pub fn collect(
+        view: &'a LeaderView<'a>,
+        summaries: &HealthSummarizer,
+        members: &AlertInfoByCoordinator,
         since: Revision,
         active: &BTreeSet<&Symptom>,
     ) -> Self {
-        let (present, unknown, asking) = Default::default();
-        let mut survey = Self { view, summaries: BTreeMap::new(), present, unknown, asking };
-        survey.approvals();
+        let (present, unknown, awaiting_approval) = Default::default();
+        let mut scan =
+            Self { view, summaries: BTreeMap::new(), present, unknown, awaiting_approval };
+        scan.scan_approvals();
         let services = view.state.services();
-        for summary in summaries.of(view, services.values().map(AsRef::as_ref)) {
+        for summary in summaries.summarize_all(view, services.values().map(AsRef::as_ref)) {
             let spec = &services[&summary.service].spec;
             // A service is not down before its first primary.
             let record = view.state.records().get(&spec.name);
             if record.is_some_and(|it| it.since.is_some())
                 || view.state.operations_of(&spec.name).any(|(_, it)| it.from.is_some())
             {
-                survey.writes(spec, &summary, active);
-                survey.lag(spec, &summary);
-                survey.others(&summary, active);
+                scan.scan_writes(spec, &summary, active);
+                scan.scan_region_lag(spec, &summary);
+                scan.scan_other_problems(&summary, active);
             }
-            survey.failovers(&summary, since, active);
-            survey.lasting(&summary);
-            survey.weigh_approvals(&summary);
-            survey.summaries.insert(spec.name.to_string(), summary);
+            scan.scan_failovers(&summary, since, active);
+            scan.scan_persistent_problems(&summary);
+            scan.set_approval_severities(&summary);
+            scan.summaries.insert(spec.name.to_string(), summary);
         }
-        survey.nodes(members);
-        survey
+        scan.scan_coordinators(members);
+        scan
     }
 
     pub fn is_absent(&self, symptom: &Symptom) -> bool {
@@ -104,23 +106,29 @@ impl<'a> Survey<'a> {
         symptoms.iter().filter_map(|it| Some(self.present.get(it)?.severity)).max().unwrap_or(Info)
     }
 
-    fn add(&mut self, symptom: Symptom, severity: AlertSeverity, fact: String, next: String) {
-        self.present.insert(symptom, Sign { severity, fact, next });
+    fn add(
+        &mut self,
+        symptom: Symptom,
+        severity: AlertSeverity,
+        description: String,
+        next_step: String,
+    ) {
+        self.present.insert(symptom, SymptomDetails { severity, description, next_step });
     }
 
     /// Of several problems with one symptom, the most urgent one counts.
-    fn list(&mut self, key: Symptom, service: &str, problem: &Problem) {
-        if self.present.get(&key).is_none_or(|it| it.severity < urgency(problem)) {
+    fn add_problem(&mut self, key: Symptom, service: &str, problem: &HealthProblem) {
+        if self.present.get(&key).is_none_or(|it| it.severity < alert_severity(problem)) {
             self.add(
                 key,
-                urgency(problem),
+                alert_severity(problem),
                 format!("{service}: {}", problem.what),
-                next_of(problem, service),
+                next_step_for(problem, service),
             );
         }
     }
 
-    fn writes(
+    fn scan_writes(
         &mut self,
         spec: &ServiceSpec,
         summary: &ServiceSummary,
@@ -136,23 +144,25 @@ impl<'a> Survey<'a> {
         self.unknown.extend([outage.clone(), untested.clone()]);
         let next = summary.problems.iter().find(|it| !it.next.is_empty());
         let next = next.map_or_else(|| format!("regent status {name}"), |it| it.next.to_string());
-        let writes = if summary.writes == Writes::Down { "takes" } else { "may take" };
-        let asks = if self.asking.contains(name.as_str()) {
+        let writes = if summary.writes == WriteAvailability::Down { "takes" } else { "may take" };
+        let asks = if self.awaiting_approval.contains(name.as_str()) {
             ", and its failover NEEDS APPROVAL"
         } else {
             ""
         };
         let fact = format!("{name} {writes} no writes{asks}: {why}");
         let is_silent = summary.instances.iter().all(|it| it.state == InstanceState::Silent);
-        if summary.writes == Writes::Down || is_silent && cause.severity != Severity::Unknown {
-            self.add(outage, urgency(cause), fact, next);
+        if summary.writes == WriteAvailability::Down
+            || is_silent && cause.severity != Severity::Unknown
+        {
+            self.add(outage, alert_severity(cause), fact, next);
         } else if !active.contains(&outage) {
-            self.add(untested, urgency(cause), fact, next);
+            self.add(untested, alert_severity(cause), fact, next);
         }
     }
 
     /// The problems whose alerts need no more than the list says.
-    fn others(&mut self, summary: &ServiceSummary, active: &BTreeSet<&Symptom>) {
+    fn scan_other_problems(&mut self, summary: &ServiceSummary, active: &BTreeSet<&Symptom>) {
         use AlertKind::{Backup, ClientsRefused, Degraded, Unprotected};
         let (name, kinds) =
             (summary.service.as_str(), [Unprotected, ClientsRefused, Backup, Degraded]);
@@ -164,35 +174,40 @@ impl<'a> Survey<'a> {
         for problem in &summary.problems {
             let Some(kind) = problem.code.alert().filter(|it| kinds.contains(it)) else { continue };
             let key = Symptom { part: problem.code.as_str().to_owned(), ..symptom(kind, &name) };
-            self.list(key, name, problem);
+            self.add_problem(key, name, problem);
         }
     }
 
-    fn weigh_approvals(&mut self, summary: &ServiceSummary) {
+    fn set_approval_severities(&mut self, summary: &ServiceSummary) {
         for problem in summary.problems.iter().filter(|it| it.code == Code::ApprovalWaits) {
             let is_its =
                 |it: &Symptom| it.kind == AlertKind::Approval && it.operation == problem.operation;
             for (_, sign) in self.present.iter_mut().filter(|(it, _)| is_its(it)) {
-                sign.severity = urgency(problem);
+                sign.severity = alert_severity(problem);
             }
         }
     }
 
     /// A cluster of one or two nodes has no spare by choice.
-    pub fn spare_node(&mut self, voters: &[Voter]) {
+    pub fn scan_spare_coordinator(&mut self, voters: &[Voter]) {
         let is_short = |it: &ClusterRisk| match it {
             ClusterRisk::NoSpareNode { up_count, voter_count } => up_count < voter_count,
             _ => false,
         };
         if let Some(risk) = examine_voters(voters).into_iter().find(is_short) {
-            let Advice { what, fix } = Finding::Cluster(risk).advice("");
-            self.add(symptom(AlertKind::NoSpareNode, &"the coordinators"), Warning, what, fix);
+            let Advice { description, fix } = DoctorFinding::Cluster(risk).advice("");
+            self.add(
+                symptom(AlertKind::NoSpareNode, &"the coordinators"),
+                Warning,
+                description,
+                fix,
+            );
         }
     }
 
     /// A failover is a symptom until it is announced, and then until the old primary is back and none of its
     /// problems is open.
-    fn failovers(
+    fn scan_failovers(
         &mut self,
         summary: &ServiceSummary,
         since: Revision,
@@ -206,30 +221,31 @@ impl<'a> Survey<'a> {
                 && row.history.last().is_some_and(|(_, changed, _)| *changed > since);
             let old = summary.instances.iter().find(|it| it.name == *from);
             let is_back = summary.primary.as_ref() == Some(from)
-                || old.is_none_or(|it| it.state.replicates());
+                || old.is_none_or(|it| it.state.is_working_standby());
             let open = summary
                 .problems
                 .iter()
                 .find(|it| it.operation == Some(id) && it.code.alert() == Some(key.kind));
-            let is_over = open.is_none() && is_back && summary.writes == Writes::Ok;
+            let is_over = open.is_none() && is_back && summary.writes == WriteAvailability::Ok;
             if is_news || active.contains(&key) && !is_over {
-                let is_drill = state.is_of_drill(name, id, row);
+                let is_drill = state.is_caused_by_drill(name, id, row);
                 // Below that level the log keeps no problem of a failover, so its proofs alone count.
-                let is_unproven = match state.level() >= PROBLEMS_LEVEL {
+                let is_unproven = match state.feature_level() >= PROBLEMS_LEVEL {
                     true => old.is_some_and(|it| it.is_old_primary),
-                    false => row.out == Some(OutProof::Approved),
+                    false => row.out == Some(FencingProof::Approved),
                 };
                 let severity = match open {
                     _ if is_drill => Info,
-                    Some(problem) => urgency(problem),
-                    None if state.level() < PROBLEMS_LEVEL
+                    Some(problem) => alert_severity(problem),
+                    None if state.feature_level() < PROBLEMS_LEVEL
                         && (is_unproven || row.loss.ms != Some(0)) =>
                     {
                         Critical
                     }
                     None => Warning,
                 };
-                let fact = wording::failover(summary, (from, to), row, (is_drill, is_unproven));
+                let fact =
+                    wording::describe_failover(summary, (from, to), row, (is_drill, is_unproven));
                 let next = open.map(|it| format!(", then {}", it.next)).unwrap_or_default();
                 self.add(key, severity, fact, format!("regent report {id}{next}"));
             }
@@ -237,36 +253,39 @@ impl<'a> Survey<'a> {
     }
 
     /// The list says whether a region lags. A lag that is not measured yet resolves no alert.
-    fn lag(&mut self, spec: &ServiceSpec, summary: &ServiceSummary) {
+    fn scan_region_lag(&mut self, spec: &ServiceSpec, summary: &ServiceSummary) {
         let name = &summary.service;
         for (region, lag) in summary.regions.iter().filter(|_| spec.policy.placement.rpo_ms > 0) {
             let key = Symptom { part: region.clone(), ..symptom(AlertKind::Lag, name) };
             let is_measured =
-                summary.writes == Writes::Ok && lag.is_some_and(|it| !it.is_lower_bound);
+                summary.writes == WriteAvailability::Ok && lag.is_some_and(|it| !it.is_lower_bound);
             if !is_measured {
                 self.unknown.insert(key.clone());
             }
-            let is_its = |it: &&Problem| {
+            let is_its = |it: &&HealthProblem| {
                 it.code.alert() == Some(key.kind)
                     && it.what.field("region") == Some(&region.value())
             };
-            if let Some(problem) =
-                summary.problems.iter().find(is_its).filter(|_| summary.writes == Writes::Ok)
+            if let Some(problem) = summary
+                .problems
+                .iter()
+                .find(is_its)
+                .filter(|_| summary.writes == WriteAvailability::Ok)
             {
-                self.list(key, name.as_str(), problem);
+                self.add_problem(key, name.as_str(), problem);
             }
         }
     }
 
     /// The problems that an outage does not hide.
-    fn lasting(&mut self, summary: &ServiceSummary) {
+    fn scan_persistent_problems(&mut self, summary: &ServiceSummary) {
         let name = &summary.service;
         let archive = symptom(AlertKind::Archive, name);
         let certificate = |instance: &InstanceName| Symptom {
             part: instance.to_string(),
             ..symptom(AlertKind::Certificate, name)
         };
-        if summary.writes != Writes::Ok {
+        if summary.writes != WriteAvailability::Ok {
             self.unknown.insert(archive.clone());
         }
         let silent = summary.instances.iter().filter(|it| it.state == InstanceState::Silent);
@@ -280,11 +299,11 @@ impl<'a> Survey<'a> {
                 }
                 _ => continue,
             };
-            self.list(key, name.as_str(), problem);
+            self.add_problem(key, name.as_str(), problem);
         }
     }
 
-    fn approvals(&mut self) {
+    fn scan_approvals(&mut self) {
         for request in self.view.state.approval_requests().filter(|it| it.is_open) {
             let ApprovalRequest { service, kind, approval, .. } = &request;
             let votes = approval.terms.iter().flat_map(|it| &it.votes);
@@ -295,20 +314,21 @@ impl<'a> Survey<'a> {
             let fact = format!("{service}: a {kind} request {waits}. {}", approval.question);
             let next = format!("regent approvals show {service}");
             if *kind == "failover" {
-                self.asking.insert(service.to_string());
+                self.awaiting_approval.insert(service.to_string());
             }
-            self.add(of_request(&request), Warning, fact, next);
+            self.add(approval_symptom(&request), Warning, fact, next);
         }
     }
 
-    fn nodes(&mut self, members: &Members) {
+    fn scan_coordinators(&mut self, members: &AlertInfoByCoordinator) {
         for (node, facts) in members {
             let key = symptom(AlertKind::Certificate, &format!("node {node}"));
             match facts {
                 None => _ = self.unknown.insert(key),
-                Some(facts) if facts.expiring.is_empty() => {}
+                Some(facts) if facts.expiring_certificates.is_empty() => {}
                 Some(facts) => {
-                    let fact = format!("coordinator {node}: {}", facts.expiring.join("; "));
+                    let fact =
+                        format!("coordinator {node}: {}", facts.expiring_certificates.join("; "));
                     self.add(key, Warning, fact, "regent doctor".to_owned());
                 }
             }

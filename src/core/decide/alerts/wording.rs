@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::symptoms::{Survey, of_request};
-use crate::alert::{AlertKind, MAX_LINES, MAX_NAMED, Message, Symptom};
-use crate::decide::summary::{InstanceState, ServiceSummary, Writes};
+use super::symptoms::{SymptomScan, approval_symptom};
+use crate::alert::{AlertKind, AlertMessage, MAX_LINES, MAX_LISTED_SERVICES, Symptom};
+use crate::decide::summary::{InstanceState, ServiceSummary, WriteAvailability};
 use crate::id::{InstanceName, Locality};
-use crate::spec::Engine;
+use crate::spec::EngineKind;
 use crate::state::alerts::Alert;
-use crate::state::role::row::Operation;
+use crate::state::role::row::RoleOperation;
 
 /// Rounds up, because some of these times bound a loss.
-pub(super) fn span(ms: u64) -> String {
+pub(super) fn format_duration(ms: u64) -> String {
     match ms {
         0..10_000 => format!("{ms} ms"),
         10_000..600_000 => format!("{} s", ms.div_ceil(1_000)),
@@ -19,10 +19,10 @@ pub(super) fn span(ms: u64) -> String {
     }
 }
 
-pub(super) fn failover(
+pub(super) fn describe_failover(
     summary: &ServiceSummary,
     (from, to): (&InstanceName, &InstanceName),
-    row: &Operation,
+    row: &RoleOperation,
     (is_drill, is_unproven): (bool, bool),
 ) -> String {
     let cause = match (is_drill, row.is_automatic()) {
@@ -31,18 +31,18 @@ pub(super) fn failover(
         (false, false) => format!(" at the request of {} ({})", row.by, row.reason),
     };
     let writes = match summary.writes {
-        Writes::Ok => "takes writes",
-        Writes::Follows => "follows an outside primary",
-        Writes::Down => "takes no writes",
-        Writes::Unknown => "may take no writes",
+        WriteAvailability::Ok => "takes writes",
+        WriteAvailability::Follows => "follows an outside primary",
+        WriteAvailability::Down => "takes no writes",
+        WriteAvailability::Unknown => "may take no writes",
     };
     let (unit, units) = match summary.engine {
-        Engine::Postgres => ("commit", "Commits"),
-        Engine::Driver | Engine::Exec => ("write", "Writes"),
+        EngineKind::Postgres => ("commit", "Commits"),
+        EngineKind::Driver | EngineKind::Exec => ("write", "Writes"),
     };
     let loss = match row.loss.ms {
         Some(0) => format!("No acknowledged {unit} is lost"),
-        Some(ms) => format!("Up to {} of {unit}s may be lost", span(ms)),
+        Some(ms) => format!("Up to {} of {unit}s may be lost", format_duration(ms)),
         None => format!("{units} may be lost, with no known bound"),
     };
     let risk = match is_unproven {
@@ -57,7 +57,7 @@ pub(super) fn failover(
 }
 
 /// "3 failovers".
-fn counted(kind: AlertKind, count: usize) -> String {
+fn format_count(kind: AlertKind, count: usize) -> String {
     let (noun, rest) = match kind {
         AlertKind::Outage => ("service", " without writes"),
         AlertKind::Failover => ("failover", ""),
@@ -79,7 +79,7 @@ fn counted(kind: AlertKind, count: usize) -> String {
     format!("{count} {noun}{}{rest}", if count == 1 { "" } else { "s" })
 }
 
-fn lines<T>(all: &[T], line: impl Fn(&T) -> String) -> Vec<String> {
+fn limited_lines<T>(all: &[T], line: impl Fn(&T) -> String) -> Vec<String> {
     let mut lines: Vec<_> = all.iter().take(MAX_LINES - 1).map(line).collect();
     if all.len() > lines.len() {
         lines.push(format!("And {} more: regent status", all.len() - lines.len()));
@@ -87,56 +87,69 @@ fn lines<T>(all: &[T], line: impl Fn(&T) -> String) -> Vec<String> {
     lines
 }
 
-impl Survey<'_> {
+impl SymptomScan<'_> {
     /// The message for symptoms that are present, in their order.
-    pub fn describe(&self, symptoms: &[Symptom]) -> Message {
+    pub fn describe(&self, symptoms: &[Symptom]) -> AlertMessage {
         let state = self.view.state;
         let subjects: BTreeSet<_> = symptoms.iter().map(|it| it.subject.as_str()).collect();
         let is_service =
             |it: &&str| state.services().contains_key(*it) || state.pairs().contains_key(*it);
-        let services =
-            subjects.iter().copied().filter(is_service).take(MAX_NAMED).map(Into::into).collect();
+        let services = subjects
+            .iter()
+            .copied()
+            .filter(is_service)
+            .take(MAX_LISTED_SERVICES)
+            .map(Into::into)
+            .collect();
         let signs: Vec<_> = symptoms.iter().filter_map(|it| self.present.get(it)).collect();
-        let mut lines =
-            lines(&signs, |it| format!("{}. Next: {}", it.fact.trim_end_matches('.'), it.next));
+        let mut lines = limited_lines(&signs, |it| {
+            format!("{}. Next: {}", it.description.trim_end_matches('.'), it.next_step)
+        });
         if let (1, Some(first)) = (subjects.len(), signs.first()) {
-            lines[0] = format!("Next: {}", first.next);
-            return Message { title: first.fact.clone(), lines, services };
+            lines[0] = format!("Next: {}", first.next_step);
+            return AlertMessage { title: first.description.clone(), lines, services };
         }
         let kinds = symptoms.chunk_by(|one, next| one.kind == next.kind);
-        let mut counts = Vec::from_iter(kinds.map(|it| counted(it[0].kind, it.len()))).join(", ");
+        let mut counts =
+            Vec::from_iter(kinds.map(|it| format_count(it[0].kind, it.len()))).join(", ");
         if symptoms
             .iter()
-            .any(|it| it.kind == AlertKind::Outage && self.asking.contains(&it.subject))
+            .any(|it| it.kind == AlertKind::Outage && self.awaiting_approval.contains(&it.subject))
         {
             counts.push_str("; failovers NEED APPROVAL");
         }
-        let title = match self.silent_area(symptoms) {
+        let title = match self.unreachable_area(symptoms) {
             Some(area) => format!("{area} does not answer: {counts}"),
             None => counts,
         };
-        Message { title, lines, services }
+        AlertMessage { title, lines, services }
     }
 
     /// The message for an alert whose symptoms are gone.
-    pub fn describe_end(&self, alert: &Alert) -> Message {
+    pub fn describe_resolved(&self, alert: &Alert) -> AlertMessage {
         let all: Vec<_> = alert.cleared.iter().chain(&alert.active).collect();
         let was = &alert.last.message.title;
-        let open = span(self.view.wall.0.saturating_sub(alert.last.opened_at.0));
+        let open = format_duration(self.view.wall.0.saturating_sub(alert.last.opened_at.0));
         let (title, lines) = match all[..] {
-            [one] => (self.end_of(one), vec![format!("The alert was open for {open}: {was}")]),
-            _ => (format!("over after {open}: {was}"), lines(&all, |it| self.end_of(it))),
+            [one] => (
+                self.describe_cleared_symptom(one),
+                vec![format!("The alert was open for {open}: {was}")],
+            ),
+            _ => (
+                format!("over after {open}: {was}"),
+                limited_lines(&all, |it| self.describe_cleared_symptom(it)),
+            ),
         };
-        Message { title, lines, services: Vec::new() }
+        AlertMessage { title, lines, services: Vec::new() }
     }
 
-    fn end_of(&self, symptom: &Symptom) -> String {
+    fn describe_cleared_symptom(&self, symptom: &Symptom) -> String {
         let (name, part) = (&symptom.subject, &symptom.part);
         let summary = self.summaries.get(name);
         match symptom.kind {
             AlertKind::Approval => {
                 let request =
-                    self.view.state.approval_requests().find(|it| of_request(it) == *symptom);
+                    self.view.state.approval_requests().find(|it| approval_symptom(it) == *symptom);
                 match request.as_ref().and_then(|it| it.approval.answer.as_ref()) {
                     Some(it) if it.granted => {
                         format!("{name}: {} approved the request: {}", it.by, it.reason)
@@ -169,12 +182,13 @@ impl Survey<'_> {
             AlertKind::Lag => format!("{name}: region {part} no longer exceeds the RPO"),
             AlertKind::Archive => format!("{name}: no instance reports a fault of the WAL archive"),
             AlertKind::Failover => {
-                let (old, id) = (self.old_primary(symptom), symptom.operation.unwrap_or_default());
+                let (old, id) =
+                    (self.describe_old_primary(symptom), symptom.operation.unwrap_or_default());
                 let old = old.unwrap_or_else(|| "the failover is over".to_owned());
                 format!("{name}: {old}. See `regent report {id}`")
             }
             _ => match summary
-                .filter(|it| it.writes == Writes::Ok)
+                .filter(|it| it.writes == WriteAvailability::Ok)
                 .and_then(|it| it.primary.as_ref())
             {
                 Some(primary) => format!("{name} takes writes again, on {primary}"),
@@ -183,7 +197,7 @@ impl Survey<'_> {
         }
     }
 
-    fn old_primary(&self, failover: &Symptom) -> Option<String> {
+    fn describe_old_primary(&self, failover: &Symptom) -> Option<String> {
         let summary = self.summaries.get(&failover.subject)?;
         let key = (summary.service.clone(), failover.operation?);
         let row = self.view.state.operations().get(&key)?;
@@ -197,7 +211,7 @@ impl Survey<'_> {
     }
 
     /// The largest area in which no agent reports, and each of these services has an instance.
-    fn silent_area(&self, symptoms: &[Symptom]) -> Option<String> {
+    fn unreachable_area(&self, symptoms: &[Symptom]) -> Option<String> {
         use AlertKind::{Approval, Failover, Lag, Outage};
         symptoms.first().filter(|it| matches!(it.kind, Outage | Failover | Approval | Lag))?;
         let levels: [fn(&Locality) -> Option<String>; 3] = [

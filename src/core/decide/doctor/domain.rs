@@ -7,7 +7,7 @@ use crate::state::moves::Area;
 
 /// What fails.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Domain {
+pub enum FailureDomain {
     /// One instance with its agent.
     Instance(InstanceName),
     /// A host.
@@ -18,9 +18,9 @@ pub enum Domain {
     Region(Area),
 }
 
-impl Domain {
+impl FailureDomain {
     /// The shared hosts, then the zones, then the regions that these places name.
-    pub(super) fn around(places: &[&Locality]) -> Vec<Self> {
+    pub(super) fn from_localities(places: &[&Locality]) -> Vec<Self> {
         let area =
             |at: &Locality, zone: &str| Area { region: at.region.clone(), zone: zone.into() };
         let is_shared = |at: &Locality| places.iter().filter(|it| **it == at).count() > 1;
@@ -40,16 +40,16 @@ impl Domain {
     }
 
     /// Whether its failure takes everything at this place.
-    pub(super) fn holds(&self, at: &Locality) -> bool {
+    pub(super) fn contains(&self, at: &Locality) -> bool {
         match self {
             Self::Instance(_) => false,
             Self::Host(host) => host == at,
-            Self::Zone(area) | Self::Region(area) => area.holds(at),
+            Self::Zone(area) | Self::Region(area) => area.contains(at),
         }
     }
 }
 
-impl fmt::Display for Domain {
+impl fmt::Display for FailureDomain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Instance(name) => write!(f, "{name}"),

@@ -1,9 +1,9 @@
 //! All findings, with their codes and severities. Scripts compare both, so a code never changes.
 #![allow(missing_docs, reason = "advice.rs has the sentence of each variant")]
 
-use super::{Domain, HistorySize};
-use crate::agent::room::Room;
-use crate::decide::summary::{self, Code, Problem};
+use super::{AuditLogUsage, FailureDomain};
+use crate::agent::clone_space::CloneFit;
+use crate::decide::summary::{self, Code, HealthProblem};
 use crate::id::{InstanceName, NodeId, Revision};
 use crate::reason::Reason;
 use crate::role::condition::ConditionKind;
@@ -11,7 +11,7 @@ use crate::spec;
 
 /// How urgent a finding is, the least first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Severity {
+pub enum FindingSeverity {
     /// A risk that the declaration accepts, or advice.
     Note,
     /// A check had no evidence.
@@ -23,14 +23,14 @@ pub enum Severity {
 }
 
 // The most urgent first.
-worded!(Severity {
+worded!(FindingSeverity {
     Critical = "critical",
     Warning = "warning",
     Unchecked = "unchecked",
     Note = "note",
 });
 
-impl Severity {
+impl FindingSeverity {
     /// A word of a later release counts as a warning.
     pub fn parse(word: &str) -> Self {
         Self::ALL.into_iter().find(|it| it.as_str() == word).unwrap_or(Self::Warning)
@@ -39,10 +39,10 @@ impl Severity {
 
 /// One result of an examination.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Finding {
+pub enum DoctorFinding {
     Cluster(ClusterRisk),
     /// A problem of the leader's list.
-    Listed(Problem),
+    Listed(HealthProblem),
     /// A pause in the log of one node, for a cluster without a leader.
     Paused {
         by: String,
@@ -50,20 +50,20 @@ pub enum Finding {
     },
     Frozen(Revision, String),
     SinglePoint {
-        domain: Domain,
+        domain: FailureDomain,
         lost: Vec<InstanceName>,
-        then: Consequence,
-        severity: Severity,
+        then: FailureConsequence,
+        severity: FindingSeverity,
     },
-    PolicyCannotHold(Shortfall),
-    PolicyRisky(spec::Problem),
+    PolicyCannotHold(PolicyShortfall),
+    PolicyRisky(spec::SpecError),
     /// A plain `regent approve` can waive the proof that the old primary has stopped.
     FenceWaiverImplicit,
     FailoverUnchecked(Reason),
     ZonesUnchecked(Vec<InstanceName>),
     BaselineUnchecked(Vec<InstanceName>),
-    Instance(InstanceName, Flaw),
-    Recovery(Readiness),
+    Instance(InstanceName, InstanceFinding),
+    Recovery(RecoveryFinding),
 }
 
 /// A finding about no single service.
@@ -71,11 +71,11 @@ pub enum Finding {
 pub enum ClusterRisk {
     NoLeader { up_count: usize, voter_count: usize },
     NoSpareNode { up_count: usize, voter_count: usize },
-    NodesTogether(Domain, Severity),
+    NodesTogether(FailureDomain, FindingSeverity),
     NodeDown(NodeId),
     NodeImpaired(NodeId, String),
     NodeUnchecked(NodeId),
-    HistoryLarge(NodeId, HistorySize),
+    HistoryLarge(NodeId, AuditLogUsage),
     CertificateExpires(String),
     AuthorityExpires(String),
     ServicesUnchecked { why: String, is_old_release: bool },
@@ -83,7 +83,7 @@ pub enum ClusterRisk {
 
 /// Why writes would not go on after a failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Consequence {
+pub enum FailureConsequence {
     NoInstance,
     NoMajority,
     NoFailover(String),
@@ -93,7 +93,7 @@ pub enum Consequence {
 
 /// A promise that the service cannot keep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shortfall {
+pub enum PolicyShortfall {
     Rto { wait_ms: u64, target_ms: u64 },
     Rpo { loss_ms: Option<u64>, target_ms: u64 },
     LossBound { max_ms: u64, usual_ms: u64 },
@@ -102,11 +102,11 @@ pub enum Shortfall {
 
 /// A finding about one instance. Texts are the agent's.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Flaw {
+pub enum InstanceFinding {
     Silent,
     DiskUnchecked,
     /// The disk has no room for a clone beside the present data.
-    CloneLacksRoom(Room),
+    CloneLacksSpace(CloneFit),
     CommitsSlow {
         now_us: u64,
         usual_us: u64,
@@ -119,7 +119,7 @@ pub enum Flaw {
 
 /// A finding about backups or drills.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Readiness {
+pub enum RecoveryFinding {
     BackupsUnchecked,
     PastGaps,
     DrillOld { age_ms: Option<u64> },
@@ -127,7 +127,7 @@ pub enum Readiness {
 }
 
 /// The doctor's code for a problem. Release 0.2.0 had one code for the lesser ones, and scripts compare it.
-const fn code_of(code: Code) -> &'static str {
+const fn finding_code(code: Code) -> &'static str {
     use ConditionKind as Kind;
     match code {
         Code::WritesDown
@@ -159,10 +159,10 @@ const fn code_of(code: Code) -> &'static str {
     }
 }
 
-impl Finding {
+impl DoctorFinding {
     /// Its code and its severity.
-    pub const fn class(&self) -> (&'static str, Severity) {
-        use Severity::{Critical, Note, Unchecked, Warning};
+    pub const fn code_and_severity(&self) -> (&'static str, FindingSeverity) {
+        use FindingSeverity::{Critical, Note, Unchecked, Warning};
         match self {
             Self::Cluster(risk) => match risk {
                 ClusterRisk::NoLeader { .. } => ("no_leader", Critical),
@@ -182,15 +182,15 @@ impl Finding {
                     summary::Severity::Ok => Note,
                     summary::Severity::Warning | summary::Severity::Unknown => Warning,
                 };
-                (code_of(problem.code), severity)
+                (finding_code(problem.code), severity)
             }
             Self::Paused { .. } => ("paused", Warning),
             Self::Frozen(..) => ("frozen", Warning),
             Self::SinglePoint { domain, severity, .. } => match domain {
-                Domain::Instance(_) => ("single_point_instance", *severity),
-                Domain::Host(_) => ("single_point_host", *severity),
-                Domain::Zone(_) => ("single_point_zone", *severity),
-                Domain::Region(_) => ("single_point_region", *severity),
+                FailureDomain::Instance(_) => ("single_point_instance", *severity),
+                FailureDomain::Host(_) => ("single_point_host", *severity),
+                FailureDomain::Zone(_) => ("single_point_zone", *severity),
+                FailureDomain::Region(_) => ("single_point_region", *severity),
             },
             Self::PolicyCannotHold(_) => ("policy_cannot_hold", Warning),
             Self::PolicyRisky(_) => ("policy_risky", Note),
@@ -198,19 +198,23 @@ impl Finding {
             Self::FailoverUnchecked(_) => ("failover_unchecked", Unchecked),
             Self::ZonesUnchecked(_) => ("zones_unchecked", Unchecked),
             Self::BaselineUnchecked(_) => ("baseline_unchecked", Unchecked),
-            Self::Instance(_, flaw) => match flaw {
-                Flaw::Silent => ("instance_unchecked", Unchecked),
-                Flaw::DiskUnchecked => ("disk_unchecked", Unchecked),
-                Flaw::CloneLacksRoom(Room::ForBoth | Room::ForOne) => ("clone_replaces_data", Note),
-                Flaw::CloneLacksRoom(Room::Ask | Room::Short(_)) => ("clone_lacks_room", Warning),
-                Flaw::CommitsSlow { .. } => ("commit_latency_unusual", Warning),
-                Flaw::LagUnusual { .. } => ("lag_unusual", Warning),
+            Self::Instance(_, finding) => match finding {
+                InstanceFinding::Silent => ("instance_unchecked", Unchecked),
+                InstanceFinding::DiskUnchecked => ("disk_unchecked", Unchecked),
+                InstanceFinding::CloneLacksSpace(CloneFit::ForBoth | CloneFit::ForOne) => {
+                    ("clone_replaces_data", Note)
+                }
+                InstanceFinding::CloneLacksSpace(CloneFit::Ask | CloneFit::Short(_)) => {
+                    ("clone_lacks_room", Warning)
+                }
+                InstanceFinding::CommitsSlow { .. } => ("commit_latency_unusual", Warning),
+                InstanceFinding::LagUnusual { .. } => ("lag_unusual", Warning),
             },
             Self::Recovery(readiness) => match readiness {
-                Readiness::BackupsUnchecked => ("backups_unchecked", Unchecked),
-                Readiness::PastGaps => ("archive_past_gap", Note),
-                Readiness::DrillOld { .. } => ("drill_old", Note),
-                Readiness::RestoreUntested { .. } => ("restore_untested", Note),
+                RecoveryFinding::BackupsUnchecked => ("backups_unchecked", Unchecked),
+                RecoveryFinding::PastGaps => ("archive_past_gap", Note),
+                RecoveryFinding::DrillOld { .. } => ("drill_old", Note),
+                RecoveryFinding::RestoreUntested { .. } => ("restore_untested", Note),
             },
         }
     }

@@ -1,46 +1,56 @@
 //! The hosts about which the list of problems can say nothing, and the room for their next clone.
 
-use super::Finding;
-use super::finding::Flaw;
-use crate::agent::room::{Disk, Room, judge};
-use crate::decide::health::Health;
-use crate::decide::roles::View;
+use super::DoctorFinding;
+use super::finding::InstanceFinding;
+use crate::agent::clone_space::{CloneDiskUsage, CloneFit, check_clone_fit};
+use crate::decide::health::ServiceHealth;
+use crate::decide::roles::LeaderView;
 use crate::decide::summary::{InstanceState, InstanceSummary, ServiceSummary, free_bytes};
 use crate::role::condition::ConditionKind;
 
-pub(super) fn examine(view: &View<'_>, summary: &ServiceSummary) -> Vec<Finding> {
+pub(super) fn examine(view: &LeaderView<'_>, summary: &ServiceSummary) -> Vec<DoctorFinding> {
     let unchecked = |one: &InstanceSummary| {
         let fact = view
             .facts
-            .of(&summary.service, &one.name)
+            .latest_report(&summary.service, &one.name)
             .filter(|_| one.state != InstanceState::Silent);
-        let flaw = match fact.map(|it| &it.observation) {
-            None => Flaw::Silent,
+        let finding = match fact.map(|it| &it.observation) {
+            None => InstanceFinding::Silent,
             Some(seen)
                 if free_bytes(seen).is_some()
                     || seen.condition(ConditionKind::DiskFull).is_some() =>
             {
                 return None;
             }
-            Some(_) => Flaw::DiskUnchecked,
+            Some(_) => InstanceFinding::DiskUnchecked,
         };
-        Some(Finding::Instance(one.name.clone(), flaw))
+        Some(DoctorFinding::Instance(one.name.clone(), finding))
     };
-    summary.instances.iter().filter_map(unchecked).chain(clones(view, summary)).collect()
+    summary
+        .instances
+        .iter()
+        .filter_map(unchecked)
+        .chain(examine_clone_space(view, summary))
+        .collect()
 }
 
 /// The primary is checked too: it may need a clone after the next failover.
-fn clones(view: &View<'_>, summary: &ServiceSummary) -> Vec<Finding> {
-    let Ok(health) = Health::of(view, &summary.service) else { return Vec::new() };
+fn examine_clone_space(view: &LeaderView<'_>, summary: &ServiceSummary) -> Vec<DoctorFinding> {
+    let Ok(health) = ServiceHealth::of(view, &summary.service) else { return Vec::new() };
     let one = |it: &InstanceSummary| {
         let seen = health
-            .seen(&it.name)
+            .fresh_report(&it.name)
             .filter(|it| it.disk_free_bytes > 0 && summary.instances.len() > 1)?;
-        let needs = health.seen(health.primary)?.gauges.data_bytes?;
-        let disk = Disk { needs, free: seen.disk_free_bytes, old: seen.gauges.data_bytes? };
-        let room = judge(disk, summary.instances.len() - 1, false);
-        (room != Room::ForBoth)
-            .then(|| Finding::Instance(it.name.clone(), Flaw::CloneLacksRoom(room)))
+        let needed_bytes = health.fresh_report(health.primary)?.gauges.data_bytes?;
+        let disk = CloneDiskUsage {
+            needed_bytes,
+            free_bytes: seen.disk_free_bytes,
+            old_copy_bytes: seen.gauges.data_bytes?,
+        };
+        let space = check_clone_fit(disk, summary.instances.len() - 1, false);
+        (space != CloneFit::ForBoth).then(|| {
+            DoctorFinding::Instance(it.name.clone(), InstanceFinding::CloneLacksSpace(space))
+        })
     };
     summary.instances.iter().filter_map(one).collect()
 }

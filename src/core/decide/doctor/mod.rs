@@ -15,61 +15,64 @@ mod service;
 
 pub use self::advice::Advice;
 pub use self::baseline::Baselines;
-pub use self::coordinators::{HistorySize, examine_history, examine_voters};
-pub use self::domain::Domain;
-pub use self::finding::{ClusterRisk, Consequence, Finding, Flaw, Readiness, Severity, Shortfall};
-use super::roles::View;
+pub use self::coordinators::{AuditLogUsage, examine_audit_log, examine_voters};
+pub use self::domain::FailureDomain;
+pub use self::finding::{
+    ClusterRisk, DoctorFinding, FailureConsequence, FindingSeverity, InstanceFinding,
+    PolicyShortfall, RecoveryFinding,
+};
+use super::roles::LeaderView;
 use super::summary::ServiceSummary;
 use super::voters::Voter;
 use crate::id::ServiceName;
-use crate::spec::Engine;
+use crate::spec::EngineKind;
 
 /// The evidence of one examination.
 pub struct Doctor<'d> {
     /// The leader's state and facts.
-    pub view: &'d View<'d>,
+    pub view: &'d LeaderView<'d>,
     /// The past of each instance.
     pub baselines: &'d Baselines,
     /// The coordinators.
     pub voters: &'d [Voter],
     /// The timeout of the fence hook, if there is one.
-    pub hook_ms: Option<u64>,
+    pub hook_timeout_ms: Option<u64>,
 }
 
 impl<'d> Doctor<'d> {
     /// The findings of the services that these summaries describe.
-    pub fn examine(&self, summaries: &[ServiceSummary]) -> Vec<(&'d ServiceName, Finding)> {
+    pub fn examine(&self, summaries: &[ServiceSummary]) -> Vec<(&'d ServiceName, DoctorFinding)> {
         let (view, mut found, mut specs) = (self.view, Vec::new(), Vec::new());
         for summary in summaries {
             let Some(row) = view.state.services().get(&summary.service) else { continue };
             let spec = &row.spec;
             let own = [
-                service::health(view, spec, summary),
-                service::policy(view, spec),
+                service::examine_health(view, spec, summary),
+                service::examine_policy(view, spec),
                 instances::examine(view, summary),
                 self.baselines.examine(summary),
-                recovery::backups(summary),
-                recovery::drills(view, spec, summary),
+                recovery::examine_backups(summary),
+                recovery::examine_drills(view, spec, summary),
             ];
             let role = view.state.roles().get(&spec.name);
-            let engine = role.map_or(spec.engine, |it| it.engine(spec, view.state.level()));
-            let own = own.into_iter().flatten().filter(|it| applies(it, engine));
+            let engine = role.map_or(spec.engine, |it| it.engine(spec, view.state.feature_level()));
+            let own = own.into_iter().flatten().filter(|it| applies_to_engine(it, engine));
             found.extend(own.map(|it| (&spec.name, it)));
             specs.push(spec);
         }
-        found.extend(self.single_failures(&specs));
+        found.extend(self.single_points_of_failure(&specs));
         found
     }
 }
 
 /// Regent watches only PostgreSQL's disks and backups, and a program has neither commits nor a lag.
-fn applies(finding: &Finding, engine: Engine) -> bool {
+fn applies_to_engine(finding: &DoctorFinding, engine: EngineKind) -> bool {
     match finding {
-        Finding::Recovery(Readiness::DrillOld { .. }) => true,
-        Finding::Recovery(_) | Finding::Instance(_, Flaw::DiskUnchecked) => {
-            engine == Engine::Postgres
+        DoctorFinding::Recovery(RecoveryFinding::DrillOld { .. }) => true,
+        DoctorFinding::Recovery(_) | DoctorFinding::Instance(_, InstanceFinding::DiskUnchecked) => {
+            engine == EngineKind::Postgres
         }
-        Finding::BaselineUnchecked(_) => engine != Engine::Exec,
+        DoctorFinding::BaselineUnchecked(_) => engine != EngineKind::Exec,
         _ => true,
     }
 }

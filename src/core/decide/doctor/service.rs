@@ -1,47 +1,50 @@
 //! The findings about a service as a whole: the problems of its health summary, and its policy.
 
-use super::Finding;
-use super::finding::Shortfall;
-use crate::decide::roles::View;
+use super::DoctorFinding;
+use super::finding::PolicyShortfall;
+use crate::decide::roles::LeaderView;
 use crate::decide::summary::{self, ServiceSummary};
-use crate::spec::{Approvals, LossBound, ServiceSpec};
-use crate::state::role::judge::Case;
+use crate::spec::{ApprovalPolicy, LossBound, ServiceSpec};
+use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::version::EVIDENCE_LEVEL;
 
-pub(super) fn health(
-    view: &View<'_>,
+pub(super) fn examine_health(
+    view: &LeaderView<'_>,
     spec: &ServiceSpec,
     summary: &ServiceSummary,
-) -> Vec<Finding> {
+) -> Vec<DoctorFinding> {
     let problems = summary.problems.iter().filter(|it| it.severity != summary::Severity::Ok);
-    let mut found = Vec::from_iter(problems.cloned().map(Finding::Listed));
-    let freeze = view.state.freeze_of(&spec.name, view.wall);
-    found.extend(freeze.map(|it| Finding::Frozen(it.0, it.to_string())));
+    let mut found = Vec::from_iter(problems.cloned().map(DoctorFinding::Listed));
+    let freeze = view.state.active_freeze(&spec.name, view.wall);
+    found.extend(freeze.map(|it| DoctorFinding::Frozen(it.0, it.to_string())));
     found
 }
 
-pub(super) fn policy(view: &View<'_>, spec: &ServiceSpec) -> Vec<Finding> {
+pub(super) fn examine_policy(view: &LeaderView<'_>, spec: &ServiceSpec) -> Vec<DoctorFinding> {
     let warnings = spec.warnings().into_iter().map(|it| match it.problem.code() {
-        Some("loss_bound_too_low") => Finding::PolicyCannotHold(Shortfall::LossBound {
+        Some("loss_bound_too_low") => DoctorFinding::PolicyCannotHold(PolicyShortfall::LossBound {
             max_ms: spec.policy.loss_bound.max_ms,
-            usual_ms: LossBound::usual_ms(spec.policy.ttl_ms),
+            usual_ms: LossBound::default_max_ms(spec.policy.ttl_ms),
         }),
-        _ => Finding::PolicyRisky(it),
+        _ => DoctorFinding::PolicyRisky(it),
     });
     let mut found: Vec<_> = warnings.collect();
     if spec.policy.placement.hold_limit_ms > 0
-        && Case::of(view.state, &spec.name, None).is_some_and(|it| it.earlier_limit_ms().is_none())
+        && FailoverEvidence::of(view.state, &spec.name, None)
+            .is_some_and(|it| it.earlier_fencer_limit_ms().is_none())
     {
-        found.push(Finding::PolicyCannotHold(Shortfall::HoldLimit));
+        found.push(DoctorFinding::PolicyCannotHold(PolicyShortfall::HoldLimit));
     }
     // The key cannot be declared below its feature level.
-    if view.state.level() >= EVIDENCE_LEVEL && spec.policy.approvals == Approvals::default() {
-        found.push(Finding::FenceWaiverImplicit);
+    if view.state.feature_level() >= EVIDENCE_LEVEL
+        && spec.policy.approvals == ApprovalPolicy::default()
+    {
+        found.push(DoctorFinding::FenceWaiverImplicit);
     }
     let unplaced = spec.instances.iter().filter(|it| it.locality.zone.is_empty());
     let unplaced: Vec<_> = unplaced.map(|it| it.name.clone()).collect();
     if !unplaced.is_empty() {
-        found.push(Finding::ZonesUnchecked(unplaced));
+        found.push(DoctorFinding::ZonesUnchecked(unplaced));
     }
     found
 }

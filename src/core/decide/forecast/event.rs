@@ -10,16 +10,16 @@ use crate::state::moves::Area;
 
 /// What a forecast assumes to happen.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
+pub enum ForecastEvent {
     /// This instance stops without warning, together with its agent, and stays down. The rest of its host
     /// keeps running.
     Kill(InstanceName),
     /// Its postmaster dies, and its agent keeps running.
     Crash(InstanceName),
     /// The host loses power, with all its instances and coordinators.
-    HostDown(Host),
+    HostDown(HostSelector),
     /// The host shuts down cleanly, so that a primary on it first tries to switch over.
-    Shutdown(Host),
+    Shutdown(HostSelector),
     /// All hosts of the zone or region lose power, including those of coordinators.
     Down(Area),
     /// This standby lacks the WAL of so many milliseconds.
@@ -33,12 +33,12 @@ pub enum Event {
     Promoted(InstanceName),
 }
 
-impl Event {
+impl ForecastEvent {
     /// Whether the event happens to this instance.
-    pub fn hits(&self, one: &InstanceSpec) -> bool {
+    pub fn affects(&self, one: &InstanceSpec) -> bool {
         match self {
-            Self::Down(area) => area.holds(&one.locality),
-            Self::HostDown(host) | Self::Shutdown(host) => host.runs(one),
+            Self::Down(area) => area.contains(&one.locality),
+            Self::HostDown(host) | Self::Shutdown(host) => host.runs_instance(one),
             Self::Kill(name)
             | Self::Crash(name)
             | Self::Lag(name, _)
@@ -51,13 +51,13 @@ impl Event {
     /// Whether the event stops this instance and its agent.
     pub fn stops(&self, one: &InstanceSpec) -> bool {
         matches!(self, Self::Kill(_) | Self::HostDown(_) | Self::Shutdown(_) | Self::Down(_))
-            && self.hits(one)
+            && self.affects(one)
     }
 
     /// Whether the event stops a coordinator at this place.
     pub fn stops_coordinator(&self, place: &Locality) -> bool {
         match self {
-            Self::Down(area) => area.holds(place),
+            Self::Down(area) => area.contains(place),
             Self::HostDown(host) | Self::Shutdown(host) => {
                 host.is_at(place) && !leaves_out(Mutant::ForecastSeesHosts)
             }
@@ -73,100 +73,101 @@ impl Event {
 
 /// One machine. Regent knows what shares a machine only from the declared `locality.host`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Host {
+pub struct HostSelector {
     /// An empty region or zone matches any.
-    place: Locality,
+    locality: Locality,
     /// The instance that identifies the machine if `place` has no host name.
     instance: Option<InstanceName>,
 }
 
-impl Host {
+impl HostSelector {
     /// The host of an instance.
-    pub fn of(one: &InstanceSpec) -> Self {
+    pub fn of_instance(one: &InstanceSpec) -> Self {
         let instance = one.locality.host.is_empty().then(|| one.name.clone());
-        Self { place: one.locality.clone(), instance }
+        Self { locality: one.locality.clone(), instance }
     }
 
     /// The host with this `locality.host`.
-    pub fn at(place: Locality) -> Self {
-        Self { place, instance: None }
+    pub fn from_locality(locality: Locality) -> Self {
+        Self { locality, instance: None }
     }
 
     /// Whether an instance runs on this host. An instance that declares no host is recognised by its address.
-    pub fn runs(&self, one: &InstanceSpec) -> bool {
+    pub fn runs_instance(&self, one: &InstanceSpec) -> bool {
         let address = one.address.rsplit_once(':').map(|(host, _)| host.trim_matches(['[', ']']));
         match &self.instance {
-            Some(name) => *name == one.name && self.place == one.locality,
-            None if one.locality.host.is_empty() => address == Some(&self.place.host),
+            Some(name) => *name == one.name && self.locality == one.locality,
+            None if one.locality.host.is_empty() => address == Some(&self.locality.host),
             None => self.is_at(&one.locality),
         }
     }
 
     /// Whether a declared place is this host.
     pub fn is_at(&self, place: &Locality) -> bool {
-        self.place.shares(place) == Shared::Host
+        self.locality.shares(place) == Shared::Host
     }
 
     /// Whether a place could be this host, although one of the two has no host name.
     pub fn may_be_at(&self, place: &Locality) -> bool {
         let named = |at: &Locality| Locality { host: "host".to_owned(), ..at.clone() };
-        (self.place.host.is_empty() || place.host.is_empty())
-            && named(&self.place).shares(&named(place)) == Shared::Host
+        (self.locality.host.is_empty() || place.host.is_empty())
+            && named(&self.locality).shares(&named(place)) == Shared::Host
     }
 }
 
-impl fmt::Display for Host {
+impl fmt::Display for HostSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.instance {
             Some(instance) => write!(f, "the host of {instance}"),
-            None => f.write_str(&self.place.host),
+            None => f.write_str(&self.locality.host),
         }
     }
 }
 
 /// The voting coordinators after the events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Coordinators {
+pub struct CoordinatorForecast {
     /// The number of voters; 0: the caller has named none, because its events stop none.
-    pub count: usize,
+    pub voter_count: usize,
     /// The voters that the events stop.
     pub stopped: Vec<NodeId>,
     /// The other voters that are unreachable or behind already.
     pub absent: Vec<NodeId>,
     /// A running voter that may share a stopped host, if its loss would end the majority.
-    pub unplaced: Option<NodeId>,
+    pub possibly_stopped: Option<NodeId>,
     /// The Raft leader is among the stopped voters.
     pub loses_leader: bool,
 }
 
-impl Coordinators {
+impl CoordinatorForecast {
     /// The effect of these events on these voters.
-    pub fn after(events: &[Event], voters: &[Voter]) -> Self {
-        let mut this = Self { count: voters.len(), ..Self::default() };
+    pub fn after_events(events: &[ForecastEvent], voters: &[Voter]) -> Self {
+        let mut this = Self { voter_count: voters.len(), ..Self::default() };
         for voter in voters {
-            if events.iter().any(|event| event.stops_coordinator(&voter.place)) {
+            if events.iter().any(|event| event.stops_coordinator(&voter.locality)) {
                 this.stopped.push(voter.node);
-                this.loses_leader |= voter.leads;
-            } else if !voter.is_current && !voter.leads {
+                this.loses_leader |= voter.is_leader;
+            } else if !voter.is_current && !voter.is_leader {
                 this.absent.push(voter.node);
-            } else if events.iter().any(|event| event.may_stop_coordinator(&voter.place)) {
-                this.unplaced = Some(voter.node);
+            } else if events.iter().any(|event| event.may_stop_coordinator(&voter.locality)) {
+                this.possibly_stopped = Some(voter.node);
             }
         }
         // A cluster that never has a spare voter is a finding of `regent doctor`, and no news here.
-        let lacks_spare =
-            !this.absent.is_empty() && this.left().saturating_sub(1) * 2 <= this.count;
-        this.unplaced = this.unplaced.filter(|_| lacks_spare && this.stopped.is_empty());
+        let lacks_spare = !this.absent.is_empty()
+            && this.remaining_count().saturating_sub(1) * 2 <= this.voter_count;
+        this.possibly_stopped =
+            this.possibly_stopped.filter(|_| lacks_spare && this.stopped.is_empty());
         this
     }
 
     /// The number of voters that keep running.
-    pub fn left(&self) -> usize {
-        self.count - self.stopped.len() - self.absent.len()
+    pub fn remaining_count(&self) -> usize {
+        self.voter_count - self.stopped.len() - self.absent.len()
     }
 
     /// Whether enough voters are left to commit. The present leader proves that for events that stop none.
     pub fn have_majority(&self) -> bool {
-        self.stopped.is_empty() || self.left() * 2 > self.count
+        self.stopped.is_empty() || self.remaining_count() * 2 > self.voter_count
     }
 }

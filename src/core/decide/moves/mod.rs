@@ -8,29 +8,29 @@ pub(super) mod tests;
 
 use std::collections::BTreeMap;
 
-use self::plan::{Known, Step};
+use self::plan::{MovePlanInput, MoveStep};
 use super::Decision;
-use super::health::Tenure;
-use super::roles::View;
+use super::health::LeaderTenure;
+use super::roles::LeaderView;
 use super::roles::verdict::is_fresh;
-use crate::command::{Command, MoveCommand};
+use crate::command::{MoveCommand, StateCommand};
 use crate::id::{Revision, ServiceName};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
-use crate::role::{Loss, Phase};
-use crate::state::State;
-use crate::state::moves::{Move, MoveKind, Steer};
+use crate::role::{DataLoss, RoleChangePhase};
+use crate::state::ReplicatedState;
+use crate::state::moves::{MoveControl, MoveKind, MoveRow};
 use crate::state::role::row::Approval;
-use crate::state::role::row::Operation;
-use crate::time::{Micros, Reading};
+use crate::state::role::row::RoleOperation;
+use crate::time::{ClockReading, Micros};
 
 /// A round waits this long for obstacles to pass, such as agents that look for a new leader.
-const OBSTACLES_PASS: Micros = Micros::from_ms(5_000);
+const OBSTACLE_GRACE_PERIOD: Micros = Micros::from_ms(5_000);
 
 /// How far the operation of a step is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Progress {
+pub enum MoveProgress {
     /// It goes on.
     Running,
     /// It waits for people.
@@ -42,16 +42,16 @@ pub enum Progress {
 }
 
 /// The operations of the newest round of a move.
-pub fn begun<'s>(
-    state: &'s State,
-    row: &'s Move,
-) -> impl Iterator<Item = (&'s ServiceName, &'s Operation, Progress)> {
+pub fn started_operations<'s>(
+    state: &'s ReplicatedState,
+    row: &'s MoveRow,
+) -> impl Iterator<Item = (&'s ServiceName, &'s RoleOperation, MoveProgress)> {
     row.begun.iter().filter_map(|(name, id)| {
         let operation = state.operations().get(&(name.clone(), *id))?;
         let role = state.roles().get(name)?;
         let primary = state.services().get(name)?.spec.instance(role.holder.as_ref()?)?;
         let has_arrived =
-            row.wish.area.holds(&primary.locality) == (row.wish.kind == MoveKind::Failback);
+            row.wish.area.contains(&primary.locality) == (row.wish.kind == MoveKind::Failback);
         let answer =
             operation.approval.as_ref().map(|asked| asked.answer.as_ref().map(|it| it.granted));
         // A repair waits for minutes if an instance is gone, and a move does not.
@@ -60,12 +60,18 @@ pub fn begun<'s>(
         let one_is_gone = !operation.kind.is_planned()
             || others.any(|(_, one)| !state.sessions().contains_key(&one.session));
         let progress = match (operation.phase, answer) {
-            (Phase::Repair, _) if has_arrived && one_is_gone => Progress::Moved,
-            (Phase::Done | Phase::GivenUp, _) if has_arrived => Progress::Moved,
-            (Phase::Done | Phase::GivenUp, _)
-            | (Phase::Prepare | Phase::Fence, Some(Some(false))) => Progress::Failed,
-            (Phase::Prepare | Phase::Approval, Some(None)) => Progress::Asking,
-            _ => Progress::Running,
+            (RoleChangePhase::Repair, _) if has_arrived && one_is_gone => MoveProgress::Moved,
+            (RoleChangePhase::Done | RoleChangePhase::GivenUp, _) if has_arrived => {
+                MoveProgress::Moved
+            }
+            (RoleChangePhase::Done | RoleChangePhase::GivenUp, _)
+            | (RoleChangePhase::Prepare | RoleChangePhase::Fence, Some(Some(false))) => {
+                MoveProgress::Failed
+            }
+            (RoleChangePhase::Prepare | RoleChangePhase::Approval, Some(None)) => {
+                MoveProgress::Asking
+            }
+            _ => MoveProgress::Running,
         };
         Some((name, &**operation, progress))
     })
@@ -76,7 +82,11 @@ pub fn begun<'s>(
 ///
 /// # Errors
 /// Why the service must be asked about alone.
-pub fn is_covered(ceilings: &BTreeMap<u32, u64>, tier: u32, loss: Loss) -> Result<(), Reason> {
+pub fn check_loss_ceiling(
+    ceilings: &BTreeMap<u32, u64>,
+    tier: u32,
+    loss: DataLoss,
+) -> Result<(), Reason> {
     let ceiling = match leaves_out(Mutant::CeilingOfTier) {
         false => ceilings.get(&tier),
         true => ceilings.values().max(),
@@ -94,7 +104,7 @@ pub fn is_covered(ceilings: &BTreeMap<u32, u64>, tier: u32, loss: Loss) -> Resul
 ///
 /// # Errors
 /// A plain yes to this question would allow an unproven fence.
-pub fn is_fence_named(asked: &Approval, unproven_fence: bool) -> Result<(), Reason> {
+pub fn check_fence_waiver(asked: &Approval, unproven_fence: bool) -> Result<(), Reason> {
     if asked.without_out && !unproven_fence {
         return Err(reason!(needs_unproven_fence));
     }
@@ -103,30 +113,30 @@ pub fn is_fence_named(asked: &Approval, unproven_fence: bool) -> Result<(), Reas
 
 /// The leader's memory between looks.
 #[derive(Clone, Debug, Default)]
-pub struct Moves {
-    tenure: Tenure,
+pub struct MoveDecider {
+    tenure: LeaderTenure,
     /// Since when nothing runs in each round.
-    idle: BTreeMap<Revision, Reading>,
+    idle_since: BTreeMap<Revision, ClockReading>,
 }
 
-impl Moves {
+impl MoveDecider {
     /// What to propose now. The caller waits for these proposals before it looks again.
-    pub fn decide(&mut self, view: &View<'_>) -> Decision {
+    pub fn decide(&mut self, view: &LeaderView<'_>) -> Decision {
         let mut decision = Decision::default();
-        if !self.tenure.has_heard_all(view) {
-            self.idle.clear();
+        if !self.tenure.is_warmed_up(view) {
+            self.idle_since.clear();
             return decision;
         }
-        let idle = std::mem::take(&mut self.idle);
+        let idle = std::mem::take(&mut self.idle_since);
         for (id, row) in view.state.moves().iter().filter(|(_, row)| row.end.is_none()) {
-            let Some((is_final, reason)) = go_on(view, row, &mut decision) else { continue };
+            let Some((is_final, reason)) = advance_move(view, row, &mut decision) else { continue };
             let since = idle.get(&row.round).copied().unwrap_or(view.now);
-            self.idle.insert(row.round, since);
-            if is_final || view.now.since(since) >= OBSTACLES_PASS {
-                decision.say(true, format!("move {id}: {reason}"));
-                decision.commands.push(Command::Move(MoveCommand::Steer {
+            self.idle_since.insert(row.round, since);
+            if is_final || view.now.since(since) >= OBSTACLE_GRACE_PERIOD {
+                decision.explain(true, format!("move {id}: {reason}"));
+                decision.commands.push(StateCommand::Move(MoveCommand::Steer {
                     id: *id,
-                    steer: Steer::EndRound(row.round),
+                    steer: MoveControl::EndRound(row.round),
                     reason,
                 }));
             }
@@ -136,27 +146,30 @@ impl Moves {
 }
 
 /// Proposes the next steps. If nothing runs: whether waiting is of no use, and how the round would end.
-fn go_on(view: &View<'_>, row: &Move, decision: &mut Decision) -> Option<(bool, Reason)> {
+fn advance_move(
+    view: &LeaderView<'_>,
+    row: &MoveRow,
+    decision: &mut Decision,
+) -> Option<(bool, Reason)> {
     let (state, is_forced) = (view.state, row.wish.kind == MoveKind::Forced);
-    let known = Known::all(state, |service, one, _| {
-        view.facts.of(service, one).is_some_and(|fact| is_fresh(fact, view.now))
+    let known = MovePlanInput::all(state, |service, one, _| {
+        view.facts.latest_report(service, one).is_some_and(|fact| is_fresh(fact, view.now))
     });
-    let mut waiting = plan::steps(&row.wish, &known);
+    let mut waiting = plan::remaining_steps(&row.wish, &known);
     waiting.retain(|step| {
         !row.begun.contains_key(&step.service) && !row.skipped.contains(&step.service)
     });
     let (mut hosts, mut runs, mut moved, mut failed) = (Vec::new(), false, 0_usize, None);
-    for (name, operation, progress) in begun(state, row) {
+    for (name, operation, progress) in started_operations(state, row) {
         match progress {
-            Progress::Moved => moved += 1,
-            Progress::Failed => failed = Some(name),
-            Progress::Running | Progress::Asking => {
+            MoveProgress::Moved => moved += 1,
+            MoveProgress::Failed => failed = Some(name),
+            MoveProgress::Running | MoveProgress::Asking => {
                 runs = true;
                 // An operation that only waits for a standby to return holds no other service up.
-                let to = operation
-                    .kind
-                    .wanted()
-                    .filter(|_| operation.kind.is_planned() && operation.phase != Phase::Repair);
+                let to = operation.kind.requested_candidate().filter(|_| {
+                    operation.kind.is_planned() && operation.phase != RoleChangePhase::Repair
+                });
                 let to = to.and_then(|to| state.services().get(name)?.spec.instance(to));
                 hosts.extend(to.map(|one| plan::host_of(one).clone()));
             }
@@ -164,22 +177,22 @@ fn go_on(view: &View<'_>, row: &Move, decision: &mut Decision) -> Option<(bool, 
     }
     let stay = waiting.len();
     // A freeze can begin while a planned move runs.
-    waiting.retain(|step| is_forced || state.freeze_of(&step.service, view.wall).is_none());
+    waiting.retain(|step| is_forced || state.active_freeze(&step.service, view.wall).is_none());
     if moved == 0 && !is_forced && !leaves_out(Mutant::CanaryAlone) {
         waiting = plan::canary_first(&row.wish, waiting);
         waiting.truncate(usize::from(!runs));
     }
     let goes_on = is_forced || failed.is_none() || leaves_out(Mutant::FailureStopsMove);
-    for Step { service, to, forced, .. } in waiting.into_iter().filter(|_| goes_on) {
+    for MoveStep { service, to, forced, .. } in waiting.into_iter().filter(|_| goes_on) {
         let (Ok((to, host)), Some(role)) = (to, state.roles().get(&service)) else { continue };
         // A service without a primary waits for no other one.
         if forced || hosts.len() < row.wish.parallel as usize && !hosts.contains(&host) {
             hosts.extend((!forced).then_some(host));
-            decision.say(
+            decision.explain(
                 true,
-                format!("{service}: moving the primary to {to} ({})", row.wish.marked_reason()),
+                format!("{service}: moving the primary to {to} ({})", row.wish.operation_reason()),
             );
-            decision.commands.push(Command::Move(MoveCommand::Step {
+            decision.commands.push(StateCommand::Move(MoveCommand::Step {
                 service,
                 round: row.round,
                 to,

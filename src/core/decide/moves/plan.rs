@@ -3,47 +3,47 @@
 use std::cmp::Reverse;
 
 use crate::decide::facts::is_fresh;
-use crate::decide::forecast::{Coordinators, Event, Forecaster};
-use crate::decide::roles::View;
+use crate::decide::forecast::{CoordinatorForecast, ForecastEvent, Forecaster};
+use crate::decide::roles::LeaderView;
 use crate::decide::voters::Voter;
 use crate::id::{InstanceName, ServiceName};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
 use crate::spec::{InstanceSpec, ServiceSpec};
-use crate::state::State;
-use crate::state::moves::{Area, MoveKind, Wish, mark};
+use crate::state::ReplicatedState;
+use crate::state::moves::{Area, MoveKind, MoveRequest, evacuation_reason_prefix};
 use crate::state::role::row::InstanceRow;
 
 /// What a plan needs to know of one service. Nodes read it from their state. The command line reads it from
 /// answers, for a cluster that keeps no moves yet.
 #[derive(Clone, Debug)]
-pub struct Known<'a> {
+pub struct MovePlanInput<'a> {
     /// As declared.
     pub spec: &'a ServiceSpec,
     /// The primary; empty: there is none.
-    pub holder: &'a str,
+    pub primary: &'a str,
     /// The instances that are heard, and not quarantined.
     pub live: Vec<&'a str>,
     /// The instances in areas that an evacuation has closed.
-    pub closed: Vec<&'a str>,
+    pub evacuated: Vec<&'a str>,
     /// The whole service is quarantined.
     pub is_quarantined: bool,
     /// The principal that paused it, and why.
     pub paused: Option<(&'a str, &'a str)>,
     /// Its newest operation, without those that were given up.
-    pub last: Option<Last<'a>>,
+    pub last_operation: Option<LastOperation<'a>>,
 }
 
 /// The newest operation of a service.
 #[derive(Clone, Debug, Default)]
-pub struct Last<'a> {
+pub struct LastOperation<'a> {
     /// Its kind and number, while it is not over.
-    pub under_way: Option<(&'a str, u64)>,
+    pub in_progress: Option<(&'a str, u64)>,
     /// Its fence is open.
     pub is_fenced: bool,
     /// It has granted the role, and the first commit of the new primary has not returned.
-    pub is_unopened: bool,
+    pub awaits_first_commit: bool,
     /// Its reason.
     pub reason: &'a str,
     /// The primary before it.
@@ -54,7 +54,7 @@ pub struct Last<'a> {
 
 /// One service that is to move.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Step {
+pub struct MoveStep {
     /// Its name.
     pub service: ServiceName,
     /// How important it is; 0 is the most important.
@@ -72,11 +72,11 @@ pub(super) fn host_of(one: &InstanceSpec) -> &String {
     if one.locality.host.is_empty() { &one.address } else { &one.locality.host }
 }
 
-impl<'a> Known<'a> {
+impl<'a> MovePlanInput<'a> {
     /// All services of a state that have a role.
     pub fn all(
-        state: &'a State,
-        is_heard: impl Fn(&ServiceName, &InstanceName, &InstanceRow) -> bool,
+        state: &'a ReplicatedState,
+        is_reporting: impl Fn(&ServiceName, &InstanceName, &InstanceRow) -> bool,
     ) -> Vec<Self> {
         let text = |name: &'a Option<InstanceName>| name.as_ref().map_or("", InstanceName::as_str);
         let known = state.roles().iter().filter_map(|(name, role)| {
@@ -84,26 +84,27 @@ impl<'a> Known<'a> {
             let live = role
                 .instances
                 .iter()
-                .filter(|(one, row)| row.quarantined.is_none() && is_heard(name, one, row));
-            let closed = spec.instances.iter().filter(|one| state.is_closed(&one.locality));
+                .filter(|(one, row)| row.quarantined.is_none() && is_reporting(name, one, row));
+            let closed =
+                spec.instances.iter().filter(|one| state.is_in_evacuated_area(&one.locality));
             let last = state
                 .operations_of(name)
-                .filter(|(_, row)| row.to.is_some() || !row.phase.is_over())
+                .filter(|(_, row)| row.to.is_some() || !row.phase.is_finished())
                 .max_by_key(|(id, _)| *id);
             Some(Self {
                 spec,
-                holder: text(&role.holder),
+                primary: text(&role.holder),
                 live: live.map(|(one, _)| one.as_str()).collect(),
-                closed: closed.map(|one| one.name.as_str()).collect(),
+                evacuated: closed.map(|one| one.name.as_str()).collect(),
                 is_quarantined: state.services().get(name)?.quarantine.is_some(),
                 paused: role
                     .paused
                     .as_ref()
                     .map(|pause| (&*pause.by, pause.reason.as_text().unwrap_or_default())),
-                last: last.map(|(id, row)| Last {
-                    under_way: (!row.phase.is_over()).then_some((row.kind.name(), id.0)),
+                last_operation: last.map(|(id, row)| LastOperation {
+                    in_progress: (!row.phase.is_finished()).then_some((row.kind.name(), id.0)),
                     is_fenced: role.fence.is_some(),
-                    is_unopened: row.to.is_some() && role.promoted.is_none(),
+                    awaits_first_commit: row.to.is_some() && role.promoted.is_none(),
                     reason: row.reason.as_text().unwrap_or_default(),
                     from: text(&row.from),
                     to: text(&row.to),
@@ -117,8 +118,8 @@ impl<'a> Known<'a> {
         self.spec.instances.iter().find(|one| one.name.as_str() == name)
     }
 
-    fn could_lead(&self, one: &InstanceSpec) -> bool {
-        self.spec.may_lead(one) && self.live.contains(&one.name.as_str())
+    fn can_be_primary(&self, one: &InstanceSpec) -> bool {
+        self.spec.can_be_primary(one) && self.live.contains(&one.name.as_str())
     }
 
     /// Why its primary cannot change now. A failover needs no primary, and ends an operation without a fence.
@@ -129,36 +130,38 @@ impl<'a> Known<'a> {
         if let Some((by, reason)) = self.paused {
             return Some(reason!(move_meets_pause, by, reason));
         }
-        if !forced && !self.live.contains(&self.holder) {
-            return Some(reason!(move_meets_silence, holder = self.holder));
+        if !forced && !self.live.contains(&self.primary) {
+            return Some(reason!(move_meets_silence, holder = self.primary));
         }
-        let (kind, id) = self.last.as_ref().filter(|last| !forced || last.is_fenced)?.under_way?;
-        let is_granted = self.last.as_ref().is_some_and(|last| !last.to.is_empty());
+        let (kind, id) =
+            self.last_operation.as_ref().filter(|last| !forced || last.is_fenced)?.in_progress?;
+        let is_granted = self.last_operation.as_ref().is_some_and(|last| !last.to.is_empty());
         let waits_for_absent = is_granted && self.live.len() < self.spec.instances.len();
         // A new primary that lacks standbys never opens, and only a switchover ends that wait.
-        let is_unopened = self.last.as_ref().is_some_and(|last| last.is_unopened);
+        let is_unopened = self.last_operation.as_ref().is_some_and(|last| last.awaits_first_commit);
         (!waits_for_absent && !is_unopened).then(|| reason!(work_under_way, kind, id))
     }
 
     /// Where an evacuation takes it; `None`: its primary is outside.
-    fn way_out(
+    fn evacuation_target(
         &self,
         from: &InstanceSpec,
-        wish: &Wish,
+        wish: &MoveRequest,
     ) -> Option<Result<&'a InstanceSpec, Reason>> {
         let (area, to) = (&wish.area, wish.to_region.as_str());
         let outside = |one: &&InstanceSpec| {
-            !area.holds(&one.locality) && (to.is_empty() || one.locality.region == to)
+            !area.contains(&one.locality) && (to.is_empty() || one.locality.region == to)
         };
-        let free = self.spec.instances.iter().filter(outside).filter(|one| self.could_lead(one));
+        let free =
+            self.spec.instances.iter().filter(outside).filter(|one| self.can_be_primary(one));
         let closed = free.clone().next().map(|one| &one.name);
         let is_open = |one: &&InstanceSpec| {
-            !self.closed.contains(&one.name.as_str()) || leaves_out(Mutant::MoveAvoidsClosed)
+            !self.evacuated.contains(&one.name.as_str()) || leaves_out(Mutant::MoveAvoidsClosed)
         };
         // Its own region first: a zone that fails is no reason to cross an ocean.
         let best = free.filter(is_open).max_by_key(|one| {
             let region = &one.locality.region;
-            let rank = self.spec.policy.placement.rank(region);
+            let rank = self.spec.policy.placement.region_rank(region);
             (*region == from.locality.region, Reverse(rank), one.priority, Reverse(&one.name))
         });
         let nowhere = || match (closed, to) {
@@ -168,34 +171,33 @@ impl<'a> Known<'a> {
             (None, "") => reason!(no_primary_outside, area),
             (None, to) => reason!(no_primary_in_region, to),
         };
-        area.holds(&from.locality).then(|| best.ok_or_else(nowhere))
+        area.contains(&from.locality).then(|| best.ok_or_else(nowhere))
     }
 
     /// Where a failback takes it; `None`: no evacuation of `area` was the last to move it.
-    fn way_home(&self, area: &Area) -> Option<Result<&'a InstanceSpec, Reason>> {
-        let last = self
-            .last
-            .as_ref()
-            .filter(|last| last.reason.starts_with(&mark(area)) && last.to == self.holder)?;
-        let home = self.instance(last.from).filter(|_| last.from != self.holder)?;
+    fn failback_target(&self, area: &Area) -> Option<Result<&'a InstanceSpec, Reason>> {
+        let last = self.last_operation.as_ref().filter(|last| {
+            last.reason.starts_with(&evacuation_reason_prefix(area)) && last.to == self.primary
+        })?;
+        let home = self.instance(last.from).filter(|_| last.from != self.primary)?;
         let ready = || reason!(not_ready_to_lead, name = home.name);
-        Some(self.could_lead(home).then_some(home).ok_or_else(ready))
+        Some(self.can_be_primary(home).then_some(home).ok_or_else(ready))
     }
 }
 
 /// The services that are still to move, the most important first.
-pub fn steps(wish: &Wish, all: &[Known<'_>]) -> Vec<Step> {
+pub fn remaining_steps(wish: &MoveRequest, all: &[MovePlanInput<'_>]) -> Vec<MoveStep> {
     let steps = all.iter().filter_map(|known| {
-        let from = known.instance(known.holder)?;
+        let from = known.instance(known.primary)?;
         let to = match wish.kind {
-            MoveKind::Failback => known.way_home(&wish.area)?,
-            MoveKind::Planned | MoveKind::Forced => known.way_out(from, wish)?,
+            MoveKind::Failback => known.failback_target(&wish.area)?,
+            MoveKind::Planned | MoveKind::Forced => known.evacuation_target(from, wish)?,
         };
-        let forced = wish.kind == MoveKind::Forced && !known.live.contains(&known.holder);
+        let forced = wish.kind == MoveKind::Forced && !known.live.contains(&known.primary);
         let to =
             known.obstacle(forced).map_or(to, Err).map(|to| (to.name.clone(), host_of(to).clone()));
         let (service, tier) = (known.spec.name.clone(), known.spec.policy.placement.tier);
-        Some(Step { service, tier, from: from.name.clone(), to, forced })
+        Some(MoveStep { service, tier, from: from.name.clone(), to, forced })
     });
     let mut steps: Vec<_> = steps.collect();
     steps.sort_by(|one, other| (one.tier, &one.service).cmp(&(other.tier, &other.service)));
@@ -204,7 +206,7 @@ pub fn steps(wish: &Wish, all: &[Known<'_>]) -> Vec<Step> {
 
 /// Puts one of the least important services first: it shows whether the move works. A forced move has no
 /// time for that.
-pub fn canary_first(wish: &Wish, mut steps: Vec<Step>) -> Vec<Step> {
+pub fn canary_first(wish: &MoveRequest, mut steps: Vec<MoveStep>) -> Vec<MoveStep> {
     if let Some(at) =
         steps.iter().rposition(|step| step.to.is_ok() && wish.kind != MoveKind::Forced)
     {
@@ -214,17 +216,18 @@ pub fn canary_first(wish: &Wish, mut steps: Vec<Step>) -> Vec<Step> {
 }
 
 /// What still depends on an area, by the forecast for its loss; empty: it may be switched off.
-pub fn left(area: &Area, view: &View<'_>, voters: &[Voter]) -> Vec<String> {
-    let (events, mut left) = ([Event::Down(area.clone())], Vec::new());
+pub fn area_dependencies(area: &Area, view: &LeaderView<'_>, voters: &[Voter]) -> Vec<String> {
+    let (events, mut left) = ([ForecastEvent::Down(area.clone())], Vec::new());
     // The loss of the majority is one line, and not one for each service.
     let mut forecaster = Forecaster::new(view, &events, &[], None);
     for spec in view.state.services().values().map(|row| &row.spec) {
-        let (name, is_there) = (&spec.name, |one: &InstanceSpec| area.holds(&one.locality));
+        let (name, is_there) = (&spec.name, |one: &InstanceSpec| area.contains(&one.locality));
         let primary = view.state.roles().get(name).and_then(|role| role.holder.as_ref());
         let Some(primary) = primary.filter(|_| spec.instances.iter().any(is_there)) else {
             continue;
         };
-        let reports = view.facts.of(name, primary).is_some_and(|fact| is_fresh(fact, view.now));
+        let reports =
+            view.facts.latest_report(name, primary).is_some_and(|fact| is_fresh(fact, view.now));
         let why = if spec.instance(primary).is_some_and(is_there) {
             Some(format!("its primary {primary} is in that area"))
         } else if !reports {
@@ -233,27 +236,30 @@ pub fn left(area: &Area, view: &View<'_>, voters: &[Voter]) -> Vec<String> {
                  on that area"
             ))
         } else {
-            let forecast = forecaster.of(name);
-            let is_harmless = forecast.takes_writes() && !forecast.degrades;
+            let forecast = forecaster.predict(name);
+            let is_harmless = forecast.takes_writes() && !forecast.degrades_to_async;
             (!is_harmless).then(|| format!("without {area}, {forecast}"))
         };
         left.extend(why.map(|why| format!("service {name}: {why}")));
     }
-    left.extend(coordinators_left(area, voters));
+    left.extend(coordinator_dependencies(area, voters));
     left
 }
 
 /// Why the coordinators still depend on an area.
-pub fn coordinators_left(area: &Area, voters: &[Voter]) -> Vec<String> {
-    let (after, mut left) = (Coordinators::after(&[Event::Down(area.clone())], voters), Vec::new());
+pub fn coordinator_dependencies(area: &Area, voters: &[Voter]) -> Vec<String> {
+    let (after, mut left) = (
+        CoordinatorForecast::after_events(&[ForecastEvent::Down(area.clone())], voters),
+        Vec::new(),
+    );
     if !after.have_majority() {
-        let (outside, all) = (after.left(), after.count);
+        let (outside, all) = (after.remaining_count(), after.voter_count);
         left.push(format!(
             "the coordinators: only {outside} of {all} voters are reachable and outside that \
              area, which is not a majority"
         ));
     }
-    if let Some(leader) = voters.iter().find(|one| one.leads && area.holds(&one.place)) {
+    if let Some(leader) = voters.iter().find(|one| one.is_leader && area.contains(&one.locality)) {
         left.push(format!("coordinator {} is the Raft leader", leader.node));
     }
     left

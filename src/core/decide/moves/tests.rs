@@ -2,14 +2,14 @@
 
 #![allow(clippy::unwrap_used)]
 
-use super::is_covered;
+use super::check_loss_ceiling;
 use super::plan::*;
 use crate::id::Locality;
-use crate::role::Loss;
-use crate::spec::{Engine, InstanceSpec, Mode, Policy, ServiceSpec, TopologyKind};
-use crate::state::moves::{Area, MoveKind, Wish, mark};
+use crate::role::DataLoss;
+use crate::spec::{EngineKind, InstanceSpec, Policy, ReplicationMode, ServiceSpec, TopologyKind};
+use crate::state::moves::{Area, MoveKind, MoveRequest, evacuation_reason_prefix};
 
-fn known(name: &str, tier: u32, holder: &'static str) -> Known<'static> {
+fn known(name: &str, tier: u32, primary: &'static str) -> MovePlanInput<'static> {
     let instances =
         [("a1", "eu", "a"), ("b1", "eu", "b"), ("c1", "us", "a")].map(|(name, region, zone)| {
             InstanceSpec {
@@ -22,27 +22,27 @@ fn known(name: &str, tier: u32, holder: &'static str) -> Known<'static> {
     let spec = Box::leak(Box::new(ServiceSpec {
         name: name.parse().unwrap(),
         description: String::new(),
-        engine: Engine::Postgres,
+        engine: EngineKind::Postgres,
         topology: TopologyKind::ActivePassive,
         instances: instances.into(),
         partitions: Vec::new(),
-        policy: Policy::default_for(Mode::Quorum),
+        policy: Policy::default_for(ReplicationMode::Quorum),
     }));
     spec.policy.placement.tier = tier;
-    Known {
+    MovePlanInput {
         spec,
-        holder,
+        primary,
         live: vec!["a1", "b1", "c1"],
-        closed: Vec::new(),
+        evacuated: Vec::new(),
         paused: None,
         is_quarantined: false,
-        last: None,
+        last_operation: None,
     }
 }
 
-fn wish(region: &str, zone: &str) -> Wish {
+fn wish(region: &str, zone: &str) -> MoveRequest {
     let area = Area { region: region.into(), zone: zone.into() };
-    Wish {
+    MoveRequest {
         kind: MoveKind::Planned,
         area,
         to_region: String::new(),
@@ -51,12 +51,12 @@ fn wish(region: &str, zone: &str) -> Wish {
     }
 }
 
-fn moves(wish: &Wish, all: &[Known<'_>]) -> Vec<String> {
-    let text = |step: &Step| match &step.to {
+fn moves(wish: &MoveRequest, all: &[MovePlanInput<'_>]) -> Vec<String> {
+    let text = |step: &MoveStep| match &step.to {
         Ok((to, _)) => format!("{} {}>{to}", step.service, step.from),
         Err(why) => format!("{} stays: {why}", step.service),
     };
-    canary_first(wish, steps(wish, all)).iter().map(text).collect()
+    canary_first(wish, remaining_steps(wish, all)).iter().map(text).collect()
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn a_canary_of_the_last_tier_goes_first_and_then_the_most_important() {
         ["logs a1>b1", "shop a1>b1"],
         "they stay in their region"
     );
-    let forced = Wish { kind: MoveKind::Forced, to_region: "us".into(), ..wish("eu", "a") };
+    let forced = MoveRequest { kind: MoveKind::Forced, to_region: "us".into(), ..wish("eu", "a") };
     assert_eq!(moves(&forced, &all), ["shop a1>c1", "logs a1>c1"]);
 }
 
@@ -86,11 +86,11 @@ pub fn a_service_that_cannot_move_says_why() {
     let mut bound = known("bound", 1, "a1").spec.clone();
     bound.policy.placement.primary_regions = vec!["eu".into()];
     let all = [
-        Known { spec: &bound, ..known("bound", 1, "a1") },
-        Known { closed: vec!["c1"], ..known("shut", 1, "a1") },
-        Known { live: vec!["a1", "b1"], ..known("dark", 1, "a1") },
-        Known { paused: Some(("ann", "upgrade")), ..known("paused", 1, "a1") },
-        Known { is_quarantined: true, ..known("sick", 1, "a1") },
+        MovePlanInput { spec: &bound, ..known("bound", 1, "a1") },
+        MovePlanInput { evacuated: vec!["c1"], ..known("shut", 1, "a1") },
+        MovePlanInput { live: vec!["a1", "b1"], ..known("dark", 1, "a1") },
+        MovePlanInput { paused: Some(("ann", "upgrade")), ..known("paused", 1, "a1") },
+        MovePlanInput { is_quarantined: true, ..known("sick", 1, "a1") },
     ];
     let said = moves(&wish("eu", ""), &all);
     assert!(
@@ -105,11 +105,16 @@ pub fn a_service_that_cannot_move_says_why() {
 
 #[test]
 fn the_way_back_takes_home_what_the_evacuation_moved_and_nothing_else() {
-    let back = |region| Wish { kind: MoveKind::Failback, ..wish(region, "") };
-    let storm = mark(&back("eu").area) + "storm";
+    let back = |region| MoveRequest { kind: MoveKind::Failback, ..wish(region, "") };
+    let storm = evacuation_reason_prefix(&back("eu").area) + "storm";
     let all = [("shop", &*storm, "c1"), ("mail", "by hand", "c1"), ("wiki", &storm, "a1")].map(
-        |(name, reason, to)| Known {
-            last: Some(Last { reason, from: "b1", to, ..Last::default() }),
+        |(name, reason, to)| MovePlanInput {
+            last_operation: Some(LastOperation {
+                reason,
+                from: "b1",
+                to,
+                ..LastOperation::default()
+            }),
             ..known(name, 1, "c1")
         },
     );
@@ -120,7 +125,8 @@ fn the_way_back_takes_home_what_the_evacuation_moved_and_nothing_else() {
 #[test]
 pub fn one_yes_covers_only_losses_within_the_ceiling_of_their_tier() {
     let ceilings = [(0, 5_000), (2, u64::MAX)].into();
-    let covers = |tier, ms| is_covered(&ceilings, tier, Loss { ms, bytes: None }).is_ok();
+    let covers =
+        |tier, ms| check_loss_ceiling(&ceilings, tier, DataLoss { ms, bytes: None }).is_ok();
     assert!(covers(0, Some(5_000)) && covers(2, None));
     assert!(!covers(0, Some(5_001)) && !covers(0, None) && !covers(1, Some(0)));
 }

@@ -7,103 +7,118 @@
 //! On an overloaded host a candidate is also silent or late without being dead, and each fence adds crash
 //! recoveries to the load. So both limits grow with each grant that has failed since the last promotion.
 
-use super::verdict::{self, Finding, Verdict};
-use super::{Action, Look, NO_FAILOVER};
+use super::verdict::{self, PrimaryDiagnosis, PrimaryVerdict};
+use super::{NO_FAILOVER, ReconcileAction, ReconcilePass};
 use crate::id::{Epoch, InstanceName};
 use crate::reason;
-use crate::role::Phase;
+use crate::role::RoleChangePhase;
 use crate::role::condition::ConditionKind;
-use crate::role::observe::{Observation, Run};
-use crate::spec::Engine;
-use crate::time::{Micros, Reading};
+use crate::role::observe::{Observation, ServerRunState};
+use crate::spec::EngineKind;
+use crate::time::{ClockReading, Micros};
 
 /// A candidate that makes no progress for this long is replaced. A promotion takes tens of milliseconds.
-const PROMOTE_WITHIN: Micros = Micros::from_ms(15_000);
+const PROMOTION_TIMEOUT: Micros = Micros::from_ms(15_000);
 /// How much longer than usual a candidate may be silent, and by which factor its promotion may be slower, by
 /// the number of failed grants directly before its own. The last pair applies to all further ones.
-const BACKOFF: [(u64, u64); 5] = [(0, 1), (600, 1), (1_800, 2), (4_200, 2), (9_000, 4)];
+const PROMOTION_BACKOFF: [(u64, u64); 5] = [(0, 1), (600, 1), (1_800, 2), (4_200, 2), (9_000, 4)];
 /// How long the candidate's own start may take, by the number of its grants in a row. A start may hang, so
 /// each attempt has a bound. The last one holds for all further attempts.
-const START_WITHIN_MS: [u64; 5] = [0, 60_000, 300_000, 1_800_000, 14_400_000];
+const STARTUP_TIMEOUTS_MS: [u64; 5] = [0, 60_000, 300_000, 1_800_000, 14_400_000];
 /// An instance with one of these makes no progress.
-const FAILS: [ConditionKind; 2] = [ConditionKind::StartsFail, ConditionKind::CopyFailed];
+const STARTUP_FAILURE_CONDITIONS: [ConditionKind; 2] =
+    [ConditionKind::StartsFail, ConditionKind::CopyFailed];
 
 /// A grant whose first commit has not returned.
 #[derive(Clone, Debug)]
-pub(super) struct Attempt {
+pub(super) struct PromotionAttempt {
     epoch: Epoch,
-    holder: InstanceName,
+    candidate: InstanceName,
     /// So many grants to the same instance have come to nothing, directly before this one.
-    repeats: usize,
+    retry_count: usize,
     /// When this leader first saw the grant.
-    began: Reading,
+    started_at: ClockReading,
     /// The last sign of progress.
-    progress: Reading,
+    last_progress_at: ClockReading,
     /// Since when the verdict has been a silence.
-    silent: Option<Reading>,
+    silent_since: Option<ClockReading>,
     /// The server has left recovery.
-    is_primary: bool,
+    has_left_recovery: bool,
 }
 
-impl<'l> Look<'l> {
+impl<'l> ReconcilePass<'l> {
     /// Keeps the attempt up to date.
-    pub(super) fn note_attempt(&mut self) {
+    pub(super) fn track_promotion_attempt(&mut self) {
         if self.role.promoted.is_some() {
-            self.memory.attempt = None;
+            self.memory.promotion_attempt = None;
             return;
         }
         let (Some(holder), None) = (&self.role.holder, &self.role.fence) else { return };
         let (epoch, now) = (self.role.epoch, self.view.now);
-        let mut attempt = match self.memory.attempt.take() {
+        let mut attempt = match self.memory.promotion_attempt.take() {
             Some(same) if same.epoch == epoch => same,
-            last => Attempt {
+            last => PromotionAttempt {
                 epoch,
-                holder: holder.clone(),
-                repeats: last.filter(|it| it.holder == *holder).map_or(0, |it| it.repeats + 1),
-                began: now,
-                progress: now,
-                silent: None,
-                is_primary: false,
+                candidate: holder.clone(),
+                retry_count: last
+                    .filter(|it| it.candidate == *holder)
+                    .map_or(0, |it| it.retry_count + 1),
+                started_at: now,
+                last_progress_at: now,
+                silent_since: None,
+                has_left_recovery: false,
             },
         };
-        let is_primary = self.reported(holder).is_some_and(|seen| seen.run == Run::Primary);
-        if (is_primary && !attempt.is_primary) || self.recovering(&attempt).is_some() {
-            attempt.progress = now;
+        let is_primary = self
+            .fresh_observation(holder)
+            .is_some_and(|seen| seen.run_state == ServerRunState::Primary);
+        if (is_primary && !attempt.has_left_recovery)
+            || self.recovering_instance(&attempt).is_some()
+        {
+            attempt.last_progress_at = now;
         }
-        attempt.is_primary |= is_primary;
-        self.memory.attempt = Some(attempt);
+        attempt.has_left_recovery |= is_primary;
+        self.memory.promotion_attempt = Some(attempt);
     }
 
     /// Between the grant and the promotion nothing serves; only silence and time count.
-    pub(super) fn unpromoted(&mut self, finding: Finding) -> Finding {
+    pub(super) fn assess_pending_promotion(
+        &mut self,
+        finding: PrimaryDiagnosis,
+    ) -> PrimaryDiagnosis {
         let failed_count = self.failed_grant_count();
-        let (extra_ms, factor) = BACKOFF[failed_count.min(BACKOFF.len() - 1)];
-        let (is_silent, now) = (finding.verdict.is_silence(), self.view.now);
-        let silent = self.memory.attempt.as_mut().and_then(|attempt| {
-            attempt.silent = is_silent.then(|| attempt.silent.unwrap_or(now));
-            attempt.silent
+        let (extra_ms, factor) = PROMOTION_BACKOFF[failed_count.min(PROMOTION_BACKOFF.len() - 1)];
+        let (is_silent, now) = (finding.verdict.is_host_silent(), self.view.now);
+        let silent = self.memory.promotion_attempt.as_mut().and_then(|attempt| {
+            attempt.silent_since = is_silent.then(|| attempt.silent_since.unwrap_or(now));
+            attempt.silent_since
         });
         if is_silent {
             let waits = silent.is_some_and(|since| now.since(since).as_ms() < extra_ms);
-            if !waits || self.has_lapsed() || self.refuses_connections() {
+            if !waits || self.is_lease_expiry_final() || self.refuses_connections() {
                 return finding;
             }
-            let why = reason!(candidate_gets_longer, why = finding.why, failed_count, extra_ms);
-            return Finding::new(Verdict::NotEnoughObservers, why);
+            let why = reason!(candidate_gets_longer, why = finding.reason, failed_count, extra_ms);
+            return PrimaryDiagnosis::new(PrimaryVerdict::NotEnoughObservers, why);
         }
-        let idle = self.memory.attempt.as_ref().map(|it| self.view.now.since(it.progress));
-        let idle = idle.map_or(self.lasted(), |idle| idle.min(self.lasted()));
+        let idle = self
+            .memory
+            .promotion_attempt
+            .as_ref()
+            .map(|it| self.view.now.since(it.last_progress_at));
+        let idle =
+            idle.map_or(self.role_unchanged_for(), |idle| idle.min(self.role_unchanged_for()));
         // A first grant has no limit, because its standbys may be cloned first. That ends if it cannot start.
         let has_limit = self.role.operation.is_some()
-            || self.engine() != Engine::Postgres
-            || self.fails_beside_a_standby();
-        let is_late = idle.as_ms() >= PROMOTE_WITHIN.as_ms() * factor && has_limit
-            || self.has_lost_its_data();
-        if is_late && !(finding.verdict == Verdict::Healthy && self.is_futile()) {
-            let why = reason!(not_promoted, why = finding.why);
-            return Finding { verdict: Verdict::PrimaryStalled, why };
+            || self.engine() != EngineKind::Postgres
+            || self.fails_while_standby_runs();
+        let is_late = idle.as_ms() >= PROMOTION_TIMEOUT.as_ms() * factor && has_limit
+            || self.is_driver_candidate_down();
+        if is_late && !(finding.verdict == PrimaryVerdict::Healthy && self.is_failover_futile()) {
+            let why = reason!(not_promoted, why = finding.reason);
+            return PrimaryDiagnosis { verdict: PrimaryVerdict::PrimaryStalled, reason: why };
         }
-        Finding { verdict: Verdict::Healthy, why: finding.why }
+        PrimaryDiagnosis { verdict: PrimaryVerdict::Healthy, reason: finding.reason }
     }
 
     /// The grants in a row, before the present one, that no promotion has followed. They are counted in the
@@ -111,7 +126,9 @@ impl<'l> Look<'l> {
     fn failed_grant_count(&self) -> usize {
         let rows = self.view.state.operations_of(self.name).rev().map(|(_, row)| row);
         let earlier = rows.filter(|row| row.epoch.is_some_and(|epoch| epoch < self.role.epoch));
-        earlier.take_while(|row| row.history.iter().all(|it| it.0 != Phase::Repair)).count()
+        earlier
+            .take_while(|row| row.history.iter().all(|it| it.0 != RoleChangePhase::Repair))
+            .count()
     }
 
     /// Whether all other instances find the candidate's port closed, which no overload explains. A server
@@ -119,82 +136,92 @@ impl<'l> Look<'l> {
     fn refuses_connections(&self) -> bool {
         let (facts, now) = (self.view.facts, self.view.now);
         let refuses = |holder| {
-            verdict::all_others(self.spec, self.name, holder, facts, now, |sight| sight.refused)
+            verdict::all_peer_probes_match(self.spec, self.name, holder, facts, now, |sight| {
+                sight.refused
+            })
         };
-        self.engine() == Engine::Postgres && self.role.holder.as_ref().is_some_and(refuses)
+        self.engine() == EngineKind::Postgres && self.role.holder.as_ref().is_some_and(refuses)
     }
 
     /// N2: a server behind a driver never starts under its grant.
-    fn has_lost_its_data(&self) -> bool {
-        let own = self.role.holder.as_ref().and_then(|holder| self.reported(holder));
-        self.engine() == Engine::Driver
-            && own.is_some_and(|it| it.run == Run::Down && it.seen.epoch == self.role.epoch)
+    fn is_driver_candidate_down(&self) -> bool {
+        let own = self.role.holder.as_ref().and_then(|holder| self.fresh_observation(holder));
+        self.engine() == EngineKind::Driver
+            && own.is_some_and(|it| {
+                it.run_state == ServerRunState::Down
+                    && it.accepted_directive.epoch == self.role.epoch
+            })
     }
 
-    fn fails_beside_a_standby(&self) -> bool {
-        let own = self.role.holder.as_ref().and_then(|holder| self.reported(holder));
-        let mut all = self.spec.instances.iter().filter_map(|one| self.reported(&one.name));
+    fn fails_while_standby_runs(&self) -> bool {
+        let own = self.role.holder.as_ref().and_then(|holder| self.fresh_observation(holder));
+        let mut all =
+            self.spec.instances.iter().filter_map(|one| self.fresh_observation(&one.name));
         own.is_some_and(|seen| seen.condition(ConditionKind::StartsFail).is_some())
-            && all.any(|seen| seen.run == Run::Standby)
+            && all.any(|seen| seen.run_state == ServerRunState::Standby)
     }
 
     /// Tells people why a late candidate is not replaced.
-    pub(super) fn awaited_recovery(&mut self) -> Action {
-        let attempt = self.memory.attempt.as_ref();
-        let late = attempt.filter(|it| self.view.now.since(it.began) >= PROMOTE_WITHIN);
-        let Some((late, name)) = late.and_then(|it| Some((it, self.recovering(it)?))) else {
-            return Action::Fine;
+    pub(super) fn report_awaited_recovery(&mut self) -> ReconcileAction {
+        let attempt = self.memory.promotion_attempt.as_ref();
+        let late = attempt.filter(|it| self.view.now.since(it.started_at) >= PROMOTION_TIMEOUT);
+        let Some((late, name)) = late.and_then(|it| Some((it, self.recovering_instance(it)?)))
+        else {
+            return ReconcileAction::Fine;
         };
-        let (what, holder) = (Verdict::WritesBlocked, &late.holder);
+        let (what, holder) = (PrimaryVerdict::WritesBlocked, &late.candidate);
         let text = format!(
             "{what}: the first commit on {holder} is waiting for {name} to finish recovery; \
              {NO_FAILOVER}a failover would restart that recovery"
         );
-        self.memory.found = Some(what);
-        Action::Wait(text)
+        self.memory.last_verdict = Some(what);
+        ReconcileAction::Wait(text)
     }
 
     /// The instance whose recovery the first commit waits for, if that wait is the best way on.
-    fn recovering(&self, attempt: &Attempt) -> Option<&'l InstanceName> {
+    fn recovering_instance(&self, attempt: &PromotionAttempt) -> Option<&'l InstanceName> {
         let holder = self.role.holder.as_ref()?;
-        let own = self.reported(holder)?;
-        if own.run == Run::Primary {
-            return self.recovering_member(holder, own);
+        let own = self.fresh_observation(holder)?;
+        if own.run_state == ServerRunState::Primary {
+            return self.recovering_sync_standby(holder, own);
         }
         let mut others = self.spec.instances.iter().filter(|one| one.name != *holder);
         // A program would start as slowly on any other host.
         let is_alone =
-            self.engine() == Engine::Exec || !others.any(|one| self.could_take_over(one));
-        let tries = (attempt.repeats + usize::from(is_alone)).min(START_WITHIN_MS.len() - 1);
+            self.engine() == EngineKind::Exec || !others.any(|one| self.could_take_over(one));
+        let tries =
+            (attempt.retry_count + usize::from(is_alone)).min(STARTUP_TIMEOUTS_MS.len() - 1);
         let grace_ms = if own.has_no_data { self.spec.policy.restart_grace_ms } else { 0 };
-        let within = Micros::from_ms(grace_ms.max(*START_WITHIN_MS.get(tries)?));
-        (recovers(own) && self.view.now.since(attempt.began) < within).then_some(holder)
+        let within = Micros::from_ms(grace_ms.max(*STARTUP_TIMEOUTS_MS.get(tries)?));
+        (is_recovering(own) && self.view.now.since(attempt.started_at) < within).then_some(holder)
     }
 
     /// A healthy primary lacks a standby, and one that reaches it is on its way.
-    fn recovering_member(
+    fn recovering_sync_standby(
         &self,
         holder: &InstanceName,
         own: &Observation,
     ) -> Option<&'l InstanceName> {
         let (set, facts, now) = (self.role.set.as_ref()?, self.view.facts, self.view.now);
-        let streams = own.senders.iter().filter(|it| it.streams && set.members.contains(&it.to));
-        let found = verdict::of(self.spec, self.name, holder, facts, now);
-        if streams.count() >= set.k as usize || found.verdict != Verdict::Healthy {
+        let streams =
+            own.senders.iter().filter(|it| it.is_streaming && set.members.contains(&it.standby));
+        let found = verdict::diagnose_primary(self.spec, self.name, holder, facts, now);
+        if streams.count() >= set.k as usize || found.verdict != PrimaryVerdict::Healthy {
             return None;
         }
-        let misses = verdict::others(self.spec, self.name, holder, facts, now).misses;
+        let misses =
+            verdict::collect_peer_votes(self.spec, self.name, holder, facts, now).missed_by;
         let mut members = set.members.iter().filter(|name| !misses.contains(&name.as_str()));
-        members.find(|name| self.reported(name).is_some_and(recovers))
+        members.find(|name| self.fresh_observation(name).is_some_and(is_recovering))
     }
 
-    fn reported(&self, name: &InstanceName) -> Option<&'l Observation> {
-        let fact = self.view.facts.of(self.name, name)?;
+    fn fresh_observation(&self, name: &InstanceName) -> Option<&'l Observation> {
+        let fact = self.view.facts.latest_report(self.name, name)?;
         verdict::is_fresh(fact, self.view.now).then_some(&fact.observation)
     }
 }
 
-fn recovers(seen: &Observation) -> bool {
-    matches!(seen.run, Run::Starting | Run::Rebuilding)
-        && FAILS.iter().all(|kind| seen.condition(*kind).is_none())
+fn is_recovering(seen: &Observation) -> bool {
+    matches!(seen.run_state, ServerRunState::Starting | ServerRunState::Rebuilding)
+        && STARTUP_FAILURE_CONDITIONS.iter().all(|kind| seen.condition(*kind).is_none())
 }

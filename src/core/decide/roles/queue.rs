@@ -3,23 +3,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::verdict::Verdict;
-use super::{Memory, Roles, View, calm};
-use crate::effect::{Applied, Change};
+use super::verdict::PrimaryVerdict;
+use super::{LeaderView, RoleDecider, ServiceMemory, idle};
+use crate::effect::{AppliedEntry, RowChange};
 use crate::id::ServiceName;
-use crate::time::{Micros, Reading};
+use crate::time::{ClockReading, Micros};
 
 /// A node that does not lead takes no note, so this bounds what it collects.
-const MAX_TOUCHED: usize = 4_096;
+const MAX_CHANGED_SERVICES: usize = 4_096;
 
 /// So many services may wait without a doubt before the leader looks at them less often.
-const FEW_WAIT: u64 = 40;
+const WAITING_SERVICES_THRESHOLD: u64 = 40;
 /// With more, as after the loss of a node, each one adds this to the time between their looks.
-const PER_WAITING: Micros = Micros(1_000);
+const DELAY_PER_WAITING_SERVICE: Micros = Micros(1_000);
 
 /// The services whose rows have changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Touched {
+pub enum ChangedServices {
     /// Any may have.
     #[default]
     All,
@@ -27,14 +27,14 @@ pub enum Touched {
     Only(BTreeSet<ServiceName>),
 }
 
-impl Touched {
+impl ChangedServices {
     /// An entry was applied.
-    pub fn note(&mut self, applied: &Applied) {
+    pub fn record_changes(&mut self, applied: &AppliedEntry) {
         for change in &applied.changes {
             let Self::Only(names) = self else { return };
             match change.service() {
-                Some(name) if names.len() < MAX_TOUCHED => _ = names.insert(name.clone()),
-                None if !matches!(change, Change::Cluster | Change::Incarnation) => {}
+                Some(name) if names.len() < MAX_CHANGED_SERVICES => _ = names.insert(name.clone()),
+                None if !matches!(change, RowChange::Cluster | RowChange::Incarnation) => {}
                 _ => *self = Self::All,
             }
         }
@@ -48,81 +48,95 @@ impl Touched {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Queue {
+pub(super) struct ReconcileQueue {
     /// Each service that is led, by the boot time of its next look.
-    looks: BTreeSet<(u64, ServiceName)>,
+    schedule: BTreeSet<(u64, ServiceName)>,
     /// The count of news at the last look.
-    news: u64,
-    found: BTreeMap<Verdict, u64>,
+    last_report_counter: u64,
+    verdict_counts: BTreeMap<PrimaryVerdict, u64>,
     /// How many services have [`Memory::only_waits`].
-    waiting: u64,
+    waiting_count: u64,
 }
 
-impl Queue {
+impl ReconcileQueue {
     /// Whether so many services wait that the nodes are the likely cause (Q8).
-    pub(super) fn is_crowded(&self) -> bool {
-        self.waiting > FEW_WAIT
+    pub(super) fn is_overloaded(&self) -> bool {
+        self.waiting_count > WAITING_SERVICES_THRESHOLD
     }
 }
 
-impl Roles {
+impl RoleDecider {
     /// The time until the next look is due, unless rows or facts change.
-    pub fn next_look(&self, now: Reading) -> Micros {
-        let first = self.queue.looks.first().map_or(0, |(due_us, _)| *due_us);
+    pub fn time_to_next_pass(&self, now: ClockReading) -> Micros {
+        let first = self.queue.schedule.first().map_or(0, |(due_us, _)| *due_us);
         Micros(first.saturating_sub(now.boottime_us))
     }
 
     /// What the last look found of each primary.
-    pub fn verdicts(&self) -> impl Iterator<Item = Verdict> + '_ {
-        self.services.values().filter_map(|memory| memory.found)
+    pub fn verdicts(&self) -> impl Iterator<Item = PrimaryVerdict> + '_ {
+        self.services.values().filter_map(|memory| memory.last_verdict)
     }
 
     /// How many primaries have each verdict.
-    pub fn verdict_counts(&self) -> impl Iterator<Item = (Verdict, u64)> + '_ {
-        self.queue.found.iter().map(|(verdict, count)| (*verdict, *count)).filter(|it| it.1 > 0)
+    pub fn verdict_counts(&self) -> impl Iterator<Item = (PrimaryVerdict, u64)> + '_ {
+        self.queue
+            .verdict_counts
+            .iter()
+            .map(|(verdict, count)| (*verdict, *count))
+            .filter(|it| it.1 > 0)
     }
 
-    pub(super) fn due(&mut self, view: &View<'_>, touched: Touched) -> BTreeSet<ServiceName> {
+    pub(super) fn due_services(
+        &mut self,
+        view: &LeaderView<'_>,
+        touched: ChangedServices,
+    ) -> BTreeSet<ServiceName> {
         let mut due = match touched {
-            Touched::All => {
+            ChangedServices::All => {
                 view.state.roles().keys().chain(self.services.keys()).cloned().collect()
             }
-            Touched::Only(names) => names,
+            ChangedServices::Only(names) => names,
         };
-        let news = std::mem::replace(&mut self.queue.news, view.facts.news());
-        due.extend(view.facts.with_news_since(news).cloned());
+        let news =
+            std::mem::replace(&mut self.queue.last_report_counter, view.facts.change_count());
+        due.extend(view.facts.services_changed_since(news).cloned());
         let over =
-            self.queue.looks.iter().take_while(|(due_us, _)| *due_us <= view.now.boottime_us);
+            self.queue.schedule.iter().take_while(|(due_us, _)| *due_us <= view.now.boottime_us);
         due.extend(over.map(|(_, name)| name.clone()));
         due
     }
 
-    pub(super) fn take_out(&mut self, name: &ServiceName) -> Box<Memory> {
+    pub(super) fn dequeue(&mut self, name: &ServiceName) -> Box<ServiceMemory> {
         let Some((name, memory)) = self.services.remove_entry(name) else { return Box::default() };
-        self.queue.looks.remove(&(memory.due_us, name));
-        self.queue.waiting -= u64::from(memory.only_waits);
-        if let Some(count) = memory.found.and_then(|found| self.queue.found.get_mut(&found)) {
+        self.queue.schedule.remove(&(memory.due_us, name));
+        self.queue.waiting_count -= u64::from(memory.is_only_waiting);
+        if let Some(count) =
+            memory.last_verdict.and_then(|found| self.queue.verdict_counts.get_mut(&found))
+        {
             *count -= 1;
         }
         memory
     }
 
     /// Without the time of a look, the service waits for a change of its rows.
-    pub(super) fn put_back(
+    pub(super) fn requeue(
         &mut self,
         name: ServiceName,
-        mut memory: Box<Memory>,
-        looked: Option<Reading>,
+        mut memory: Box<ServiceMemory>,
+        reconciled_at: Option<ClockReading>,
     ) {
-        self.queue.waiting += u64::from(memory.only_waits);
-        if let Some(now) = looked {
-            let crowd = self.queue.waiting.saturating_sub(FEW_WAIT) * u64::from(memory.only_waits);
-            let wait = Micros(crowd * PER_WAITING.0).min(calm::LONGEST_OF_RESTING);
-            memory.due_us = now.boottime_us + memory.rest.map_or(wait, |rest| rest.left(now)).0;
-            self.queue.looks.insert((memory.due_us, name.clone()));
+        self.queue.waiting_count += u64::from(memory.is_only_waiting);
+        if let Some(now) = reconciled_at {
+            let crowd = self.queue.waiting_count.saturating_sub(WAITING_SERVICES_THRESHOLD)
+                * u64::from(memory.is_only_waiting);
+            let wait = Micros(crowd * DELAY_PER_WAITING_SERVICE.0)
+                .min(idle::MAX_IDLE_PERIOD_WITH_IDLE_AGENTS);
+            memory.due_us =
+                now.boottime_us + memory.idle_period.map_or(wait, |rest| rest.remaining(now)).0;
+            self.queue.schedule.insert((memory.due_us, name.clone()));
         }
-        if let Some(found) = memory.found {
-            *self.queue.found.entry(found).or_default() += 1;
+        if let Some(found) = memory.last_verdict {
+            *self.queue.verdict_counts.entry(found).or_default() += 1;
         }
         self.services.insert(name, memory);
     }

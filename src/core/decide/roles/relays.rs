@@ -4,68 +4,79 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Action, Look};
-use crate::agent::SILENT_MS;
-use crate::command::{Command, RoleCommand};
-use crate::decide::health::Health;
-use crate::decide::streams::lags;
+use super::{ReconcileAction, ReconcilePass};
+use crate::agent::STREAM_SILENT_MS;
+use crate::command::{RoleCommand, StateCommand};
+use crate::decide::health::ServiceHealth;
+use crate::decide::streams::is_lagging;
 use crate::id::InstanceName;
 use crate::reason;
 use crate::reason::Reason;
-use crate::role::observe::{Observation, Run};
-use crate::state::role::relays::Chains;
-use crate::time::{Micros, Reading};
+use crate::role::observe::{Observation, ServerRunState};
+use crate::state::role::relays::RelayTopology;
+use crate::time::{ClockReading, Micros};
 
 /// A new relay gets its own stream within this time, and an agent restarts within it.
-const AWAY_FOR: Micros = Micros::from_ms(3_000);
-const LAGS_FOR: Micros = Micros::from_ms(10_000);
-const LAG_MS: u64 = 5_000;
+const RELAY_ABSENCE_TIMEOUT: Micros = Micros::from_ms(3_000);
+const RELAY_LAG_TIMEOUT: Micros = Micros::from_ms(10_000);
+const LAG_THRESHOLD_MS: u64 = 5_000;
 /// A replaced relay is passed over for so long. On a line that is too slow, each relay lags.
-const PASSED_OVER_FOR: Micros = Micros::from_ms(300_000);
+const REPLACED_RELAY_COOLDOWN: Micros = Micros::from_ms(300_000);
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Memory {
+pub(super) struct RelayHistory {
     /// Since when each relay has a fault.
-    faulty: BTreeMap<InstanceName, Reading>,
-    replaced: BTreeMap<InstanceName, Reading>,
+    faulty_since: BTreeMap<InstanceName, ClockReading>,
+    replaced_at: BTreeMap<InstanceName, ClockReading>,
 }
 
-fn receives(seen: &Observation) -> bool {
-    seen.run == Run::Standby
-        && seen.receiver.as_ref().is_some_and(|it| it.streams && it.silent_ms < SILENT_MS)
+fn is_receiving_wal(seen: &Observation) -> bool {
+    seen.run_state == ServerRunState::Standby
+        && seen
+            .receiver
+            .as_ref()
+            .is_some_and(|it| it.is_streaming && it.silent_ms < STREAM_SILENT_MS)
 }
 
-impl Health<'_> {
-    fn is_behind(&self, seen: &Observation) -> bool {
-        self.seen(self.primary).is_some_and(|primary| lags(primary, Some(seen)))
-            || seen.position.is_some_and(|at| self.behind_ms(at) >= LAG_MS)
+impl ServiceHealth<'_> {
+    fn lags_as_relay(&self, seen: &Observation) -> bool {
+        self.fresh_report(self.primary).is_some_and(|primary| is_lagging(primary, Some(seen)))
+            || seen.position.is_some_and(|at| self.behind_ms(at) >= LAG_THRESHOLD_MS)
     }
 }
 
-impl Look<'_> {
-    pub(super) fn relays(&mut self) -> Action {
-        let Some((relays, reason)) = self.other_relays() else { return Action::Fine };
+impl ReconcilePass<'_> {
+    pub(super) fn reconcile_relays(&mut self) -> ReconcileAction {
+        let Some((relays, reason)) = self.next_relay_set() else { return ReconcileAction::Fine };
         let names = Vec::from_iter(relays.iter().map(InstanceName::as_str)).join(", ");
         let text = format!(
             "{reason}; changing the relays (standbys from which other standbys \
             stream) to [{names}]"
         );
         let command = RoleCommand::ChooseRelays { epoch: self.role.epoch, relays, reason };
-        Action::Do(Command::Role(self.name.clone(), command), text)
+        ReconcileAction::Do(StateCommand::Role(self.name.clone(), command), text)
     }
 
     /// One change of the relays, with its reason.
-    fn other_relays(&mut self) -> Option<(BTreeSet<InstanceName>, Reason)> {
+    fn next_relay_set(&mut self) -> Option<(BTreeSet<InstanceName>, Reason)> {
         let state = self.view.state;
-        self.spec.policy.relays.filter(|_| self.has_facts)?;
-        let (annex, upkeep) = (state.annexes().get(self.name), state.upkeep().get(self.name));
-        let chains =
-            Chains::of(self.spec, self.role, annex.map(|it| &**it), upkeep.map(|it| &**it))?;
-        let health =
-            Health::of(self.view, self.name).ok().filter(|it| it.open_role_change().is_none())?;
-        let primary = health.seen(health.primary).filter(|it| it.run == Run::Primary)?;
-        let chosen = BTreeSet::from_iter(chains.chosen().cloned());
-        self.memory.relays.faulty.retain(|it, _| chosen.contains(it));
+        self.spec.policy.relays.filter(|_| self.has_collected_reports)?;
+        let (extras, maintenance) =
+            (state.extras().get(self.name), state.maintenance().get(self.name));
+        let chains = RelayTopology::of(
+            self.spec,
+            self.role,
+            extras.map(|it| &**it),
+            maintenance.map(|it| &**it),
+        )?;
+        let health = ServiceHealth::of(self.view, self.name)
+            .ok()
+            .filter(|it| it.open_role_change().is_none())?;
+        let primary = health
+            .fresh_report(health.primary)
+            .filter(|it| it.run_state == ServerRunState::Primary)?;
+        let chosen = BTreeSet::from_iter(chains.chosen_relays().cloned());
+        self.memory.relays.faulty_since.retain(|it, _| chosen.contains(it));
         // PostgreSQL synchronizes logical slots only to a standby that streams from the primary.
         if primary.gauges.has_failover_slots {
             return (!chosen.is_empty())
@@ -79,29 +90,34 @@ impl Look<'_> {
             let mut others = chosen.clone();
             others.retain(is_elsewhere);
             let present = chosen.difference(&others).find(|it| self.spec.instance(it).is_some());
-            let (next, reason) = self.relay_of(chains, &health, region, present)?;
+            let (next, reason) = self.choose_region_relay(chains, &health, region, present)?;
             others.extend(next);
             Some((others, reason))
         })
     }
 
     /// `None`: the region keeps its relay, or stays without one.
-    fn relay_of(
+    fn choose_region_relay(
         &mut self,
-        chains: Chains<'_>,
-        health: &Health<'_>,
+        chains: RelayTopology<'_>,
+        health: &ServiceHealth<'_>,
         region: &str,
         present: Option<&InstanceName>,
     ) -> Option<(Option<InstanceName>, Reason)> {
-        let (now, Memory { faulty, replaced }) = (self.view.now, &mut self.memory.relays);
-        replaced.retain(|_, at| now.since(*at) < PASSED_OVER_FOR);
-        let direct =
-            |name| health.seen(name).filter(|it| receives(it) && it.follows(health.primary));
+        let (now, RelayHistory { faulty_since, replaced_at }) =
+            (self.view.now, &mut self.memory.relays);
+        replaced_at.retain(|_, at| now.since(*at) < REPLACED_RELAY_COOLDOWN);
+        let direct = |name| {
+            health
+                .fresh_report(name)
+                .filter(|it| is_receiving_wal(it) && it.is_following(health.primary))
+        };
         let here = self.spec.instances.iter().filter(|it| it.locality.region == region);
         let ranked = here.filter(|it| Some(&it.name) != present).filter_map(|one| {
-            let (name, count) = (&one.name, chains.behind(&one.name).len());
-            let seen = health.seen(name).filter(|it| receives(it) && count > 0)?;
-            let (is_untried, keeps_up) = (!replaced.contains_key(name), !health.is_behind(seen));
+            let (name, count) = (&one.name, chains.downstream_standbys(&one.name).len());
+            let seen = health.fresh_report(name).filter(|it| is_receiving_wal(it) && count > 0)?;
+            let (is_untried, keeps_up) =
+                (!replaced_at.contains_key(name), !health.lags_as_relay(seen));
             // A standby behind a relay has yet to show that it reaches the primary.
             (is_untried || direct(name).is_some() && keeps_up)
                 .then_some(((keeps_up, count, is_untried, one.priority), std::cmp::Reverse(name)))
@@ -111,21 +127,22 @@ impl Look<'_> {
             return Some((Some(best?.1), reason!(region_without_relay, region)));
         };
         let (limit, reason) = match direct(relay) {
-            None => (AWAY_FOR, reason!(relay_away, relay)),
-            Some(seen) if health.is_behind(seen) && best.is_some() => {
-                (LAGS_FOR, reason!(relay_lags, relay))
+            None => (RELAY_ABSENCE_TIMEOUT, reason!(relay_away, relay)),
+            Some(seen) if health.lags_as_relay(seen) && best.is_some() => {
+                (RELAY_LAG_TIMEOUT, reason!(relay_lags, relay))
             }
             Some(_) => {
-                faulty.remove(relay);
+                faulty_since.remove(relay);
                 let ((keeps_up, count, is_untried, _), other) = best?;
-                let is_better = keeps_up && is_untried && count > chains.behind(relay).len();
+                let is_better =
+                    keeps_up && is_untried && count > chains.downstream_standbys(relay).len();
                 return is_better.then(|| (Some(other), reason!(relay_serves_fewer, relay)));
             }
         };
-        if now.since(*faulty.entry(relay.clone()).or_insert(now)) < limit {
+        if now.since(*faulty_since.entry(relay.clone()).or_insert(now)) < limit {
             return None;
         }
-        replaced.insert(relay.clone(), now);
+        replaced_at.insert(relay.clone(), now);
         Some((best.map(|(_, name)| name), reason))
     }
 }

@@ -3,46 +3,46 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::Look;
+use super::ReconcilePass;
 use super::verdict::is_fresh;
 use crate::role::observe::Observation;
-use crate::time::{Micros, Reading};
+use crate::time::{ClockReading, Micros};
 
 /// How finely ages are told: parts of the limit.
-const PARTS: u64 = 16;
+const SAMPLES_PER_RPO: u64 = 16;
 
 /// Where the WAL of the primary ended, and when; the oldest first.
-pub(super) type Heads = VecDeque<(u64, Reading)>;
+pub(super) type WalEndSamples = VecDeque<(u64, ClockReading)>;
 
-impl Look<'_> {
+impl ReconcilePass<'_> {
     /// The regions whose best standby is older than the policy wants, with its age in milliseconds.
-    pub(super) fn old_regions(&mut self, primary: &Observation) -> Vec<(String, u64)> {
+    pub(super) fn regions_beyond_rpo(&mut self, primary: &Observation) -> Vec<(String, u64)> {
         let limit = self.spec.policy.placement.rpo_ms;
         let Some(head) = primary.position.filter(|_| limit > 0) else {
-            self.memory.heads.clear();
+            self.memory.primary_wal_history.clear();
             return Vec::new();
         };
-        self.note_head(head.end.0, Micros::from_ms(limit / PARTS));
+        self.sample_wal_end(head.end.0, Micros::from_ms(limit / SAMPLES_PER_RPO));
         let (now, facts) = (self.view.now, self.view.facts);
         let holder = self.role.holder.as_ref().and_then(|holder| self.spec.instance(holder));
         let home = holder.map(|one| &one.locality.region);
         let mut newest: BTreeMap<&String, u64> = BTreeMap::new();
         for one in self.spec.instances.iter().filter(|one| Some(&one.locality.region) != home) {
-            let fact = facts.of(self.name, &one.name).filter(|fact| is_fresh(fact, now));
+            let fact = facts.latest_report(self.name, &one.name).filter(|fact| is_fresh(fact, now));
             let at = fact.and_then(|fact| fact.observation.position).map_or(0, |at| at.end.0);
             let best = newest.entry(&one.locality.region).or_default();
             *best = at.max(*best);
         }
         let age = |at: u64| {
-            let missing = self.memory.heads.iter().find(|(head, _)| *head > at);
+            let missing = self.memory.primary_wal_history.iter().find(|(head, _)| *head > at);
             missing.map_or(0, |(_, since)| now.since(*since).as_ms())
         };
         let ages = newest.into_iter().map(|(region, at)| (region.clone(), age(at)));
         ages.filter(|(_, age)| *age > limit).collect()
     }
 
-    fn note_head(&mut self, head: u64, each: Micros) {
-        let (now, heads) = (self.view.now, &mut self.memory.heads);
+    fn sample_wal_end(&mut self, head: u64, each: Micros) {
+        let (now, heads) = (self.view.now, &mut self.memory.primary_wal_history);
         // A new primary has a history of its own.
         if heads.back().is_some_and(|(last, _)| *last > head) {
             heads.clear();
@@ -52,7 +52,7 @@ impl Look<'_> {
             heads.push_back((head, now));
         }
         // One more than the limit has parts: what is older is above it in any case.
-        while heads.len() > 2 * PARTS as usize {
+        while heads.len() > 2 * SAMPLES_PER_RPO as usize {
             heads.pop_front();
         }
     }

@@ -1,14 +1,14 @@
 //! Standbys of a primary that serves: whether it is cut off from them, and what people are told of
 //! those that do not keep up.
 
-use super::verdict::{self, Finding, Verdict};
-use super::{Action, Look};
+use super::verdict::{self, PrimaryDiagnosis, PrimaryVerdict};
+use super::{ReconcileAction, ReconcilePass};
 use crate::decide::replay::LAGGING_BYTES;
-use crate::decide::streams::lags;
+use crate::decide::streams::is_lagging;
 use crate::reason;
 use crate::reason::Reason;
-use crate::role::observe::Run;
-use crate::spec::Mode;
+use crate::role::observe::ServerRunState;
+use crate::spec::ReplicationMode;
 use crate::time::Micros;
 
 /// Commits that have waited for this long for standbys that miss their primary do not return by
@@ -16,99 +16,116 @@ use crate::time::Micros;
 const ISOLATED_AFTER: Micros = Micros::from_ms(2_000);
 /// A standby that does not stream for this long is told of: rewinds and clones are shorter, mostly,
 /// and are not standbys.
-const BROKEN_AFTER: Micros = Micros::from_ms(10_000);
+const REPLICATION_BROKEN_AFTER: Micros = Micros::from_ms(10_000);
 
-impl Look<'_> {
+impl ReconcilePass<'_> {
     /// In quorum mode a primary that no standby reaches acknowledges nothing, though it answers.
-    pub(super) fn isolated(&mut self, finding: Finding) -> Finding {
+    pub(super) fn escalate_isolation(&mut self, finding: PrimaryDiagnosis) -> PrimaryDiagnosis {
         let why = match (finding.verdict, self.spec.policy.mode) {
-            (Verdict::Healthy, Mode::Quorum) => self.why_isolated(),
+            (PrimaryVerdict::Healthy, ReplicationMode::Quorum) => self.isolation_evidence(),
             _ => None,
         };
         let Some(why) = why else {
-            self.memory.isolated = None;
+            self.memory.isolated_since = None;
             return finding;
         };
-        let since = *self.memory.isolated.get_or_insert(self.view.now);
+        let since = *self.memory.isolated_since.get_or_insert(self.view.now);
         let silent = Micros::from_ms(self.spec.policy.detection.silent_host_ms);
-        if self.view.now.since(since) < ISOLATED_AFTER.max(silent) || self.is_futile() {
+        if self.view.now.since(since) < ISOLATED_AFTER.max(silent) || self.is_failover_futile() {
             return finding;
         }
-        Finding::new(Verdict::PrimaryIsolated, why)
+        PrimaryDiagnosis::new(PrimaryVerdict::PrimaryIsolated, why)
     }
 
     /// Two kinds of evidence: too few stream from it, and every other instance that reports tried to
     /// reach it and could not.
-    fn why_isolated(&self) -> Option<Reason> {
+    fn isolation_evidence(&self) -> Option<Reason> {
         let holder = self.role.holder.as_ref()?;
         let set = self.role.set.as_ref().filter(|set| !set.is_degraded())?;
-        let own = &self.view.facts.of(self.name, holder)?.observation;
+        let own = &self.view.facts.latest_report(self.name, holder)?.observation;
         let streaming =
-            own.senders.iter().filter(|one| one.streams && set.members.contains(&one.to));
+            own.senders.iter().filter(|one| one.is_streaming && set.members.contains(&one.standby));
         let (have, need) = (streaming.count(), set.k);
-        let others = verdict::others(self.spec, self.name, holder, self.view.facts, self.view.now);
-        let alone = have < need as usize && others.sees.is_empty() && !others.misses.is_empty();
+        let others = verdict::collect_peer_votes(
+            self.spec,
+            self.name,
+            holder,
+            self.view.facts,
+            self.view.now,
+        );
+        let alone =
+            have < need as usize && others.reached_by.is_empty() && !others.missed_by.is_empty();
         alone.then(|| {
-            let missed = &others.misses;
+            let missed = &others.missed_by;
             reason!(isolated, missed, have, need)
         })
     }
 
     /// What is the matter with a primary that stays, or else with its standbys, for people.
-    pub(super) fn standbys(&mut self) -> Action {
-        let futile =
-            self.memory.outlook.why_futile.clone().map(|why| (Verdict::WritesBlocked, why));
-        if let Some((what, why)) = futile.or_else(|| self.impaired()) {
-            self.memory.found = Some(what);
-            return Action::Wait(format!("{what}: {why}"));
+    pub(super) fn report_service_problems(&mut self) -> ReconcileAction {
+        let futile = self
+            .memory
+            .failover_outlook
+            .futility_reason
+            .clone()
+            .map(|why| (PrimaryVerdict::WritesBlocked, why));
+        if let Some((what, why)) = futile.or_else(|| self.primary_impairment()) {
+            self.memory.last_verdict = Some(what);
+            return ReconcileAction::Wait(format!("{what}: {why}"));
         }
-        let Some(holder) = self.role.holder.clone() else { return Action::Fine };
+        let Some(holder) = self.role.holder.clone() else { return ReconcileAction::Fine };
         let now = self.view.now;
-        let Some(fact) = self.view.facts.of(self.name, &holder) else { return Action::Fine };
+        let Some(fact) = self.view.facts.latest_report(self.name, &holder) else {
+            return ReconcileAction::Fine;
+        };
         let (own, fresh) = (&fact.observation, verdict::is_fresh(fact, now));
-        if !fresh || own.run != Run::Primary {
-            return Action::Fine;
+        if !fresh || own.run_state != ServerRunState::Primary {
+            return ReconcileAction::Fine;
         }
         let (mut broken, mut lagging) = (Vec::new(), Vec::new());
         for one in self.spec.instances.iter().filter(|one| one.name != holder) {
-            let fact = self.view.facts.of(self.name, &one.name);
+            let fact = self.view.facts.latest_report(self.name, &one.name);
             let seen =
                 fact.filter(|fact| verdict::is_fresh(fact, now)).map(|fact| &fact.observation);
-            let seen = seen.filter(|seen| seen.run == Run::Standby && !seen.is_delayed());
+            let seen =
+                seen.filter(|seen| seen.run_state == ServerRunState::Standby && !seen.is_delayed());
             let cut_off = seen
                 .is_some_and(|it| self.view.facts.relay_of(self.name, it, &holder).is_none())
-                && !own.feeds(&one.name);
+                && !own.is_streaming_to(&one.name);
             if !cut_off {
-                self.memory.broken.remove(&one.name);
-            } else if now.since(*self.memory.broken.entry(one.name.clone()).or_insert(now))
-                >= BROKEN_AFTER
+                self.memory.not_streaming_since.remove(&one.name);
+            } else if now
+                .since(*self.memory.not_streaming_since.entry(one.name.clone()).or_insert(now))
+                >= REPLICATION_BROKEN_AFTER
             {
                 broken.push(one.name.as_str());
             }
-            if lags(own, seen) {
+            if is_lagging(own, seen) {
                 lagging.push(one.name.as_str());
             }
         }
         if !broken.is_empty() {
-            let (what, who) = (Verdict::ReplicationBroken, broken.join(", "));
-            self.memory.found = Some(what);
-            return Action::Wait(format!(
+            let (what, who) = (PrimaryVerdict::ReplicationBroken, broken.join(", "));
+            self.memory.last_verdict = Some(what);
+            return ReconcileAction::Wait(format!(
                 "{what}: these standbys are running, but not streaming from {holder}: {who}"
             ));
         }
         if !lagging.is_empty() {
-            let (what, who) = (Verdict::StandbyLagging, lagging.join(", "));
-            self.memory.found = Some(what);
+            let (what, who) = (PrimaryVerdict::StandbyLagging, lagging.join(", "));
+            self.memory.last_verdict = Some(what);
             let most = LAGGING_BYTES >> 20;
-            return Action::Wait(format!("{what}: {who} is more than {most} MiB behind {holder}"));
+            return ReconcileAction::Wait(format!(
+                "{what}: {who} is more than {most} MiB behind {holder}"
+            ));
         }
-        if let [(region, age), ..] = &self.old_regions(own)[..] {
-            let (what, limit) = (Verdict::RegionBehind, self.spec.policy.placement.rpo_ms);
-            self.memory.found = Some(what);
-            return Action::Wait(format!(
+        if let [(region, age), ..] = &self.regions_beyond_rpo(own)[..] {
+            let (what, limit) = (PrimaryVerdict::RegionBehind, self.spec.policy.placement.rpo_ms);
+            self.memory.last_verdict = Some(what);
+            return ReconcileAction::Wait(format!(
                 "{what}: region {region} lags by {age} ms; rpo_ms is {limit}"
             ));
         }
-        Action::Fine
+        ReconcileAction::Fine
     }
 }

@@ -66,7 +66,7 @@ fn a_line_that_differs_in_numbers_alone_has_the_same_shape() {
         ("at 0/3000148, ask", "at 1/A0, ask"),
     ];
     for (one, two) in same {
-        assert_eq!(shape(one), shape(two));
+        assert_eq!(mask_numbers(one), mask_numbers(two));
     }
     let other = [
         ("seen by [db1]", "seen by [db2]"),
@@ -74,6 +74,6 @@ fn a_line_that_differs_in_numbers_alone_has_the_same_shape() {
         ("the loss could be unknown ms", "the loss could be 6398 ms"),
     ];
     for (one, two) in other {
-        assert_ne!(shape(one), shape(two));
+        assert_ne!(mask_numbers(one), mask_numbers(two));
     }
 }

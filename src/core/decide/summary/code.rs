@@ -5,7 +5,7 @@ use crate::alert::AlertKind;
 use crate::role::condition::ConditionKind;
 
 /// The agent repairs a gap in the archive by a backup. A gap that lasts longer is critical.
-pub const GAP_HEALS_MS: u64 = 3_600_000;
+pub const ARCHIVE_GAP_CRITICAL_MS: u64 = 3_600_000;
 
 /// How urgent a problem is, the least first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,7 +45,7 @@ macro_rules! codes {
                 match self {
                     $(Self::$code => ($word, Severity::$severity, $alert),)+
                     Self::Condition(kind) => {
-                        let (severity, alert) = of_condition(kind);
+                        let (severity, alert) = classify_condition(kind);
                         (kind.as_str(), severity, alert)
                     }
                 }
@@ -97,7 +97,7 @@ codes! {
     ArchiveBehind "archive_behind" Warning Some(Alert::Backup);
 }
 
-const fn of_condition(kind: ConditionKind) -> (Severity, Option<AlertKind>) {
+const fn classify_condition(kind: ConditionKind) -> (Severity, Option<AlertKind>) {
     use ConditionKind as Kind;
     use Severity::{Critical, Warning};
     let (severity, alert) = match kind {
@@ -179,7 +179,7 @@ impl Code {
 
     /// Whether planned work on the service's hosts explains it. No maintenance excuses a second primary, lost
     /// commits, or a fault of the backups.
-    pub const fn yields_to_maintenance(self) -> bool {
+    pub const fn is_excused_by_maintenance(self) -> bool {
         use AlertKind::{
             Approval, Archive, Backup, Certificate, DrillFailed, Failover, RepeatedFailure,
         };

@@ -5,39 +5,39 @@
 use super::value::Lag;
 use crate::id::Epoch;
 use crate::role::Lsn;
-use crate::time::Reading;
+use crate::time::ClockReading;
 
 /// Above this count the samples are thinned. Those of a year fit.
 const MAX_SAMPLES: usize = 400;
 /// Thinning adds at most one part in so many to a lag.
-const PRECISION: u64 = 8;
+const THINNING_PRECISION: u64 = 8;
 
 /// Where the WAL of one primary has ended.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WalHistory {
     epoch: Epoch,
     /// Rising positions, each with the last time at which the primary reported it.
-    samples: Vec<(Lsn, Reading)>,
+    samples: Vec<(Lsn, ClockReading)>,
 }
 
 impl WalHistory {
     /// A new primary has a history of its own.
-    pub fn keep_only(&mut self, epoch: Epoch) {
+    pub fn reset_if_new_epoch(&mut self, epoch: Epoch) {
         if std::mem::replace(&mut self.epoch, epoch) != epoch {
             self.samples.clear();
         }
     }
 
     /// `slowest` is the oldest position whose lag may be asked for.
-    pub fn add(&mut self, end: Lsn, at: Reading, slowest: Lsn) {
+    pub fn add(&mut self, end: Lsn, at: ClockReading, slowest: Lsn) {
         self.samples.truncate(self.samples.partition_point(|(known, _)| *known < end));
         self.samples.push((end, at));
-        self.samples.drain(..self.count_within(slowest).saturating_sub(1));
+        self.samples.drain(..self.count_samples_up_to(slowest).saturating_sub(1));
         if self.samples.len() > MAX_SAMPLES {
             let mut kept = vec![self.samples[0]];
             for pair in self.samples[1..].windows(2) {
                 let (before, after) = (kept[kept.len() - 1].1, pair[1].1);
-                if after.since(before).0 > at.since(after).0 / PRECISION {
+                if after.since(before).0 > at.since(after).0 / THINNING_PRECISION {
                     kept.push(pair[0]);
                 }
             }
@@ -48,7 +48,7 @@ impl WalHistory {
 
     /// `None`: the primary has not reported.
     pub fn lag_of(&self, received: Lsn) -> Option<Lag> {
-        let ((end, at), count) = (self.samples.last()?, self.count_within(received));
+        let ((end, at), count) = (self.samples.last()?, self.count_samples_up_to(received));
         Some(Lag {
             bytes: end.0.saturating_sub(received.0),
             ms: at.since(self.samples[count.saturating_sub(1)].1).as_ms(),
@@ -56,7 +56,7 @@ impl WalHistory {
         })
     }
 
-    fn count_within(&self, position: Lsn) -> usize {
+    fn count_samples_up_to(&self, position: Lsn) -> usize {
         self.samples.partition_point(|(known, _)| *known <= position)
     }
 }
@@ -69,7 +69,7 @@ mod tests {
     fn after(seconds: u64, slowest: impl Fn(u64) -> u64) -> WalHistory {
         let mut history = WalHistory::default();
         for second in 1..=seconds {
-            history.add(Lsn(second), Reading::at_us(second * 1_000_000), Lsn(slowest(second)));
+            history.add(Lsn(second), ClockReading::at_us(second * 1_000_000), Lsn(slowest(second)));
         }
         history
     }

@@ -3,21 +3,21 @@
 use std::collections::BTreeMap;
 
 use super::code::{Code, Severity};
-use super::evidence::Evidence;
-use super::value::Problem;
-use crate::calendar::{Span, utc};
+use super::evidence::HealthEvidence;
+use super::value::HealthProblem;
+use crate::calendar::{TimeSpan, format_utc};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
-use crate::role::Armed;
+use crate::role::FencerGuarantee;
 use crate::role::condition::ConditionKind;
-use crate::role::observe::{Observation, Run};
-use crate::state::State;
-use crate::state::drills::{Drill, Outcome, Stage};
+use crate::role::observe::{Observation, ServerRunState};
+use crate::state::ReplicatedState;
+use crate::state::drills::{DrillOutcome, DrillRow, DrillStage};
 use crate::state::windows::Window;
 
 /// Twice PostgreSQL's default `max_wal_size`. A new primary keeps WAL until the old one has rejoined.
-const LEAST_FREE_BYTES: u64 = 2 << 30;
+const MIN_FREE_BYTES: u64 = 2 << 30;
 
 /// The newest drill with a result, for each service: of its failover drills, and of its restore drills.
 pub(in crate::decide) type LastDrills<'a> = BTreeMap<(&'a ServiceName, bool), LastDrill<'a>>;
@@ -25,7 +25,7 @@ pub(in crate::decide) type LastDrills<'a> = BTreeMap<(&'a ServiceName, bool), La
 #[derive(Clone, Copy)]
 pub(in crate::decide) struct LastDrill<'a> {
     id: Revision,
-    pub row: &'a Drill,
+    pub row: &'a DrillRow,
     /// Why it has failed, or has left the primary away from home.
     pub failure: Option<&'a Reason>,
     /// The drill before it had failed too.
@@ -33,13 +33,13 @@ pub(in crate::decide) struct LastDrill<'a> {
 }
 
 /// A drill that an operator has aborted, or that never began, says nothing about its service.
-pub(in crate::decide) fn last_drills(state: &State) -> LastDrills<'_> {
+pub(in crate::decide) fn last_drills(state: &ReplicatedState) -> LastDrills<'_> {
     let mut last = LastDrills::new();
-    for (id, row) in state.drills().iter().filter(|(_, it)| it.stage == Stage::Over) {
+    for (id, row) in state.drills().iter().filter(|(_, it)| it.stage == DrillStage::Over) {
         let failure = match &row.outcome {
-            None | Some((Outcome::NotStarted, _)) => continue,
+            None | Some((DrillOutcome::NotStarted, _)) => continue,
             Some((_, why)) if why.code().is_some_and(|it| it.starts_with("aborted_")) => continue,
-            Some((Outcome::Passed, _)) => row.stranded.as_ref(),
+            Some((DrillOutcome::Passed, _)) => row.stranded.as_ref(),
             Some((_, why)) => row.stranded.as_ref().or(Some(why)),
         };
         let key = (&row.plan.service, row.plan.is_restore());
@@ -50,14 +50,14 @@ pub(in crate::decide) fn last_drills(state: &State) -> LastDrills<'_> {
 }
 
 impl LastDrill<'_> {
-    fn problem(&self) -> Option<Problem> {
+    fn problem(&self) -> Option<HealthProblem> {
         let (id, plan, why) = (self.id, &self.row.plan.name, self.failure?);
         let (severity, what) = match self.follows_failure {
             true => (Severity::Critical, reason!(health_drill_failed_again, id, plan, why)),
             false => (Code::DrillFailed.severity(), reason!(health_drill_failed, id, plan, why)),
         };
-        let problem = Problem::new(Code::DrillFailed, what, reason!(next_repeat_drill, id));
-        Some(Problem { severity, operation: Some(id), ..problem })
+        let problem = HealthProblem::new(Code::DrillFailed, what, reason!(next_repeat_drill, id));
+        Some(HealthProblem { severity, operation: Some(id), ..problem })
     }
 }
 
@@ -65,52 +65,59 @@ impl LastDrill<'_> {
 /// the data's disk alone.
 pub(in crate::decide) fn free_bytes(seen: &Observation) -> Option<u64> {
     let data = (seen.disk_free_bytes > 0).then_some(seen.disk_free_bytes);
-    let least = seen.gauges.least_free_bytes.into_iter().chain(data).min();
-    least.filter(|_| matches!(seen.run, Run::Primary | Run::Standby))
+    let least = seen.gauges.min_free_bytes.into_iter().chain(data).min();
+    least.filter(|_| matches!(seen.run_state, ServerRunState::Primary | ServerRunState::Standby))
 }
 
 /// The problem of an instance whose fencer is not armed.
-pub fn weak_fencer(instance: &InstanceName) -> Problem {
-    Problem::new(Code::FencerWeak, reason!(health_fencer_weak, instance), reason!(next_arm_fencer))
-        .of(instance)
+pub fn weak_fencer_problem(instance: &InstanceName) -> HealthProblem {
+    HealthProblem::new(
+        Code::FencerWeak,
+        reason!(health_fencer_weak, instance),
+        reason!(next_arm_fencer),
+    )
+    .for_instance(instance)
 }
 
-impl Evidence<'_> {
-    pub fn margins(&self, drills: &LastDrills<'_>) -> Vec<Problem> {
+impl HealthEvidence<'_> {
+    pub fn safety_margin_problems(&self, drills: &LastDrills<'_>) -> Vec<HealthProblem> {
         let (service, mut found) = (&self.spec.name, Vec::new());
         for instance in self.spec.instances.iter().map(|it| &it.name) {
-            let Some(seen) = self.report(instance) else { continue };
-            found.extend(self.fencer(instance, seen));
+            let Some(seen) = self.recent_report(instance) else { continue };
+            found.extend(self.fencer_problem(instance, seen));
             let is_low = |free: &u64| {
-                *free < LEAST_FREE_BYTES && seen.condition(ConditionKind::DiskFull).is_none()
+                *free < MIN_FREE_BYTES && seen.condition(ConditionKind::DiskFull).is_none()
             };
             if let Some(free) = free_bytes(seen).filter(is_low) {
                 let what = reason!(
                     health_disk_low,
                     instance,
                     free = free >> 20,
-                    least = LEAST_FREE_BYTES >> 20
+                    least = MIN_FREE_BYTES >> 20
                 );
-                found.push(Problem::new(Code::DiskLow, what, self.make_room()).of(instance));
+                found.push(
+                    HealthProblem::new(Code::DiskLow, what, self.free_space_step())
+                        .for_instance(instance),
+                );
             }
         }
         let last = [false, true].map(|is_restore| drills.get(&(service, is_restore)));
         found.extend(last.into_iter().flatten().filter_map(LastDrill::problem));
         found.extend(self.view.state.windows().values().filter_map(|row| self.missed_drill(row)));
         let tier = self.view.state.tiers().get(&self.spec.policy.placement.tier);
-        let now = Span { from: self.view.wall, until: self.view.wall };
+        let now = TimeSpan { from: self.view.wall, until: self.view.wall };
         if let Some(most_ms) = tier.and_then(|it| it.max_drill_age_ms)
-            && self.view.state.recovery_of(self.spec, now).is_drill_due
+            && self.view.state.availability_summary(self.spec, now).is_drill_due
         {
             let what = reason!(health_drill_due, hours = most_ms.div_ceil(3_600_000));
-            found.push(Problem::new(Code::DrillDue, what, reason!(next_run_drill)));
+            found.push(HealthProblem::new(Code::DrillDue, what, reason!(next_run_drill)));
         }
         found
     }
 
-    fn missed_drill(&self, window: &Window) -> Option<Problem> {
+    fn missed_drill(&self, window: &Window) -> Option<HealthProblem> {
         let plan = &window.schedule().filter(|it| it.plan.service == self.spec.name)?.plan;
-        let opening = window.missed(self.view.wall)?;
+        let opening = window.missed_opening(self.view.wall)?;
         let refused = self.view.state.drills().values().rev().find(|row| {
             (&row.plan.name, &row.plan.service) == (&plan.name, &plan.service)
                 && row.at >= opening.from
@@ -119,20 +126,24 @@ impl Evidence<'_> {
             Some((_, why)) => (why.clone(), reason!(next_drill_list, service = plan.service)),
             None => (reason!(no_probe_asked), reason!(next_start_probe, service = plan.service)),
         };
-        let what = reason!(health_drill_missed, plan = plan.name, at = utc(opening.from), why);
-        Some(Problem { since: Some(opening.until), ..Problem::new(Code::DrillMissed, what, next) })
+        let what =
+            reason!(health_drill_missed, plan = plan.name, at = format_utc(opening.from), why);
+        Some(HealthProblem {
+            since: Some(opening.until),
+            ..HealthProblem::new(Code::DrillMissed, what, next)
+        })
     }
 
-    fn fencer(&self, instance: &InstanceName, seen: &Observation) -> Option<Problem> {
-        let is_weak = self.role?.instances.get(instance)?.fencer == Armed::Weak;
-        let (took_ms, budget_ms) = (seen.guard.slowest_fence_ms, seen.guard.fence_budget_ms);
+    fn fencer_problem(&self, instance: &InstanceName, seen: &Observation) -> Option<HealthProblem> {
+        let is_weak = self.role?.instances.get(instance)?.fencer == FencerGuarantee::Weak;
+        let (took_ms, budget_ms) = (seen.fencer.slowest_fence_ms, seen.fencer.fence_budget_ms);
         // A fence above its budget makes a fencer weak too, and that has another fix.
         let (code, what, next) = if is_weak && took_ms <= budget_ms {
-            return Some(weak_fencer(instance));
+            return Some(weak_fencer_problem(instance));
         } else if took_ms.saturating_mul(2) > budget_ms {
             let next = reason!(next_raise_budget, ms = took_ms.saturating_mul(2));
             (Code::FencerSlow, reason!(health_fencer_slow, instance, took_ms, budget_ms), next)
-        } else if seen.guard.kernel_deadline == Some(false) && seen.guard.watchdog_ms == 0 {
+        } else if seen.fencer.has_kernel_deadline == Some(false) && seen.fencer.watchdog_ms == 0 {
             (
                 Code::FencerNoDeadline,
                 reason!(health_no_deadline, instance),
@@ -144,6 +155,6 @@ impl Evidence<'_> {
         } else {
             return None;
         };
-        Some(Problem::new(code, what, next).of(instance))
+        Some(HealthProblem::new(code, what, next).for_instance(instance))
     }
 }

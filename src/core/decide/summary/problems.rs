@@ -2,24 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use super::code::{Code, GAP_HEALS_MS, Severity};
-use super::evidence::Evidence;
+use super::code::{ARCHIVE_GAP_CRITICAL_MS, Code, Severity};
+use super::evidence::HealthEvidence;
 use super::margins::{LastDrills, last_drills};
-use super::value::{InstanceState, Problem, ServiceSummary, Writes};
-use crate::calendar::Span;
+use super::value::{HealthProblem, InstanceState, ServiceSummary, WriteAvailability};
+use crate::calendar::TimeSpan;
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
-use crate::role::condition::{Condition, ConditionKind};
-use crate::role::observe::{Run, WithoutAgent};
-use crate::role::{Armed, SyncSet};
-use crate::spec::Mode;
-use crate::state::State;
-use crate::state::approvals::{ApprovalRequest, Subject};
+use crate::role::condition::{ConditionKind, InstanceCondition};
+use crate::role::observe::{AgentLossOutcome, ServerRunState};
+use crate::role::{FencerGuarantee, SyncSet};
+use crate::spec::ReplicationMode;
+use crate::state::ReplicatedState;
+use crate::state::approvals::{ApprovalRequest, ApprovalSubject};
 use crate::state::audit::AuditRecord;
-use crate::state::drills::Outcome;
-use crate::state::role::judge::Case;
-use crate::state::version::RECOVERY_LEVEL;
+use crate::state::drills::DrillOutcome;
+use crate::state::role::grant_checks::FailoverEvidence;
+use crate::state::version::DISASTER_RECOVERY_LEVEL;
 use crate::state::windows::WindowKind;
 
 /// A standby that streams and is this far behind, in receiving or in replay, slows a failover.
@@ -29,16 +29,16 @@ const BACKUP_OLD_MS: u64 = 36 * 3_600_000;
 /// A primary archives a segment each minute, but its agent lists a large archive seldom.
 const ARCHIVE_BEHIND_MS: u64 = 3_600_000;
 /// An agent that is refused tries again within seconds, so its refusal is among the newest audit records.
-const NEWEST_RECORDS: usize = 200;
+const AUDIT_RECORDS_SEARCHED: usize = 200;
 
 /// This many outages within [`REPEATED_WITHIN_MS`] are a repeated failure.
 const REPEATED_COUNT: usize = 3;
 const REPEATED_WITHIN_MS: u64 = 3_600_000;
 /// A shorter outage without a failover is a hiccup of a busy disk.
-const COUNTED_FROM_MS: u64 = 2_000;
+const MIN_COUNTED_OUTAGE_MS: u64 = 2_000;
 
 /// Open approval requests, drills and refused agents. Finding them takes one pass over all rows.
-pub(super) struct OpenWork<'a> {
+pub(super) struct ActivityIndex<'a> {
     requests: BTreeMap<&'a str, Vec<ApprovalRequest<'a>>>,
     drills: BTreeMap<&'a ServiceName, Revision>,
     last_drills: LastDrills<'a>,
@@ -46,16 +46,16 @@ pub(super) struct OpenWork<'a> {
     refusals: BTreeMap<&'a str, &'a AuditRecord>,
 }
 
-impl<'a> OpenWork<'a> {
-    pub fn of(state: &'a State) -> Self {
+impl<'a> ActivityIndex<'a> {
+    pub fn of(state: &'a ReplicatedState) -> Self {
         let mut requests = BTreeMap::<_, Vec<_>>::new();
         for request in state.approval_requests().filter(|it| it.is_open) {
             // The request of a pair is shown with its lost site.
-            let site = request.from.filter(|_| request.subject == Subject::Takeover);
+            let site = request.from.filter(|_| request.subject == ApprovalSubject::Takeover);
             requests.entry(site.unwrap_or(request.service.as_str())).or_default().push(request);
         }
         let mut refusals = BTreeMap::new();
-        for record in state.audit().records().rev().take(NEWEST_RECORDS) {
+        for record in state.audit().records().rev().take(AUDIT_RECORDS_SEARCHED) {
             // An accepted agent can still be too late with its part of a role change.
             if matches!(record.outcome.code(), Some("refused" | "refused_times"))
                 && !record.what.starts_with("role.")
@@ -69,32 +69,34 @@ impl<'a> OpenWork<'a> {
     }
 }
 
-pub(super) fn condition(instance: &InstanceName, found: &Condition) -> Reason {
+pub(super) fn describe_condition(instance: &InstanceName, found: &InstanceCondition) -> Reason {
     reason!(health_condition, instance, kind = found.kind.as_str(), detail = found.detail)
 }
 
-impl Evidence<'_> {
+impl HealthEvidence<'_> {
     /// Adds to the cause of an outage, in the order in which an operator needs them.
-    pub fn add_problems(&self, summary: &mut ServiceSummary, open: &OpenWork<'_>) {
-        let mut found = self.aftermath();
-        found.extend(self.operations(summary.writes, open));
-        found.extend(self.protection(summary));
+    pub fn add_problems(&self, summary: &mut ServiceSummary, open: &ActivityIndex<'_>) {
+        let mut found = self.aftermath_problems();
+        found.extend(self.operation_problems(summary.writes, open));
+        found.extend(self.protection_problems(summary));
         let refused = self.refused_agents(open);
-        if self.has_heard_all && (summary.primary.is_some() || summary.writes == Writes::Follows) {
-            found.extend(self.standbys(summary, &refused));
+        if self.has_heard_all
+            && (summary.primary.is_some() || summary.writes == WriteAvailability::Follows)
+        {
+            found.extend(self.standby_problems(summary, &refused));
         }
         found.extend(refused);
-        let passwords = Vec::from_iter(self.sources().map(|(_, it)| it.passwords));
+        let passwords = Vec::from_iter(self.source_reports().map(|(_, it)| it.passwords_checksum));
         if passwords.windows(2).any(|two| two[0] != two[1]) {
-            found.push(Problem::new(
+            found.push(HealthProblem::new(
                 Code::PassfilesDiffer,
                 reason!(passfiles_differ),
                 Reason::NONE,
             ));
         }
-        found.extend(self.conditions(summary));
-        found.extend(self.backups(summary));
-        found.extend(self.margins(&open.last_drills));
+        found.extend(self.condition_problems(summary));
+        found.extend(self.backup_problems(summary));
+        found.extend(self.safety_margin_problems(&open.last_drills));
         found.extend(self.repeated_failures());
         found.extend(self.last_failover());
         found.retain(|it| summary.problems.iter().all(|cause| cause.what != it.what));
@@ -102,60 +104,67 @@ impl Evidence<'_> {
     }
 
     /// In a time of maintenance, a problem that the work explains is at most a warning, and pages no one.
-    pub fn allow_for_maintenance(&self, problems: &mut [Problem]) {
+    pub fn allow_for_maintenance(&self, problems: &mut [HealthProblem]) {
         let is_planned = self.view.state.windows().values().any(|row| {
             row.spec.kind == WindowKind::Maintenance
-                && self.holder().is_some_and(|it| row.spec.selector.matches(self.spec, &it.name))
-                && !row.open_within(Span::of(self.view.wall, 1)).is_empty()
+                && self
+                    .primary_spec()
+                    .is_some_and(|it| row.spec.selector.matches(self.spec, &it.name))
+                && !row.openings_within(TimeSpan::starting_at(self.view.wall, 1)).is_empty()
         });
-        for it in problems.iter_mut().filter(|it| is_planned && it.code.yields_to_maintenance()) {
+        for it in problems.iter_mut().filter(|it| is_planned && it.code.is_excused_by_maintenance())
+        {
             (it.is_planned, it.severity) = (true, it.severity.min(Severity::Warning));
         }
     }
 
-    fn conditions(&self, summary: &ServiceSummary) -> Vec<Problem> {
+    fn condition_problems(&self, summary: &ServiceSummary) -> Vec<HealthProblem> {
         let mut found = Vec::new();
         // A host that does not answer is a problem of its own, and not one of each other instance.
         let all_report = summary.instances.iter().all(|it| it.state != InstanceState::Silent);
         for one in &self.spec.instances {
             let is_primary = summary.primary.as_ref() == Some(&one.name);
-            for held in self.report(&one.name).into_iter().flat_map(|seen| &seen.conditions) {
+            for held in self.recent_report(&one.name).into_iter().flat_map(|seen| &seen.conditions)
+            {
                 let code = Code::Condition(held.kind);
                 let severity = match held.kind {
                     ConditionKind::PeerUnreachable if !all_report => continue,
-                    ConditionKind::ArchiveGap if held.since_ms >= GAP_HEALS_MS => {
+                    ConditionKind::ArchiveGap if held.since_ms >= ARCHIVE_GAP_CRITICAL_MS => {
                         Severity::Critical
                     }
                     ConditionKind::ConnectionsFull if !is_primary => Severity::Warning,
                     _ => code.severity(),
                 };
-                let problem =
-                    Problem::new(code, condition(&one.name, held), self.advice(held.kind));
-                let since = Some(self.ago(held.since_ms));
-                found.push(Problem { severity, since, ..problem.of(&one.name) });
+                let problem = HealthProblem::new(
+                    code,
+                    describe_condition(&one.name, held),
+                    self.condition_next_step(held.kind),
+                );
+                let since = Some(self.wall_time_ago(held.since_ms));
+                found.push(HealthProblem { severity, since, ..problem.for_instance(&one.name) });
             }
         }
         found
     }
 
-    fn repeated_failures(&self) -> Option<Problem> {
+    fn repeated_failures(&self) -> Option<HealthProblem> {
         let (service, now) = (&self.spec.name, self.view.wall);
         let count = (self.view.state.records().get(service)?.outages.iter().rev())
             .take_while(|it| now.0.saturating_sub(it.span.until.0) < REPEATED_WITHIN_MS)
             .filter(|it| it.planned_ms == 0 && !it.is_intended())
-            .filter(|it| it.operation.is_some() || it.span.length_ms() >= COUNTED_FROM_MS)
+            .filter(|it| it.operation.is_some() || it.span.length_ms() >= MIN_COUNTED_OUTAGE_MS)
             .count();
         (count >= REPEATED_COUNT).then(|| {
             let (what, next) =
                 (reason!(health_failures_repeated, count), reason!(next_slo_report, service));
-            Problem::new(Code::FailuresRepeated, what, next)
+            HealthProblem::new(Code::FailuresRepeated, what, next)
         })
     }
 
     /// The detail of most conditions has the way out.
-    fn advice(&self, kind: ConditionKind) -> Reason {
+    fn condition_next_step(&self, kind: ConditionKind) -> Reason {
         match kind {
-            ConditionKind::DiskFull => self.make_room(),
+            ConditionKind::DiskFull => self.free_space_step(),
             ConditionKind::ArchiveFails => reason!(next_repair_archive),
             ConditionKind::ArchiveUnreadable => reason!(next_repair_repository),
             ConditionKind::ArchiveForeign => reason!(next_stop_foreign_writer),
@@ -166,13 +175,13 @@ impl Evidence<'_> {
         }
     }
 
-    pub fn make_room(&self) -> Reason {
+    pub fn free_space_step(&self) -> Reason {
         if self.is_postgres() { reason!(next_make_room) } else { reason!(next_free_disk) }
     }
 
-    fn backups(&self, summary: &ServiceSummary) -> Vec<Problem> {
+    fn backup_problems(&self, summary: &ServiceSummary) -> Vec<HealthProblem> {
         let Some(restorable) = &summary.restorable else { return Vec::new() };
-        let back_up = |code, what| Problem::new(code, what, reason!(next_back_up));
+        let back_up = |code, what| HealthProblem::new(code, what, reason!(next_back_up));
         let (Some(backup), Some((_, until))) =
             (restorable.newest_backup, restorable.windows.last())
         else {
@@ -187,34 +196,44 @@ impl Evidence<'_> {
         let old =
             back_up(Code::BackupOld, reason!(health_backup_old, hours = backup_ms / 3_600_000));
         let behind = reason!(health_archive_behind, minutes = archive_ms / 60_000);
-        let behind = Problem::new(Code::ArchiveBehind, behind, reason!(next_check_archiver));
+        let behind = HealthProblem::new(Code::ArchiveBehind, behind, reason!(next_check_archiver));
         let all = [(backup_ms > BACKUP_OLD_MS, old), (archive_ms > ARCHIVE_BEHIND_MS, behind)];
         all.into_iter().filter_map(|(holds, problem)| holds.then_some(problem)).collect()
     }
 
     /// The agents that the nodes have refused since their last report. Their hosts run.
-    fn refused_agents(&self, open: &OpenWork<'_>) -> Vec<Problem> {
+    fn refused_agents(&self, open: &ActivityIndex<'_>) -> Vec<HealthProblem> {
         let service = &self.spec.name;
         let refused = |instance: &InstanceName| {
             let record = open.refusals.get(&*format!("agent/{service}/{instance}"))?;
-            let last = self.view.facts.of(service, instance);
-            let heard_at = last.map(|fact| self.ago(fact.age(self.view.now).as_ms()));
+            let last = self.view.facts.latest_report(service, instance);
+            let heard_at = last.map(|fact| self.wall_time_ago(fact.age(self.view.now).as_ms()));
             let is_news = heard_at < Some(record.at) && self.silent_quarantine(instance).is_none();
             let why = if record.why.is_empty() { &record.outcome } else { &record.why };
             let what = reason!(health_agent_refused, instance, why);
             let next = reason!(next_read_agent_log, instance);
-            is_news.then(|| Problem::new(Code::AgentRefused, what, next).of(instance))
+            is_news
+                .then(|| HealthProblem::new(Code::AgentRefused, what, next).for_instance(instance))
         };
-        let silent =
-            self.spec.instances.iter().map(|it| &it.name).filter(|it| self.report(it).is_none());
+        let silent = self
+            .spec
+            .instances
+            .iter()
+            .map(|it| &it.name)
+            .filter(|it| self.recent_report(it).is_none());
         // The cause of the outage already reports an expired certificate of the primary's agent.
-        let is_standby = |name: &&InstanceName| self.holder().is_none_or(|it| it.name != **name);
+        let is_standby =
+            |name: &&InstanceName| self.primary_spec().is_none_or(|it| it.name != **name);
         let expired = |name| self.expired_certificate(Some(name).filter(is_standby)?);
         let audited = |name| Some(name).filter(|_| !open.refusals.is_empty()).and_then(refused);
         silent.filter_map(|name| expired(name).or_else(|| audited(name))).collect()
     }
 
-    fn operations(&self, writes: Writes, open: &OpenWork<'_>) -> Vec<Problem> {
+    fn operation_problems(
+        &self,
+        writes: WriteAvailability,
+        open: &ActivityIndex<'_>,
+    ) -> Vec<HealthProblem> {
         let (service, mut found) = (&self.spec.name, Vec::new());
         let requests = open.requests.get(service.as_str()).map_or(&[][..], Vec::as_slice);
         for request in requests {
@@ -223,71 +242,74 @@ impl Evidence<'_> {
             let (kind, need) = (request.kind, terms.map_or(1, |it| it.rules.needed));
             let candidate = self.spec.instance(&request.approval.candidate);
             let what = match (request.subject, candidate) {
-                (Subject::RoleChange(_), Some(it)) => {
+                (ApprovalSubject::RoleChange(_), Some(it)) => {
                     let (to, region) = (&it.name, &it.locality.region);
                     reason!(health_failover_asks, to, region, have, need)
                 }
                 _ => reason!(health_asks, kind, have, need),
             };
-            let next =
-                self.approval_step().filter(|_| matches!(request.subject, Subject::RoleChange(_)));
+            let next = self
+                .approval_step()
+                .filter(|_| matches!(request.subject, ApprovalSubject::RoleChange(_)));
             let next =
                 next.unwrap_or_else(|| reason!(next_approvals_show, service = request.service));
-            let mut problem = Problem::new(Code::ApprovalWaits, what, next);
+            let mut problem = HealthProblem::new(Code::ApprovalWaits, what, next);
             let promotes = matches!(
                 request.subject,
-                Subject::RoleChange(_) | Subject::Takeover | Subject::Source
+                ApprovalSubject::RoleChange(_)
+                    | ApprovalSubject::Takeover
+                    | ApprovalSubject::Source
             );
             if promotes && !writes.is_as_declared() {
                 problem.severity = Severity::Critical;
             }
-            found.push(Problem { operation: Some(request.id()), ..problem });
+            found.push(HealthProblem { operation: Some(request.id()), ..problem });
         }
-        let asks = requests.iter().any(|it| matches!(it.subject, Subject::RoleChange(_)));
-        if let Some(row) = self.role_change().filter(|_| !asks) {
+        let asks = requests.iter().any(|it| matches!(it.subject, ApprovalSubject::RoleChange(_)));
+        if let Some(row) = self.pending_role_change().filter(|_| !asks) {
             let answer = row.approval.as_ref().and_then(|it| it.answer.as_ref());
             let waits = |what| {
                 let next = self.approval_step();
                 let next = next.unwrap_or_else(|| reason!(next_approvals_show, service));
-                Problem::new(Code::RoleChangeWaits, what, next)
+                HealthProblem::new(Code::RoleChangeWaits, what, next)
             };
             found.push(match (answer.filter(|_| row.to.is_none()), self.awaited_replay()) {
                 (Some(answer), _) if answer.granted => waits(reason!(health_awaits_proof)),
                 (Some(answer), _) => waits(reason!(health_denied, by = answer.by)),
                 (None, Some(problem)) => problem,
-                (None, None) => Problem::new(
+                (None, None) => HealthProblem::new(
                     Code::RoleChange,
                     reason!(health_role_change, kind = row.kind.name()),
                     reason!(next_wait_or_explain, service, kind = row.kind.name()),
                 ),
             });
         }
-        let work = self.view.state.upkeep().get(service).and_then(|row| row.open_work());
+        let work = self.view.state.maintenance().get(service).and_then(|row| row.running_task());
         if let Some((work, why)) = work.and_then(|it| Some((it, it.waits_for.as_ref()?))) {
             let what = reason!(health_work_waits, kind = work.kind.name(), id = work.id, why);
-            found.push(Problem::new(Code::WorkWaits, what, reason!(next_end_wait, service)));
+            found.push(HealthProblem::new(Code::WorkWaits, what, reason!(next_end_wait, service)));
         }
-        found.extend(open.drills.get(service).map(|id| self.drill(*id)));
+        found.extend(open.drills.get(service).map(|id| self.drill_problem(*id)));
         found
     }
 
-    fn drill(&self, id: Revision) -> Problem {
+    fn drill_problem(&self, id: Revision) -> HealthProblem {
         let outcome = self.view.state.drills().get(&id).and_then(|row| row.outcome.as_ref());
-        let what = match (Vec::from_iter(self.kept_down()), outcome) {
+        let what = match (Vec::from_iter(self.stopped_by_drill()), outcome) {
             (instances, _) if !instances.is_empty() => {
                 reason!(health_drill_keeps_down, id, instances)
             }
-            (_, Some((Outcome::Aborted | Outcome::Interrupted, why))) => {
+            (_, Some((DrillOutcome::Aborted | DrillOutcome::Interrupted, why))) => {
                 reason!(health_drill_stopped, id, why)
             }
             _ => reason!(health_drill, id),
         };
-        Problem::new(Code::Drill, what, reason!(next_drill_show, id))
+        HealthProblem::new(Code::Drill, what, reason!(next_drill_show, id))
     }
 
-    fn protection(&self, summary: &ServiceSummary) -> Vec<Problem> {
+    fn protection_problems(&self, summary: &ServiceSummary) -> Vec<HealthProblem> {
         let (service, mut found) = (&self.spec.name, Vec::new());
-        let mut add = |code, what, next| found.push(Problem::new(code, what, next));
+        let mut add = |code, what, next| found.push(HealthProblem::new(code, what, next));
         if self.service.quarantine.is_some() {
             add(
                 Code::ServiceQuarantined,
@@ -299,20 +321,20 @@ impl Evidence<'_> {
         if let Some(pause) = &role.paused {
             let (by, why) = (&pause.by, &pause.reason);
             let what = match self.primary_without_agent() {
-                Some(WithoutAgent::KeepsRunning) => reason!(health_paused_disarmed, by, why),
+                Some(AgentLossOutcome::KeepsRunning) => reason!(health_paused_disarmed, by, why),
                 Some(_) => reason!(health_paused_armed, by, why),
                 None => reason!(health_paused, by, why),
             };
             add(Code::Paused, what, reason!(next_resume, service));
         }
-        if let Some(freeze) = self.view.state.freeze_of(service, self.view.wall) {
+        if let Some(freeze) = self.view.state.active_freeze(service, self.view.wall) {
             add(Code::Frozen, reason!(health_frozen, freeze), Reason::NONE);
         }
         if role.set.as_ref().is_some_and(SyncSet::is_degraded) {
             add(Code::CommitsUnprotected, reason!(health_unprotected), reason!(next_start_standby));
         }
-        let tampered = self.primary_report().map_or("", |seen| &seen.tampered);
-        if !tampered.is_empty() && self.spec.policy.mode == Mode::Quorum {
+        let tampered = self.primary_report().map_or("", |seen| &seen.sync_commit_tampering);
+        if !tampered.is_empty() && self.spec.policy.mode == ReplicationMode::Quorum {
             add(Code::CommitsUnprotected, reason!(health_tampered, how = tampered), Reason::NONE);
         }
         let rpo_ms = self.spec.policy.placement.rpo_ms;
@@ -320,7 +342,10 @@ impl Evidence<'_> {
             if let Some(lag) = lag.filter(|lag| lag.ms > rpo_ms) {
                 let what = reason!(health_region_behind, region, lag_ms = lag.ms, rpo_ms);
                 add(Code::RpoExceeded, what, reason!(next_check_link, region));
-            } else if lag.is_none() && self.has_heard_all && summary.lacks_lag_of(region) {
+            } else if lag.is_none()
+                && self.has_heard_all
+                && summary.is_missing_lag_unexplained(region)
+            {
                 let what = reason!(health_region_unknown, region, rpo_ms);
                 add(Code::RpoUnknown, what, reason!(next_check_link, region));
             }
@@ -328,8 +353,11 @@ impl Evidence<'_> {
         if let Some((why, next)) = self.why_rpo_unproven(summary.writes) {
             add(Code::RpoUnproven, reason!(health_rpo_unproven, rpo_ms, why), next);
         }
-        let closed =
-            self.spec.instances.iter().filter(|it| self.view.state.is_closed(&it.locality));
+        let closed = self
+            .spec
+            .instances
+            .iter()
+            .filter(|it| self.view.state.is_in_evacuated_area(&it.locality));
         let instances: Vec<_> = closed.map(|it| &it.name).collect();
         if !instances.is_empty() {
             add(Code::Evacuated, reason!(health_evacuated, instances), Reason::NONE);
@@ -337,33 +365,35 @@ impl Evidence<'_> {
         found
     }
 
-    fn kept_down(&self) -> impl Iterator<Item = &InstanceName> {
-        let both = self.view.state.annexes().get(&self.spec.name).zip(self.role);
+    fn stopped_by_drill(&self) -> impl Iterator<Item = &InstanceName> {
+        let both = self.view.state.extras().get(&self.spec.name).zip(self.role);
         let names = self.spec.instances.iter().map(|one| &one.name);
-        names
-            .filter(move |name| both.is_some_and(|(it, role)| it.keeps_down(self.spec, role, name)))
+        names.filter(move |name| {
+            both.is_some_and(|(it, role)| it.is_stopped_by_drill(self.spec, role, name))
+        })
     }
 
     /// Why the last renewal does not promise the declared hard RPO, with the next step.
-    fn why_rpo_unproven(&self, writes: Writes) -> Option<(Reason, Reason)> {
+    fn why_rpo_unproven(&self, writes: WriteAvailability) -> Option<(Reason, Reason)> {
         let (service, state) = (&self.spec.name, self.view.state);
         self.spec.policy.placement.hard_rpo_ms()?;
-        let case = Case::of(state, service, None).filter(|case| case.hard_rpo().is_none())?;
+        let case =
+            FailoverEvidence::of(state, service, None).filter(|case| case.hard_rpo().is_none())?;
         let (primary, seen) = (case.role.holder.as_ref()?, self.primary_report()?);
         let blocks = seen.condition(ConditionKind::RpoBlocks).is_some();
-        if writes != Writes::Ok && !blocks {
+        if writes != WriteAvailability::Ok && !blocks {
             return None;
         }
-        let annex = state.annexes().get(service).cloned().unwrap_or_default();
-        Some(if annex.rpo_lifted.is_some() {
+        let extras = state.extras().get(service).cloned().unwrap_or_default();
+        Some(if extras.rpo_lifted.is_some() {
             (reason!(rpo_lifted), reason!(next_start_remote_standby))
         } else if case.role.paused.is_some() {
             (reason!(service_paused), reason!(next_resume, service))
-        } else if !seen.tampered.is_empty() {
-            (seen.tampered.as_str().into(), Reason::NONE)
-        } else if !annex.knows(primary, RECOVERY_LEVEL) {
+        } else if !seen.sync_commit_tampering.is_empty() {
+            (seen.sync_commit_tampering.as_str().into(), Reason::NONE)
+        } else if !extras.agent_supports_level(primary, DISASTER_RECOVERY_LEVEL) {
             (reason!(agent_knows_no_block, primary), Reason::NONE)
-        } else if case.last()?.report.armed == Armed::Weak {
+        } else if case.last_renewal()?.report.armed == FencerGuarantee::Weak {
             (reason!(health_fencer_weak, instance = primary), reason!(next_arm_fencer))
         } else if blocks {
             (reason!(rpo_passed), Reason::NONE)
@@ -373,7 +403,11 @@ impl Evidence<'_> {
         })
     }
 
-    fn standbys(&self, summary: &ServiceSummary, refused: &[Problem]) -> Vec<Problem> {
+    fn standby_problems(
+        &self,
+        summary: &ServiceSummary,
+        refused: &[HealthProblem],
+    ) -> Vec<HealthProblem> {
         let (service, mut found) = (&self.spec.name, Vec::new());
         let (mut silent, mut idle, mut lagging) = (Vec::new(), Vec::new(), Vec::new());
         for it in summary.instances.iter().filter(|it| Some(&it.name) != summary.primary.as_ref()) {
@@ -383,7 +417,9 @@ impl Evidence<'_> {
             match (it.state, self.silent_quarantine(instance)) {
                 (_, Some(what)) => {
                     // Without a primary that runs, its data may be the last copy.
-                    let next = match self.primary_report().is_some_and(|it| it.run == Run::Primary)
+                    let next = match self
+                        .primary_report()
+                        .is_some_and(|it| it.run_state == ServerRunState::Primary)
                     {
                         true if self.is_postgres() => {
                             reason!(next_clone_quarantined, service, instance)
@@ -392,24 +428,30 @@ impl Evidence<'_> {
                         true => reason!(next_reset_quarantined, instance),
                         false => reason!(next_explain, service),
                     };
-                    found.push(Problem::new(Code::InstanceQuarantined, what, next).of(instance));
+                    found.push(
+                        HealthProblem::new(Code::InstanceQuarantined, what, next)
+                            .for_instance(instance),
+                    );
                 }
                 // The problem `drill_runs` names it.
-                _ if self.kept_down().any(|it| it == instance) => {}
+                _ if self.stopped_by_drill().any(|it| it == instance) => {}
                 _ if refused.iter().any(|it| it.instance.as_ref() == Some(instance)) => {}
-                (InstanceState::Silent, _) if self.acknowledges_unheard(instance) => {
+                (InstanceState::Silent, _) if self.is_acknowledging_without_agent(instance) => {
                     let (what, next) = (
                         reason!(health_only_agent_silent, instance),
                         reason!(next_read_agent_log, instance),
                     );
-                    found.push(Problem::new(Code::AgentSilent, what, next).of(instance));
+                    found.push(
+                        HealthProblem::new(Code::AgentSilent, what, next).for_instance(instance),
+                    );
                 }
                 (InstanceState::Silent, _) if it.is_old_primary => {}
                 (InstanceState::Silent, _) => silent.push(instance),
                 (InstanceState::Streaming, _) if bytes >= LAGGING_BYTES => lagging.push(instance),
                 (InstanceState::Streaming | InstanceState::Delayed | InstanceState::Ready, _) => {}
                 // That follows from the outage.
-                (InstanceState::Runs(Run::Standby), _) if !summary.writes.is_as_declared() => {}
+                (InstanceState::Runs(ServerRunState::Standby), _)
+                    if !summary.writes.is_as_declared() => {}
                 (state, _) => idle
                     .push((instance, reason!(health_instance, instance, state = state.as_str()))),
             }
@@ -417,8 +459,8 @@ impl Evidence<'_> {
         let (idle, states): (Vec<_>, Vec<_>) = idle.into_iter().unzip();
         let mut add = |code, all: &[&InstanceName], what, next| match all {
             [] => {}
-            [one] => found.push(Problem::new(code, what, next).of(one)),
-            _ => found.push(Problem::new(code, what, next)),
+            [one] => found.push(HealthProblem::new(code, what, next).for_instance(one)),
+            _ => found.push(HealthProblem::new(code, what, next)),
         };
         let (check, explain) =
             (reason!(next_check_hosts, instances = silent), reason!(next_explain, service));

@@ -5,31 +5,31 @@
 
 use std::cmp::Reverse;
 
-use super::evidence::Evidence;
-use crate::decide::health::Health;
-use crate::decide::roles::{flap_control, is_in_scope};
+use super::evidence::HealthEvidence;
+use crate::decide::health::ServiceHealth;
+use crate::decide::roles::{flap_control_reason, is_in_scope};
 use crate::id::InstanceName;
 use crate::reason;
 use crate::reason::Reason;
 use crate::spec::{InstanceSpec, OnViolation, TooFewSync};
-use crate::state::role::judge::{Case, electable};
+use crate::state::role::grant_checks::{FailoverEvidence, check_promotable};
 use crate::state::role::row::ServiceRole;
 
 /// An ordinary failover has promoted a standby within this time.
 const USUAL_FAILOVER_MS: u64 = 15_000;
 
-impl Evidence<'_> {
+impl HealthEvidence<'_> {
     /// The step when only quarantined data is left.
     pub fn last_copy_step(&self) -> Option<Reason> {
         let service = &self.spec.name;
         let is_due = self.view.state.is_down_to_last_copy(service)
-            && !self.role.is_some_and(ServiceRole::admits);
+            && !self.role.is_some_and(ServiceRole::admits_quarantined);
         is_due.then(|| reason!(next_last_copy, service, options = self.freeze_option()))
     }
 
     /// The step while a role change depends on an approval request.
     pub fn approval_step(&self) -> Option<Reason> {
-        let row = self.role_change().filter(|row| row.to.is_none())?;
+        let row = self.pending_role_change().filter(|row| row.to.is_none())?;
         let (asked, service) = (row.approval.as_ref()?, &self.spec.name);
         let (id, to) = (asked.id, &asked.candidate);
         let old = row.from.as_ref().map_or("the former primary", InstanceName::as_str);
@@ -40,7 +40,9 @@ impl Evidence<'_> {
             // Such an approval only lets the failover begin, so it cannot waive a proof.
             Some(_) if asked.without_out || asked.outlasts_renewals() => None,
             Some(_) => {
-                let lacks_proof = Case::of(self.view.state, service, None)?.out(to).is_err();
+                let lacks_proof = FailoverEvidence::of(self.view.state, service, None)?
+                    .fencing_proof(to)
+                    .is_err();
                 lacks_proof.then(|| reason!(next_waive_proof, service, id, old))
             }
         }
@@ -63,12 +65,12 @@ impl Evidence<'_> {
     /// The step for a primary that is dead, hangs, or does not open.
     pub fn failed_primary_step(&self, primary: &InstanceName) -> Reason {
         let service = &self.spec.name;
-        if let Some(row) = self.role_change() {
+        if let Some(row) = self.pending_role_change() {
             let began = self.failover_began().filter(|_| row.to.is_none());
-            let is_stuck = began.is_some_and(|at| at < self.ago(USUAL_FAILOVER_MS));
+            let is_stuck = began.is_some_and(|at| at < self.wall_time_ago(USUAL_FAILOVER_MS));
             return match self.awaited_replay() {
                 Some(replay) => replay.next,
-                None if is_stuck && self.refuses_loss() => {
+                None if is_stuck && self.policy_refuses_loss() => {
                     reason!(next_return_or_restore, primary)
                 }
                 None => reason!(next_wait_or_explain, service, kind = row.kind.name()),
@@ -83,10 +85,10 @@ impl Evidence<'_> {
         let Some(options) = self.failover_options(None) else {
             return reason!(next_start_candidate, primary);
         };
-        if self.refuses_loss() && self.lacks_sync_standbys() {
+        if self.policy_refuses_loss() && self.lacks_sync_standbys() {
             return reason!(next_return_or_restore, primary);
         }
-        match flap_control(self.view, service) {
+        match flap_control_reason(self.view, service) {
             Some(_) => reason!(next_fail_over_flapping, service, primary, options),
             None => reason!(next_fail_over, service, primary, options),
         }
@@ -95,14 +97,14 @@ impl Evidence<'_> {
     /// The step for a primary whose commits wait for the synchronous standby `standby`.
     pub fn missing_standby_step(&self, standby: &InstanceName) -> Reason {
         let service = &self.spec.name;
-        let target = Health::of(self.view, service).ok().and_then(|health| {
+        let target = ServiceHealth::of(self.view, service).ok().and_then(|health| {
             let others = self.spec.instances.iter().filter(|one| one.name != *health.primary);
             let is_ready = |name| {
                 health.can_switch(name).is_ok()
-                    && health.streams(name)
+                    && health.is_streaming(name)
                     && !health.is_catching_up(name)
             };
-            self.preferred(others.filter(|one| is_ready(&one.name)))
+            self.preferred_candidate(others.filter(|one| is_ready(&one.name)))
         });
         if let Some(to) = target {
             let options = self.freeze_option();
@@ -112,7 +114,7 @@ impl Evidence<'_> {
             return reason!(next_start_standby);
         }
         let degrade = reason!(next_degrade, service);
-        match self.report(standby) {
+        match self.recent_report(standby) {
             // The log refuses to replace an instance whose agent is connected.
             Some(_) => reason!(next_fix_standby, service, standby, degrade),
             None => reason!(next_replace_standby, service, standby, degrade),
@@ -123,8 +125,8 @@ impl Evidence<'_> {
     /// only when it has replayed its WAL, which looks like a broken link.
     pub fn blocked_by_rpo_step(&self, primary: &InstanceName) -> Reason {
         let otherwise = reason!(next_lift_rpo, service = self.spec.name);
-        let backlogs = self.spec.remote_heirs(primary).filter_map(|name| {
-            let seen = self.report(name).filter(|it| !it.follows(primary))?;
+        let backlogs = self.spec.remote_successors(primary).filter_map(|name| {
+            let seen = self.recent_report(name).filter(|it| !it.is_following(primary))?;
             Some((seen.replay_lag_bytes >> 20, name)).filter(|(mib, _)| *mib > 0)
         });
         match backlogs.min() {
@@ -135,37 +137,38 @@ impl Evidence<'_> {
 
     /// The options with which `regent failover` can promote a standby now. `None`: no standby that could
     /// take over reports.
-    pub fn failover_options(&self, wanted: Option<&InstanceName>) -> Option<String> {
-        let (role, primary) = (self.role?, self.holder()?);
+    pub fn failover_options(&self, requested: Option<&InstanceName>) -> Option<String> {
+        let (role, primary) = (self.role?, self.primary_spec()?);
         let can_lead = |one: &&InstanceSpec| {
             one.name != primary.name
-                && self.report(&one.name).is_some()
-                && electable(self.spec, role, &one.name).is_ok()
+                && self.recent_report(&one.name).is_some()
+                && check_promotable(self.spec, role, &one.name).is_ok()
         };
         let candidates = || self.spec.instances.iter().filter(can_lead);
         let is_default = |one: &InstanceSpec| {
-            self.spec.is_near(&primary.name, &one.name)
+            self.spec.is_same_region(&primary.name, &one.name)
                 && is_in_scope(self.spec, Some(primary), one)
         };
         if candidates().any(is_default) {
             return Some(self.freeze_option().to_owned());
         }
         // With --to, a failover to another region requests approval before it fences the primary.
-        let to = wanted.filter(|name| candidates().any(|one| one.name == **name));
-        let to = to.or_else(|| self.preferred(candidates()))?;
+        let to = requested.filter(|name| candidates().any(|one| one.name == **name));
+        let to = to.or_else(|| self.preferred_candidate(candidates()))?;
         Some(format!(" --to {to}{}", self.freeze_option()))
     }
 
-    fn preferred<'s>(
+    fn preferred_candidate<'s>(
         &self,
         instances: impl Iterator<Item = &'s InstanceSpec>,
     ) -> Option<&'s InstanceName> {
-        let rank = |one: &InstanceSpec| self.spec.policy.placement.rank(&one.locality.region);
+        let rank =
+            |one: &InstanceSpec| self.spec.policy.placement.region_rank(&one.locality.region);
         instances.min_by_key(|one| (rank(one), Reverse(one.priority))).map(|one| &one.name)
     }
 
     fn freeze_option(&self) -> &'static str {
-        match self.view.state.freeze_of(&self.spec.name, self.view.wall) {
+        match self.view.state.active_freeze(&self.spec.name, self.view.wall) {
             Some(_) => " --override-freeze",
             None => "",
         }
@@ -173,7 +176,7 @@ impl Evidence<'_> {
 
     /// Declaring "ask" would not help, because the stricter policy stays in force until the primary has
     /// confirmed the change.
-    fn refuses_loss(&self) -> bool {
+    fn policy_refuses_loss(&self) -> bool {
         let policy = self.view.state.policy_in_force(&self.spec.name);
         policy.is_some_and(|it| it.loss_bound.on_violation == OnViolation::Refuse)
     }
@@ -181,8 +184,8 @@ impl Evidence<'_> {
     /// Whether too few members of the sync set report to prove that a failover loses nothing.
     fn lacks_sync_standbys(&self) -> bool {
         let names = self.spec.instances.iter().map(|one| &one.name);
-        let reporting = names.filter(|name| self.report(name).is_some());
+        let reporting = names.filter(|name| self.recent_report(name).is_some());
         let set = self.role.and_then(|role| role.set.as_ref());
-        set.is_some_and(|set| !set.is_degraded() && !set.is_met_by(reporting))
+        set.is_some_and(|set| !set.is_degraded() && !set.has_fencing_quorum(reporting))
     }
 }

@@ -3,35 +3,35 @@
 use std::collections::BTreeMap;
 
 use super::code::Code;
-use super::evidence::Evidence;
+use super::evidence::HealthEvidence;
 use super::lag::WalHistory;
-use super::value::{Exposure, InstanceState, InstanceSummary, Lag, Problem};
-use crate::agent::SILENT_MS;
-use crate::decide::health::Health;
+use super::value::{HealthProblem, InstanceState, InstanceSummary, Lag, LossExposure};
+use crate::agent::STREAM_SILENT_MS;
+use crate::decide::health::ServiceHealth;
 use crate::id::InstanceName;
 use crate::reason;
-use crate::role::observe::{Probe, Run};
+use crate::role::observe::{LoginProbeResult, ServerRunState};
 use crate::role::{Lsn, Position, SyncSet};
-use crate::spec::{Engine, InstanceSpec, Mode};
-use crate::state::permits::Answer;
-use crate::state::role::judge::Case;
-use crate::time::{Micros, Reading};
+use crate::spec::{EngineKind, InstanceSpec, ReplicationMode};
+use crate::state::permits::StopCheckResult;
+use crate::state::role::grant_checks::FailoverEvidence;
+use crate::time::{ClockReading, Micros};
 
 /// Twice the time for which a query may hold up replay by PostgreSQL's default.
 const REPLAY_STUCK_MS: u64 = 60_000;
 /// Even an idle primary writes several test commits in this time.
-const UNHEARD_MS: u64 = 15_000;
+const LONG_SILENCE_MS: u64 = 15_000;
 const ONE_TEST_COMMIT_BYTES: u64 = 128;
 
 /// How far each streaming standby has replayed, and when it last advanced or had nothing to replay.
-pub(super) type Replay = BTreeMap<InstanceName, (u64, Reading)>;
+pub(super) type ReplayProgress = BTreeMap<InstanceName, (u64, ClockReading)>;
 
-impl Evidence<'_> {
-    pub fn sample_replay(&self, replay: &mut Replay) {
+impl HealthEvidence<'_> {
+    pub fn sample_replay(&self, replay: &mut ReplayProgress) {
         let streams = |name: &InstanceName| self.state_of(name) == InstanceState::Streaming;
         replay.retain(|name, _| streams(name));
         for name in self.spec.instances.iter().map(|it| &it.name).filter(|name| streams(name)) {
-            let Some(seen) = self.report(name) else { continue };
+            let Some(seen) = self.recent_report(name) else { continue };
             let replayed =
                 seen.position.map_or(0, |at| at.end.0.saturating_sub(seen.replay_lag_bytes));
             if seen.replay_lag_bytes == 0 || replay.get(name).is_none_or(|(was, _)| replayed > *was)
@@ -41,36 +41,41 @@ impl Evidence<'_> {
         }
     }
 
-    pub fn stuck_replay(&self, replay: &Replay) -> Option<Problem> {
+    pub fn stuck_replay(&self, replay: &ReplayProgress) -> Option<HealthProblem> {
         let stuck =
             replay.iter().filter(|(_, (_, at))| self.view.now.since(*at).as_ms() > REPLAY_STUCK_MS);
         let instances: Vec<_> = stuck.map(|(name, _)| name).collect();
         let what = reason!(health_replay_stuck, instances);
-        let problem = Problem::new(Code::ReplayStuck, what, reason!(next_check_replay));
+        let problem = HealthProblem::new(Code::ReplayStuck, what, reason!(next_check_replay));
         match instances[..] {
             [] => None,
-            [one] => Some(problem.of(one)),
+            [one] => Some(problem.for_instance(one)),
             _ => Some(problem),
         }
     }
 
     pub fn sample_wal(&self, history: &mut WalHistory) {
         let Some(role) = self.role else { return };
-        history.keep_only(role.epoch);
-        let fact = self.holder().and_then(|it| self.fact(&it.name));
-        let fact = fact.filter(|it| it.observation.run == Run::Primary);
+        history.reset_if_new_epoch(role.epoch);
+        let fact = self.primary_spec().and_then(|it| self.recent_fact(&it.name));
+        let fact = fact.filter(|it| it.observation.run_state == ServerRunState::Primary);
         let of_source = self
-            .sources()
-            .filter(|(_, it)| it.writable.is_some())
-            .filter_map(|(fact, it)| Some((it.tip?, fact.heard.minus(Micros::from_ms(it.age_ms)))));
-        let own = fact.and_then(|it| Some((it.observation.position?, it.heard)));
+            .source_reports()
+            .filter(|(_, it)| it.writable_host.is_some())
+            .filter_map(|(fact, it)| {
+                Some((
+                    it.furthest_position?,
+                    fact.received_at.minus(Micros::from_ms(it.probe_age_ms)),
+                ))
+            });
+        let own = fact.and_then(|it| Some((it.observation.position?, it.received_at)));
         let Some((position, at)) =
-            own.or(of_source.max_by_key(|(it, at)| (it.in_source(), at.boottime_us)))
+            own.or(of_source.max_by_key(|(it, at)| (it.external_sort_key(), at.boottime_us)))
         else {
             return;
         };
         // The standby's own report is the older one, and is all that is left when the primary dies.
-        let own = |it: &InstanceSpec| self.report(&it.name).and_then(|seen| seen.position);
+        let own = |it: &InstanceSpec| self.recent_report(&it.name).and_then(|seen| seen.position);
         let ends = self.spec.instances.iter().map(|it| own(it).map_or(Lsn(0), |at| at.end));
         history.add(position.end, at, ends.min().unwrap_or_default());
     }
@@ -78,38 +83,41 @@ impl Evidence<'_> {
     pub fn instances(&self, history: &WalHistory) -> Vec<InstanceSummary> {
         let set = self.role.and_then(|role| role.set.as_ref());
         // A primary may have written after its last report.
-        let is_gone = self.primary_report().is_none_or(|seen| seen.run != Run::Primary)
-            && self.sources().all(|(_, it)| it.writable.is_none());
+        let is_gone =
+            self.primary_report().is_none_or(|seen| seen.run_state != ServerRunState::Primary)
+                && self.source_reports().all(|(_, it)| it.writable_host.is_none());
         let or_more = |lag: Lag| Lag { is_lower_bound: lag.is_lower_bound || is_gone, ..lag };
         let lag_of = |at| match history.lag_of(at) {
             // A new leader's own samples begin with its election, and the log reaches further back.
             Some(lag) if lag.is_lower_bound => {
-                let by_log = self.lag_by_log(at).map_or(lag.ms, |it| it.ms);
+                let by_log = self.lag_from_watermarks(at).map_or(lag.ms, |it| it.ms);
                 Some(Lag { ms: lag.ms.max(by_log), ..lag })
             }
-            exact => exact.or_else(|| self.lag_by_log(at)),
+            exact => exact.or_else(|| self.lag_from_watermarks(at)),
         };
-        let health = Health::of(self.view, &self.spec.name);
+        let health = ServiceHealth::of(self.view, &self.spec.name);
         let one = |it: &InstanceSpec| {
-            let last = self.view.facts.of(&self.spec.name, &it.name);
+            let last = self.view.facts.latest_report(&self.spec.name, &it.name);
             // An agent that cannot query its server reports no position, and a backlog of 0.
-            let standby = self
-                .report(&it.name)
-                .filter(|seen| seen.run == Run::Standby && seen.position.is_some());
+            let standby = self.recent_report(&it.name).filter(|seen| {
+                seen.run_state == ServerRunState::Standby && seen.position.is_some()
+            });
             InstanceSummary {
                 name: it.name.clone(),
                 locality: it.locality.clone(),
                 is_sync: set.is_some_and(|set| set.members.contains(&it.name)),
                 relay: self.relay_of(&it.name).cloned(),
-                is_old_primary: self.may_still_lead(&it.name),
-                bundle: self.report(&it.name).and_then(|seen| seen.gauges.bundle),
+                is_old_primary: self.may_still_be_primary(&it.name),
+                ca_bundle_hash: self
+                    .recent_report(&it.name)
+                    .and_then(|seen| seen.gauges.ca_bundle_hash),
                 versions: last.map(|fact| fact.observation.versions.clone()),
                 state: self.state_of(&it.name),
                 report_age_ms: last.map(|fact| fact.age(self.view.now).as_ms()),
-                lag: self.received(&it.name).and_then(lag_of).map(or_more),
+                lag: self.received_lsn(&it.name).and_then(lag_of).map(or_more),
                 replay_bytes: standby.map(|seen| seen.replay_lag_bytes),
-                stop: health.as_ref().map_or_else(
-                    |why| Answer::Waits(why.clone()),
+                stop_check: health.as_ref().map_or_else(
+                    |why| StopCheckResult::Waits(why.clone()),
                     |health| health.may_stop_now(&it.name),
                 ),
             }
@@ -119,16 +127,16 @@ impl Evidence<'_> {
 
     /// A lower bound from the watermarks in the log, for a time of which this leader has no report of the
     /// primary. They are one renewal apart, so a shorter lag stays unknown.
-    fn lag_by_log(&self, received: Lsn) -> Option<Lag> {
-        let health = Health::of(self.view, &self.spec.name).ok()?;
-        let newest = health.marks().last().filter(|it| it.at.epoch == health.role.epoch)?.at;
+    fn lag_from_watermarks(&self, received: Lsn) -> Option<Lag> {
+        let health = ServiceHealth::of(self.view, &self.spec.name).ok()?;
+        let newest = health.watermarks().last().filter(|it| it.at.epoch == health.role.epoch)?.at;
         let ms = health.behind_ms(Position { end: received, ..newest });
         let bytes = newest.end.0.saturating_sub(received.0);
         (ms > 0).then_some(Lag { bytes, ms, is_lower_bound: true })
     }
 
-    pub fn regions(&self, instances: &[InstanceSummary]) -> BTreeMap<String, Option<Lag>> {
-        let Some(home) = self.holder().map(|it| &it.locality.region) else {
+    pub fn lag_by_region(&self, instances: &[InstanceSummary]) -> BTreeMap<String, Option<Lag>> {
+        let Some(home) = self.primary_spec().map(|it| &it.locality.region) else {
             return BTreeMap::new();
         };
         let best = |region: &String| {
@@ -143,23 +151,23 @@ impl Evidence<'_> {
     }
 
     /// `runs_unseen`: the primary may take writes while its agent is silent.
-    pub fn primary_loss(&self, instances: &[InstanceSummary], runs_unseen: bool) -> Exposure {
+    pub fn primary_loss(&self, instances: &[InstanceSummary], runs_unseen: bool) -> LossExposure {
         self.exposure(instances, runs_unseen, |it, primary| it.name != primary.name)
     }
 
-    pub fn region_loss(&self, instances: &[InstanceSummary], runs_unseen: bool) -> Exposure {
-        let case = Case::of(self.view.state, &self.spec.name, None);
+    pub fn region_loss(&self, instances: &[InstanceSummary], runs_unseen: bool) -> LossExposure {
+        let case = FailoverEvidence::of(self.view.state, &self.spec.name, None);
         let is_remote = |it: &InstanceSummary, primary: &InstanceSpec| {
             it.locality.region != primary.locality.region
         };
         // H8: a hard RPO says nothing about a standby that is no witness.
-        let hard_rpo = case
-            .and_then(|it| it.hard_rpo())
-            .filter(|(_, witnesses)| witnesses.iter().any(|name| self.received(name).is_some()));
+        let hard_rpo = case.and_then(|it| it.hard_rpo()).filter(|(_, witnesses)| {
+            witnesses.iter().any(|name| self.received_lsn(name).is_some())
+        });
         match (self.exposure(instances, runs_unseen, is_remote), hard_rpo) {
             // The lag also counts the time in which commits have waited.
-            (Exposure::About(lag), Some((ms, _))) if lag.ms > ms => {
-                Exposure::About(Lag { ms, is_lower_bound: false, ..lag })
+            (LossExposure::About(lag), Some((ms, _))) if lag.ms > ms => {
+                LossExposure::About(Lag { ms, is_lower_bound: false, ..lag })
             }
             (usual, _) => usual,
         }
@@ -170,86 +178,106 @@ impl Evidence<'_> {
         instances: &[InstanceSummary],
         runs_unseen: bool,
         survives: fn(&InstanceSummary, &InstanceSpec) -> bool,
-    ) -> Exposure {
-        let (Some(role), Some(holder)) = (self.role, self.holder()) else {
-            return Exposure::Unknown;
+    ) -> LossExposure {
+        let (Some(role), Some(holder)) = (self.role, self.primary_spec()) else {
+            return LossExposure::Unknown;
         };
         let left: Vec<_> = instances.iter().filter(|it| survives(it, holder)).collect();
         if left.is_empty() {
-            return Exposure::NoStandby;
+            return LossExposure::NoStandby;
         }
-        if role.engine(self.spec, self.view.state.level()) == Engine::Exec {
-            return Exposure::Nothing;
+        if role.engine(self.spec, self.view.state.feature_level()) == EngineKind::Exec {
+            return LossExposure::Nothing;
         }
-        if runs_unseen || role.instances.keys().any(|name| role.is_in_doubt(name)) {
-            return Exposure::Unknown;
+        if runs_unseen || role.instances.keys().any(|name| role.has_untrusted_data(name)) {
+            return LossExposure::Unknown;
         }
         // Each commit is on k members of its set. So it is safe while fewer than k are missing.
         let is_there = |name: &InstanceName| {
-            left.iter().any(|it| it.name == *name) && self.received(name).is_some()
+            left.iter().any(|it| it.name == *name) && self.received_lsn(name).is_some()
         };
         let is_safe =
             |set: &SyncSet| set.members.iter().filter(|it| !is_there(it)).count() < set.k as usize;
-        if self.spec.policy.mode == Mode::Quorum && role.set.as_ref().is_some_and(is_safe) {
+        if self.spec.policy.mode == ReplicationMode::Quorum
+            && role.set.as_ref().is_some_and(is_safe)
+        {
             // A lag says nothing of the commits of a former set.
             let is_covered = role.uncovered_sets.iter().all(is_safe);
             match self.view.facts.commits_wait(&self.spec.name, &holder.name) {
-                Some(true) if is_covered => return Exposure::Nothing,
-                Some(true) | None => return Exposure::Unknown,
+                Some(true) if is_covered => return LossExposure::Nothing,
+                Some(true) | None => return LossExposure::Unknown,
                 Some(false) => {}
             }
         }
         // A lag is measured against the primary's position, which is stale while it answers no query.
-        if self.report(&holder.name).is_some_and(|it| matches!(it.probe, Probe::Failed { .. })) {
-            return Exposure::Unknown;
+        if self
+            .recent_report(&holder.name)
+            .is_some_and(|it| matches!(it.probe, LoginProbeResult::Failed { .. }))
+        {
+            return LossExposure::Unknown;
         }
-        left.iter().filter_map(|it| it.lag).min().map_or(Exposure::Unknown, Exposure::About)
+        left.iter().filter_map(|it| it.lag).min().map_or(LossExposure::Unknown, LossExposure::About)
     }
 
     fn relay_of(&self, name: &InstanceName) -> Option<&InstanceName> {
-        self.view.facts.relay_of(&self.spec.name, self.report(name)?, &self.holder()?.name)
+        self.view.facts.relay_of(
+            &self.spec.name,
+            self.recent_report(name)?,
+            &self.primary_spec()?.name,
+        )
     }
 
     fn state_of(&self, name: &InstanceName) -> InstanceState {
-        let Some(seen) = self.report(name) else { return InstanceState::Silent };
+        let Some(seen) = self.recent_report(name) else { return InstanceState::Silent };
         let row = self.role.and_then(|role| role.instances.get(name));
         // A dead host sends no FIN, so a receiver says for long that it streams.
         let streams = seen.receiver.as_ref().is_some_and(|it| {
             // While the log has no holder, any server that sends WAL may be the primary.
-            let is_of_primary = self.holder().is_none_or(|one| it.from.as_ref() == Some(&one.name));
+            let is_of_primary =
+                self.primary_spec().is_none_or(|one| it.upstream.as_ref() == Some(&one.name));
             (is_of_primary || self.relay_of(name).is_some() || seen.source.is_some())
-                && it.streams
-                && it.silent_ms < SILENT_MS
+                && it.is_streaming
+                && it.silent_ms < STREAM_SILENT_MS
         });
-        match seen.run {
-            Run::Rebuilding => InstanceState::Runs(Run::Rebuilding),
+        match seen.run_state {
+            ServerRunState::Rebuilding => InstanceState::Runs(ServerRunState::Rebuilding),
             _ if row.is_some_and(|it| it.quarantined.is_some()) => InstanceState::Quarantined,
             _ if seen.is_delayed() => InstanceState::Delayed,
-            Run::Standby if seen.has_no_data => InstanceState::Ready,
-            Run::Standby if streams => InstanceState::Streaming,
+            ServerRunState::Standby if seen.has_no_data => InstanceState::Ready,
+            ServerRunState::Standby if streams => InstanceState::Streaming,
             run => InstanceState::Runs(run),
         }
     }
 
     /// Whether a standby still acknowledges WAL, long after the last report of its agent. A dead host sends
     /// no FIN, so the stream alone says nothing.
-    pub fn acknowledges_unheard(&self, name: &InstanceName) -> bool {
+    pub fn is_acknowledging_without_agent(&self, name: &InstanceName) -> bool {
         let Some((seen, end)) = self.primary_report().and_then(|it| Some((it, it.position?.end)))
         else {
             return false;
         };
-        let last = self.view.facts.of(&self.spec.name, name);
-        let is_long_ago = last.is_none_or(|it| it.age(self.view.now).as_ms() > UNHEARD_MS);
+        let last = self.view.facts.latest_report(&self.spec.name, name);
+        let is_long_ago = last.is_none_or(|it| it.age(self.view.now).as_ms() > LONG_SILENCE_MS);
         let is_current = |flushed: Lsn| end.0.saturating_sub(flushed.0) < ONE_TEST_COMMIT_BYTES;
         is_long_ago
-            && seen.senders.iter().any(|it| it.to == *name && it.streams && is_current(it.flushed))
+            && seen
+                .senders
+                .iter()
+                .any(|it| it.standby == *name && it.is_streaming && is_current(it.flush_lsn))
     }
 
     /// How much of the primary's WAL a standby has. A position in another history says nothing.
-    fn received(&self, name: &InstanceName) -> Option<Lsn> {
-        let own = self.report(name).filter(|seen| seen.run == Run::Standby)?.position?;
+    fn received_lsn(&self, name: &InstanceName) -> Option<Lsn> {
+        let own = self
+            .recent_report(name)
+            .filter(|seen| seen.run_state == ServerRunState::Standby)?
+            .position?;
         let senders = self.primary_report().into_iter().flat_map(|seen| &seen.senders);
-        match senders.filter(|it| it.to == *name && it.streams).map(|it| it.flushed).max() {
+        match senders
+            .filter(|it| it.standby == *name && it.is_streaming)
+            .map(|it| it.flush_lsn)
+            .max()
+        {
             Some(flushed) => Some(flushed.max(own.end)),
             None => {
                 let follows = self.state_of(name) == InstanceState::Streaming;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use super::code::{Code, Severity};
 use crate::id::{InstanceName, Locality, Revision, ServiceName};
 use crate::reason::Reason;
-use crate::role::observe::{Restorable, Run};
-use crate::spec::Engine;
+use crate::role::observe::{RestorableRanges, ServerRunState};
+use crate::spec::EngineKind;
 use crate::time::WallMs;
 
 /// The health of one service at one moment.
@@ -15,9 +15,9 @@ pub struct ServiceSummary {
     /// Its name.
     pub service: ServiceName,
     /// What its instances run. Screens choose their columns and terms by it.
-    pub engine: Engine,
+    pub engine: EngineKind,
     /// Whether clients can commit.
-    pub writes: Writes,
+    pub writes: WriteAvailability,
     /// Since when writes are [`Writes::Ok`], or since when they are not.
     pub since: WallMs,
     /// `false`: that began at `since` or earlier, before this leader watched.
@@ -29,20 +29,21 @@ pub struct ServiceSummary {
     /// The lag of the best standby in each region but the primary's; `None`: unknown.
     pub regions: BTreeMap<String, Option<Lag>>,
     /// The acknowledged commits that would go with the primary.
-    pub primary_loss: Exposure,
+    pub primary_loss: LossExposure,
     /// The same for the primary's whole region.
-    pub region_loss: Exposure,
+    pub region_loss: LossExposure,
     /// `None`: the primary is silent, or has no backup program.
-    pub restorable: Option<Restorable>,
+    pub restorable: Option<RestorableRanges>,
     /// Unless writes are ok, the first problem says why.
-    pub problems: Vec<Problem>,
+    pub problems: Vec<HealthProblem>,
 }
 
 impl ServiceSummary {
     /// Whether no standby of this region reports a lag, and neither an outage nor a clone explains that.
-    pub(super) fn lacks_lag_of(&self, region: &str) -> bool {
-        let clones = |it: &InstanceSummary| it.state == InstanceState::Runs(Run::Rebuilding);
-        self.writes == Writes::Ok
+    pub(super) fn is_missing_lag_unexplained(&self, region: &str) -> bool {
+        let clones =
+            |it: &InstanceSummary| it.state == InstanceState::Runs(ServerRunState::Rebuilding);
+        self.writes == WriteAvailability::Ok
             && !self.instances.iter().any(|it| it.locality.region == region && clones(it))
     }
 
@@ -54,7 +55,7 @@ impl ServiceSummary {
 
 /// Whether clients can commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Writes {
+pub enum WriteAvailability {
     /// The primary is open, and a test commit has just returned.
     Ok,
     /// There is evidence that they cannot.
@@ -65,9 +66,9 @@ pub enum Writes {
     Follows,
 }
 
-worded!(Writes { Ok = "ok", Down = "down", Unknown = "unknown", Follows = "follows" });
+worded!(WriteAvailability { Ok = "ok", Down = "down", Unknown = "unknown", Follows = "follows" });
 
-impl Writes {
+impl WriteAvailability {
     /// Whether the service does what it is declared for.
     pub const fn is_as_declared(self) -> bool {
         matches!(self, Self::Ok | Self::Follows)
@@ -76,7 +77,7 @@ impl Writes {
 
 /// One thing that an operator should know.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
+pub struct HealthProblem {
     /// Its kind.
     pub code: Code,
     /// How urgent it is.
@@ -97,7 +98,7 @@ pub struct Problem {
     pub next: Reason,
 }
 
-impl Problem {
+impl HealthProblem {
     /// A problem with the usual severity of its code.
     pub fn new(code: Code, what: Reason, next: Reason) -> Self {
         let (instance, operation, since) = Default::default();
@@ -115,7 +116,7 @@ impl Problem {
     }
 
     /// Whether an operator should read it while writes are down.
-    pub(super) fn bears_on_outage(&self) -> bool {
+    pub(super) fn is_relevant_to_outage(&self) -> bool {
         match self.code {
             Code::Drill => self.what.code() != Some("health_drill_stopped"),
             code => self.severity > Severity::Warning || code.can_prolong_outage(),
@@ -124,7 +125,7 @@ impl Problem {
 
     /// The same about one instance.
     #[must_use]
-    pub fn of(self, instance: &InstanceName) -> Self {
+    pub fn for_instance(self, instance: &InstanceName) -> Self {
         Self { instance: Some(instance.clone()), ..self }
     }
 }
@@ -142,7 +143,7 @@ pub struct Lag {
 
 /// The acknowledged commits that a failure would lose now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Exposure {
+pub enum LossExposure {
     /// Each commit waits for a standby that would survive.
     Nothing,
     /// The lag of the best surviving standby. This is an estimate, and not the bound of a failover.
@@ -153,7 +154,7 @@ pub enum Exposure {
     NoStandby,
 }
 
-impl Exposure {
+impl LossExposure {
     /// The loss as a single number, for a metric. A lower bound is none, because it can be zero however much
     /// is at stake.
     pub const fn known_ms(self) -> Option<u64> {
@@ -179,9 +180,9 @@ pub struct InstanceSummary {
     /// The standby from which it streams, if that is not the primary.
     pub relay: Option<InstanceName>,
     /// The beginning of the SHA-256 of its agent's bundle of authorities.
-    pub bundle: Option<u64>,
+    pub ca_bundle_hash: Option<u64>,
     /// The programs of its last report.
-    pub versions: Option<crate::role::observe::Versions>,
+    pub versions: Option<crate::role::observe::InstanceVersions>,
     /// What it does.
     pub state: InstanceState,
     /// The age of its agent's last report; `None`: this leader has got none.
@@ -191,7 +192,7 @@ pub struct InstanceSummary {
     /// WAL that a standby has received and not replayed; `None`: unknown, or it is the primary.
     pub replay_bytes: Option<u64>,
     /// The stop check for this instance.
-    pub stop: crate::state::permits::Answer,
+    pub stop_check: crate::state::permits::StopCheckResult,
 }
 
 /// What an instance does.
@@ -208,7 +209,7 @@ pub enum InstanceState {
     /// It can start a program that has no data.
     Ready,
     /// None of these.
-    Runs(Run),
+    Runs(ServerRunState),
 }
 
 impl InstanceState {
@@ -220,14 +221,14 @@ impl InstanceState {
             Self::Streaming => "streaming",
             Self::Delayed => "delayed",
             Self::Ready => "ready",
-            Self::Runs(Run::Primary) => "running",
-            Self::Runs(Run::Standby) => "disconnected",
+            Self::Runs(ServerRunState::Primary) => "running",
+            Self::Runs(ServerRunState::Standby) => "disconnected",
             Self::Runs(run) => run.as_str(),
         }
     }
 
     /// Whether it is a standby that does its part.
-    pub const fn replicates(self) -> bool {
+    pub const fn is_working_standby(self) -> bool {
         matches!(self, Self::Streaming | Self::Delayed | Self::Ready)
     }
 }

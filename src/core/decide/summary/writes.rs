@@ -1,28 +1,28 @@
 //! Whether a service takes writes. Only a test commit that has just returned says yes.
 
 use super::code::{Code, Severity};
-use super::evidence::Evidence;
-use super::value::{Problem, Writes};
-use crate::decide::held_routes;
-use crate::decide::roles::View;
-use crate::decide::roles::verdict::{self, Verdict};
+use super::evidence::HealthEvidence;
+use super::value::{HealthProblem, WriteAvailability};
+use crate::decide::failsafe_routes;
+use crate::decide::roles::LeaderView;
+use crate::decide::roles::verdict::{self, PrimaryVerdict};
 use crate::id::InstanceName;
 use crate::limits::AGENT_GRACE_MS;
 use crate::reason;
 use crate::reason::Reason;
-use crate::role::Armed;
+use crate::role::FencerGuarantee;
 use crate::role::condition::ConditionKind;
-use crate::role::observe::{Observation, Run, WithoutAgent};
+use crate::role::observe::{AgentLossOutcome, Observation, ServerRunState};
 use crate::spec::InstanceSpec;
-use crate::state::role::judge::Case;
+use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::role::row::ServiceRole;
 
 /// A test commit counts for this long after it has returned. A resting agent begins one each 3.2 s, and its
 /// report may take 0.7 s more.
-pub const COMMIT_WITHIN_MS: u64 = 4_500;
+pub const MAX_TEST_COMMIT_AGE_MS: u64 = 4_500;
 
 /// Conditions of a primary that keep clients from writing.
-const BLOCK: [ConditionKind; 5] = [
+const WRITE_BLOCKING_CONDITIONS: [ConditionKind; 5] = [
     ConditionKind::RpoBlocks,
     ConditionKind::CommitsWait,
     ConditionKind::WritesRefused,
@@ -30,71 +30,76 @@ const BLOCK: [ConditionKind; 5] = [
     ConditionKind::ApplicationRefused,
 ];
 /// Conditions that keep the agent from testing, while the sessions of clients may work.
-const BLIND: [ConditionKind; 2] = [ConditionKind::LoginRefused, ConditionKind::ConnectionsFull];
+const TEST_BLOCKING_CONDITIONS: [ConditionKind; 2] =
+    [ConditionKind::LoginRefused, ConditionKind::ConnectionsFull];
 
-type Answer = (Writes, Option<Problem>);
+type WriteDiagnosis = (WriteAvailability, Option<HealthProblem>);
 
-fn down(what: Reason, next: Reason) -> Answer {
-    (Writes::Down, Some(Problem::new(Code::WritesDown, what, next)))
+fn down(what: Reason, next: Reason) -> WriteDiagnosis {
+    (WriteAvailability::Down, Some(HealthProblem::new(Code::WritesDown, what, next)))
 }
 
-fn unknown(what: Reason, next: Reason) -> Answer {
-    (Writes::Unknown, Some(Problem::new(Code::WritesUnknown, what, next)))
+fn unknown(what: Reason, next: Reason) -> WriteDiagnosis {
+    (WriteAvailability::Unknown, Some(HealthProblem::new(Code::WritesUnknown, what, next)))
 }
 
 /// Writes are unknown, and that is as urgent as an outage.
-fn maybe_down(what: Reason, next: Reason) -> Answer {
-    let problem = Problem::new(Code::WritesUnknown, what, next);
-    (Writes::Unknown, Some(Problem { severity: Severity::Critical, ..problem }))
+fn maybe_down(what: Reason, next: Reason) -> WriteDiagnosis {
+    let problem = HealthProblem::new(Code::WritesUnknown, what, next);
+    (WriteAvailability::Unknown, Some(HealthProblem { severity: Severity::Critical, ..problem }))
 }
 
-impl Evidence<'_> {
+impl HealthEvidence<'_> {
     /// The answer, with its cause unless it is yes.
-    pub fn writes(&self) -> Answer {
-        if let Some(answer) = self.following() {
+    pub fn diagnose_writes(&self) -> WriteDiagnosis {
+        if let Some(answer) = self.diagnose_follower() {
             return answer;
         }
-        let (writes, cause) = self.by_reports();
+        let (writes, cause) = self.diagnose_from_reports();
         let cause = cause.map(|cause| {
-            let cause = self.with_refusal(writes, cause);
+            let cause = self.refine_cause(writes, cause);
             // A new certificate ends the outage without a failover, unless the primary is fenced already.
             let can_renew = cause.next.code() == Some("next_renew_agent")
                 && self.role.is_some_and(|role| role.fence.is_none());
             let decision = self.last_copy_step().or_else(|| self.approval_step());
-            Problem { next: decision.filter(|_| !can_renew).unwrap_or(cause.next), ..cause }
+            HealthProblem { next: decision.filter(|_| !can_renew).unwrap_or(cause.next), ..cause }
         });
         (writes, cause)
     }
 
     /// A quarantine or an expired certificate explains why the primary's agent does not report.
-    fn with_refusal(&self, writes: Writes, cause: Problem) -> Problem {
-        let Some((role, primary)) = self.role.zip(self.holder().map(|it| &it.name)) else {
+    fn refine_cause(&self, writes: WriteAvailability, cause: HealthProblem) -> HealthProblem {
+        let Some((role, primary)) = self.role.zip(self.primary_spec().map(|it| &it.name)) else {
             return cause;
         };
         if let Some(what) = self.silent_quarantine(primary) {
-            return Problem { what, next: self.failed_primary_step(primary), ..cause };
+            return HealthProblem { what, next: self.failed_primary_step(primary), ..cause };
         }
-        let Some(Problem { what, next, .. }) = self.expired_certificate(primary) else {
+        let Some(HealthProblem { what, next, .. }) = self.expired_certificate(primary) else {
             return cause;
         };
-        let lost_route = self.without_route(role, &what).filter(|_| writes == Writes::Unknown);
-        Problem { what: lost_route.unwrap_or(what), next, ..cause }
+        let lost_route =
+            self.lost_route_reason(role, &what).filter(|_| writes == WriteAvailability::Unknown);
+        HealthProblem { what: lost_route.unwrap_or(what), next, ..cause }
     }
 
     /// A takeover that has begun follows a stop of the source, so clients wait for it.
-    fn following(&self) -> Option<Answer> {
+    fn diagnose_follower(&self) -> Option<WriteDiagnosis> {
         let service = &self.spec.name;
-        if self.view.state.following(service)?.begun.is_some() {
+        if self.view.state.external_primary(service)?.begun.is_some() {
             return Some(down(reason!(health_takeover), reason!(next_explain, service)));
         }
-        let what = match self.sources().find_map(|(_, it)| it.writable.as_ref()) {
+        let what = match self.source_reports().find_map(|(_, it)| it.writable_host.as_ref()) {
             Some(host) => reason!(health_follows, host),
             None => reason!(health_follows_none),
         };
-        Some((Writes::Follows, Some(Problem::new(Code::FollowsSource, what, Reason::NONE))))
+        Some((
+            WriteAvailability::Follows,
+            Some(HealthProblem::new(Code::FollowsSource, what, Reason::NONE)),
+        ))
     }
 
-    fn by_reports(&self) -> Answer {
+    fn diagnose_from_reports(&self) -> WriteDiagnosis {
         let service = &self.spec.name;
         let Some(role) = self.role else {
             return unknown(reason!(health_no_agent), reason!(next_start_agents));
@@ -103,15 +108,16 @@ impl Evidence<'_> {
             let what = reason!(health_cutover, kind = row.goal.name());
             return down(what, reason!(next_database_show, service));
         }
-        let Some(holder) = self.holder() else { return self.without_primary() };
+        let Some(holder) = self.primary_spec() else { return self.diagnose_without_primary() };
         let primary = &holder.name;
-        let found = verdict::of(self.spec, service, primary, self.view.facts, self.view.now);
-        if found.verdict.is_silence() && self.has_heard_all {
-            return down(self.silence_of(holder), self.failed_primary_step(primary));
+        let found =
+            verdict::diagnose_primary(self.spec, service, primary, self.view.facts, self.view.now);
+        if found.verdict.is_host_silent() && self.has_heard_all {
+            return down(self.unreachable_reason(holder), self.failed_primary_step(primary));
         }
         if role.fence.is_some() {
             // E5: without its agent, nothing stops a primary whose fencer a pause has disarmed.
-            return match self.report(primary).is_none() && self.is_disarmed() {
+            return match self.recent_report(primary).is_none() && self.is_disarmed() {
                 true => maybe_down(
                     reason!(health_fenced_disarmed, primary),
                     reason!(next_stop_disarmed, primary),
@@ -119,16 +125,16 @@ impl Evidence<'_> {
                 false => down(reason!(health_fenced, primary), self.failed_primary_step(primary)),
             };
         }
-        match self.report(primary) {
-            Some(_) if found.verdict == Verdict::PrimaryStalled => {
-                let what = reason!(health_stalled, primary, why = found.why);
+        match self.recent_report(primary) {
+            Some(_) if found.verdict == PrimaryVerdict::PrimaryStalled => {
+                let what = reason!(health_stalled, primary, why = found.reason);
                 down(what, self.failed_primary_step(primary))
             }
-            Some(seen) => self.of_reporting(role, primary, seen),
+            Some(seen) => self.diagnose_reporting_primary(role, primary, seen),
             None if !self.has_heard_all => unknown(reason!(health_new_leader), Reason::NONE),
-            None if self.spec.instances.iter().all(|it| self.report(&it.name).is_none()) => {
+            None if self.spec.instances.iter().all(|it| self.recent_report(&it.name).is_none()) => {
                 let (what, next) = (reason!(health_all_silent), reason!(next_check_all_hosts));
-                maybe_down(self.without_route(role, &what).unwrap_or(what), next)
+                maybe_down(self.lost_route_reason(role, &what).unwrap_or(what), next)
             }
             None => {
                 let what = match (found.verdict, self.grace_age_ms(primary)) {
@@ -136,23 +142,26 @@ impl Evidence<'_> {
                         let (ago_s, grace_s) = (ago_ms / 1_000, AGENT_GRACE_MS / 1_000);
                         reason!(health_agent_in_grace, primary, ago_s, grace_s)
                     }
-                    (Verdict::NotEnoughObservers, _) => reason!(health_primary_unseen, primary),
+                    (PrimaryVerdict::NotEnoughObservers, _) => {
+                        reason!(health_primary_unseen, primary)
+                    }
                     _ => reason!(health_agent_silent, primary),
                 };
-                self.of_silent(role, primary, what)
+                self.diagnose_silent_primary(role, primary, what)
             }
         }
     }
 
     /// After a restore of the coordinators, a primary may run that the log does not know.
-    fn without_primary(&self) -> Answer {
+    fn diagnose_without_primary(&self) -> WriteDiagnosis {
         let service = &self.spec.name;
         let explain = reason!(next_explain, service);
         let standbys = self.streaming_from_undeclared();
         if !standbys.is_empty() {
             return unknown(reason!(health_primary_undeclared, standbys), explain);
         }
-        let case = Case::of(self.view.state, service, None).filter(Case::lacks_former_primary);
+        let case = FailoverEvidence::of(self.view.state, service, None)
+            .filter(FailoverEvidence::is_former_primary_missing);
         let former = case.and_then(|case| case.last_known_primary());
         if let Some(former) = former.filter(|it| it.depends_on.is_none()) {
             return maybe_down(
@@ -161,11 +170,14 @@ impl Evidence<'_> {
             );
         }
         let names = self.spec.instances.iter().map(|it| &it.name);
-        let instances = Vec::from_iter(names.clone().filter(|it| self.report(it).is_none()));
+        let instances = Vec::from_iter(names.clone().filter(|it| self.recent_report(it).is_none()));
         if !instances.is_empty() {
             return unknown(reason!(health_no_primary), reason!(next_await_agents, instances));
         }
-        match names.filter_map(|it| self.report(it)).any(|it| it.run == Run::Primary) {
+        match names
+            .filter_map(|it| self.recent_report(it))
+            .any(|it| it.run_state == ServerRunState::Primary)
+        {
             true => unknown(reason!(health_no_primary), explain),
             false => down(reason!(health_no_primary), explain),
         }
@@ -173,20 +185,26 @@ impl Evidence<'_> {
 
     /// Whether a pause has removed the deadline of the primary's fencer.
     fn is_disarmed(&self) -> bool {
-        Case::of(self.view.state, &self.spec.name, None).is_some_and(|it| it.has_renewed_in_pause())
+        FailoverEvidence::of(self.view.state, &self.spec.name, None)
+            .is_some_and(|it| it.has_renewed_in_pause())
     }
 
     /// Clients that ask the agents may still write, so a lost route does not prove that writes are down.
-    fn of_silent(&self, role: &ServiceRole, primary: &InstanceName, why: Reason) -> Answer {
+    fn diagnose_silent_primary(
+        &self,
+        role: &ServiceRole,
+        primary: &InstanceName,
+        why: Reason,
+    ) -> WriteDiagnosis {
         let service = &self.spec.name;
-        if let Some(what) = self.without_route(role, &why) {
+        if let Some(what) = self.lost_route_reason(role, &why) {
             let next = match self.failover_options(None) {
                 Some(options) => reason!(next_get_route_back, instance = primary, service, options),
                 None => reason!(next_check_agent, instance = primary),
             };
             return maybe_down(what, next);
         }
-        let what = match role.lease.is_none() && self.is_hold_confirmed() {
+        let what = match role.lease.is_none() && self.is_failsafe_confirmed() {
             _ if self.is_disarmed() => reason!(health_agent_down_disarmed, why),
             true => reason!(health_route_kept, why),
             false => why,
@@ -196,36 +214,43 @@ impl Evidence<'_> {
 
     /// How long ago the primary's agent was stopped with a grace period (E6), if that has not ended.
     fn grace_age_ms(&self, primary: &InstanceName) -> Option<u64> {
-        let View { state, facts, now, .. } = *self.view;
+        let LeaderView { state, facts, now, .. } = *self.view;
         let is_recorded =
-            Case::of(state, &self.spec.name, None)?.last()?.report.armed == Armed::Weak;
-        let is_requested = self.primary_without_agent() == Some(WithoutAgent::KilledAfterGrace);
-        let age_ms = facts.of(&self.spec.name, primary)?.age(now).as_ms();
+            FailoverEvidence::of(state, &self.spec.name, None)?.last_renewal()?.report.armed
+                == FencerGuarantee::Weak;
+        let is_requested = self.primary_without_agent() == Some(AgentLossOutcome::KilledAfterGrace);
+        let age_ms = facts.latest_report(&self.spec.name, primary)?.age(now).as_ms();
         (is_requested && is_recorded && age_ms < AGENT_GRACE_MS).then_some(age_ms)
     }
 
-    fn is_hold_confirmed(&self) -> bool {
-        let View { state, facts, now, .. } = *self.view;
-        held_routes::left_ms(state, facts, &self.spec.name, now).is_some()
+    fn is_failsafe_confirmed(&self) -> bool {
+        let LeaderView { state, facts, now, .. } = *self.view;
+        failsafe_routes::route_remaining_ms(state, facts, &self.spec.name, now).is_some()
     }
 
     /// Adds to `why` that the primary has lost its write route together with its lease (K9), if it has.
-    fn without_route(&self, role: &ServiceRole, why: &Reason) -> Option<Reason> {
-        if role.lease.is_some() || self.is_hold_confirmed() {
+    fn lost_route_reason(&self, role: &ServiceRole, why: &Reason) -> Option<Reason> {
+        if role.lease.is_some() || self.is_failsafe_confirmed() {
             return None;
         }
-        Some(match held_routes::may_hold(&Case::of(self.view.state, &self.spec.name, None)?) {
-            true => reason!(health_route_gone, why),
-            false => reason!(health_route_not_held, why),
-        })
+        Some(
+            match failsafe_routes::can_outlive_lease(&FailoverEvidence::of(
+                self.view.state,
+                &self.spec.name,
+                None,
+            )?) {
+                true => reason!(health_route_gone, why),
+                false => reason!(health_route_not_held, why),
+            },
+        )
     }
 
     /// The standbys that receive WAL from a server that is not a declared instance.
     fn streaming_from_undeclared(&self) -> Vec<&InstanceName> {
         let streams = |name: &&InstanceName| {
-            self.report(name).and_then(|it| it.receiver.as_ref()).is_some_and(|receiver| {
-                let source = receiver.from.as_ref().and_then(|it| self.spec.instance(it));
-                receiver.streams && source.is_none()
+            self.recent_report(name).and_then(|it| it.receiver.as_ref()).is_some_and(|receiver| {
+                let source = receiver.upstream.as_ref().and_then(|it| self.spec.instance(it));
+                receiver.is_streaming && source.is_none()
             })
         };
         self.spec.instances.iter().map(|it| &it.name).filter(streams).collect()
@@ -233,62 +258,66 @@ impl Evidence<'_> {
 
     /// The time since the primary's last test commit returned; `None`: it failed, or there was none.
     fn commit_age_ms(&self) -> Option<u64> {
-        let fact = self.fact(&self.holder()?.name)?;
-        let commit = fact.observation.canary.as_ref().filter(|it| it.returned == Some(true))?;
+        let fact = self.recent_fact(&self.primary_spec()?.name)?;
+        let commit =
+            fact.observation.test_commit.as_ref().filter(|it| it.succeeded == Some(true))?;
         Some(commit.age_ms.saturating_add(fact.age(self.view.now).as_ms()))
     }
 
     /// The age of the moment from which an outage would count. The last test commit of a resting agent would
     /// add seconds to each switchover, so its last report without a doubt counts.
-    pub fn well_age_ms(&self) -> Option<u64> {
-        let fact = self.fact(&self.holder()?.name)?;
-        match fact.observation.rest_ms {
+    pub fn last_healthy_age_ms(&self) -> Option<u64> {
+        let fact = self.recent_fact(&self.primary_spec()?.name)?;
+        match fact.observation.idle_interval_ms {
             0 => self.commit_age_ms(),
             _ => Some(fact.age(self.view.now).as_ms()),
         }
     }
 
-    fn of_reporting(
+    fn diagnose_reporting_primary(
         &self,
         role: &ServiceRole,
         primary: &InstanceName,
         seen: &Observation,
-    ) -> Answer {
-        let is_without_lease = role.lease.is_none() && role.lapse_counts(self.spec.policy.mode);
-        if seen.run == Run::Down && is_without_lease && role.paused.is_some() {
+    ) -> WriteDiagnosis {
+        let is_without_lease =
+            role.lease.is_none() && role.can_expiry_prove_fencing(self.spec.policy.mode);
+        if seen.run_state == ServerRunState::Down && is_without_lease && role.paused.is_some() {
             let next = reason!(next_resume_to_start, service = self.spec.name);
             return down(reason!(health_down_in_pause, primary), next);
         }
-        if seen.run != Run::Primary {
+        if seen.run_state != ServerRunState::Primary {
             let what = match role.promoted {
                 None => reason!(health_closed, primary),
-                Some(_) => reason!(health_not_running, primary, state = seen.run.as_str()),
+                Some(_) => reason!(health_not_running, primary, state = seen.run_state.as_str()),
             };
-            let what = match why_it_does_not_start(seen) {
+            let what = match start_failure_cause(seen) {
                 Some(why) => reason!(health_cannot_start, what, why),
                 None => what,
             };
             return down(what, self.failed_primary_step(primary));
         }
-        let commits = self.commit_age_ms().is_some_and(|ms| ms <= COMMIT_WITHIN_MS);
-        let is_open = role.routes_open && seen.serving == role.epoch;
+        let commits = self.commit_age_ms().is_some_and(|ms| ms <= MAX_TEST_COMMIT_AGE_MS);
+        let is_open = role.routes_open && seen.serving_epoch == role.epoch;
         let first_of = |kinds: &[ConditionKind]| {
             let mut held = kinds.iter().filter_map(|kind| seen.condition(*kind));
-            let found = held.find(|it| !it.is_of_own_commit)?;
-            Some(super::problems::condition(primary, found))
+            let found = held.find(|it| !it.is_test_commit_locked)?;
+            Some(super::problems::describe_condition(primary, found))
         };
         // A busy disk is called stalled after half a second, while commits may still return.
-        let is_quick = self.commit_age_ms().is_some_and(|ms| ms <= COMMIT_WITHIN_MS / 3);
+        let is_quick = self.commit_age_ms().is_some_and(|ms| ms <= MAX_TEST_COMMIT_AGE_MS / 3);
         let stalled = first_of(&[ConditionKind::DiskStalled]).filter(|_| !is_quick);
         let is_stalled = stalled.is_some();
-        let blocked = stalled.or_else(|| first_of(&BLOCK));
+        let blocked = stalled.or_else(|| first_of(&WRITE_BLOCKING_CONDITIONS));
         if commits && is_open && blocked.is_none() {
-            return (Writes::Ok, None);
+            return (WriteAvailability::Ok, None);
         }
-        if let Some(why) = first_of(&BLIND).filter(|_| is_open && blocked.is_none()) {
+        if let Some(why) =
+            first_of(&TEST_BLOCKING_CONDITIONS).filter(|_| is_open && blocked.is_none())
+        {
             return unknown(why, Reason::NONE);
         }
-        if let Some(answer) = self.without_standbys(role, primary, seen) {
+        if let Some(answer) = self.diagnose_missing_standbys(role, primary, seen) {
             return answer;
         }
         let service = &self.spec.name;
@@ -303,8 +332,10 @@ impl Evidence<'_> {
             None if !is_open => {
                 down(reason!(health_closed, primary), self.failed_primary_step(primary))
             }
-            None => match seen.conditions.iter().find(|it| it.is_of_own_commit) {
-                Some(lock) => unknown(super::problems::condition(primary, lock), Reason::NONE),
+            None => match seen.conditions.iter().find(|it| it.is_test_commit_locked) {
+                Some(lock) => {
+                    unknown(super::problems::describe_condition(primary, lock), Reason::NONE)
+                }
                 None if self.is_postgres() => {
                     unknown(reason!(health_no_commit, primary), reason!(next_explain, service))
                 }
@@ -314,23 +345,25 @@ impl Evidence<'_> {
     }
 
     /// The answer if too few synchronous standbys stream from the primary.
-    fn without_standbys(
+    fn diagnose_missing_standbys(
         &self,
         role: &ServiceRole,
         primary: &InstanceName,
         seen: &Observation,
-    ) -> Option<Answer> {
+    ) -> Option<WriteDiagnosis> {
         let set = role.set.as_ref()?;
-        let streams =
-            |name: &&InstanceName| seen.senders.iter().any(|it| it.streams && it.to == **name);
+        let streams = |name: &&InstanceName| {
+            seen.senders.iter().any(|it| it.is_streaming && it.standby == **name)
+        };
         let (connected, missing): (Vec<_>, Vec<_>) = set.members.iter().partition(streams);
         let (have, need) = (connected.len(), set.k);
         // A standby whose agent reports is the quickest one to bring back.
-        let standby = missing.into_iter().min_by_key(|name| self.report(name).is_none());
+        let standby = missing.into_iter().min_by_key(|name| self.recent_report(name).is_none());
         let standby = standby.filter(|_| have < need as usize)?;
-        let View { facts, now, .. } = *self.view;
-        let mut standbys = verdict::others(self.spec, &self.spec.name, primary, facts, now).misses;
-        standbys.retain(|name| self.has_probed_in_vain(name, primary));
+        let LeaderView { facts, now, .. } = *self.view;
+        let mut standbys =
+            verdict::collect_peer_votes(self.spec, &self.spec.name, primary, facts, now).missed_by;
+        standbys.retain(|name| self.has_failed_probe(name, primary));
         if !standbys.is_empty() {
             let next = reason!(next_check_instance_link, primary, standbys);
             return Some(down(reason!(health_link_down, primary, standbys), next));
@@ -341,20 +374,22 @@ impl Evidence<'_> {
     }
 
     /// Whether the newest probe of this standby got no answer from the primary's address.
-    fn has_probed_in_vain(&self, standby: &str, primary: &InstanceName) -> bool {
+    fn has_failed_probe(&self, standby: &str, primary: &InstanceName) -> bool {
         let one = self.spec.instances.iter().find(|one| one.name.as_str() == standby);
-        let mut sights =
-            one.and_then(|one| self.report(&one.name)).into_iter().flat_map(|it| &it.sights);
+        let mut sights = one
+            .and_then(|one| self.recent_report(&one.name))
+            .into_iter()
+            .flat_map(|it| &it.peer_probes);
         sights.any(|it| it.instance == *primary && it.has_failed())
     }
 
     /// One dead host is not a dead region. A refused connection suggests a live host, but it does not
     /// prove that the server has stopped, because a firewall may have sent it.
-    fn silence_of(&self, holder: &InstanceSpec) -> Reason {
+    fn unreachable_reason(&self, holder: &InstanceSpec) -> Reason {
         let (primary, region) = (&holder.name, &holder.locality.region);
         let there = self.spec.instances.iter().filter(|it| it.locality.region == *region);
         let mut others = there.filter(|it| it.name != *primary).peekable();
-        match others.peek().is_some() && others.all(|it| self.report(&it.name).is_none()) {
+        match others.peek().is_some() && others.all(|it| self.recent_report(&it.name).is_none()) {
             true => reason!(health_region_silent, region, primary),
             false if self.view.facts.is_refused(&self.spec.name, primary, self.view.now) => {
                 reason!(health_host_refuses, primary)
@@ -366,7 +401,7 @@ impl Evidence<'_> {
 
 /// The agent's own account of a server that does not run. It reports `starts_fail` only after several
 /// attempts, so the error of the last attempt has to do until then.
-fn why_it_does_not_start(seen: &Observation) -> Option<&str> {
+fn start_failure_cause(seen: &Observation) -> Option<&str> {
     let causes = [ConditionKind::StartsFail, ConditionKind::DiskFull, ConditionKind::ConfigInvalid];
     let condition = causes.into_iter().find_map(|kind| seen.condition(kind));
     Some(condition.map_or(seen.problem.as_str(), |it| &it.detail)).filter(|why| !why.is_empty())

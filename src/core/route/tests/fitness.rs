@@ -3,38 +3,43 @@
 use super::*;
 use crate::id::Epoch;
 use crate::role::Position;
-use crate::role::condition::Condition;
-use crate::role::observe::{Probe, Receiver};
+use crate::role::condition::InstanceCondition;
+use crate::role::observe::{LoginProbeResult, WalReceiverStatus};
 
 fn standby(lag: u64) -> Observation {
     Observation {
-        run: Run::Standby,
+        run_state: ServerRunState::Standby,
         replay_lag_bytes: lag,
-        receiver: Some(Receiver { from: None, streams: true, silent_ms: 0 }),
-        probe: Probe::Answered(1),
-        check: ":8008".into(),
+        receiver: Some(WalReceiverStatus { upstream: None, is_streaming: true, silent_ms: 0 }),
+        probe: LoginProbeResult::Answered(1),
+        health_check_address: ":8008".into(),
         ..Observation::default()
     }
 }
 
-fn at(ms: u64) -> Reading {
-    Reading::at_us(ms * 1_000)
+fn at(ms: u64) -> ClockReading {
+    ClockReading::at_us(ms * 1_000)
 }
 
 /// Looks at `seen`, said at this moment.
-fn look(judge: &mut Judge, seen: &Observation, ms: u64) -> bool {
-    let fact = Fact { observation: seen.clone(), heard: at(ms), lost: None, called: None };
-    judge.look(Some(&fact), None, at(ms));
+fn look(judge: &mut FitnessTracker, seen: &Observation, ms: u64) -> bool {
+    let fact = InstanceFact {
+        observation: seen.clone(),
+        received_at: at(ms),
+        disconnected_at: None,
+        wake_sent_at: None,
+    };
+    judge.update(Some(&fact), None, at(ms));
     judge.fitness().is_some_and(|fitness| fitness.reads)
 }
 
 /// One that another leader counted out.
-fn out() -> Judge {
-    Judge::resume(Some(Fitness::default()))
+fn out() -> FitnessTracker {
+    FitnessTracker::resume(Some(ReadFitness::default()))
 }
 
 /// One that takes reads, at 1,000 ms.
-fn counted() -> Judge {
+fn counted() -> FitnessTracker {
     let mut judge = out();
     assert!(!look(&mut judge, &standby(0), 0));
     assert!(look(&mut judge, &standby(0), 1_000));
@@ -58,12 +63,18 @@ fn a_standby_that_is_well_for_a_while_takes_reads() {
 
 #[test]
 fn what_is_no_standby_is_out_at_once_and_what_may_pass_only_if_it_lasts() {
-    for run in [Run::Down, Run::Starting, Run::Primary, Run::Stopping, Run::Rebuilding] {
-        let seen = Observation { run, ..standby(0) };
-        assert!(!look(&mut counted(), &seen, 1_001), "{run:?}");
+    for run_state in [
+        ServerRunState::Down,
+        ServerRunState::Starting,
+        ServerRunState::Primary,
+        ServerRunState::Stopping,
+        ServerRunState::Rebuilding,
+    ] {
+        let seen = Observation { run_state, ..standby(0) };
+        assert!(!look(&mut counted(), &seen, 1_001), "{run_state:?}");
     }
     let silent = Observation { receiver: None, ..standby(0) };
-    let failed = Probe::Failed { since_ms: 9_000, why: "no".into() };
+    let failed = LoginProbeResult::Failed { since_ms: 9_000, reason: "no".into() };
     let poor =
         [standby(MAX_READ_LAG_BYTES + 1), silent, Observation { probe: failed, ..standby(0) }];
     for seen in &poor {
@@ -81,7 +92,7 @@ fn what_is_no_standby_is_out_at_once_and_what_may_pass_only_if_it_lasts() {
 #[test]
 fn a_standby_that_replays_nothing_is_out_at_once_and_back_when_it_does() {
     let detail = "why".to_owned();
-    let paused = Condition::new(ConditionKind::ReplayPaused, 0, detail);
+    let paused = InstanceCondition::new(ConditionKind::ReplayPaused, 0, detail);
     let paused = Observation { conditions: vec![paused], ..standby(0) };
     let mut judge = counted();
     assert!(!look(&mut judge, &paused, 1_001));
@@ -90,7 +101,7 @@ fn a_standby_that_replays_nothing_is_out_at_once_and_back_when_it_does() {
 
 #[test]
 fn a_lag_between_the_bounds_changes_nothing() {
-    let between = standby(NEAR_BYTES + 1);
+    let between = standby(READMIT_LAG_BYTES + 1);
     let mut judge = counted();
     assert!((1_000..20_000).step_by(500).all(|ms| look(&mut judge, &between, ms)));
     let mut judge = out();
@@ -100,19 +111,24 @@ fn a_lag_between_the_bounds_changes_nothing() {
 #[test]
 fn what_is_not_known_any_more_stays_as_it_was() {
     let mut judge = counted();
-    assert!(!judge.look(None, None, at(100_000)));
-    let old = Fact { observation: standby(u64::MAX), heard: at(1_000), lost: None, called: None };
-    assert!(!judge.look(Some(&old), None, at(1_000 + FRESH.as_ms() + 1)));
-    let lost = Fact {
+    assert!(!judge.update(None, None, at(100_000)));
+    let old = InstanceFact {
         observation: standby(u64::MAX),
-        heard: at(9_000),
-        lost: Some(at(9_000)),
-        called: None,
+        received_at: at(1_000),
+        disconnected_at: None,
+        wake_sent_at: None,
     };
-    assert!(!judge.look(Some(&lost), None, at(9_000)));
+    assert!(!judge.update(Some(&old), None, at(1_000 + MAX_REPORT_AGE.as_ms() + 1)));
+    let lost = InstanceFact {
+        observation: standby(u64::MAX),
+        received_at: at(9_000),
+        disconnected_at: Some(at(9_000)),
+        wake_sent_at: None,
+    };
+    assert!(!judge.update(Some(&lost), None, at(9_000)));
     assert!(judge.fitness().unwrap().reads);
     // A new leader goes on from what was said before it.
-    let mut next = Judge::resume(judge.fitness().cloned());
+    let mut next = FitnessTracker::resume(judge.fitness().cloned());
     assert!(look(&mut next, &standby(0), 50_000));
 }
 
@@ -121,15 +137,15 @@ fn what_is_not_known_any_more_stays_as_it_was() {
 #[test]
 fn of_whom_nobody_has_said_anything_the_first_plain_look_is_believed_and_nothing_before_it() {
     let silent = Observation { receiver: None, ..standby(0) };
-    let mut judge = Judge::default();
-    assert!(!judge.look(None, None, at(0)) && judge.fitness().is_none());
+    let mut judge = FitnessTracker::default();
+    assert!(!judge.update(None, None, at(0)) && judge.fitness().is_none());
     assert!(!look(&mut judge, &silent, 0) && judge.fitness().is_none());
     assert!(!look(&mut judge, &silent, 1_999) && judge.fitness().is_none());
     let mut same = judge.clone();
     assert!(look(&mut same, &standby(0), 1_999));
     assert!(!look(&mut judge, &silent, 2_000) && judge.fitness().is_some());
-    let mut judge = Judge::default();
-    let down = Observation { run: Run::Down, ..standby(0) };
+    let mut judge = FitnessTracker::default();
+    let down = Observation { run_state: ServerRunState::Down, ..standby(0) };
     assert!(!look(&mut judge, &down, 0) && judge.fitness().is_some());
 }
 
@@ -138,12 +154,17 @@ fn a_lag_is_told_in_powers_of_two_so_that_few_of_its_changes_are_news() {
     let mut judge = counted();
     let mut news = 0;
     for lag in (0..10_000_000_u64).step_by(1_000) {
-        let fact = Fact { observation: standby(lag), heard: at(1_000), lost: None, called: None };
-        news += u32::from(judge.look(Some(&fact), None, at(1_000)));
+        let fact = InstanceFact {
+            observation: standby(lag),
+            received_at: at(1_000),
+            disconnected_at: None,
+            wake_sent_at: None,
+        };
+        news += u32::from(judge.update(Some(&fact), None, at(1_000)));
     }
     assert_eq!((judge.fitness().unwrap().lag_bytes, news), (16 << 20, 8));
-    let weights = [0, 1 << 20, 2 << 20, NEAR_BYTES, MAX_READ_LAG_BYTES]
-        .map(|lag_bytes| Fitness { lag_bytes, ..Fitness::default() }.weight());
+    let weights = [0, 1 << 20, 2 << 20, READMIT_LAG_BYTES, MAX_READ_LAG_BYTES]
+        .map(|lag_bytes| ReadFitness { lag_bytes, ..ReadFitness::default() }.weight());
     assert_eq!(weights, [100, 100, 50, 50, 10]);
 }
 
@@ -152,9 +173,14 @@ fn wal_that_has_not_even_arrived_counts_as_lag() {
     let mut judge = counted();
     let end = |end| Position { epoch: Epoch::NONE, end: Lsn(end), timeline: 1 };
     let stalled = Observation { position: Some(end(1 << 20)), ..standby(0) };
-    let fact = |ms| Fact { observation: stalled.clone(), heard: at(ms), lost: None, called: None };
+    let fact = |ms| InstanceFact {
+        observation: stalled.clone(),
+        received_at: at(ms),
+        disconnected_at: None,
+        wake_sent_at: None,
+    };
     for ms in [2_000, 4_000] {
-        judge.look(Some(&fact(ms)), Some(Lsn(309 << 20)), at(ms));
+        judge.update(Some(&fact(ms)), Some(Lsn(309 << 20)), at(ms));
     }
     let fitness = judge.fitness().unwrap();
     assert_eq!((fitness.reads, fitness.lag_bytes), (false, 512 << 20));
@@ -163,7 +189,7 @@ fn wal_that_has_not_even_arrived_counts_as_lag() {
 #[test]
 fn a_stream_that_brings_nothing_for_long_is_none() {
     let mut judge = counted();
-    let receiver = Some(Receiver { from: None, streams: true, silent_ms: 9_000 });
+    let receiver = Some(WalReceiverStatus { upstream: None, is_streaming: true, silent_ms: 9_000 });
     let silent = Observation { receiver, ..standby(0) };
     assert!(look(&mut judge, &silent, 2_000));
     assert!(!look(&mut judge, &silent, 4_000));

@@ -5,13 +5,13 @@ use std::fmt::Write as _;
 
 use super::*;
 use crate::id::Nonce;
-use crate::role::{Armed, FenceKind, Loss, Lsn, Phase};
-use crate::spec::Mode;
-use crate::spec::{Engine, Policy, ServiceSpec};
-use crate::state::role::row::{Fence, Pause, Promotion, RoleLease};
-use crate::state::service::Life;
+use crate::role::{DataLoss, FenceKind, FencerGuarantee, Lsn, RoleChangePhase};
+use crate::spec::ReplicationMode;
+use crate::spec::{EngineKind, Policy, ServiceSpec};
+use crate::state::role::row::{Fence, Promotion, RoleLease, ServicePause};
+use crate::state::service::ServiceLifecycle;
 
-fn service(policy: Policy) -> Service {
+fn service(policy: Policy) -> DeclaredService {
     let instance = |name: &str, zone: &str| InstanceSpec {
         name: name.parse().unwrap(),
         locality: Locality { region: "eu".into(), zone: zone.into(), host: String::new() },
@@ -21,14 +21,20 @@ fn service(policy: Policy) -> Service {
     let spec = ServiceSpec {
         name: "orders".parse().unwrap(),
         description: String::new(),
-        engine: Engine::Postgres,
+        engine: EngineKind::Postgres,
         topology: TopologyKind::ActivePassive,
         instances: vec![instance("pg1", "a"), instance("pg2", "b"), instance("pg3", "c")],
         partitions: Vec::new(),
         policy,
     };
     let (created, changed) = (Revision(1), Revision(1));
-    Service { spec, life: Life::Established, created, changed, quarantine: None }
+    DeclaredService {
+        spec,
+        life: ServiceLifecycle::Established,
+        created,
+        changed,
+        quarantine: None,
+    }
 }
 
 /// pg1 serves under its first epoch.
@@ -39,7 +45,7 @@ fn role() -> ServiceRole {
         lease: Some(RoleLease {
             session: SessionId(5),
             lease_revision: Revision(10),
-            fencer: Armed::Armed,
+            fencer: FencerGuarantee::Armed,
             run: Nonce(1),
         }),
         lapsed: None,
@@ -72,8 +78,8 @@ fn fence(kind: FenceKind) -> Fence {
 }
 
 /// pg2 has taken over from pg1, which is not back yet.
-fn repair() -> Operation {
-    Operation {
+fn repair() -> RoleOperation {
+    RoleOperation {
         kind: FenceKind::Switchover { to: None },
         by: "operator/a".into(),
         reason: "a test".into(),
@@ -82,15 +88,15 @@ fn repair() -> Operation {
         epoch: None,
         out: None,
         complete: None,
-        loss: Loss::default(),
-        phase: Phase::Repair,
+        loss: DataLoss::default(),
+        phase: RoleChangePhase::Repair,
         history: Vec::new(),
         approval: None,
     }
 }
 
-fn fit() -> Fitnesses {
-    let one = |reads, lag_bytes, check: &str| Fitness { reads, lag_bytes, check: check.into() };
+fn fit() -> FitnessByInstance {
+    let one = |reads, lag_bytes, check: &str| ReadFitness { reads, lag_bytes, check: check.into() };
     [
         ("pg1", one(false, 0, ":8008")),
         ("pg2", one(true, 4 << 20, ":8008")),
@@ -101,12 +107,12 @@ fn fit() -> Fitnesses {
 }
 
 /// Of a node that has listened for long enough.
-fn heard(rows: &Fitnesses) -> Heard<'_> {
-    Heard { rows, settled: true }
+fn heard(rows: &FitnessByInstance) -> ReceivedFitness<'_> {
+    ReceivedFitness { rows, settled: true }
 }
 
 fn shown(routes: &Routes) -> String {
-    let one = |it: &Endpoint| {
+    let one = |it: &RouteEndpoint| {
         let check = if it.check.is_empty() { "nowhere" } else { &it.check };
         format!(
             "{} {} checked at {check}, {} behind, weight {}",
@@ -114,8 +120,8 @@ fn shown(routes: &Routes) -> String {
         )
     };
     let mut text = match &routes.write {
-        Write::To(it) => format!("  write {}\n", one(it)),
-        Write::Nobody(why) => format!("  write nobody: {why}\n"),
+        WriteRoute::To(it) => format!("  write {}\n", one(it)),
+        WriteRoute::Nobody(why) => format!("  write nobody: {why}\n"),
     };
     if let Some(it) = &routes.former {
         writeln!(text, "  former {}", it.instance).unwrap();
@@ -128,18 +134,23 @@ fn shown(routes: &Routes) -> String {
 
 #[test]
 fn a_node_that_is_cut_off_does_not_withdraw_the_route_of_a_paused_primary_without_a_lease() {
-    let service = service(Policy::default_for(Mode::Lease));
-    let pause = Pause { since: Revision(13), by: "operator/a".into(), reason: "work".into() };
+    let service = service(Policy::default_for(ReplicationMode::Lease));
+    let pause =
+        ServicePause { since: Revision(13), by: "operator/a".into(), reason: "work".into() };
     let role = ServiceRole { lease: None, paused: Some(pause), ..role() };
     let at = (Incarnation::default(), Revision(30));
-    let routes = Routes::of(at, &service, Some(&role), None, heard(&fit()), |_| Belief::Over);
-    assert_eq!(routes.write, Write::Nobody(Closed::Unproven { holds: true }));
+    let routes =
+        Routes::build(at, &service, Some(&role), None, heard(&fit()), |_| LeaseBelief::Over);
+    assert_eq!(
+        routes.write,
+        WriteRoute::Nobody(NoWriteRouteReason::Unproven { keeps_route: true })
+    );
 }
 
 #[test]
 fn the_table_follows_the_log_and_this_nodes_belief() {
-    let quorum = service(Policy::default_for(Mode::Quorum));
-    let lease = service(Policy::default_for(Mode::Lease));
+    let quorum = service(Policy::default_for(ReplicationMode::Quorum));
+    let lease = service(Policy::default_for(ReplicationMode::Lease));
     let with = |change: &dyn Fn(&mut ServiceRole)| {
         let mut role = role();
         change(&mut role);
@@ -158,41 +169,47 @@ fn the_table_follows_the_log_and_this_nodes_belief() {
         (role.promoted, role.routes_open) = (None, false);
     });
     let second = with(&|role| role.holder = Some("pg2".parse().unwrap()));
-    let lapsed = with(&|role| (role.lease, role.lapsed) = (None, Some(Armed::Armed)));
+    let lapsed = with(&|role| (role.lease, role.lapsed) = (None, Some(FencerGuarantee::Armed)));
     let stranger = with(&|role| role.holder = Some("pg9".parse().unwrap()));
-    let unheard = || Fitnesses::new();
-    let cases: [(&str, &Service, Option<ServiceRole>, Fitnesses, Belief); 14] = [
-        ("nobody ever", &quorum, None, unheard(), Belief::Live),
-        ("pg1 serves", &quorum, with(&|_| {}), fit(), Belief::Live),
-        ("and nothing was ever said of anybody", &quorum, with(&|_| {}), unheard(), Belief::Live),
+    let unheard = || FitnessByInstance::new();
+    let cases: [(&str, &DeclaredService, Option<ServiceRole>, FitnessByInstance, LeaseBelief); 14] = [
+        ("nobody ever", &quorum, None, unheard(), LeaseBelief::Live),
+        ("pg1 serves", &quorum, with(&|_| {}), fit(), LeaseBelief::Live),
+        (
+            "and nothing was ever said of anybody",
+            &quorum,
+            with(&|_| {}),
+            unheard(),
+            LeaseBelief::Live,
+        ),
         (
             "a switchover is drained",
             &quorum,
             with(&|it| it.routes_open = false),
             fit(),
-            Belief::Live,
+            LeaseBelief::Live,
         ),
-        ("a switchover is fenced", &quorum, closed(switchover), fit(), Belief::Live),
-        ("a failover is fenced", &quorum, closed(failover), fit(), Belief::Live),
-        ("pg2 is granted", &quorum, promoting, fit(), Belief::Live),
-        ("pg2 serves", &quorum, second, fit(), Belief::Live),
-        ("the lease lapsed", &quorum, lapsed, fit(), Belief::Live),
-        ("a primary that is declared no more", &quorum, stranger, fit(), Belief::Live),
-        ("not believed, policy holds", &quorum, with(&|_| {}), fit(), Belief::Over),
-        ("not believed, lease mode", &lease, with(&|_| {}), fit(), Belief::Over),
-        ("not believed yet, lease mode", &lease, with(&|_| {}), fit(), Belief::NotYet),
-        ("lease mode", &lease, with(&|_| {}), fit(), Belief::Live),
+        ("a switchover is fenced", &quorum, closed(switchover), fit(), LeaseBelief::Live),
+        ("a failover is fenced", &quorum, closed(failover), fit(), LeaseBelief::Live),
+        ("pg2 is granted", &quorum, promoting, fit(), LeaseBelief::Live),
+        ("pg2 serves", &quorum, second, fit(), LeaseBelief::Live),
+        ("the lease lapsed", &quorum, lapsed, fit(), LeaseBelief::Live),
+        ("a primary that is declared no more", &quorum, stranger, fit(), LeaseBelief::Live),
+        ("not believed, policy holds", &quorum, with(&|_| {}), fit(), LeaseBelief::Over),
+        ("not believed, lease mode", &lease, with(&|_| {}), fit(), LeaseBelief::Over),
+        ("not believed yet, lease mode", &lease, with(&|_| {}), fit(), LeaseBelief::NotYet),
+        ("lease mode", &lease, with(&|_| {}), fit(), LeaseBelief::Live),
     ];
     let mut text = String::new();
     for (what, service, role, fit, believed) in cases {
-        let drain = || Operation { phase: Phase::Drain, ..repair() };
+        let drain = || RoleOperation { phase: RoleChangePhase::Drain, ..repair() };
         let operation = match what {
             "pg2 serves" => Some(repair()),
             "a switchover is drained" => Some(drain()),
             _ => None,
         };
         let asked = std::cell::Cell::new(None);
-        let routes = Routes::of(
+        let routes = Routes::build(
             (Incarnation::default(), Revision(30)),
             service,
             role.as_ref(),
@@ -205,9 +222,9 @@ fn the_table_follows_the_log_and_this_nodes_belief() {
         );
         assert!(asked.get().is_none_or(|session| session == SessionId(5)), "{what}");
         writeln!(text, "{what}\n{}", shown(&routes)).unwrap();
-        if let Write::Nobody(Closed::Unproven { holds }) = routes.write {
-            let quorum = service.spec.policy.mode == Mode::Quorum;
-            assert_eq!(holds, quorum || believed == Belief::NotYet, "{what}");
+        if let WriteRoute::Nobody(NoWriteRouteReason::Unproven { keeps_route }) = routes.write {
+            let quorum = service.spec.policy.mode == ReplicationMode::Quorum;
+            assert_eq!(keeps_route, quorum || believed == LeaseBelief::NotYet, "{what}");
         }
     }
     let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/routes.golden");
@@ -219,17 +236,18 @@ fn the_table_follows_the_log_and_this_nodes_belief() {
 
 #[test]
 fn who_takes_reads_is_unknown_only_while_nobody_is_known_and_somebody_may_yet_be() {
-    let service = service(Policy::default_for(Mode::Quorum));
-    let unknown = |rows: &Fitnesses, settled| {
-        let (at, heard) = ((Incarnation::default(), Revision(1)), Heard { rows, settled });
-        Routes::of(at, &service, Some(&role()), None, heard, |_| Belief::Live).reads_unknown
+    let service = service(Policy::default_for(ReplicationMode::Quorum));
+    let unknown = |rows: &FitnessByInstance, settled| {
+        let (at, heard) =
+            ((Incarnation::default(), Revision(1)), ReceivedFitness { rows, settled });
+        Routes::build(at, &service, Some(&role()), None, heard, |_| LeaseBelief::Live).reads_unknown
     };
     let without = |names: &[&str]| {
         let mut rows = fit();
         rows.retain(|name, _| !names.contains(&name.as_str()));
         rows
     };
-    assert!(unknown(&Fitnesses::new(), false) && !unknown(&Fitnesses::new(), true));
+    assert!(unknown(&FitnessByInstance::new(), false) && !unknown(&FitnessByInstance::new(), true));
     // The primary's own row says nothing of reads, and is not waited for.
     assert!(unknown(&without(&["pg2", "pg3"]), false));
     assert!(!unknown(&without(&["pg1"]), false));
@@ -243,13 +261,14 @@ fn who_takes_reads_is_unknown_only_while_nobody_is_known_and_somebody_may_yet_be
 
 #[test]
 fn a_table_that_only_has_another_revision_says_the_same() {
-    let service = service(Policy::default_for(Mode::Quorum));
+    let service = service(Policy::default_for(ReplicationMode::Quorum));
     let at = |revision| {
         let at = (Incarnation::default(), Revision(revision));
-        Routes::of(at, &service, Some(&role()), None, heard(&fit()), |_| Belief::Live)
+        Routes::build(at, &service, Some(&role()), None, heard(&fit()), |_| LeaseBelief::Live)
     };
-    let masked =
-        Routes::of(at(1).at, &service, Some(&role()), None, heard(&fit()), |_| Belief::Over);
-    assert!(at(1).says_the_same(&at(2)) && at(1) != at(2));
-    assert!(!at(1).says_the_same(&masked));
+    let masked = Routes::build(at(1).at, &service, Some(&role()), None, heard(&fit()), |_| {
+        LeaseBelief::Over
+    });
+    assert!(at(1).has_same_routes(&at(2)) && at(1) != at(2));
+    assert!(!at(1).has_same_routes(&masked));
 }

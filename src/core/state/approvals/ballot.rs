@@ -7,47 +7,50 @@ use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, RoleRule};
-use crate::spec::Approvals;
-use crate::state::journal::Draft;
-use crate::state::role::question::{Override, Say, Terms, Vote, admitted};
-use crate::state::role::row::{Answer, Approval};
+use crate::spec::ApprovalPolicy;
+use crate::state::journal::Transaction;
+use crate::state::role::approval_request::{
+    ApprovalTerms, ApprovalVote, OverridableRule, VoteChoice, require_approver,
+};
+use crate::state::role::row::{Approval, ApprovalAnswer};
 use crate::time::WallMs;
 
 /// Adds the word of the caller to a question. `requester` is the principal that caused it, with what it asked
 /// for. Returns the outcome for the audit chain.
-pub(in crate::state) fn add(
-    draft: &Draft<'_>,
-    asked: &mut Approval,
-    (rules, requester): (&Approvals, (&str, &str)),
-    say: Say,
+pub(in crate::state) fn add_vote(
+    tx: &Transaction<'_>,
+    approval: &mut Approval,
+    (rules, requester): (&ApprovalPolicy, (&str, &str)),
+    say: VoteChoice,
     reason: &Reason,
 ) -> Result<Reason, Rejection> {
-    admitted(rules, draft.by)?;
-    let is_yes = matches!(say, Say::Yes | Say::YesUnproven);
+    require_approver(rules, tx.principal)?;
+    let is_yes = matches!(say, VoteChoice::Yes | VoteChoice::YesUnproven);
     if is_yes && rules.two_person && !leaves_out(Mutant::TwoPerson) {
-        not_requester(requester, draft.by)?;
+        check_not_requester(requester, tx.principal)?;
     }
-    in_turn(asked, say)?;
-    let say = if is_yes && asked.is_held_back() { Say::Yes } else { say };
-    let mut terms = asked.terms.take().unwrap_or_else(|| {
-        let overrides = asked.without_out.then_some(Override::UnprovenFence).into_iter().collect();
-        Box::new(Terms { overrides, ..Terms::new(rules, draft.at) })
+    check_still_votable(approval, say)?;
+    let say = if is_yes && approval.only_starts_failover() { VoteChoice::Yes } else { say };
+    let mut terms = approval.terms.take().unwrap_or_else(|| {
+        let overrides =
+            approval.without_out.then_some(OverridableRule::UnprovenFence).into_iter().collect();
+        Box::new(ApprovalTerms { overrides, ..ApprovalTerms::new(rules, tx.proposed_at) })
     });
-    note(&mut terms, draft.by, say, reason)?;
-    let was_granted = asked.is_granted();
-    let outcome = count(asked, &terms, (draft.by, say, reason));
-    if asked.is_granted() && !was_granted {
-        terms.counts_from(draft.at);
+    store_vote(&mut terms, tx.principal, say, reason)?;
+    let was_granted = approval.is_granted();
+    let outcome = tally_votes(approval, &terms, (tx.principal, say, reason));
+    if approval.is_granted() && !was_granted {
+        terms.restart_expiry(tx.proposed_at);
     }
-    asked.terms = Some(terms);
+    approval.terms = Some(terms);
     Ok(outcome)
 }
 
-pub(in crate::state) fn too_late(why: Reason) -> Rejection {
+pub(in crate::state) fn too_late_rejection(why: Reason) -> Rejection {
     Rejection::RoleRule { rule: RoleRule::WrongPhase, why }
 }
 
-fn not_requester((requester, kind): (&str, &str), by: &Principal) -> Result<(), Rejection> {
+fn check_not_requester((requester, kind): (&str, &str), by: &Principal) -> Result<(), Rejection> {
     let person = requester.split_once('/').filter(|(role, _)| *role != "node");
     if person.is_none_or(|(_, person)| person != by.name) {
         return Ok(());
@@ -60,82 +63,98 @@ fn not_requester((requester, kind): (&str, &str), by: &Principal) -> Result<(), 
 }
 
 /// A denial is final. A granted approval can still be withdrawn, or widened to an unproven fence.
-fn in_turn(asked: &Approval, say: Say) -> Result<(), Rejection> {
-    let Some(Answer { by, granted, .. }) = &asked.answer else { return Ok(()) };
-    if *granted && (say == Say::Withdraw || say == Say::YesUnproven && !asked.without_out) {
+fn check_still_votable(approval: &Approval, say: VoteChoice) -> Result<(), Rejection> {
+    let Some(ApprovalAnswer { by, granted, .. }) = &approval.answer else { return Ok(()) };
+    if *granted
+        && (say == VoteChoice::Withdraw || say == VoteChoice::YesUnproven && !approval.without_out)
+    {
         return Ok(());
     }
     let said = if *granted { "granted" } else { "denied" };
-    Err(too_late(reason!(answered_already, by, said)))
+    Err(too_late_rejection(reason!(answered_already, by, said)))
 }
 
 /// Keeps the newest word of each person.
-fn note(terms: &mut Terms, by: &Principal, say: Say, reason: &Reason) -> Result<(), Rejection> {
+fn store_vote(
+    terms: &mut ApprovalTerms,
+    by: &Principal,
+    say: VoteChoice,
+    reason: &Reason,
+) -> Result<(), Rejection> {
     let before = terms.votes.len();
     terms.votes.retain(|vote| vote.by.name != by.name);
     match say {
-        Say::Withdraw if terms.votes.len() == before => {
-            Err(too_late(reason!(no_yes_to_withdraw, name = by.name)))
+        VoteChoice::Withdraw if terms.votes.len() == before => {
+            Err(too_late_rejection(reason!(no_yes_to_withdraw, name = by.name)))
         }
-        Say::Withdraw | Say::No => Ok(()),
+        VoteChoice::Withdraw | VoteChoice::No => Ok(()),
         _ if terms.votes.len() >= MAX_APPROVERS => {
             Err(Rejection::Quota { what: reason!(limit_approvers), limit: MAX_APPROVERS as u64 })
         }
-        Say::Yes | Say::YesUnproven => {
-            let unproven_fence = say == Say::YesUnproven;
-            terms.votes.push(Vote { by: by.clone(), reason: reason.to_owned(), unproven_fence });
+        VoteChoice::Yes | VoteChoice::YesUnproven => {
+            let unproven_fence = say == VoteChoice::YesUnproven;
+            terms.votes.push(ApprovalVote {
+                by: by.clone(),
+                reason: reason.to_owned(),
+                unproven_fence,
+            });
             Ok(())
         }
     }
 }
 
 /// Sets the answer by the votes. Returns the outcome for the audit chain.
-fn count(
-    asked: &mut Approval,
-    terms: &Terms,
-    (by, say, reason): (&Principal, Say, &Reason),
+fn tally_votes(
+    approval: &mut Approval,
+    terms: &ApprovalTerms,
+    (by, say, reason): (&Principal, VoteChoice, &Reason),
 ) -> Reason {
-    if say == Say::No {
-        asked.answer =
-            Some(Answer { granted: false, by: by.to_string(), reason: reason.to_owned() });
+    if say == VoteChoice::No {
+        approval.answer =
+            Some(ApprovalAnswer { granted: false, by: by.to_string(), reason: reason.to_owned() });
         return reason!(denied);
     }
     let need = if leaves_out(Mutant::VotesCounted) { 1 } else { terms.rules.needed as usize };
     let mut overrides = terms.overrides.clone();
-    let is_named = overrides.contains(&Override::UnprovenFence);
+    let is_named = overrides.contains(&OverridableRule::UnprovenFence);
     if !is_named && terms.votes.iter().filter(|vote| vote.unproven_fence).count() >= need {
-        overrides.push(Override::UnprovenFence);
+        overrides.push(OverridableRule::UnprovenFence);
     }
-    asked.without_out = overrides.contains(&Override::UnprovenFence);
-    let people: Vec<_> = terms.votes.iter().map(|vote| vote.by.to_string()).collect();
-    let last = terms.votes.last().filter(|_| people.len() >= need);
-    asked.answer = last.map(|last| Answer {
+    approval.without_out = overrides.contains(&OverridableRule::UnprovenFence);
+    let approvers: Vec<_> = terms.votes.iter().map(|vote| vote.by.to_string()).collect();
+    let last = terms.votes.last().filter(|_| approvers.len() >= need);
+    approval.answer = last.map(|last| ApprovalAnswer {
         granted: true,
-        by: people.join(", "),
+        by: approvers.join(", "),
         reason: last.reason.clone(),
     });
     let overrides: Vec<_> = overrides.iter().map(ToString::to_string).collect();
-    match (say, asked.is_granted()) {
-        (Say::Withdraw, _) => reason!(vote_withdrawn, have = people.len(), need),
+    match (say, approval.is_granted()) {
+        (VoteChoice::Withdraw, _) => reason!(vote_withdrawn, have = approvers.len(), need),
         (_, true) => reason!(approval_granted, overrides = overrides),
-        (_, false) => reason!(vote_counted, have = people.len(), need),
+        (_, false) => reason!(vote_counted, have = approvers.len(), need),
     }
 }
 
 /// Refuses a vote for `id` on a request that has replaced that one, or that is void.
-pub(in crate::state) fn may_vote(
-    asked: &Approval,
+pub(in crate::state) fn check_request_current(
+    approval: &Approval,
     id: Revision,
-    rules: &Approvals,
+    rules: &ApprovalPolicy,
     now: WallMs,
 ) -> Result<(), Rejection> {
-    let terms = asked.terms.as_deref();
-    if asked.id != id {
+    let terms = approval.terms.as_deref();
+    if approval.id != id {
         let why = terms.and_then(|it| it.replaces.clone()).map(|(_, why)| why).unwrap_or_default();
-        return Err(too_late(reason!(approval_replaced, id, why, successor = asked.id)));
+        return Err(too_late_rejection(reason!(
+            approval_replaced,
+            id,
+            why,
+            successor = approval.id
+        )));
     }
     let withdrawn = terms.map(|it| it.withdrawn.clone()).filter(|why| !why.is_empty());
     withdrawn
-        .or_else(|| asked.why_stale(rules, now))
-        .map_or(Ok(()), |why| Err(too_late(reason!(approval_void, id, why))))
+        .or_else(|| approval.stale_reason(rules, now))
+        .map_or(Ok(()), |why| Err(too_late_rejection(reason!(approval_void, id, why))))
 }

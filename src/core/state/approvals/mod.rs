@@ -7,23 +7,23 @@ pub(super) mod ballot;
 
 use std::borrow::Cow;
 
-use super::describe::check_reason;
-use super::journal::Draft;
-use super::legacy::yeses;
+use super::describe::check_reason_length;
+use super::journal::Transaction;
+use super::legacy::approver_names;
 use super::pair::PairChange;
 use super::pair::row::TakeoverStage;
 use super::role::row::Approval;
 use super::version::APPROVALS_LEVEL;
-use super::{State, allowance, cutover, pair, role};
+use super::{ReplicatedState, change_approval, cutover, pair, role};
 use crate::command::ApprovalCommand;
 use crate::id::{Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reply::{Rejection, Reply};
-use crate::role::Phase;
+use crate::role::RoleChangePhase;
 
 /// What waits for an approval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Subject {
+pub enum ApprovalSubject {
     /// The failover or switchover with this id.
     RoleChange(Revision),
     /// The takeover of a lost site. It has the id of the request.
@@ -42,7 +42,7 @@ pub struct ApprovalRequest<'a> {
     /// The service or pair.
     pub service: &'a ServiceName,
     /// What waits for it.
-    pub subject: Subject,
+    pub subject: ApprovalSubject,
     /// The kind of that operation, or `policy`.
     pub kind: &'static str,
     /// The primary or the site that a yes gives up.
@@ -53,38 +53,41 @@ pub struct ApprovalRequest<'a> {
     pub is_open: bool,
 }
 
-impl State {
+impl ReplicatedState {
     /// The approval requests of all kinds that the rows still hold.
     pub fn approval_requests(&self) -> impl Iterator<Item = ApprovalRequest<'_>> {
-        self.of_role_changes()
-            .chain(self.of_takeovers())
-            .chain(self.of_cutovers())
-            .chain(self.of_policies())
-            .chain(self.of_sources())
+        self.role_change_requests()
+            .chain(self.site_takeover_requests())
+            .chain(self.cutover_requests())
+            .chain(self.policy_requests())
+            .chain(self.external_takeover_requests())
     }
 
-    fn of_sources(&self) -> impl Iterator<Item = ApprovalRequest<'_>> {
-        self.annexes().iter().filter_map(|(service, row)| {
+    fn external_takeover_requests(&self) -> impl Iterator<Item = ApprovalRequest<'_>> {
+        self.extras().iter().filter_map(|(service, row)| {
             let asked = &row.outside.as_ref()?.request.as_ref()?.approval;
             let rules = &self.services().get(service)?.spec.policy.approvals;
             Some(ApprovalRequest {
                 service,
-                subject: Subject::Source,
+                subject: ApprovalSubject::Source,
                 kind: "source-takeover",
                 from: None,
                 approval: Cow::Borrowed(asked),
-                is_open: asked.answer.is_none() && asked.why_stale(rules, self.at).is_none(),
+                is_open: asked.answer.is_none() && asked.stale_reason(rules, self.at).is_none(),
             })
         })
     }
 
-    fn of_role_changes(&self) -> impl Iterator<Item = ApprovalRequest<'_>> {
+    fn role_change_requests(&self) -> impl Iterator<Item = ApprovalRequest<'_>> {
         self.operations().iter().filter_map(|((service, id), row)| {
             let asked = row.approval.as_ref()?;
-            let waits = matches!(row.phase, Phase::Prepare | Phase::Fence | Phase::Approval);
+            let waits = matches!(
+                row.phase,
+                RoleChangePhase::Prepare | RoleChangePhase::Fence | RoleChangePhase::Approval
+            );
             Some(ApprovalRequest {
                 service,
-                subject: Subject::RoleChange(*id),
+                subject: ApprovalSubject::RoleChange(*id),
                 kind: row.kind.name(),
                 from: row.from.as_ref().map(|name| name.as_str()),
                 approval: Cow::Borrowed(asked),
@@ -93,12 +96,12 @@ impl State {
         })
     }
 
-    fn of_takeovers(&self) -> impl Iterator<Item = ApprovalRequest<'_>> {
+    fn site_takeover_requests(&self) -> impl Iterator<Item = ApprovalRequest<'_>> {
         self.pairs().iter().filter_map(|(service, pair)| {
             let row = pair.takeover.as_ref()?;
             Some(ApprovalRequest {
                 service,
-                subject: Subject::Takeover,
+                subject: ApprovalSubject::Takeover,
                 kind: "takeover",
                 from: Some(pair.spec.sites[row.lost].as_str()),
                 approval: Cow::Borrowed(&row.asked),
@@ -107,19 +110,19 @@ impl State {
         })
     }
 
-    fn of_cutovers(&self) -> impl Iterator<Item = ApprovalRequest<'_>> {
+    fn cutover_requests(&self) -> impl Iterator<Item = ApprovalRequest<'_>> {
         self.cutovers().iter().filter_map(|(service, row)| {
-            let approval = if self.level() >= APPROVALS_LEVEL {
+            let approval = if self.feature_level() >= APPROVALS_LEVEL {
                 Cow::Borrowed(row.approval.as_deref()?)
             } else {
                 let rules = &self.services().get(service)?.spec.policy.approvals;
-                let mut asked = yeses::of_cutover(row, rules, self.at)?;
+                let mut asked = approver_names::cutover_request(row, rules, self.at)?;
                 asked.terms.get_or_insert_default().expires_at = None;
                 Cow::Owned(asked)
             };
             Some(ApprovalRequest {
                 service,
-                subject: Subject::Cutover(row.id),
+                subject: ApprovalSubject::Cutover(row.id),
                 kind: row.goal.name(),
                 from: None,
                 is_open: row.is_open() && approval.answer.is_none(),
@@ -128,50 +131,50 @@ impl State {
         })
     }
 
-    fn of_policies(&self) -> impl Iterator<Item = ApprovalRequest<'_>> {
+    fn policy_requests(&self) -> impl Iterator<Item = ApprovalRequest<'_>> {
         self.allowances().iter().filter_map(|(service, row)| {
             let asked = row.approval.as_deref()?;
             let rules = &self.services().get(service)?.spec.policy.approvals;
             Some(ApprovalRequest {
                 service,
-                subject: Subject::Policy,
+                subject: ApprovalSubject::Policy,
                 kind: "policy",
                 from: None,
                 approval: Cow::Borrowed(asked),
-                is_open: asked.answer.is_none() && asked.why_stale(rules, self.at).is_none(),
+                is_open: asked.answer.is_none() && asked.stale_reason(rules, self.at).is_none(),
             })
         })
     }
 }
 
 pub(super) fn run(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
     command: ApprovalCommand,
 ) -> Result<Reply, Rejection> {
     let (id, say, reason) = match command {
         ApprovalCommand::Vote { approval, say, reason } => (approval, say, reason),
         ApprovalCommand::AskAgain { approval } => {
-            return cutover::approval::ask_again(draft, name, approval);
+            return cutover::approval::renew_stale_request(tx, name, approval);
         }
     };
-    check_reason("reason", &reason, MAX_TEXT_BYTES)?;
-    let rows = draft.rows();
+    check_reason_length("reason", &reason, MAX_TEXT_BYTES)?;
+    let rows = tx.tables();
     let is_it = |asked: &Approval| {
         asked.id == id
             || asked.terms.as_ref().and_then(|it| it.replaces.as_ref()).is_some_and(|it| it.0 == id)
     };
     if rows.pairs().contains_key(name) {
-        pair::run(draft, name, PairChange::Vote { question: id, say, reason })
+        pair::run(tx, name, PairChange::Vote { question: id, say, reason })
     } else if rows.cutovers().get(name).and_then(|row| row.approval.as_deref()).is_some_and(is_it) {
-        cutover::approval::vote(draft, name, id, say, &reason)
+        cutover::approval::vote(tx, name, id, say, &reason)
     } else if rows.allowances().get(name).and_then(|row| row.approval.as_deref()).is_some_and(is_it)
     {
-        allowance::vote(draft, name, id, say, &reason)
-    } else if role::outside::asks(rows, name, id) {
-        role::outside::vote(draft, name, say, &reason)
+        change_approval::vote(tx, name, id, say, &reason)
+    } else if role::external_primary::has_approval_request(rows, name, id) {
+        role::external_primary::vote_on_takeover(tx, name, say, &reason)
     } else {
-        role::vote::cast(draft, name, id, say, reason)
+        role::vote::cast_vote(tx, name, id, say, reason)
     }
 }
 
@@ -179,15 +182,15 @@ impl ApprovalRequest<'_> {
     /// The instance that a yes would make primary; `None`: the request names none.
     pub fn candidate(&self) -> Option<&str> {
         let has_loss = self.approval.terms.as_ref().is_some_and(|it| it.least.is_some());
-        let names_one =
-            self.subject != Subject::Policy && (self.subject != Subject::Source || has_loss);
+        let names_one = self.subject != ApprovalSubject::Policy
+            && (self.subject != ApprovalSubject::Source || has_loss);
         names_one.then_some(self.approval.candidate.as_str())
     }
 
     /// The number by which alerts know it. A role change may ask again with other figures, and keeps it.
     pub fn id(&self) -> Revision {
         match self.subject {
-            Subject::RoleChange(id) => id,
+            ApprovalSubject::RoleChange(id) => id,
             _ => self.approval.id,
         }
     }

@@ -2,127 +2,136 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Run;
-use super::row::Cutover;
-use crate::calendar::utc;
-use crate::cutover::{Depth, Goal, History, Stage, Staged};
+use super::CutoverUpdate;
+use super::row::CutoverRow;
+use crate::calendar::format_utc;
+use crate::cutover::{ArchiveHistory, CutoverGoal, CutoverMode, CutoverPhase, StagedCopyInfo};
 use crate::id::{InstanceName, ServiceName};
 use crate::limits::{MAX_NAME_BYTES, MAX_TEXT_BYTES};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::spec::ServiceSpec;
-use crate::state::annex;
-use crate::state::describe::{check_reason, check_text, invalid};
-use crate::state::journal::Draft;
+use crate::state::describe::{check_reason_length, check_text_length, invalid};
+use crate::state::extras;
+use crate::state::journal::Transaction;
 use crate::state::role::row::ServiceRole;
 use crate::state::role::{self, cutover as roles};
-use crate::state::version::{ANNEX_LEVEL, BACKUP_LEVEL};
+use crate::state::version::{BACKUP_SELECTION_LEVEL, SERVICE_EXTRAS_LEVEL};
 
 pub(super) fn begin(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
-    (goal, depth): (Goal, Depth),
+    (goal, depth): (CutoverGoal, CutoverMode),
     reason: Reason,
 ) -> Result<Reply, Rejection> {
-    check_reason("reason", &reason, MAX_TEXT_BYTES)?;
-    let service = role::active(draft, name)?;
-    let last = draft.rows().cutovers().get(name).cloned();
-    is_free(draft, name, last.as_deref())?;
-    let role = all_started(draft, &service.spec)?;
+    check_reason_length("reason", &reason, MAX_TEXT_BYTES)?;
+    let service = role::active_passive_service(tx, name)?;
+    let last = tx.tables().cutovers().get(name).cloned();
+    check_service_idle(tx, name, last.as_deref())?;
+    let role = require_all_agents(tx, &service.spec)?;
     let kept = last.and_then(|row| row.kept.clone());
     let builder = match &goal {
-        Goal::Upgrade { .. } => role.holder.clone().filter(|_| role.fence.is_none()),
-        Goal::Back => {
+        CutoverGoal::Upgrade { .. } => role.holder.clone().filter(|_| role.fence.is_none()),
+        CutoverGoal::Back => {
             let primary = kept.as_ref().and_then(|kept| kept.primary.clone());
             let problem = reason!(no_kept_data, service = name);
             Some(primary.ok_or_else(|| invalid("goal", problem, reason!(fix_restore_backup)))?)
         }
-        Goal::Restore { of, delayed, .. } => {
-            may_read(draft, &service.spec, of, delayed.as_ref())?;
-            any_builder(&service.spec, &role)
+        CutoverGoal::Restore { of, delayed, .. } => {
+            check_restore_source(tx, &service.spec, of, delayed.as_ref())?;
+            choose_builder(&service.spec, &role)
         }
-        Goal::Discard => any_builder(&service.spec, &role),
+        CutoverGoal::Discard => choose_builder(&service.spec, &role),
     };
-    let may_lead =
-        |it: &InstanceName| service.spec.instance(it).is_some_and(|one| service.spec.may_lead(one));
+    let may_lead = |it: &InstanceName| {
+        service.spec.instance(it).is_some_and(|one| service.spec.can_be_primary(one))
+    };
     let builder = builder.filter(may_lead).ok_or_else(|| {
         let problem = reason!(no_builder, service = name);
         invalid("service", problem, reason!(fix_see_explain))
     })?;
-    let is_restore = matches!(goal, Goal::Restore { .. });
-    let returns = kept.as_ref().filter(|_| goal == Goal::Back);
-    let row = Cutover {
-        id: draft.revision,
+    let is_restore = matches!(goal, CutoverGoal::Restore { .. });
+    let returns = kept.as_ref().filter(|_| goal == CutoverGoal::Back);
+    let row = CutoverRow {
+        id: tx.revision,
         returns_to: returns.map(|kept| kept.id),
         goal,
         depth,
-        by: draft.by.to_string(),
+        by: tx.principal.to_string(),
         reason,
         builder,
         epoch: role.epoch,
         timeline: role.newest_timeline().saturating_add(1),
-        stage: Stage::Check,
+        stage: CutoverPhase::Check,
         history: Vec::new(),
         due: BTreeSet::new(),
         progress: BTreeMap::new(),
         notes: returns
-            .map(|it| reason!(returns_to_kept_data, time = utc(it.at), cutover = it.id))
+            .map(|it| reason!(returns_to_kept_data, time = format_utc(it.at), cutover = it.id))
             .into_iter()
             .collect(),
-        staged: Staged::default(),
+        staged: StagedCopyInfo::default(),
         approvers: BTreeSet::new(),
         kept,
         end: None,
         approval: None,
     };
-    if is_restore && depth == Depth::Whole {
-        roles::set_timeline_aside(draft, name, row.timeline);
+    if is_restore && depth == CutoverMode::Whole {
+        roles::reserve_timeline(tx, name, row.timeline);
     }
-    let mut run = Run { draft, name, service, row };
+    let mut run = CutoverUpdate { tx, name, service, row };
     let title = run.row.title();
-    run.note("cutover.begun", &title);
-    run.enter(Stage::Check);
+    run.record_audit("cutover.begun", &title);
+    run.enter_stage(CutoverPhase::Check);
     Ok(run.save())
 }
 
 /// As [`begin`], for a restore with a chosen history or backup. An older agent would overlook the choice.
-pub(super) fn begin_on(
-    draft: &mut Draft<'_>,
+pub(super) fn begin_with_source(
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
-    what: (Goal, Depth),
+    what: (CutoverGoal, CutoverMode),
     reason: Reason,
-    (history, backup): (Option<History>, Option<String>),
+    (history, backup): (Option<ArchiveHistory>, Option<String>),
 ) -> Result<Reply, Rejection> {
-    backup.iter().try_for_each(|it| check_text("backup", it, MAX_NAME_BYTES))?;
-    let service = role::active(draft, name)?;
-    let role = all_started(draft, &service.spec)?;
-    let row = draft.rows().annexes().get(name);
-    let (field, level) =
-        if backup.is_some() { ("backup", BACKUP_LEVEL) } else { ("timeline", ANNEX_LEVEL) };
-    if let Some(old) = role.instances.keys().find(|it| row.is_none_or(|row| !row.knows(it, level)))
+    backup.iter().try_for_each(|it| check_text_length("backup", it, MAX_NAME_BYTES))?;
+    let service = role::active_passive_service(tx, name)?;
+    let role = require_all_agents(tx, &service.spec)?;
+    let row = tx.tables().extras().get(name);
+    let (field, level) = if backup.is_some() {
+        ("backup", BACKUP_SELECTION_LEVEL)
+    } else {
+        ("timeline", SERVICE_EXTRAS_LEVEL)
+    };
+    if let Some(old) =
+        role.instances.keys().find(|it| row.is_none_or(|row| !row.agent_supports_level(it, level)))
     {
         let problem = reason!(agent_too_old, instance = old);
         return Err(invalid(field, problem, reason!(fix_upgrade_agents)));
     }
-    let (reply, id) = (begin(draft, name, what, reason)?, draft.revision);
+    let (reply, id) = (begin(tx, name, what, reason)?, tx.revision);
     if let Some(history) = history {
-        annex::change(draft, name, |row| row.history = Some((id, history)));
+        extras::update(tx, name, |row| row.history = Some((id, history)));
         let chosen = reason!(history_chosen, cutover = id, timeline = history);
-        draft.note("cutover.history", name.as_str(), "", chosen);
+        tx.audit("cutover.history", name.as_str(), "", chosen);
     }
     if let Some(backup) = backup {
         let chosen = reason!(backup_chosen, cutover = id, backup = backup.as_str());
-        annex::change(draft, name, |row| row.backup = Some((id, backup)));
-        draft.note("cutover.backup", name.as_str(), "", chosen);
+        extras::update(tx, name, |row| row.backup = Some((id, backup)));
+        tx.audit("cutover.backup", name.as_str(), "", chosen);
     }
     Ok(reply)
 }
 
 /// Nothing else works on the data of the service.
-fn is_free(draft: &Draft<'_>, name: &ServiceName, last: Option<&Cutover>) -> Result<(), Rejection> {
-    let rows = draft.rows();
-    let work = rows.upkeep().get(name).and_then(|row| row.work.as_ref());
+fn check_service_idle(
+    tx: &Transaction<'_>,
+    name: &ServiceName,
+    last: Option<&CutoverRow>,
+) -> Result<(), Rejection> {
+    let rows = tx.tables();
+    let work = rows.maintenance().get(name).and_then(|row| row.work.as_ref());
     let by = if let Some(open) = last.filter(|row| row.is_open()) {
         reason!(cutover_under_way, cutover = open.id)
     } else if let Some((last, late)) = last.and_then(|row| Some((row, row.due.first()?))) {
@@ -138,8 +147,8 @@ fn is_free(draft: &Draft<'_>, name: &ServiceName, last: Option<&Cutover>) -> Res
 }
 
 /// The role, if each declared instance has an agent that can report.
-fn all_started(draft: &Draft<'_>, spec: &ServiceSpec) -> Result<ServiceRole, Rejection> {
-    let role = draft.rows().roles().get(&spec.name);
+fn require_all_agents(tx: &Transaction<'_>, spec: &ServiceSpec) -> Result<ServiceRole, Rejection> {
+    let role = tx.tables().roles().get(&spec.name);
     let is_absent = |name: &&InstanceName| {
         let row = role.and_then(|role| role.instances.get(*name));
         row.is_none_or(|row| row.quarantined.is_some())
@@ -157,8 +166,8 @@ fn all_started(draft: &Draft<'_>, spec: &ServiceSpec) -> Result<ServiceRole, Rej
 }
 
 /// The primary, because its host has the newest WAL. Without one, the instance with the highest priority.
-fn any_builder(spec: &ServiceSpec, role: &ServiceRole) -> Option<InstanceName> {
-    let able = spec.instances.iter().filter(|one| spec.may_lead(one));
+fn choose_builder(spec: &ServiceSpec, role: &ServiceRole) -> Option<InstanceName> {
+    let able = spec.instances.iter().filter(|one| spec.can_be_primary(one));
     let rank = |one: &&crate::spec::InstanceSpec| {
         (role.holder.as_ref() == Some(&one.name), one.priority, std::cmp::Reverse(one.name.clone()))
     };
@@ -166,8 +175,8 @@ fn any_builder(spec: &ServiceSpec, role: &ServiceRole) -> Option<InstanceName> {
 }
 
 /// A restore must not carry another service's data out of its regions.
-fn may_read(
-    draft: &Draft<'_>,
+fn check_restore_source(
+    tx: &Transaction<'_>,
     spec: &ServiceSpec,
     of: &ServiceName,
     delayed: Option<&InstanceName>,
@@ -176,7 +185,7 @@ fn may_read(
         let problem = reason!(delayed_not_of_service, instance = name);
         return Err(invalid("delayed", problem, reason!(fix_name_delayed)));
     }
-    let Some(source) = draft.rows().services().get(of) else { return Ok(()) };
+    let Some(source) = tx.tables().services().get(of) else { return Ok(()) };
     let regions = &source.spec.policy.placement.data_regions;
     let mut places = spec.instances.iter().map(|one| &one.locality.region);
     match places.find(|region| !regions.is_empty() && !regions.contains(region)) {

@@ -5,30 +5,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::cutover::{CutoverOrder, Depth, Goal, Stage, Staged, Way};
+use crate::cutover::{
+    CutoverGoal, CutoverMode, CutoverOrder, CutoverPhase, StagedCopyInfo, UpgradeMethod,
+};
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::reason;
 use crate::reason::Reason;
-use crate::role::Loss;
-use crate::spec::Approvals;
+use crate::role::DataLoss;
+use crate::spec::ApprovalPolicy;
 use crate::spec::ServiceSpec;
-use crate::state::role::judge::electable;
-use crate::state::role::question::Terms;
+use crate::state::role::approval_request::ApprovalTerms;
+use crate::state::role::grant_checks::check_promotable;
 use crate::state::role::row::{Approval, ServiceRole};
 use crate::time::WallMs;
 
 /// One cutover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Cutover {
+pub struct CutoverRow {
     /// The revision that began it.
     #[n(0)]
     pub id: Revision,
     /// What the service gets.
     #[n(1)]
-    pub goal: Goal,
+    pub goal: CutoverGoal,
     /// How far it goes.
     #[n(2)]
-    pub depth: Depth,
+    pub depth: CutoverMode,
     /// The principal that asked.
     #[n(3)]
     pub by: String,
@@ -46,10 +48,10 @@ pub struct Cutover {
     pub timeline: u32,
     /// Where it stands.
     #[n(8)]
-    pub stage: Stage,
+    pub stage: CutoverPhase,
     /// Each stage with its beginning.
     #[n(9)]
-    pub history: Vec<(Stage, WallMs)>,
+    pub history: Vec<(CutoverPhase, WallMs)>,
     /// The instances that have yet to report the stage.
     #[n(10)]
     pub due: BTreeSet<InstanceName>,
@@ -61,19 +63,19 @@ pub struct Cutover {
     pub notes: Vec<Reason>,
     /// The builder's copy.
     #[n(13)]
-    pub staged: Staged,
+    pub staged: StagedCopyInfo,
     /// The approvers who have said yes.
     #[n(14)]
     pub approvers: BTreeSet<String>,
     /// The data that lies beside each data directory, of this cutover or of an earlier one.
     #[n(15)]
-    pub kept: Option<Kept>,
+    pub kept: Option<RetainedData>,
     /// What [`Goal::Back`] returns to.
     #[n(16)]
     pub returns_to: Option<Revision>,
     /// How it ended; `None`: it goes on.
     #[n(17)]
-    pub end: Option<End>,
+    pub end: Option<CutoverEnd>,
     /// Its newest approval request, from feature level 18 on. `approvers` repeats the names of its votes.
     #[serde(skip)]
     #[n(18)]
@@ -82,7 +84,7 @@ pub struct Cutover {
 
 /// The data that a cutover has put aside.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Kept {
+pub struct RetainedData {
     /// That cutover.
     #[n(0)]
     pub id: Revision,
@@ -96,7 +98,7 @@ pub struct Kept {
 
 /// The end of a cutover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct End {
+pub struct CutoverEnd {
     /// When.
     #[n(0)]
     pub at: WallMs,
@@ -105,32 +107,32 @@ pub struct End {
     pub given_up: Vec<Reason>,
 }
 
-impl Cutover {
+impl CutoverRow {
     /// The approval request while it holds the cutover up, or could: until the next stage destroys data.
     pub fn binding_approval(&self) -> Option<&Approval> {
-        self.approval
-            .as_deref()
-            .filter(|_| self.is_open() && matches!(self.stage, Stage::Ask | Stage::Ready))
+        self.approval.as_deref().filter(|_| {
+            self.is_open() && matches!(self.stage, CutoverPhase::Ask | CutoverPhase::Ready)
+        })
     }
 
     /// A request without votes. The notes have the loss that the agents found.
-    pub(in crate::state) fn request(
+    pub(in crate::state) fn new_approval_request(
         &self,
         id: Revision,
-        rules: &Approvals,
+        rules: &ApprovalPolicy,
         now: WallMs,
     ) -> Approval {
         Approval {
             id,
             candidate: self.builder.clone(),
-            loss: Loss { ms: None, bytes: None },
+            loss: DataLoss { ms: None, bytes: None },
             without_out: false,
             question: match self.would_share_archive() {
                 true => reason!(ask_archive_in_use, goal = self.title()),
                 false => reason!(ask_cutover, goal = self.title()),
             },
             answer: None,
-            terms: Some(Box::new(Terms::new(rules, now))),
+            terms: Some(Box::new(ApprovalTerms::new(rules, now))),
         }
     }
 
@@ -146,45 +148,59 @@ impl Cutover {
 
     /// Whether it has stopped the primary. The leader then takes no stop for a failure.
     pub fn stops_writes(&self) -> bool {
-        self.is_open() && self.stage >= Stage::Stop
+        self.is_open() && self.stage >= CutoverPhase::Stop
     }
 
     /// Whether the instance still has the data that the service had before.
-    pub fn owes_swap(&self, instance: &InstanceName) -> bool {
-        self.stage == Stage::Swap && self.due.contains(instance)
+    pub fn is_swap_pending(&self, instance: &InstanceName) -> bool {
+        self.stage == CutoverPhase::Swap && self.due.contains(instance)
     }
 
     /// The stage after the present one; `None`: it is done.
-    pub(super) fn next_stage(&self, spec: &ServiceSpec) -> Option<Stage> {
-        let asks =
-            self.goal.loses() && spec.policy.approvals.is_guarded() || self.would_share_archive();
-        let after_ask = if self.goal == Goal::Discard { Stage::Build } else { Stage::Ready };
+    pub(super) fn next_stage(&self, spec: &ServiceSpec) -> Option<CutoverPhase> {
+        let asks = self.goal.loses_commits() && spec.policy.approvals.is_guarded()
+            || self.would_share_archive();
+        let after_ask = if self.goal == CutoverGoal::Discard {
+            CutoverPhase::Build
+        } else {
+            CutoverPhase::Ready
+        };
         Some(match (self.stage, &self.goal, self.depth) {
-            (Stage::Check, _, Depth::DryRun)
-            | (Stage::Check, Goal::Back | Goal::Discard, Depth::Rehearsal)
-            | (Stage::Copy, _, Depth::Rehearsal)
-            | (Stage::Build, Goal::Discard, _)
-            | (Stage::Swap, ..) => return None,
-            (Stage::Check, Goal::Back | Goal::Discard, _) | (Stage::Copy, ..) if asks => Stage::Ask,
-            (Stage::Check, Goal::Back | Goal::Discard, _) | (Stage::Copy | Stage::Ask, ..) => {
-                after_ask
+            (CutoverPhase::Check, _, CutoverMode::DryRun)
+            | (
+                CutoverPhase::Check,
+                CutoverGoal::Back | CutoverGoal::Discard,
+                CutoverMode::Rehearsal,
+            )
+            | (CutoverPhase::Copy, _, CutoverMode::Rehearsal)
+            | (CutoverPhase::Build, CutoverGoal::Discard, _)
+            | (CutoverPhase::Swap, ..) => return None,
+            (CutoverPhase::Check, CutoverGoal::Back | CutoverGoal::Discard, _)
+            | (CutoverPhase::Copy, ..)
+                if asks =>
+            {
+                CutoverPhase::Ask
             }
-            (Stage::Check, ..) => Stage::Build,
-            (Stage::Build, ..) => Stage::Copy,
-            (Stage::Ready, ..) => Stage::Stop,
-            (Stage::Stop, ..) => Stage::Seal,
-            (Stage::Seal, ..) => Stage::Swap,
+            (CutoverPhase::Check, CutoverGoal::Back | CutoverGoal::Discard, _)
+            | (CutoverPhase::Copy | CutoverPhase::Ask, ..) => after_ask,
+            (CutoverPhase::Check, ..) => CutoverPhase::Build,
+            (CutoverPhase::Build, ..) => CutoverPhase::Copy,
+            (CutoverPhase::Ready, ..) => CutoverPhase::Stop,
+            (CutoverPhase::Stop, ..) => CutoverPhase::Seal,
+            (CutoverPhase::Seal, ..) => CutoverPhase::Swap,
         })
     }
 
     /// Whether the instance has a part in the stage.
-    pub(super) fn takes_part(&self, instance: &InstanceName, stage: Stage) -> bool {
+    pub(super) fn takes_part(&self, instance: &InstanceName, stage: CutoverPhase) -> bool {
         match stage {
-            Stage::Check | Stage::Swap => true,
-            Stage::Build if self.goal == Goal::Discard => true,
-            Stage::Build | Stage::Ready | Stage::Stop => *instance == self.builder,
-            Stage::Copy | Stage::Seal => *instance != self.builder,
-            Stage::Ask => false,
+            CutoverPhase::Check | CutoverPhase::Swap => true,
+            CutoverPhase::Build if self.goal == CutoverGoal::Discard => true,
+            CutoverPhase::Build | CutoverPhase::Ready | CutoverPhase::Stop => {
+                *instance == self.builder
+            }
+            CutoverPhase::Copy | CutoverPhase::Seal => *instance != self.builder,
+            CutoverPhase::Ask => false,
         }
     }
 
@@ -195,15 +211,16 @@ impl Cutover {
         role: &ServiceRole,
         instance: &InstanceName,
     ) -> bool {
-        self.stage == Stage::Swap
+        self.stage == CutoverPhase::Swap
             && !self.due.contains(instance)
-            && (*instance == self.builder || self.goal != Goal::Back)
-            && electable(spec, role, instance).is_ok()
+            && (*instance == self.builder || self.goal != CutoverGoal::Back)
+            && check_promotable(spec, role, instance).is_ok()
     }
 
     /// R1: why an upgrade cannot go on. Its copy follows one primary, and would lack the commits of another.
-    pub fn broken_by(&self, role: &ServiceRole) -> Option<Reason> {
-        let follows = matches!(self.goal, Goal::Upgrade { .. }) && self.stage < Stage::Swap;
+    pub fn abort_reason(&self, role: &ServiceRole) -> Option<Reason> {
+        let follows =
+            matches!(self.goal, CutoverGoal::Upgrade { .. }) && self.stage < CutoverPhase::Swap;
         let has_changed = role.epoch != self.epoch || role.fence.is_some();
         (follows && has_changed).then(|| reason!(builder_loses_role, instance = self.builder))
     }
@@ -211,7 +228,7 @@ impl Cutover {
     /// What the agent of `instance` is told.
     pub fn order_for(&self, instance: &InstanceName) -> CutoverOrder {
         // The standbys stream until the primary has stopped: its last commits wait for them.
-        let first = if *instance == self.builder { Stage::Stop } else { Stage::Seal };
+        let first = if *instance == self.builder { CutoverPhase::Stop } else { CutoverPhase::Seal };
         let is_due = self.due.contains(instance);
         CutoverOrder {
             id: self.id,
@@ -233,30 +250,33 @@ impl Cutover {
     }
 
     /// The delayed standby that must replay nothing more, because it is being read.
-    pub fn holds_back(&self, instance: &InstanceName) -> bool {
-        matches!(&self.goal, Goal::Restore { delayed: Some(it), .. } if it == instance)
+    pub fn pauses_replay_of(&self, instance: &InstanceName) -> bool {
+        matches!(&self.goal, CutoverGoal::Restore { delayed: Some(it), .. } if it == instance)
             && self.is_open()
     }
 
     /// What it does, for people.
     pub fn title(&self) -> Reason {
         let what = match &self.goal {
-            Goal::Restore { of, to, delayed } => {
+            CutoverGoal::Restore { of, to, delayed } => {
                 let from = delayed
                     .as_ref()
                     .map_or(reason!(archive_of, service = of), |it| it.as_str().into());
-                let to = to.map_or(reason!(end_of_archive), |at| crate::calendar::utc(at).into());
+                let to =
+                    to.map_or(reason!(end_of_archive), |at| crate::calendar::format_utc(at).into());
                 reason!(goal_restore, from, to)
             }
-            Goal::Upgrade { version, way: Way::Logical } => reason!(goal_logical_upgrade, version),
-            Goal::Upgrade { version, .. } => reason!(goal_physical_upgrade, version),
-            Goal::Back => reason!(goal_back),
-            Goal::Discard => reason!(goal_discard),
+            CutoverGoal::Upgrade { version, way: UpgradeMethod::Logical } => {
+                reason!(goal_logical_upgrade, version)
+            }
+            CutoverGoal::Upgrade { version, .. } => reason!(goal_physical_upgrade, version),
+            CutoverGoal::Back => reason!(goal_back),
+            CutoverGoal::Discard => reason!(goal_discard),
         };
         match self.depth {
-            Depth::DryRun => reason!(dry_run, goal = what),
-            Depth::Rehearsal => reason!(rehearsal, goal = what),
-            Depth::Whole => what,
+            CutoverMode::DryRun => reason!(dry_run, goal = what),
+            CutoverMode::Rehearsal => reason!(rehearsal, goal = what),
+            CutoverMode::Whole => what,
         }
     }
 }

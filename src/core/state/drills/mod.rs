@@ -10,41 +10,41 @@
 mod row;
 pub mod schedule;
 
-pub use self::row::{Drill, Moment, Outcome, Stage, Taken, Turn};
-use super::annex::{self, Staged};
-use super::describe::{check_reason, clip, clipped, invalid, not_found};
-use super::journal::Draft;
+pub use self::row::{DrillOutcome, DrillRow, DrillStage, DrillTransition, LogMoment, StartedStep};
+use super::describe::{check_reason_length, invalid, not_found, truncate_reason, truncate_text};
+use super::extras::{self, SimulatedOutage};
+use super::journal::Transaction;
 use super::recovery;
-use super::role::{by_cluster, plan};
-use crate::calendar::Span;
-use crate::drill::{Extent, Guards, Measured, Plan, Step};
+use super::role::{announcement, require_coordinator};
+use crate::calendar::TimeSpan;
+use crate::drill::{DrillGuards, DrillMeasurements, DrillPlan, DrillStep, OutageExtent};
 use crate::id::{Epoch, InstanceName, Nonce, Revision};
 use crate::limits::{MAX_DRILLS, MAX_TEXT_BYTES};
 use crate::reason;
-use crate::reason::Field as _;
 use crate::reason::Reason;
+use crate::reason::ReasonField as _;
 use crate::reply::{Rejection, Reply};
 use crate::role::FenceKind;
 
 /// A second caller gets the drill that runs under this name, or that ran in this opening of the window.
 pub(super) fn begin(
-    draft: &mut Draft<'_>,
-    mut plan: Plan,
+    tx: &mut Transaction<'_>,
+    mut plan: DrillPlan,
     probe: Nonce,
     waits: bool,
 ) -> Result<Reply, Rejection> {
-    let (rows, now) = (draft.rows(), moment(draft));
+    let (rows, now) = (tx.tables(), current_log_time(tx));
     let missing = || {
         invalid("service", reason!(not_declared, name = plan.service), reason!(fix_see_services))
     };
     let spec = &rows.services().get(&plan.service).ok_or_else(missing)?.spec;
     plan.check(now.at)
-        .and_then(|()| plan.fits(spec))
+        .and_then(|()| plan.check_against_spec(spec))
         .map_err(|(field, problem, fix)| invalid(&field, problem, &fix))?;
     let opening = plan.window.as_ref().and_then(|window| window.open_at(now.at));
-    let is_same = |row: &Drill| {
+    let is_same = |row: &DrillRow| {
         (&row.plan.name, &row.plan.service) == (&plan.name, &plan.service)
-            && (row.stage != Stage::Over
+            && (row.stage != DrillStage::Over
                 || opening.is_some() && row.opening == opening && !row.taken.is_empty())
     };
     if let Some((id, _)) = rows.drills().iter().find(|(_, row)| is_same(row)) {
@@ -58,29 +58,29 @@ pub(super) fn begin(
         plan.targets.rpo_ms = plan.targets.rpo_ms.or(tier.rpo_ms).or(Some(0));
     }
     let first = spec.instances.first().map(|one| one.name.clone());
-    make_room(draft)?;
-    let steps: Vec<_> = plan.steps.iter().map(Step::reason).collect();
-    let row = Drill {
+    evict_if_full(tx)?;
+    let steps: Vec<_> = plan.steps.iter().map(DrillStep::reason).collect();
+    let row = DrillRow {
         plan,
-        by: draft.by.to_string(),
+        by: tx.principal.to_string(),
         at: now.at,
         probe,
         waits,
         opening,
         home: None,
-        stage: Stage::Waiting,
+        stage: DrillStage::Waiting,
         since: now,
         taken: Vec::new(),
-        measured: Measured::default(),
+        measured: DrillMeasurements::default(),
         report_count: 0,
-        worst: Guards::default(),
+        worst: DrillGuards::default(),
         outcome: None,
         stranded: None,
         changed: now.revision,
         approval_ms: None,
     };
-    let mut run = Run { draft, id: now.revision, row };
-    run.note("drill.asked", reason!(several, reasons = steps));
+    let mut run = DrillUpdate { tx, id: now.revision, row };
+    run.record_audit("drill.asked", reason!(several, reasons = steps));
     if let Some(instance) = first.filter(|_| run.row.plan.is_restore()) {
         run.begin_restore(instance);
     }
@@ -88,87 +88,97 @@ pub(super) fn begin(
 }
 
 /// Drills that never started go first, so that a job that tries each minute pushes no report out.
-fn make_room(draft: &mut Draft<'_>) -> Result<(), Rejection> {
+fn evict_if_full(tx: &mut Transaction<'_>) -> Result<(), Rejection> {
     /// So many of the newest rows stay in any case: their callers may still read them.
-    const NEWEST: usize = 32;
-    let rows = draft.rows().drills();
+    const PROTECTED_DRILL_COUNT: usize = 32;
+    let rows = tx.tables().drills();
     if rows.len() >= MAX_DRILLS {
-        let over =
-            rows.iter().take(MAX_DRILLS - NEWEST).filter(|(_, row)| row.stage == Stage::Over);
+        let over = rows
+            .iter()
+            .take(MAX_DRILLS - PROTECTED_DRILL_COUNT)
+            .filter(|(_, row)| row.stage == DrillStage::Over);
         let id = over.min_by_key(|(_, row)| !row.taken.is_empty()).map(|(id, _)| *id);
         let full = || Rejection::Quota { what: reason!(limit_drills), limit: MAX_DRILLS as u64 };
-        draft.set_drill(&id.ok_or_else(full)?, None);
+        tx.set_drill(&id.ok_or_else(full)?, None);
     }
     Ok(())
 }
 
 pub(super) fn advance(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     id: Revision,
     seen: Revision,
-    turn: Turn,
+    turn: DrillTransition,
 ) -> Result<Reply, Rejection> {
-    by_cluster(draft)?;
-    let is_free = !draft.rows().drills().values().any(|row| row.is_active());
-    let mut run = Run::of(draft, id)?;
+    require_coordinator(tx)?;
+    let is_free = !tx.tables().drills().values().any(|row| row.is_active());
+    let mut run = DrillUpdate::load(tx, id)?;
     match (run.row.stage, turn) {
         _ if run.row.changed != seen => return Ok(Reply::Unchanged { revision: id }),
-        (Stage::Waiting, Turn::Start) if is_free => {
+        (DrillStage::Waiting, DrillTransition::Start) if is_free => {
             let home = run.primary().ok_or_else(|| not_found("primary", &run.row.plan.service))?;
-            run.note("drill.started", reason!(drill_home, home));
-            run.row.home = Some((home, run.draft.revision));
-            run.enter(Stage::Steps);
+            run.record_audit("drill.started", reason!(drill_home, home));
+            run.row.home = Some((home, run.tx.revision));
+            run.enter_stage(DrillStage::Steps);
         }
-        (Stage::Steps | Stage::Homing, Turn::Begin { instance, seen, forecast }) => {
-            run.begin(instance, seen, &forecast)?
+        (
+            DrillStage::Steps | DrillStage::Homing,
+            DrillTransition::Begin { instance, seen, forecast },
+        ) => run.begin_step(instance, seen, &forecast)?,
+        (DrillStage::Steps, DrillTransition::End)
+            if run.row.taken.len() >= run.row.plan.steps.len() =>
+        {
+            run.enter_stage(DrillStage::Homing)
         }
-        (Stage::Steps, Turn::End) if run.row.taken.len() >= run.row.plan.steps.len() => {
-            run.enter(Stage::Homing)
+        (DrillStage::Steps, DrillTransition::End) => run.end_step(),
+        (DrillStage::Steps, DrillTransition::Lag(ms)) => {
+            run.check_guards(DrillGuards { lag_ms: ms, ..DrillGuards::default() })
         }
-        (Stage::Steps, Turn::End) => run.end_step(),
-        (Stage::Steps, Turn::Lag(ms)) => run.guard(Guards { lag_ms: ms, ..Guards::default() }),
-        (Stage::Counting, Turn::Stop(outcome, why)) => {
+        (DrillStage::Counting, DrillTransition::Stop(outcome, why)) => {
             run.stop(outcome, &why);
             run.finish();
         }
-        (Stage::Waiting | Stage::Steps | Stage::Homing, Turn::Stop(outcome, why)) => {
-            run.stop(outcome, &why)
+        (
+            DrillStage::Waiting | DrillStage::Steps | DrillStage::Homing,
+            DrillTransition::Stop(outcome, why),
+        ) => run.stop(outcome, &why),
+        (DrillStage::Homing, DrillTransition::Arrive(stranded)) => {
+            run.finish_switchback(stranded.as_ref())
         }
-        (Stage::Homing, Turn::Arrive(stranded)) => run.arrive(stranded.as_ref()),
         _ => return Ok(Reply::Unchanged { revision: id }),
     }
     run.save()
 }
 
 /// Takes the figures of the drill's own probe. Its count of lost rows ends the drill.
-pub(super) fn measure(
-    draft: &mut Draft<'_>,
+pub(super) fn record_measurements(
+    tx: &mut Transaction<'_>,
     id: Revision,
     probe: Nonce,
-    mut measured: Measured,
+    mut measured: DrillMeasurements,
 ) -> Result<Reply, Rejection> {
-    let mut run = Run::of(draft, id)?;
-    if run.row.stage == Stage::Over
-        || (run.row.probe, &run.row.by) != (probe, &run.draft.by.to_string())
+    let mut run = DrillUpdate::load(tx, id)?;
+    if run.row.stage == DrillStage::Over
+        || (run.row.probe, &run.row.by) != (probe, &run.tx.principal.to_string())
     {
         return Ok(Reply::Unchanged { revision: id });
     }
-    measured.error = clip(&measured.error, MAX_TEXT_BYTES / 2).to_owned();
-    measured.lost = measured.lost.filter(|_| run.row.stage == Stage::Counting);
-    let seen = Guards {
+    measured.error = truncate_text(&measured.error, MAX_TEXT_BYTES / 2).to_owned();
+    measured.lost = measured.lost.filter(|_| run.row.stage == DrillStage::Counting);
+    let seen = DrillGuards {
         lag_ms: 0,
         probe_errors_percent: measured.errors_percent,
         probe_gap_ms: measured.gap_ms,
     };
     (run.row.measured, run.row.report_count) = (measured, run.row.report_count + 1);
     if run.row.is_active() {
-        run.count_approvals();
-        run.guard(seen);
+        run.update_approval_wait();
+        run.check_guards(seen);
     }
     if run.row.plan.is_restore() {
         run.row.worst.probe_gap_ms = seen.probe_gap_ms;
         if let Some(why) = Some(run.row.measured.error.clone()).filter(|why| !why.is_empty()) {
-            run.stop(Outcome::Aborted, &why);
+            run.stop(DrillOutcome::Aborted, &why);
             run.finish();
             return run.save();
         }
@@ -180,21 +190,21 @@ pub(super) fn measure(
 }
 
 pub(super) fn abort(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     id: Revision,
     stays: bool,
     reason: &Reason,
 ) -> Result<Reply, Rejection> {
-    check_reason("reason", reason, MAX_TEXT_BYTES)?;
-    let mut run = Run::of(draft, id)?;
-    let is_restore = run.row.stage == Stage::Counting && run.row.plan.is_restore();
-    if run.row.stage > Stage::Homing && !is_restore {
+    check_reason_length("reason", reason, MAX_TEXT_BYTES)?;
+    let mut run = DrillUpdate::load(tx, id)?;
+    let is_restore = run.row.stage == DrillStage::Counting && run.row.plan.is_restore();
+    if run.row.stage > DrillStage::Homing && !is_restore {
         return Ok(Reply::Unchanged { revision: id });
     }
-    let why = reason!(aborted_with_reason, by = run.draft.by, why = reason);
-    run.stop(Outcome::Aborted, &why);
-    if stays && run.row.stage == Stage::Homing {
-        run.arrive(Some(&why));
+    let why = reason!(aborted_with_reason, by = run.tx.principal, why = reason);
+    run.stop(DrillOutcome::Aborted, &why);
+    if stays && run.row.stage == DrillStage::Homing {
+        run.finish_switchback(Some(&why));
     }
     if is_restore {
         run.finish();
@@ -203,43 +213,43 @@ pub(super) fn abort(
 }
 
 /// A drill in a backup says nothing about today, and must not go on after a restore.
-pub(super) fn begin_anew(draft: &mut Draft<'_>) {
-    for (id, row) in draft.rows().drills().clone() {
-        if row.stage != Stage::Over {
-            let mut run = Run { draft, id, row: Drill::clone(&row) };
-            run.row.outcome.get_or_insert((Outcome::Interrupted, reason!(cluster_restored)));
+pub(super) fn reset_after_restore(tx: &mut Transaction<'_>) {
+    for (id, row) in tx.tables().drills().clone() {
+        if row.stage != DrillStage::Over {
+            let mut run = DrillUpdate { tx, id, row: DrillRow::clone(&row) };
+            run.row.outcome.get_or_insert((DrillOutcome::Interrupted, reason!(cluster_restored)));
             run.finish();
-            run.draft.set_drill(&id, Some(run.row));
+            run.tx.set_drill(&id, Some(run.row));
         }
     }
 }
 
-fn moment(draft: &Draft<'_>) -> Moment {
-    Moment { revision: draft.revision, at: draft.at }
+fn current_log_time(tx: &Transaction<'_>) -> LogMoment {
+    LogMoment { revision: tx.revision, at: tx.proposed_at }
 }
 
 /// One drill in one entry.
-struct Run<'d, 'a> {
-    draft: &'d mut Draft<'a>,
+struct DrillUpdate<'d, 'a> {
+    tx: &'d mut Transaction<'a>,
     id: Revision,
-    row: Drill,
+    row: DrillRow,
 }
 
-impl<'d, 'a> Run<'d, 'a> {
-    fn of(draft: &'d mut Draft<'a>, id: Revision) -> Result<Self, Rejection> {
+impl<'d, 'a> DrillUpdate<'d, 'a> {
+    fn load(tx: &'d mut Transaction<'a>, id: Revision) -> Result<Self, Rejection> {
         let row =
-            Drill::clone(draft.rows().drills().get(&id).ok_or_else(|| not_found("drill", id))?);
-        Ok(Self { draft, id, row })
+            DrillRow::clone(tx.tables().drills().get(&id).ok_or_else(|| not_found("drill", id))?);
+        Ok(Self { tx, id, row })
     }
 
     fn save(self) -> Result<Reply, Rejection> {
-        self.draft.set_drill(&self.id, Some(self.row));
-        Ok(Reply::Done { revision: self.draft.revision })
+        self.tx.set_drill(&self.id, Some(self.row));
+        Ok(Reply::Done { revision: self.tx.revision })
     }
 
-    fn note(&mut self, what: &'static str, outcome: impl Into<Reason>) {
+    fn record_audit(&mut self, what: &'static str, outcome: impl Into<Reason>) {
         let title = self.title();
-        self.draft.note(what, self.row.plan.service.as_str(), &title, outcome);
+        self.tx.audit(what, self.row.plan.service.as_str(), &title, outcome);
     }
 
     fn title(&self) -> Reason {
@@ -247,56 +257,56 @@ impl<'d, 'a> Run<'d, 'a> {
     }
 
     fn primary(&self) -> Option<InstanceName> {
-        self.draft.rows().roles().get(&self.row.plan.service)?.holder.clone()
+        self.tx.tables().roles().get(&self.row.plan.service)?.holder.clone()
     }
 
     fn end_step(&mut self) {
-        let end = (moment(self.draft), self.primary());
+        let end = (current_log_time(self.tx), self.primary());
         if let Some(last) = self.row.taken.last_mut() {
             last.ended.get_or_insert(end);
         }
-        self.row.changed = self.draft.revision;
-        if !matches!(self.row.plan.steps.get(self.row.taken.len()), Some(Step::Stay { .. })) {
-            self.release_area();
+        self.row.changed = self.tx.revision;
+        if !matches!(self.row.plan.steps.get(self.row.taken.len()), Some(DrillStep::Stay { .. })) {
+            self.end_area_outage();
         }
     }
 
-    fn release_area(&mut self) {
-        if self.row.follows_loss() {
-            annex::change(self.draft, &self.row.plan.service, |row| {
+    fn end_area_outage(&mut self) {
+        if self.row.follows_area_outage() {
+            extras::update(self.tx, &self.row.plan.service, |row| {
                 row.staged.iter_mut().for_each(|it| it.down = None);
             });
         }
     }
 
     /// The switchover of this entry stands for the loss of the primary's area.
-    fn lose_area(&mut self, extent: Extent, to: &InstanceName) {
-        let (service, operation) = (&self.row.plan.service, self.draft.revision);
+    fn simulate_area_outage(&mut self, extent: OutageExtent, to: &InstanceName) {
+        let (service, operation) = (&self.row.plan.service, self.tx.revision);
         let staged = self.primary().and_then(|from| {
-            let spec = &self.draft.rows().services().get(service)?.spec;
-            let down = Some(extent.around(spec, &from).ok()?);
-            Some(Staged { operation, asks: spec.needs_approvers(&from, to), down })
+            let spec = &self.tx.tables().services().get(service)?.spec;
+            let down = Some(extent.area_of(spec, &from).ok()?);
+            Some(SimulatedOutage { operation, asks: spec.needs_approvers(&from, to), down })
         });
-        annex::change(self.draft, service, |row| row.staged = staged);
+        extras::update(self.tx, service, |row| row.staged = staged);
     }
 
-    fn count_approvals(&mut self) {
-        let (rows, now) = (self.draft.rows(), self.draft.at);
-        let losses = self.row.taken.iter().filter(|it| matches!(it.step, Step::Lose { .. }));
-        let key = |it: &Taken| (self.row.plan.service.clone(), it.begun.revision);
+    fn update_approval_wait(&mut self) {
+        let (rows, now) = (self.tx.tables(), self.tx.proposed_at);
+        let losses = self.row.taken.iter().filter(|it| matches!(it.step, DrillStep::Lose { .. }));
+        let key = |it: &StartedStep| (self.row.plan.service.clone(), it.begun.revision);
         let spans = losses.filter_map(|it| rows.operations().get(&key(it)));
         let spans = spans.flat_map(|row| row.approval_spans(now));
-        self.row.approval_ms = spans.map(Span::length_ms).reduce(u64::saturating_add);
+        self.row.approval_ms = spans.map(TimeSpan::length_ms).reduce(u64::saturating_add);
     }
 
-    fn enter(&mut self, stage: Stage) {
+    fn enter_stage(&mut self, stage: DrillStage) {
         self.end_step();
-        self.release_area();
-        (self.row.stage, self.row.since) = (stage, moment(self.draft));
+        self.end_area_outage();
+        (self.row.stage, self.row.since) = (stage, current_log_time(self.tx));
     }
 
     /// What the leader has judged may be over by now: a step begins only in the role that it saw, at rest.
-    fn begin(
+    fn begin_step(
         &mut self,
         instance: InstanceName,
         epoch: Epoch,
@@ -304,8 +314,11 @@ impl<'d, 'a> Run<'d, 'a> {
     ) -> Result<(), Rejection> {
         let (next, service) =
             (self.row.plan.steps.get(self.row.taken.len()), &self.row.plan.service);
-        let step = next.filter(|_| self.row.stage == Stage::Steps).cloned().unwrap_or(Step::Home);
-        let role = self.draft.rows().roles().get(service);
+        let step = next
+            .filter(|_| self.row.stage == DrillStage::Steps)
+            .cloned()
+            .unwrap_or(DrillStep::Home);
+        let role = self.tx.tables().roles().get(service);
         if !role.is_some_and(|role| {
             role.epoch == epoch && role.fence.is_none() && role.paused.is_none()
         }) {
@@ -315,31 +328,38 @@ impl<'d, 'a> Run<'d, 'a> {
                 reason!(fix_leader_retries),
             ));
         }
-        if matches!(step, Step::Switchover { .. } | Step::Home | Step::Lose { .. })
+        if matches!(step, DrillStep::Switchover { .. } | DrillStep::Home | DrillStep::Lose { .. })
             && self.primary().as_ref() != Some(&instance)
         {
             let (kind, title) =
                 (FenceKind::Switchover { to: Some(instance.clone()) }, self.title());
-            plan::open_for(self.draft, &self.row.by, service, kind, epoch, title)?;
+            announcement::announce_on_behalf_of(
+                self.tx,
+                &self.row.by,
+                service,
+                kind,
+                epoch,
+                title,
+            )?;
         }
-        if matches!(step, Step::Strike { .. }) {
-            super::permits::for_drill(self.draft, service, (&instance, self.id), epoch)?;
+        if matches!(step, DrillStep::Strike { .. }) {
+            super::permits::issue_for_drill(self.tx, service, (&instance, self.id), epoch)?;
         }
         self.end_step();
-        if let Step::Lose { extent, .. } = step {
-            self.lose_area(extent, &instance);
+        if let DrillStep::Lose { extent, .. } = step {
+            self.simulate_area_outage(extent, &instance);
         }
         if self.row.taken.is_empty() {
-            schedule::ran(self.draft, &self.row.plan);
+            schedule::record_run(self.tx, &self.row.plan);
         }
-        let forecast = clipped(forecast.clone(), MAX_TEXT_BYTES / 4);
-        self.note("drill.step", reason!(about, subject = step, why = forecast));
-        self.row.taken.push(Taken {
+        let forecast = truncate_reason(forecast.clone(), MAX_TEXT_BYTES / 4);
+        self.record_audit("drill.step", reason!(about, subject = step, why = forecast));
+        self.row.taken.push(StartedStep {
             step,
             instance,
             epoch,
             forecast,
-            begun: moment(self.draft),
+            begun: current_log_time(self.tx),
             ended: None,
         });
         Ok(())
@@ -349,61 +369,62 @@ impl<'d, 'a> Run<'d, 'a> {
     /// instance.
     fn begin_restore(&mut self, instance: InstanceName) {
         if self.row.plan.window.is_some() && self.row.opening.is_none() {
-            return self.stop(Outcome::NotStarted, reason!(window_closed));
+            return self.stop(DrillOutcome::NotStarted, reason!(window_closed));
         }
-        self.enter(Stage::Counting);
-        schedule::ran(self.draft, &self.row.plan);
-        let taken = self.row.plan.steps.iter().map(|step| Taken {
+        self.enter_stage(DrillStage::Counting);
+        schedule::record_run(self.tx, &self.row.plan);
+        let taken = self.row.plan.steps.iter().map(|step| StartedStep {
             step: step.clone(),
             instance: instance.clone(),
             epoch: Epoch::NONE,
             forecast: reason!(service_untouched),
-            begun: moment(self.draft),
+            begun: current_log_time(self.tx),
             ended: None,
         });
         self.row.taken = taken.collect();
     }
 
-    fn guard(&mut self, seen: Guards) {
+    fn check_guards(&mut self, seen: DrillGuards) {
         let worst = &mut self.row.worst;
         worst.lag_ms = worst.lag_ms.max(seen.lag_ms);
         worst.probe_errors_percent = worst.probe_errors_percent.max(seen.probe_errors_percent);
         worst.probe_gap_ms = worst.probe_gap_ms.max(seen.probe_gap_ms);
-        if let Some(why) = self.row.limits().red(self.row.worst) {
-            self.stop(Outcome::Aborted, &why);
+        if let Some(why) = self.row.limits().first_exceeded(self.row.worst) {
+            self.stop(DrillOutcome::Aborted, &why);
         }
     }
 
-    fn stop(&mut self, outcome: Outcome, why: impl Into<Reason>) {
+    fn stop(&mut self, outcome: DrillOutcome, why: impl Into<Reason>) {
         if self.row.outcome.is_some() {
             return;
         }
-        let why = clipped(why.into(), MAX_TEXT_BYTES);
+        let why = truncate_reason(why.into(), MAX_TEXT_BYTES);
         if self.row.taken.is_empty() {
-            self.row.outcome = Some((Outcome::NotStarted, why));
+            self.row.outcome = Some((DrillOutcome::NotStarted, why));
             return self.finish();
         }
-        self.note("drill.stopped", &why);
+        self.record_audit("drill.stopped", &why);
         self.row.outcome = Some((outcome, why));
-        if self.row.stage == Stage::Steps {
-            self.enter(Stage::Homing);
+        if self.row.stage == DrillStage::Steps {
+            self.enter_stage(DrillStage::Homing);
         }
     }
 
-    fn arrive(&mut self, stranded: Option<&Reason>) {
+    fn finish_switchback(&mut self, stranded: Option<&Reason>) {
         if let Some(why) = stranded {
-            self.stop(Outcome::Aborted, reason!(primary_not_home));
-            self.note("drill.stranded", why);
-            self.row.stranded = Some(clipped(why.clone(), MAX_TEXT_BYTES));
+            self.stop(DrillOutcome::Aborted, reason!(primary_not_home));
+            self.record_audit("drill.stranded", why);
+            self.row.stranded = Some(truncate_reason(why.clone(), MAX_TEXT_BYTES));
         }
-        self.enter(Stage::Counting);
+        self.enter_stage(DrillStage::Counting);
     }
 
     fn finish(&mut self) {
-        self.enter(Stage::Over);
+        self.enter_stage(DrillStage::Over);
         let (gap_ms, lost) = (self.row.worst.probe_gap_ms, self.row.measured.lost);
         let missed = self.row.plan.targets.missed_by(gap_ms, lost.map(|lost| lost.span_ms));
-        let judged = if missed.is_empty() { Outcome::Passed } else { Outcome::MissedTarget };
+        let judged =
+            if missed.is_empty() { DrillOutcome::Passed } else { DrillOutcome::MissedTarget };
         let (outcome, why) =
             self.row.outcome.get_or_insert((judged, reason!(several, reasons = missed))).clone();
         let lost = lost.map_or(reason!(not_counted).value(), |lost| lost.row_count.value());
@@ -414,12 +435,12 @@ impl<'d, 'a> Run<'d, 'a> {
             lost_rows = lost,
             report = self.row.hash()
         );
-        self.note(
+        self.record_audit(
             "drill.ended",
             &if why.is_empty() { figures } else { reason!(both, first = figures, second = why) },
         );
-        if outcome == Outcome::Passed && !self.row.plan.is_restore() {
-            recovery::drilled(self.draft, &self.row.plan.service);
+        if outcome == DrillOutcome::Passed && !self.row.plan.is_restore() {
+            recovery::record_passed_drill(self.tx, &self.row.plan.service);
         }
     }
 }

@@ -4,20 +4,20 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::calendar::Span;
-use crate::drill::{Fault, Guards, Measured, Plan, Step};
+use crate::calendar::TimeSpan;
+use crate::drill::{DrillFault, DrillGuards, DrillMeasurements, DrillPlan, DrillStep};
 use crate::id::{Epoch, InstanceName, Nonce, Revision, ServiceName};
 use crate::reason::Reason;
-use crate::state::State;
-use crate::state::role::row::Operation;
-use crate::state::version::RECOVERY_LEVEL;
+use crate::state::ReplicatedState;
+use crate::state::role::row::RoleOperation;
+use crate::state::version::DISASTER_RECOVERY_LEVEL;
 use crate::time::WallMs;
 
 /// How far a drill is.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
 )]
-pub enum Stage {
+pub enum DrillStage {
     /// The leader checks whether it may begin.
     #[n(0)]
     Waiting,
@@ -35,7 +35,7 @@ pub enum Stage {
     Over,
 }
 
-worded!(Stage {
+worded!(DrillStage {
     Waiting = "waiting",
     Steps = "steps",
     Homing = "homing",
@@ -45,7 +45,7 @@ worded!(Stage {
 
 /// What came of a drill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Outcome {
+pub enum DrillOutcome {
     /// All steps ran within the targets, and the primary is at home.
     #[n(0)]
     Passed,
@@ -63,7 +63,7 @@ pub enum Outcome {
     NotStarted,
 }
 
-worded!(Outcome {
+worded!(DrillOutcome {
     Passed = "passed",
     MissedTarget = "missed-target",
     Aborted = "aborted",
@@ -73,7 +73,7 @@ worded!(Outcome {
 
 /// An entry of the log, and its time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Moment {
+pub struct LogMoment {
     /// The entry. Its audit record has this revision too.
     #[n(0)]
     pub revision: Revision,
@@ -84,10 +84,10 @@ pub struct Moment {
 
 /// A step that has begun.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Taken {
+pub struct StartedStep {
     /// The step.
     #[n(0)]
-    pub step: Step,
+    pub step: DrillStep,
     /// The instance that it acts on.
     #[n(1)]
     pub instance: InstanceName,
@@ -99,18 +99,18 @@ pub struct Taken {
     pub forecast: Reason,
     /// Its beginning. A switchover has this revision as its number.
     #[n(4)]
-    pub begun: Moment,
+    pub begun: LogMoment,
     /// Its end, and the primary then.
     #[n(5)]
-    pub ended: Option<(Moment, Option<InstanceName>)>,
+    pub ended: Option<(LogMoment, Option<InstanceName>)>,
 }
 
 /// One drill.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Drill {
+pub struct DrillRow {
     /// What it does.
     #[n(0)]
-    pub plan: Plan,
+    pub plan: DrillPlan,
     /// The principal that asked. It is the requester of each switchover.
     #[n(1)]
     pub by: String,
@@ -125,31 +125,31 @@ pub struct Drill {
     pub waits: bool,
     /// The opening of its window in which it was asked for.
     #[n(5)]
-    pub opening: Option<Span>,
+    pub opening: Option<TimeSpan>,
     /// The primary at the start, and that entry.
     #[n(6)]
     pub home: Option<(InstanceName, Revision)>,
     /// How far it is.
     #[n(7)]
-    pub stage: Stage,
+    pub stage: DrillStage,
     /// When that stage began.
     #[n(8)]
-    pub since: Moment,
+    pub since: LogMoment,
     /// The steps so far, and the tries of the way home.
     #[n(9)]
-    pub taken: Vec<Taken>,
+    pub taken: Vec<StartedStep>,
     /// The newest figures of the probe.
     #[n(10)]
-    pub measured: Measured,
+    pub measured: DrillMeasurements,
     /// How often the probe has reported.
     #[n(11)]
     pub report_count: u64,
     /// The worst value of each guard.
     #[n(12)]
-    pub worst: Guards,
+    pub worst: DrillGuards,
     /// The outcome and its reason, once it is certain. The first one stands.
     #[n(13)]
-    pub outcome: Option<(Outcome, Reason)>,
+    pub outcome: Option<(DrillOutcome, Reason)>,
     /// Why the primary has not come home.
     #[n(14)]
     pub stranded: Option<Reason>,
@@ -164,7 +164,7 @@ pub struct Drill {
 
 /// What happens next to a drill.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Turn {
+pub enum DrillTransition {
     /// The present primary becomes its home.
     #[n(0)]
     Start,
@@ -189,29 +189,34 @@ pub enum Turn {
     Lag(#[n(0)] u64),
     /// No further step begins.
     #[n(4)]
-    Stop(#[n(0)] Outcome, #[n(1)] Reason),
+    Stop(#[n(0)] DrillOutcome, #[n(1)] Reason),
     /// The primary is at home, or stays away for this reason.
     #[n(5)]
     Arrive(#[n(0)] Option<Reason>),
 }
 
-impl Drill {
+impl DrillRow {
     /// The step that runs.
-    pub fn running(&self) -> Option<&Taken> {
+    pub fn running_step(&self) -> Option<&StartedStep> {
         self.taken.last().filter(|taken| taken.ended.is_none())
     }
 
     /// The fault that the agent of `instance` is to cause, and its number.
-    pub fn fault_for(&self, instance: &InstanceName, epoch: Epoch) -> Option<(Revision, Fault)> {
-        let taken = self.running().filter(|it| it.instance == *instance && it.epoch == epoch)?;
-        let Step::Strike { fault, .. } = taken.step else { return None };
+    pub fn fault_for(
+        &self,
+        instance: &InstanceName,
+        epoch: Epoch,
+    ) -> Option<(Revision, DrillFault)> {
+        let taken =
+            self.running_step().filter(|it| it.instance == *instance && it.epoch == epoch)?;
+        let DrillStep::Strike { fault, .. } = taken.step else { return None };
         Some((taken.begun.revision, fault))
     }
 
     /// The limits of its guards. The time that approvers take has a limit of its own.
-    pub fn limits(&self) -> Guards {
+    pub fn limits(&self) -> DrillGuards {
         let (guards, waited_ms) = (self.plan.guards, self.approval_ms.unwrap_or(0));
-        Guards {
+        DrillGuards {
             probe_gap_ms: guards.probe_gap_ms.saturating_add(waited_ms),
             // One percent of a minute is 600 ms.
             probe_errors_percent: guards
@@ -222,24 +227,24 @@ impl Drill {
     }
 
     /// Whether the newest step beside stays has lost an area.
-    pub fn follows_loss(&self) -> bool {
-        let last = self.taken.iter().rev().find(|it| !matches!(it.step, Step::Stay { .. }));
-        last.is_some_and(|it| matches!(it.step, Step::Lose { .. }))
+    pub fn follows_area_outage(&self) -> bool {
+        let last = self.taken.iter().rev().find(|it| !matches!(it.step, DrillStep::Stay { .. }));
+        last.is_some_and(|it| matches!(it.step, DrillStep::Lose { .. }))
     }
 
     /// Whether it changes its service now. One drill of a cluster does at a time.
     pub fn is_active(&self) -> bool {
-        matches!(self.stage, Stage::Steps | Stage::Homing | Stage::Counting)
+        matches!(self.stage, DrillStage::Steps | DrillStage::Homing | DrillStage::Counting)
             && !self.plan.is_restore()
     }
 
     /// Whether an operation of its service is one of its steps, or the answer to one of its faults.
-    pub fn caused(&self, id: Revision, operation: &Operation) -> bool {
+    pub fn caused_operation(&self, id: Revision, operation: &RoleOperation) -> bool {
         // A fault can act after the stop that has ended its step.
-        let last = (self.stage > Stage::Homing).then_some(self.since.revision);
+        let last = (self.stage > DrillStage::Homing).then_some(self.since.revision);
         let ends = self.taken.iter().skip(1).map(|next| Some(next.begun.revision)).chain([last]);
         self.taken.iter().zip(ends).any(|(taken, end)| match taken.step {
-            Step::Strike { .. } => {
+            DrillStep::Strike { .. } => {
                 taken.begun.revision < id
                     && end.is_none_or(|end| id < end)
                     && operation.is_automatic()
@@ -251,7 +256,7 @@ impl Drill {
 
     /// The SHA-256 of the row in hexadecimal. The audit chain has that of the finished row.
     pub fn hash(&self) -> String {
-        let bytes = match self.plan.level() >= RECOVERY_LEVEL {
+        let bytes = match self.plan.level() >= DISASTER_RECOVERY_LEVEL {
             true => minicbor::to_vec(self).expect("a vector takes each byte"),
             false => postcard::to_stdvec(self).expect("a row has no type postcard refuses"),
         };
@@ -259,10 +264,15 @@ impl Drill {
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// Whether a drill has caused this operation. It then counts for no cooldown and no budget of failovers.
-    pub fn is_of_drill(&self, service: &ServiceName, id: Revision, operation: &Operation) -> bool {
+    pub fn is_caused_by_drill(
+        &self,
+        service: &ServiceName,
+        id: Revision,
+        operation: &RoleOperation,
+    ) -> bool {
         let mut earlier = self.drills().range(..id).map(|(_, row)| row);
-        earlier.any(|row| row.plan.service == *service && row.caused(id, operation))
+        earlier.any(|row| row.plan.service == *service && row.caused_operation(id, operation))
     }
 }

@@ -3,25 +3,25 @@
 
 use minicbor::{Decode, Encode};
 
-use crate::calendar::{DAY_MS, Span, When};
-use crate::drill::Plan;
+use crate::calendar::{DAY_MS, TimeSpan, WindowSchedule};
+use crate::drill::DrillPlan;
 use crate::id::{Revision, ServiceName};
 use crate::reason;
 use crate::reply::Rejection;
 use crate::state::describe::{invalid, not_found};
-use crate::state::journal::Draft;
-use crate::state::windows::{self, Selector, Window, WindowKind, WindowSpec};
+use crate::state::journal::Transaction;
+use crate::state::windows::{self, Window, WindowKind, WindowSelector, WindowSpec};
 use crate::time::WallMs;
 
 /// A weekly window opens within this time.
-const OPENS_WITHIN_MS: u64 = 15 * DAY_MS;
+const OPENING_SEARCH_MS: u64 = 15 * DAY_MS;
 
 /// A declared drill.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DrillSchedule {
     /// Its plan, with the window.
     #[n(0)]
-    pub plan: Plan,
+    pub plan: DrillPlan,
     /// An opening is due if it ends at least so many days after the last run; 0: each one is.
     #[n(1)]
     pub every_days: u32,
@@ -34,21 +34,23 @@ pub struct DrillSchedule {
 }
 
 impl DrillSchedule {
-    fn earliest(&self) -> Option<WallMs> {
+    fn earliest_next_run(&self) -> Option<WallMs> {
         self.ran_at.map(|at| WallMs(at.0.saturating_add(u64::from(self.every_days) * DAY_MS)))
     }
 
-    fn is_due_in(&self, opening: Span) -> bool {
-        self.ran_at < Some(opening.from) && self.earliest() < Some(opening.until)
+    fn is_due_in(&self, opening: TimeSpan) -> bool {
+        self.ran_at < Some(opening.from) && self.earliest_next_run() < Some(opening.until)
     }
 
     /// The first opening that is due, and ends after `at`.
-    pub fn next(&self, when: &When, at: WallMs) -> Option<Span> {
-        let from = self.earliest().map_or(at, |earliest| earliest.max(at));
-        when.openings(Span::of(from, OPENS_WITHIN_MS)).into_iter().find(|it| self.is_due_in(*it))
+    pub fn next_due_opening(&self, when: &WindowSchedule, at: WallMs) -> Option<TimeSpan> {
+        let from = self.earliest_next_run().map_or(at, |earliest| earliest.max(at));
+        when.openings(TimeSpan::starting_at(from, OPENING_SEARCH_MS))
+            .into_iter()
+            .find(|it| self.is_due_in(*it))
     }
 
-    fn is_of(&self, plan: &Plan) -> bool {
+    fn matches_plan(&self, plan: &DrillPlan) -> bool {
         (&self.plan.name, &self.plan.service) == (&plan.name, &plan.service)
     }
 }
@@ -63,61 +65,64 @@ impl Window {
     }
 
     /// The first opening since the last run that was due, and has closed without a drill.
-    pub fn missed(&self, now: WallMs) -> Option<Span> {
+    pub fn missed_opening(&self, now: WallMs) -> Option<TimeSpan> {
         let (schedule, when) = (self.schedule()?, &self.spec.when);
-        let first = schedule.next(when, schedule.since)?;
+        let first = schedule.next_due_opening(when, schedule.since)?;
         // A window that was open when the schedule was added may have had no time left.
-        let first =
-            if first.from < schedule.since { schedule.next(when, first.until)? } else { first };
+        let first = if first.from < schedule.since {
+            schedule.next_due_opening(when, first.until)?
+        } else {
+            first
+        };
         (first.until <= now).then_some(first)
     }
 }
 
-fn find(draft: &Draft<'_>, plan: &Plan) -> Option<(Revision, Window)> {
-    let mut rows = draft.rows().windows().iter();
-    let (id, row) = rows.find(|(_, row)| row.schedule().is_some_and(|it| it.is_of(plan)))?;
+fn find_schedule(tx: &Transaction<'_>, plan: &DrillPlan) -> Option<(Revision, Window)> {
+    let mut rows = tx.tables().windows().iter();
+    let (id, row) = rows.find(|(_, row)| row.schedule().is_some_and(|it| it.matches_plan(plan)))?;
     Some((*id, Window::clone(row)))
 }
 
 /// Checks and completes a window that is a schedule. Returns the schedule of the same name, which it
 /// replaces.
-pub(in crate::state) fn admit(
-    draft: &Draft<'_>,
+pub(in crate::state) fn prepare_schedule(
+    tx: &Transaction<'_>,
     spec: &mut WindowSpec,
 ) -> Result<Option<Revision>, Rejection> {
     let WindowKind::Drill(schedule) = &mut spec.kind else { return Ok(None) };
     let plan = &schedule.plan;
     // Bindings judge a window by its selector.
-    let own = Selector { services: vec![plan.service.clone()], ..Selector::default() };
+    let own = WindowSelector { services: vec![plan.service.clone()], ..WindowSelector::default() };
     if spec.selector != own || plan.window.as_ref() != Some(&spec.when) {
         return Err(invalid("window", reason!(schedule_differs_from_plan), reason!(fix_drill_add)));
     }
-    let service = draft.rows().services().get(&plan.service);
+    let service = tx.tables().services().get(&plan.service);
     let service = service.ok_or_else(|| not_found("service", &plan.service))?;
-    plan.check(draft.at)
-        .and_then(|()| plan.fits(&service.spec))
+    plan.check(tx.proposed_at)
+        .and_then(|()| plan.check_against_spec(&service.spec))
         .map_err(|(field, problem, fix)| invalid(&field, problem, &fix))?;
-    let old = find(draft, plan);
+    let old = find_schedule(tx, plan);
     let was = old.as_ref().and_then(|(_, row)| row.schedule());
-    (schedule.since, schedule.ran_at) = (draft.at, was.and_then(|was| was.ran_at));
+    (schedule.since, schedule.ran_at) = (tx.proposed_at, was.and_then(|was| was.ran_at));
     Ok(old.map(|(id, _)| id))
 }
 
 /// A drill of this plan takes its first step.
-pub(super) fn ran(draft: &mut Draft<'_>, plan: &Plan) {
-    if let Some((id, mut row)) = find(draft, plan)
+pub(super) fn record_run(tx: &mut Transaction<'_>, plan: &DrillPlan) {
+    if let Some((id, mut row)) = find_schedule(tx, plan)
         && let WindowKind::Drill(schedule) = &mut row.spec.kind
     {
-        schedule.ran_at = Some(draft.at);
-        draft.set_window(&id, Some(row));
+        schedule.ran_at = Some(tx.proposed_at);
+        tx.set_window(&id, Some(row));
     }
 }
 
 /// The schedules of a service end with it.
-pub(in crate::state) fn forget(draft: &mut Draft<'_>, service: &ServiceName) {
-    for (id, row) in draft.rows().windows().clone() {
+pub(in crate::state) fn end_for_service(tx: &mut Transaction<'_>, service: &ServiceName) {
+    for (id, row) in tx.tables().windows().clone() {
         if row.schedule().is_some_and(|it| it.plan.service == *service) {
-            windows::end(draft, id, reason!(service_undeclared)).expect("the row was just read");
+            windows::end(tx, id, reason!(service_undeclared)).expect("the row was just read");
         }
     }
 }

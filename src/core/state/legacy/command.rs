@@ -4,32 +4,35 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::authz::Verb;
+use crate::authz::Permission;
 use crate::command::{
-    ClusterCommand, Command as Family, DrillCommand, ElectionCommand, Expect, Lapsed, MoveCommand,
-    PlacedReports, Refusal, Renewal, RoleCommand, ServiceCommand, SessionCommand, SpecCommand,
-    UnusedGrant, WindowCommand, WorkCommand,
+    ClusterCommand, DrillCommand, ElectionCommand, Expect, ExpiredSession, IndexedReports,
+    MaintenanceCommand, MoveCommand, RefusedAttempt, Renewal, RoleCommand, ServiceCommand,
+    SessionCommand, SpecCommand, StateCommand as Family, UnusedGrant, WindowCommand,
 };
-use crate::drill::{Measured, Plan};
+use crate::drill::{DrillMeasurements, DrillPlan};
 use crate::id::{
     ElectionName, Epoch, Incarnation, InstanceName, Locality, NodeId, Nonce, PartitionName,
     Revision, ServiceName, SessionId,
 };
 use crate::reason::Reason;
-use crate::role::{AgentStart, FenceKind, Loss, Lsn, Phase, Receipt, StopInstant, Turn, WorkKind};
-use crate::spec::{ServiceSpec, Settings};
+use crate::role::{
+    AgentStart, DataLoss, FenceKind, Lsn, MaintenanceKind, Receipt, RestartTurn, RoleChangePhase,
+    StopInstant,
+};
+use crate::spec::{ServiceSettings, ServiceSpec};
 use crate::state::cutover::CutoverChange;
 use crate::state::drills;
-use crate::state::moves::{Steer, Wish};
+use crate::state::moves::{MoveControl, MoveRequest};
 use crate::state::pair::PairChange;
 use crate::state::recovery::{Outage, TierTargets};
-use crate::state::role::question::{Question, Say};
+use crate::state::role::approval_request::{ApprovalProposal, VoteChoice};
 use crate::state::windows::WindowSpec;
 use crate::timing::Timing;
 
 /// A command in the positional format. [`crate::command::Command`] says what each one means.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Command {
+pub enum LegacyCommand {
     Bootstrap {
         incarnation: Incarnation,
         cluster: String,
@@ -56,13 +59,13 @@ pub enum Command {
         label: String,
     },
     RecordAct {
-        verb: Verb,
+        verb: Permission,
         resource: String,
         outcome: String,
         reason: Reason,
     },
     RecordRefusals {
-        refusals: Vec<Refusal>,
+        refusals: Vec<RefusedAttempt>,
     },
     PutService {
         spec: Box<ServiceSpec>,
@@ -97,7 +100,7 @@ pub enum Command {
         nonce: Nonce,
     },
     ExpireSessions {
-        lapsed: Vec<Lapsed>,
+        lapsed: Vec<ExpiredSession>,
     },
     ExpireGrants {
         unused: Vec<UnusedGrant>,
@@ -178,7 +181,7 @@ pub enum Command {
         service: ServiceName,
         fence: Revision,
         candidate: InstanceName,
-        loss: Loss,
+        loss: DataLoss,
         approval: Option<Revision>,
     },
     CloseFence {
@@ -206,13 +209,13 @@ pub enum Command {
     AdvanceOperation {
         service: ServiceName,
         operation: Revision,
-        phase: Phase,
+        phase: RoleChangePhase,
     },
     OpenApproval {
         service: ServiceName,
         fence: Revision,
         candidate: InstanceName,
-        loss: Loss,
+        loss: DataLoss,
         without_out: bool,
         question: Reason,
     },
@@ -229,7 +232,7 @@ pub enum Command {
     },
     RenewHolders {
         renewals: Vec<Renewal>,
-        reports: PlacedReports,
+        reports: IndexedReports,
     },
     RecordStop {
         service: ServiceName,
@@ -248,12 +251,12 @@ pub enum Command {
     },
     DeclareService {
         spec: Box<ServiceSpec>,
-        settings: Box<Settings>,
+        settings: Box<ServiceSettings>,
         expect: Expect,
     },
     BeginWork {
         service: ServiceName,
-        kind: WorkKind,
+        kind: MaintenanceKind,
         instances: BTreeSet<InstanceName>,
         reason: Reason,
     },
@@ -261,7 +264,7 @@ pub enum Command {
         service: ServiceName,
         work: Revision,
         done: BTreeSet<InstanceName>,
-        turn: Turn,
+        turn: RestartTurn,
     },
     EndWork {
         service: ServiceName,
@@ -280,15 +283,16 @@ pub enum Command {
         seen: Epoch,
         reason: Reason,
     },
-    AskPeople {
+    #[serde(rename = "AskPeople")]
+    RequestApproval {
         service: ServiceName,
         operation: Revision,
-        question: Box<Question>,
+        question: Box<ApprovalProposal>,
     },
     CastVote {
         service: ServiceName,
         approval: Revision,
-        say: Say,
+        say: VoteChoice,
         reason: Reason,
     },
     AllowPolicy {
@@ -298,7 +302,7 @@ pub enum Command {
     LapseHold {
         service: ServiceName,
         fence: Revision,
-        last: Lapsed,
+        last: ExpiredSession,
         limit_ms: u64,
     },
     BeginHook {
@@ -313,7 +317,7 @@ pub enum Command {
         detail: String,
     },
     BeginMove {
-        wish: Box<Wish>,
+        wish: Box<MoveRequest>,
     },
     StepMove {
         service: ServiceName,
@@ -324,7 +328,7 @@ pub enum Command {
     },
     SteerMove {
         id: Revision,
-        steer: Steer,
+        steer: MoveControl,
         reason: Reason,
     },
     AddWindow {
@@ -348,19 +352,19 @@ pub enum Command {
         reason: Reason,
     },
     BeginDrill {
-        plan: Box<Plan>,
+        plan: Box<DrillPlan>,
         probe: Nonce,
         waits: bool,
     },
     AdvanceDrill {
         id: Revision,
         seen: Revision,
-        turn: drills::Turn,
+        turn: drills::DrillTransition,
     },
     MeasureDrill {
         id: Revision,
         probe: Nonce,
-        measured: Box<Measured>,
+        measured: Box<DrillMeasurements>,
     },
     AbortDrill {
         id: Revision,
@@ -401,25 +405,25 @@ pub enum Command {
 /// Each side of a line is a pattern in one direction, and an expression in the other.
 macro_rules! forms {
     ($($flat:ident { $($field:ident),* } <=> [$($family:tt)*];)*) => {
-        impl From<Command> for Family {
-            fn from(command: Command) -> Self {
+        impl From<LegacyCommand> for Family {
+            fn from(command: LegacyCommand) -> Self {
                 match command {
-                    Command::RenewSessions { renewals } => {
+                    LegacyCommand::RenewSessions { renewals } => {
                         Self::Session(SessionCommand::Renew { renewals, reports: Vec::new() })
                     }
-                    $(Command::$flat { $($field),* } => $($family)*,)*
+                    $(LegacyCommand::$flat { $($field),* } => $($family)*,)*
                 }
             }
         }
 
-        fn flat(command: Family) -> Command {
+        fn flat(command: Family) -> LegacyCommand {
             match command {
                 Family::Session(SessionCommand::Renew { renewals, reports }) if reports.is_empty() => {
-                    Command::RenewSessions { renewals }
+                    LegacyCommand::RenewSessions { renewals }
                 }
-                $($($family)* => Command::$flat { $($field),* },)*
+                $($($family)* => LegacyCommand::$flat { $($field),* },)*
                 #[allow(unreachable_patterns, reason = "for commands that are newer than this module")]
-                newer => unreachable!("{} has no positional form", newer.attempt()),
+                newer => unreachable!("{} has no positional form", newer.audit_action()),
             }
         }
     };
@@ -512,17 +516,17 @@ forms! {
     DeclareService { spec, settings, expect }
         <=> [Family::Spec(SpecCommand::Put { spec, expect, settings: Some(settings) })];
     BeginWork { service, kind, instances, reason }
-        <=> [Family::Work(service, WorkCommand::Begin { kind, instances, reason })];
+        <=> [Family::Work(service, MaintenanceCommand::Begin { kind, instances, reason })];
     AdvanceWork { service, work, done, turn }
-        <=> [Family::Work(service, WorkCommand::Advance { work, done, turn })];
+        <=> [Family::Work(service, MaintenanceCommand::Advance { work, done, turn })];
     EndWork { service, work, reason }
-        <=> [Family::Work(service, WorkCommand::End { work, reason })];
+        <=> [Family::Work(service, MaintenanceCommand::End { work, reason })];
     ReplaceInstance { service, instance, reason }
         <=> [Family::Role(service, RoleCommand::ReplaceInstance { instance, reason })];
     PlanFailover { service, to, verdict, seen, reason }
         <=> [Family::Role(service, RoleCommand::PlanFailover { to, verdict, seen, reason })];
-    AskPeople { service, operation, question }
-        <=> [Family::Role(service, RoleCommand::AskPeople { operation, question })];
+    RequestApproval { service, operation, question }
+        <=> [Family::Role(service, RoleCommand::RequestApproval { operation, question })];
     CastVote { service, approval, say, reason }
         <=> [Family::Role(service, RoleCommand::CastVote { approval, say, reason })];
     AllowPolicy { spec, reason } <=> [Family::Spec(SpecCommand::AllowPolicy { spec, reason })];
@@ -565,7 +569,7 @@ pub(crate) fn encode(command: &Family) -> Vec<u8> {
 
 /// Bytes that are left over are an error too.
 pub(crate) fn decode(body: &[u8]) -> postcard::Result<Family> {
-    match postcard::take_from_bytes::<Command>(body)? {
+    match postcard::take_from_bytes::<LegacyCommand>(body)? {
         (command, []) => Ok(command.into()),
         _ => Err(postcard::Error::DeserializeBadEncoding),
     }

@@ -4,27 +4,27 @@
 //! fields where an older release would not read them. These detours are here, and nowhere else.
 
 pub(in crate::state) mod approval;
+pub(in crate::state) mod approver_names;
 pub mod command;
 pub(in crate::state) mod convert;
 pub(crate) mod policy;
 pub(crate) mod report;
 pub(crate) mod sentences;
 pub(in crate::state) mod snapshot;
-pub(in crate::state) mod yeses;
 
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;
 
 /// Appends a value as the hash and snapshots take it.
 pub(in crate::state) fn append<T: Serialize>(to: &mut Vec<u8>, value: &T) {
-    postcard::serialize_with_flavor(value, Append(to))
+    postcard::serialize_with_flavor(value, AppendToVec(to))
         .expect("a row has no type postcard refuses, and a vector grows");
 }
 
 /// Appends to a vector that is used again, in slices rather than byte by byte.
-struct Append<'a>(&'a mut Vec<u8>);
+struct AppendToVec<'a>(&'a mut Vec<u8>);
 
-impl Flavor for Append<'_> {
+impl Flavor for AppendToVec<'_> {
     type Output = ();
 
     fn try_push(&mut self, byte: u8) -> postcard::Result<()> {

@@ -5,8 +5,9 @@
 use serde::{Deserialize, Serialize};
 
 use crate::spec::{
-    Approvals, AwaitRouters, Check, CoordinatorLoss, Detection, LossBound, LoweredSync, Mode,
-    Placement, Policy, ReadWeights, Scope, Survive, TooFewSync,
+    ApprovalPolicy, AwaitRouters, CoordinatorLoss, DetectionTimeouts, FailoverScope,
+    HealthCheckQuery, LossBound, LoweredSync, Placement, Policy, ReadWeights, ReplicationMode,
+    SurvivalTarget, TooFewSync,
 };
 use crate::state::version::{DETECTION_LEVEL, REGIONS_LEVEL};
 
@@ -19,44 +20,44 @@ enum StoredMode {
     Quorum,
     QuorumStrict,
     Awaits {
-        mode: Word,
+        mode: BaseMode,
         routers: AwaitRouters,
     },
     Placed {
-        mode: Word,
+        mode: BaseMode,
         routers: AwaitRouters,
         placement: Placement,
     },
     Approved {
-        mode: Word,
+        mode: BaseMode,
         routers: AwaitRouters,
         placement: Placement,
-        approvals: Approvals,
+        approvals: ApprovalPolicy,
         read_weights: ReadWeights,
     },
     Tagged {
-        mode: Word,
+        mode: BaseMode,
         routers: AwaitRouters,
         placement: Placement,
-        approvals: Approvals,
+        approvals: ApprovalPolicy,
         read_weights: ReadWeights,
         tags: Vec<String>,
     },
     Watched {
-        mode: Word,
+        mode: BaseMode,
         routers: AwaitRouters,
         placement: Placement,
-        approvals: Approvals,
+        approvals: ApprovalPolicy,
         read_weights: ReadWeights,
         tags: Vec<String>,
-        detection: Detection,
-        check: Option<Box<Check>>,
+        detection: DetectionTimeouts,
+        check: Option<Box<HealthCheckQuery>>,
     },
 }
 
 /// The first three again: a word of its own, so that the fourth cannot hold itself.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-enum Word {
+enum BaseMode {
     Lease,
     Quorum,
     QuorumStrict,
@@ -64,7 +65,7 @@ enum Word {
 
 /// The fields and their order are the log's.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Stored {
+pub(crate) struct StoredPolicy {
     mode: StoredMode,
     ttl_ms: u64,
     sync_standbys: u32,
@@ -72,18 +73,18 @@ pub(crate) struct Stored {
     on_too_few_sync: TooFewSync,
     on_coordinator_loss: CoordinatorLoss,
     loss_bound: LossBound,
-    max_failover_scope: Scope,
-    survive: Survive,
+    max_failover_scope: FailoverScope,
+    survive: SurvivalTarget,
     restart_grace_ms: u64,
     failover_cooldown_ms: u64,
 }
 
-impl From<Policy> for Stored {
+impl From<Policy> for StoredPolicy {
     fn from(policy: Policy) -> Self {
         let mode = match (policy.mode, policy.on_lowered_sync) {
-            (Mode::Lease, _) => Word::Lease,
-            (Mode::Quorum, LoweredSync::Report) => Word::Quorum,
-            (Mode::Quorum, LoweredSync::Strict) => Word::QuorumStrict,
+            (ReplicationMode::Lease, _) => BaseMode::Lease,
+            (ReplicationMode::Quorum, LoweredSync::Report) => BaseMode::Quorum,
+            (ReplicationMode::Quorum, LoweredSync::Strict) => BaseMode::QuorumStrict,
         };
         Self {
             mode: match (mode, policy.await_routers) {
@@ -115,9 +116,9 @@ impl From<Policy> for Stored {
                 (mode, routers) if policy.placement != Placement::default() => {
                     StoredMode::Placed { mode, routers, placement: policy.placement }
                 }
-                (Word::Lease, AwaitRouters::NONE) => StoredMode::Lease,
-                (Word::Quorum, AwaitRouters::NONE) => StoredMode::Quorum,
-                (Word::QuorumStrict, AwaitRouters::NONE) => StoredMode::QuorumStrict,
+                (BaseMode::Lease, AwaitRouters::NONE) => StoredMode::Lease,
+                (BaseMode::Quorum, AwaitRouters::NONE) => StoredMode::Quorum,
+                (BaseMode::QuorumStrict, AwaitRouters::NONE) => StoredMode::QuorumStrict,
                 (mode, routers) => StoredMode::Awaits { mode, routers },
             },
             ttl_ms: policy.ttl_ms,
@@ -134,8 +135,8 @@ impl From<Policy> for Stored {
     }
 }
 
-impl From<Stored> for Policy {
-    fn from(stored: Stored) -> Self {
+impl From<StoredPolicy> for Policy {
+    fn from(stored: StoredPolicy) -> Self {
         let (mut newer, mut watched) = Default::default();
         let (mode, await_routers, placement) = match stored.mode {
             StoredMode::Watched {
@@ -159,19 +160,19 @@ impl From<Stored> for Policy {
                 newer = (approvals, read_weights, tags);
                 (mode, routers, placement)
             }
-            StoredMode::Lease => (Word::Lease, AwaitRouters::NONE, Placement::default()),
-            StoredMode::Quorum => (Word::Quorum, AwaitRouters::NONE, Placement::default()),
+            StoredMode::Lease => (BaseMode::Lease, AwaitRouters::NONE, Placement::default()),
+            StoredMode::Quorum => (BaseMode::Quorum, AwaitRouters::NONE, Placement::default()),
             StoredMode::QuorumStrict => {
-                (Word::QuorumStrict, AwaitRouters::NONE, Placement::default())
+                (BaseMode::QuorumStrict, AwaitRouters::NONE, Placement::default())
             }
             StoredMode::Awaits { mode, routers } => (mode, routers, Placement::default()),
             StoredMode::Placed { mode, routers, placement } => (mode, routers, placement),
         };
         let ((approvals, read_weights, tags), (detection, check)) = (newer, watched);
         let (mode, on_lowered_sync) = match mode {
-            Word::Lease => (Mode::Lease, LoweredSync::Report),
-            Word::Quorum => (Mode::Quorum, LoweredSync::Report),
-            Word::QuorumStrict => (Mode::Quorum, LoweredSync::Strict),
+            BaseMode::Lease => (ReplicationMode::Lease, LoweredSync::Report),
+            BaseMode::Quorum => (ReplicationMode::Quorum, LoweredSync::Report),
+            BaseMode::QuorumStrict => (ReplicationMode::Quorum, LoweredSync::Strict),
         };
         Self {
             mode,
@@ -208,7 +209,7 @@ mod tests {
         /// As it was when it was derived.
         #[derive(Serialize)]
         struct First {
-            mode: Mode,
+            mode: ReplicationMode,
             ttl_ms: u64,
             sync_standbys: u32,
             min_sync_standbys: u32,
@@ -217,12 +218,12 @@ mod tests {
             max_bytes: u64,
             max_ms: u64,
             on_violation: OnViolation,
-            max_failover_scope: Scope,
-            survive: Survive,
+            max_failover_scope: FailoverScope,
+            survive: SurvivalTarget,
             restart_grace_ms: u64,
             failover_cooldown_ms: u64,
         }
-        for mode in [Mode::Lease, Mode::Quorum] {
+        for mode in [ReplicationMode::Lease, ReplicationMode::Quorum] {
             let policy = Policy::default_for(mode);
             let first = First {
                 mode,
@@ -247,25 +248,25 @@ mod tests {
 
     #[test]
     fn a_strict_one_reads_back_and_is_no_word_of_the_first_releases() {
-        let base = Policy::default_for(Mode::Quorum);
+        let base = Policy::default_for(ReplicationMode::Quorum);
         let strict = Policy { on_lowered_sync: LoweredSync::Strict, ..base };
         let bytes = postcard::to_stdvec(&strict).expect("plain");
         assert_eq!(postcard::from_bytes::<Policy>(&bytes).expect("plain"), strict);
-        assert!(postcard::from_bytes::<Mode>(&bytes).is_err());
+        assert!(postcard::from_bytes::<ReplicationMode>(&bytes).is_err());
     }
 
     #[test]
     fn one_that_waits_for_routers_reads_back_in_each_mode_and_is_no_word_of_older_releases() {
-        for mode in [Mode::Lease, Mode::Quorum] {
+        for mode in [ReplicationMode::Lease, ReplicationMode::Quorum] {
             for on_lowered_sync in [LoweredSync::Report, LoweredSync::Strict] {
                 let await_routers = AwaitRouters { percent: 100, within_ms: 250 };
                 let policy = Policy { on_lowered_sync, await_routers, ..Policy::default_for(mode) };
-                if mode == Mode::Lease && on_lowered_sync == LoweredSync::Strict {
+                if mode == ReplicationMode::Lease && on_lowered_sync == LoweredSync::Strict {
                     continue;
                 }
                 let bytes = postcard::to_stdvec(&policy).expect("plain");
                 assert_eq!(postcard::from_bytes::<Policy>(&bytes).expect("plain"), policy);
-                assert!(postcard::from_bytes::<Word>(&bytes).is_err());
+                assert!(postcard::from_bytes::<BaseMode>(&bytes).is_err());
             }
         }
     }

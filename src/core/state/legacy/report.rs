@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::Revision;
-use crate::role::{Armed, HolderInstant, HolderReport, MachineBoot, Watermark};
+use crate::role::{FencerGuarantee, HolderInstant, HolderReport, MachineBoot, Watermark};
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename = "HolderReport")]
@@ -30,9 +30,9 @@ impl From<HolderReport> for StoredReport {
             armed, boot, sent, watermark, pause, policy, set, hold_limit_ms, ..
         } = report;
         let armed = match (armed, hold_limit_ms) {
-            (Armed::Weak, _) => StoredArmed::Weak,
-            (Armed::Armed, 0) => StoredArmed::Armed,
-            (Armed::Armed, _) => StoredArmed::Limited { hold_limit_ms },
+            (FencerGuarantee::Weak, _) => StoredArmed::Weak,
+            (FencerGuarantee::Armed, 0) => StoredArmed::Armed,
+            (FencerGuarantee::Armed, _) => StoredArmed::Limited { hold_limit_ms },
         };
         Self { armed, boot, sent, watermark, pause, policy, set }
     }
@@ -42,9 +42,9 @@ impl From<StoredReport> for HolderReport {
     fn from(stored: StoredReport) -> Self {
         let StoredReport { armed, boot, sent, watermark, pause, policy, set } = stored;
         let (armed, hold_limit_ms) = match armed {
-            StoredArmed::Armed => (Armed::Armed, 0),
-            StoredArmed::Weak => (Armed::Weak, 0),
-            StoredArmed::Limited { hold_limit_ms } => (Armed::Armed, hold_limit_ms),
+            StoredArmed::Armed => (FencerGuarantee::Armed, 0),
+            StoredArmed::Weak => (FencerGuarantee::Weak, 0),
+            StoredArmed::Limited { hold_limit_ms } => (FencerGuarantee::Armed, hold_limit_ms),
         };
         Self { armed, boot, sent, watermark, pause, policy, set, hold_limit_ms, promises: None }
     }

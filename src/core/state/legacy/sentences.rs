@@ -4,18 +4,18 @@
 
 use crate::reason::Reason;
 use crate::state::operations::OperationOutcome;
-use crate::state::version::UPKEEP_LEVEL;
+use crate::state::version::MAINTENANCE_LEVEL;
 
 /// Lines of the form `code = "template"`.
-pub(crate) const FROZEN: [&str; 3] = [
+pub(crate) const FROZEN_TEMPLATES: [&str; 3] = [
     include_str!("sentences/cluster.txt"),
     include_str!("sentences/roles.txt"),
     include_str!("sentences/declarations.txt"),
 ];
 
 /// `reason` as a cluster at this level stores it. Levels 1 to 8 had other words for five reasons.
-pub(in crate::state) fn at_level(level: u32, reason: Reason) -> Reason {
-    match reason.code().filter(|_| level < UPKEEP_LEVEL) {
+pub(in crate::state) fn reason_at_level(level: u32, reason: Reason) -> Reason {
+    match reason.code().filter(|_| level < MAINTENANCE_LEVEL) {
         Some("none") => "nobody".into(),
         Some("no_leader") => "nobody led".into(),
         Some("never_granted") => "nobody has been granted the role".into(),

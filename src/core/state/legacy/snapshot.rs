@@ -6,21 +6,21 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::state::State;
-use crate::state::table::Table;
+use crate::state::ReplicatedState;
+use crate::state::table::RowTable;
 
 /// The lowest feature level of each layout, from layout 1 on.
-pub(in crate::state) const FIRST_LEVELS: [u32; 10] = [1, 2, 3, 8, 9, 11, 12, 13, 14, 17];
+pub(in crate::state) const LAYOUT_MIN_LEVELS: [u32; 10] = [1, 2, 3, 8, 9, 11, 12, 13, 14, 17];
 
 /// The layout in which a cluster at this level writes its snapshots.
 pub(in crate::state) fn layout_of(level: u32) -> u16 {
-    1 + FIRST_LEVELS[1..].iter().map(|first| u16::from(*first <= level)).sum::<u16>()
+    1 + LAYOUT_MIN_LEVELS[1..].iter().map(|first| u16::from(*first <= level)).sum::<u16>()
 }
 
 /// Names each part of a body once, for both directions.
 macro_rules! parts {
     ($($layout:literal: $($($field:ident).+),+;)*) => {
-        pub(in crate::state) fn encode(state: &State, layout: u16) -> Vec<u8> {
+        pub(in crate::state) fn encode(state: &ReplicatedState, layout: u16) -> Vec<u8> {
             let mut body = Vec::new();
             $(if layout >= $layout {
                 $(super::append(&mut body, &state$(.$field)+);)+
@@ -28,8 +28,8 @@ macro_rules! parts {
             body
         }
 
-        fn read_parts<'de, A: SeqAccess<'de>>(layout: u16, mut body: A) -> Result<State, A::Error> {
-            let mut state = State::default();
+        fn read_parts<'de, A: SeqAccess<'de>>(layout: u16, mut body: A) -> Result<ReplicatedState, A::Error> {
+            let mut state = ReplicatedState::default();
             $(if layout >= $layout {
                 $(state$(.$field)+ = body.next_element()?.ok_or_else(|| A::Error::custom("too short"))?;)+
             })*
@@ -40,58 +40,61 @@ macro_rules! parts {
 
 parts! {
     1: revision, hash, at, tables.cluster, tables.services, tables.sessions, tables.elections,
-       tables.partitions, lanes, audit, refusals;
+       tables.partitions, reply_cache, audit, refusals;
     2: tables.roles, tables.operations;
     3: tables.holders;
-    4: tables.owed;
-    5: tables.upkeep;
+    4: tables.outstanding;
+    5: tables.maintenance;
     6: tables.outs, tables.allowances, tables.moves;
     7: tables.windows, tables.drills, tables.tiers, tables.records;
     8: tables.pairs;
     9: tables.cutovers;
-    10: tables.annexes;
+    10: tables.extras;
 }
 
 /// No layout has more parts. postcard writes no length for a tuple.
 const MAX_PARTS: usize = 32;
 
 /// Reads a body of this layout.
-pub(in crate::state) struct Layout(pub u16);
+pub(in crate::state) struct SnapshotSeed(pub u16);
 
-impl<'de> DeserializeSeed<'de> for Layout {
-    type Value = State;
+impl<'de> DeserializeSeed<'de> for SnapshotSeed {
+    type Value = ReplicatedState;
 
-    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<State, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<ReplicatedState, D::Error> {
         from.deserialize_tuple(MAX_PARTS, self)
     }
 }
 
-impl<'de> Visitor<'de> for Layout {
-    type Value = State;
+impl<'de> Visitor<'de> for SnapshotSeed {
+    type Value = ReplicatedState;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "a snapshot of layout {}", self.0)
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, body: A) -> Result<State, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, body: A) -> Result<ReplicatedState, A::Error> {
         read_parts(self.0, body)
     }
 }
 
 /// The state without its indexes, and the number of bytes that are left over.
-pub(in crate::state) fn decode(body: &[u8], layout: u16) -> postcard::Result<(State, usize)> {
+pub(in crate::state) fn decode(
+    body: &[u8],
+    layout: u16,
+) -> postcard::Result<(ReplicatedState, usize)> {
     let mut from = postcard::Deserializer::from_bytes(body);
-    let state = Layout(layout).deserialize(&mut from)?;
+    let state = SnapshotSeed(layout).deserialize(&mut from)?;
     Ok((state, from.finalize()?.len()))
 }
 
-impl<K: Serialize, V: Serialize> Serialize for Table<K, V> {
+impl<K: Serialize, V: Serialize> Serialize for RowTable<K, V> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.collect_map(self.iter().map(|(key, row)| (key, &**row)))
     }
 }
 
-impl<'de, K: Deserialize<'de> + Ord, V: Deserialize<'de>> Deserialize<'de> for Table<K, V> {
+impl<'de, K: Deserialize<'de> + Ord, V: Deserialize<'de>> Deserialize<'de> for RowTable<K, V> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         Ok(BTreeMap::deserialize(from)?.into_iter().collect())
     }

@@ -16,27 +16,29 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 pub use self::record::{
-    Family, OperationEnd, OperationOutcome, OperationRecord, RecordKey, StageBegan,
+    OperationEnd, OperationFamily, OperationOutcome, OperationRecord, RecordKey, StageStart,
 };
-use super::State;
+use super::ReplicatedState;
 use super::cutover::CutoverChange;
-use super::journal::Draft;
-use super::moves::Steer;
+use super::journal::Transaction;
+use super::moves::MoveControl;
 use super::pair::PairChange;
 use super::tables::Tables;
 use super::version::OPERATIONS_LEVEL;
-use crate::command::{Command, DrillCommand, MoveCommand, RoleCommand, VerifyCommand, WorkCommand};
+use crate::command::{
+    DrillCommand, MaintenanceCommand, MoveCommand, RoleCommand, StateCommand, VerifyCommand,
+};
 use crate::id::{Revision, ServiceName};
 use crate::limits::{MAX_OPERATIONS_PER_SERVICE, MAX_PHASES};
 use crate::reason;
 use crate::reason::Reason;
 
 /// The keys of all records of one service or pair, or of all moves.
-pub fn keys_of(service: Option<&ServiceName>) -> RangeInclusive<RecordKey> {
+pub fn record_key_range(service: Option<&ServiceName>) -> RangeInclusive<RecordKey> {
     (service.cloned(), Revision(0))..=(service.cloned(), Revision(u64::MAX))
 }
 
-impl Family {
+impl OperationFamily {
     /// Whether each operation has a row of its own. The record then lives as long as that row.
     const fn has_own_row(self) -> bool {
         matches!(self, Self::RoleChange | Self::Move | Self::Drill)
@@ -50,51 +52,61 @@ impl Family {
 
 impl Tables {
     /// The operations that the rows of one service or pair tell of. `None`: the moves.
-    fn told(&self, service: Option<&ServiceName>) -> BTreeMap<Revision, OperationRecord> {
+    fn derive_records(&self, service: Option<&ServiceName>) -> BTreeMap<Revision, OperationRecord> {
         let Some(name) = service else {
-            return self.moves().iter().map(|(id, row)| (*id, families::area_move(row))).collect();
+            return self
+                .moves()
+                .iter()
+                .map(|(id, row)| (*id, families::area_move_record(row)))
+                .collect();
         };
         let role_changes =
-            self.operations_of(name).map(|(id, row)| (id, families::role_change(row)));
+            self.operations_of(name).map(|(id, row)| (id, families::role_change_record(row)));
         let drills = self.drills().iter().filter(|(_, row)| row.plan.service == *name);
-        let work = self.upkeep().get(name).and_then(|row| row.work.as_ref());
+        let work = self.maintenance().get(name).and_then(|row| row.work.as_ref());
         let pair = self.pairs().get(name);
         role_changes
-            .chain(drills.map(|(id, row)| (*id, families::drill(*id, row))))
-            .chain(work.map(|row| (row.id, families::work(row))))
-            .chain(self.cutovers().get(name).map(|row| (row.id, families::cutover(row))))
+            .chain(drills.map(|(id, row)| (*id, families::drill_record(*id, row))))
+            .chain(work.map(|row| (row.id, families::maintenance_record(row))))
+            .chain(self.cutovers().get(name).map(|row| (row.id, families::cutover_record(row))))
             .chain(
                 self.verifications()
                     .get(name)
-                    .map(|row| (row.id, families::verification(name, row))),
+                    .map(|row| (row.id, families::verification_record(name, row))),
             )
             .chain(pair.and_then(|pair| {
-                pair.hand_over.as_ref().map(|row| (row.id, families::hand_over(pair, row)))
+                pair.hand_over.as_ref().map(|row| (row.id, families::hand_over_record(pair, row)))
             }))
             .chain(pair.and_then(|pair| {
-                pair.takeover.as_ref().map(|row| (row.asked.id, families::takeover(pair, row)))
+                pair.takeover
+                    .as_ref()
+                    .map(|row| (row.asked.id, families::takeover_record(pair, row)))
             }))
             .collect()
     }
 
     /// All operations that the rows tell of.
-    pub(super) fn all_told(&self) -> impl Iterator<Item = (RecordKey, OperationRecord)> {
+    pub(super) fn derive_all_records(&self) -> impl Iterator<Item = (RecordKey, OperationRecord)> {
         let of_drills = self.drills().values().map(|row| &row.plan.service);
         let names: BTreeSet<_> =
             self.services().keys().chain(self.pairs().keys()).chain(of_drills).collect();
         names.into_iter().map(Some).chain([None]).flat_map(|name| {
-            self.told(name).into_iter().map(move |(id, record)| ((name.cloned(), id), record))
+            self.derive_records(name)
+                .into_iter()
+                .map(move |(id, record)| ((name.cloned(), id), record))
         })
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// The operations of all kinds, at each feature level.
     pub fn all_operations(&self) -> Cow<'_, BTreeMap<RecordKey, Arc<OperationRecord>>> {
-        if self.level() >= OPERATIONS_LEVEL {
+        if self.feature_level() >= OPERATIONS_LEVEL {
             return Cow::Borrowed(self.operation_records());
         }
-        Cow::Owned(self.tables.all_told().map(|(key, record)| (key, Arc::new(record))).collect())
+        Cow::Owned(
+            self.tables.derive_all_records().map(|(key, record)| (key, Arc::new(record))).collect(),
+        )
     }
 
     /// The command that aborts an operation. Its handler judges whether it is too late. `None` for a
@@ -102,37 +114,45 @@ impl State {
     pub fn abort_command(
         &self,
         (service, id): RecordKey,
-        family: Family,
+        family: OperationFamily,
         reason: Reason,
-    ) -> Option<Command> {
+    ) -> Option<StateCommand> {
         Some(match family {
-            Family::RoleChange => {
+            OperationFamily::RoleChange => {
                 let open = self.roles().get(service.as_ref()?)?.fence.as_ref();
                 let fence = open.filter(|it| it.operation == id).map_or(id, |it| it.fence);
-                Command::Role(service?, RoleCommand::CloseFence { fence, reason })
+                StateCommand::Role(service?, RoleCommand::CloseFence { fence, reason })
             }
-            Family::Work => Command::Work(service?, WorkCommand::End { work: id, reason }),
-            Family::Move => Command::Move(MoveCommand::Steer { id, steer: Steer::Abort, reason }),
-            Family::Drill => Command::Drill(DrillCommand::Abort { id, stays: false, reason }),
-            Family::Cutover => {
-                Command::Cutover(service?, Box::new(CutoverChange::GiveUp { id, reason }))
+            OperationFamily::Work => {
+                StateCommand::Work(service?, MaintenanceCommand::End { work: id, reason })
             }
-            Family::HandOver => {
-                Command::Pair(service?, Box::new(PairChange::GiveUp { hand_over: id, reason }))
+            OperationFamily::Move => {
+                StateCommand::Move(MoveCommand::Steer { id, steer: MoveControl::Abort, reason })
             }
-            Family::Verification => Command::Verify(service?, VerifyCommand::Abort { id, reason }),
-            Family::Takeover => return None,
+            OperationFamily::Drill => {
+                StateCommand::Drill(DrillCommand::Abort { id, stays: false, reason })
+            }
+            OperationFamily::Cutover => {
+                StateCommand::Cutover(service?, Box::new(CutoverChange::GiveUp { id, reason }))
+            }
+            OperationFamily::HandOver => {
+                StateCommand::Pair(service?, Box::new(PairChange::GiveUp { hand_over: id, reason }))
+            }
+            OperationFamily::Verification => {
+                StateCommand::Verify(service?, VerifyCommand::Abort { id, reason })
+            }
+            OperationFamily::Takeover => return None,
         })
     }
 }
 
 /// The services and pairs whose operations this entry may have changed.
-fn touched(draft: &Draft<'_>) -> BTreeSet<Option<ServiceName>> {
-    let (was, now) = (draft.touched(), draft.rows());
+fn touched_services(tx: &Transaction<'_>) -> BTreeSet<Option<ServiceName>> {
+    let (was, now) = (tx.old_rows(), tx.tables());
     let drills = was.drills.iter().filter_map(|(id, old)| old.as_ref().or(now.drills().get(id)));
     let names = (was.operations.keys().map(|(name, _)| name))
         .chain(drills.map(|row| &row.plan.service))
-        .chain(was.upkeep.keys())
+        .chain(was.maintenance.keys())
         .chain(was.cutovers.keys())
         .chain(was.verifications.keys())
         .chain(was.pairs.keys())
@@ -141,51 +161,51 @@ fn touched(draft: &Draft<'_>) -> BTreeSet<Option<ServiceName>> {
 }
 
 /// Makes the records follow the rows that the entry has written.
-pub(super) fn track(draft: &mut Draft<'_>) {
-    if draft.level() < OPERATIONS_LEVEL {
+pub(super) fn track(tx: &mut Transaction<'_>) {
+    if tx.feature_level() < OPERATIONS_LEVEL {
         return;
     }
-    for service in touched(draft) {
-        let rows = draft.rows();
-        let mut told = rows.told(service.as_ref());
+    for service in touched_services(tx) {
+        let rows = tx.tables();
+        let mut derived = rows.derive_records(service.as_ref());
         let is_declared = service
             .as_ref()
             .is_some_and(|it| rows.services().contains_key(it) || rows.pairs().contains_key(it));
-        let stored = rows.operation_records().range(keys_of(service.as_ref()));
+        let stored = rows.operation_records().range(record_key_range(service.as_ref()));
         let stored: Vec<_> =
             stored.rev().map(|(key, record)| (key.clone(), record.clone())).collect();
-        let mut room = MAX_OPERATIONS_PER_SERVICE;
+        let mut remaining_capacity = MAX_OPERATIONS_PER_SERVICE;
         for (key, old) in stored {
-            let new = match told.remove(&key.1) {
-                Some(now) => Some(follow(draft, Some(&old), now)),
-                None if old.family.has_own_row() || !is_declared || room == 0 => None,
+            let new = match derived.remove(&key.1) {
+                Some(now) => Some(merge_record(tx, Some(&old), now)),
+                None if old.family.has_own_row() || !is_declared || remaining_capacity == 0 => None,
                 None => {
-                    room -= 1;
-                    Some(without_row(draft, &old))
+                    remaining_capacity -= 1;
+                    Some(orphaned_record(tx, &old))
                 }
             };
             if new.as_ref() != Some(&old) {
-                draft.set_operation_record(&key, new);
+                tx.set_operation_record(&key, new);
             }
         }
-        for (id, now) in told {
-            draft.set_operation_record(&(service.clone(), id), Some(follow(draft, None, now)));
+        for (id, now) in derived {
+            tx.set_operation_record(&(service.clone(), id), Some(merge_record(tx, None, now)));
         }
     }
 }
 
 /// The record of an operation whose row now belongs to a later one, or went with a restore of the cluster.
-fn without_row(draft: &Draft<'_>, old: &OperationRecord) -> OperationRecord {
+fn orphaned_record(tx: &Transaction<'_>, old: &OperationRecord) -> OperationRecord {
     if old.end.is_some() {
         return old.clone();
     }
     let now = old.clone().ended(OperationOutcome::Aborted, reason!(operation_dropped));
-    follow(draft, Some(old), now)
+    merge_record(tx, Some(old), now)
 }
 
 /// Joins what the row tells now with the times and the causes that only the record has.
-fn follow(
-    draft: &Draft<'_>,
+fn merge_record(
+    tx: &Transaction<'_>,
     old: Option<&OperationRecord>,
     mut now: OperationRecord,
 ) -> OperationRecord {
@@ -193,7 +213,7 @@ fn follow(
     if let Some(old) = old.filter(|old| old.end.is_some() && now.end.is_some()) {
         return old.clone();
     }
-    let why = draft.why();
+    let why = tx.last_audit_reason();
     let mut stages = old.map(|old| old.stages.clone()).unwrap_or_default();
     let known = if now.family.lists_stages() {
         stages.len()
@@ -202,11 +222,11 @@ fn follow(
     };
     for stage in now.stages.drain(..).skip(known) {
         stages.truncate(MAX_PHASES);
-        stages.push(StageBegan { revision: draft.revision, at: draft.at, ..stage });
+        stages.push(StageStart { revision: tx.revision, at: tx.proposed_at, ..stage });
     }
     if now.by.is_empty() {
         (now.by, now.reason) = old.map_or_else(
-            || (draft.by.to_string(), why.clone()),
+            || (tx.principal.to_string(), why.clone()),
             |old| (old.by.clone(), old.reason.clone()),
         );
     }

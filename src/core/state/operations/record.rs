@@ -15,7 +15,7 @@ pub type RecordKey = (Option<ServiceName>, Revision);
 pub struct OperationRecord {
     /// The stage machine that runs it.
     #[n(0)]
-    pub family: Family,
+    pub family: OperationFamily,
     /// Its kind within the family: `switchover`, `restart`, `restore`.
     #[n(1)]
     pub kind: String,
@@ -30,7 +30,7 @@ pub struct OperationRecord {
     pub goal: Reason,
     /// Its stages so far, oldest first. The last one of an operation that is over names the outcome.
     #[n(5)]
-    pub stages: Vec<StageBegan>,
+    pub stages: Vec<StageStart>,
     /// `None`: it is under way.
     #[n(6)]
     pub end: Option<OperationEnd>,
@@ -38,7 +38,7 @@ pub struct OperationRecord {
 
 /// The stage machines. Each has its own rows, and its own way to abort.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Family {
+pub enum OperationFamily {
     /// A failover or a switchover.
     #[n(0)]
     RoleChange,
@@ -67,7 +67,7 @@ pub enum Family {
 
 /// The beginning of a stage. Revision and time are 0 where a cluster below feature level 18 kept none.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct StageBegan {
+pub struct StageStart {
     /// One word of the family's stage machine.
     #[n(0)]
     pub name: String,
@@ -114,7 +114,7 @@ impl OperationRecord {
     }
 
     /// The revision that began the present stage.
-    pub fn changed(&self) -> Revision {
+    pub fn stage_revision(&self) -> Revision {
         self.stages.last().map_or(Revision(0), |stage| stage.revision)
     }
 }

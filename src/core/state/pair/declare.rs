@@ -2,18 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use super::row::{Pair, Site, TakeoverStage};
-use super::{not_now, save};
+use super::row::{PairRow, SiteState, TakeoverStage};
+use super::{save, wrong_phase};
 use crate::command::Expect;
 use crate::id::ServiceName;
 use crate::limits::MAX_PAIRS;
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
-use crate::site::Side;
+use crate::site::PairSide;
 use crate::spec::{PairSpec, ServiceSpec, TopologyKind};
-use crate::state::describe::{check_expect, invalid, not_found};
-use crate::state::journal::Draft;
+use crate::state::describe::{check_expected_revision, invalid, not_found};
+use crate::state::journal::Transaction;
 use crate::state::service;
 use crate::state::tables::Tables;
 use crate::state::verification;
@@ -23,26 +23,28 @@ fn in_use(what: &str, name: &ServiceName, by: Reason) -> Rejection {
 }
 
 pub(super) fn put(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
     spec: PairSpec,
     expect: Expect,
 ) -> Result<Reply, Rejection> {
-    draft.bootstrapped()?;
+    tx.require_bootstrapped()?;
     if spec.name != *name {
         return Err(invalid("name", reason!(entry_of_other_pair), reason!(fix_send_again)));
     }
-    let old = draft.rows().pairs().get(name).cloned();
-    check_expect("pair", name.as_str(), old.as_ref().map(|row| row.declared), expect)?;
+    let old = tx.tables().pairs().get(name).cloned();
+    check_expected_revision("pair", name.as_str(), old.as_ref().map(|row| row.declared), expect)?;
     if let Some(old) = old.as_ref().filter(|old| old.spec == spec) {
         return Ok(Reply::Unchanged { revision: old.declared });
     }
-    if old.is_none() && draft.rows().pairs().len() >= MAX_PAIRS {
+    if old.is_none() && tx.tables().pairs().len() >= MAX_PAIRS {
         return Err(Rejection::Quota { what: reason!(limit_pairs), limit: MAX_PAIRS as u64 });
     }
-    service::first_problem(spec.validate(), "")?;
-    check_names(draft.rows(), &spec)?;
-    spec.sites.iter().try_for_each(|site| crate::state::cutover::none_open(draft.rows(), site))?;
+    service::reject_first_problem(spec.validate(), "")?;
+    check_names(tx.tables(), &spec)?;
+    spec.sites
+        .iter()
+        .try_for_each(|site| crate::state::cutover::check_no_open_cutover(tx.tables(), site))?;
     let outcome = reason!(
         pair_declared,
         partition_count = spec.partitions.len(),
@@ -50,32 +52,34 @@ pub(super) fn put(
         second_site = spec.sites[1]
     );
     let mut pair = match old.as_deref() {
-        Some(old) if !old.is_surveying() || old.closed().is_some() => changed(draft, old, spec)?,
-        _ => new(draft, spec),
+        Some(old) if !old.awaits_inventory() || old.lost_site().is_some() => {
+            apply_spec_change(tx, old, spec)?
+        }
+        _ => new_pair(tx, spec),
     };
     // An active-active service of instances becomes a pair, once no instance owns a partition.
-    if draft.rows().services().contains_key(name) {
-        service::delete(draft, name, Expect::Any)?;
+    if tx.tables().services().contains_key(name) {
+        service::delete(tx, name, Expect::Any)?;
     }
-    pair.declared = draft.revision;
-    draft.note(
+    pair.declared = tx.revision;
+    tx.audit(
         if old.is_some() { "pair.changed" } else { "pair.declared" },
         name.as_str(),
         "",
         &outcome,
     );
-    Ok(save(draft, pair))
+    Ok(save(tx, pair))
 }
 
 /// A pair without owners: the sites' databases may remember an earlier declaration (P4).
-fn new(draft: &Draft<'_>, spec: PairSpec) -> Pair {
-    Pair {
+fn new_pair(tx: &Transaction<'_>, spec: PairSpec) -> PairRow {
+    PairRow {
         spec,
-        declared: draft.revision,
-        changed: draft.revision,
-        epoch: draft.epoch(),
+        declared: tx.revision,
+        changed: tx.revision,
+        epoch: tx.epoch(),
         grants: BTreeMap::new(),
-        sites: [Site::default(), Site::default()],
+        sites: [SiteState::default(), SiteState::default()],
         hand_over: None,
         takeover: None,
         exported: None,
@@ -85,7 +89,7 @@ fn new(draft: &Draft<'_>, spec: PairSpec) -> Pair {
 fn check_names(rows: &Tables, spec: &PairSpec) -> Result<(), Rejection> {
     for site in &spec.sites {
         let row = rows.services().get(site).ok_or_else(|| not_found("service", site))?;
-        if let Some((problem, fix)) = row.spec.unfit_as_site() {
+        if let Some((problem, fix)) = row.spec.pair_membership_problem() {
             return Err(invalid("sites", reason!(said_of, subject = site, said = problem), fix));
         }
         if let Some((other, _)) = rows.pair_of(site).filter(|(it, _)| it.spec.name != spec.name) {
@@ -102,7 +106,11 @@ fn check_names(rows: &Tables, spec: &PairSpec) -> Result<(), Rejection> {
 }
 
 /// Rows depend on the sites, the database, the column and each partition's value, so these stay.
-fn changed(draft: &Draft<'_>, old: &Pair, spec: PairSpec) -> Result<Pair, Rejection> {
+fn apply_spec_change(
+    tx: &Transaction<'_>,
+    old: &PairRow,
+    spec: PairSpec,
+) -> Result<PairRow, Rejection> {
     let was = &old.spec;
     let fixed = [
         ("sites", was.sites != spec.sites),
@@ -125,69 +133,73 @@ fn changed(draft: &Draft<'_>, old: &Pair, spec: PairSpec) -> Result<Pair, Reject
         .collect();
     // A refill that runs would leave the new partition out.
     let refills = old.sites.iter().any(|site| site.refill.is_some());
-    if old.moving().is_some() || !added.is_empty() && (refills || old.is_surveying()) {
-        return Err(not_now(reason!(pair_busy_or_refilling)));
+    if old.open_hand_over().is_some() || !added.is_empty() && (refills || old.awaits_inventory()) {
+        return Err(wrong_phase(reason!(pair_busy_or_refilling)));
     }
-    let mut pair = Pair { spec, ..old.clone() };
+    let mut pair = PairRow { spec, ..old.clone() };
     for one in added {
         let owner = pair.first_owner(&one.home);
-        pair.assign(&one.name, owner, draft.epoch());
+        pair.assign(&one.name, owner, tx.epoch());
     }
     Ok(pair)
 }
 
-impl Pair {
+impl PairRow {
     /// Whether a site was taken over, and has not been refilled since.
-    fn is_given_up(&self, side: Side) -> bool {
+    fn is_site_lost(&self, side: PairSide) -> bool {
         let is_lost = self.takeover.as_ref().is_some_and(|it| it.lost == side);
-        self.closed() == Some(side) || is_lost && !self.sites[side].is_whole
+        self.lost_site() == Some(side) || is_lost && !self.sites[side].is_whole
     }
 
     /// The owner of a partition that never had one.
-    pub(super) fn first_owner(&self, home: &ServiceName) -> Side {
-        let home = self.spec.side_of(home).unwrap_or(Side::First);
-        if self.sites[home].is_whole && self.closed() != Some(home) { home } else { home.other() }
+    pub(super) fn first_owner(&self, home: &ServiceName) -> PairSide {
+        let home = self.spec.side_of(home).unwrap_or(PairSide::First);
+        if self.sites[home].is_whole && self.lost_site() != Some(home) {
+            home
+        } else {
+            home.other()
+        }
     }
 }
 
 /// Without the declaration no stream is looked after, so one site must have everything.
 pub(super) fn delete(
-    draft: &mut Draft<'_>,
-    pair: &Pair,
+    tx: &mut Transaction<'_>,
+    pair: &PairRow,
     expect: Expect,
 ) -> Result<Reply, Rejection> {
     let name = &pair.spec.name;
-    check_expect("pair", name.as_str(), Some(pair.declared), expect)?;
-    if Side::BOTH.into_iter().all(|side| pair.owns_any(side)) {
+    check_expected_revision("pair", name.as_str(), Some(pair.declared), expect)?;
+    if PairSide::BOTH.into_iter().all(|side| pair.owns_any(side)) {
         return Err(in_use("pair", name, reason!(both_sites_own)));
     }
     let is_settled = |name| pair.writer(name).is_some() && pair.grants[name].is_confirmed;
-    if pair.moving().is_some() || !pair.grants.keys().all(is_settled) {
-        return Err(not_now(reason!(pair_busy)));
+    if pair.open_hand_over().is_some() || !pair.grants.keys().all(is_settled) {
+        return Err(wrong_phase(reason!(pair_busy)));
     }
     // Only the orders of a pair shut the gates that such a site has on its disk (P3).
-    if let Some(side) = Side::BOTH.into_iter().find(|side| pair.is_given_up(*side)) {
+    if let Some(side) = PairSide::BOTH.into_iter().find(|side| pair.is_site_lost(*side)) {
         let site = &pair.spec.sites[side];
-        return Err(not_now(reason!(site_without_copy, site)));
+        return Err(wrong_phase(reason!(site_without_copy, site)));
     }
-    if pair.is_surveying() && pair.declared < pair.epoch.revision {
-        return Err(not_now(reason!(sites_unsurveyed_since_restore)));
+    if pair.awaits_inventory() && pair.declared < pair.epoch.revision {
+        return Err(wrong_phase(reason!(sites_unsurveyed_since_restore)));
     }
-    draft.set_pair(name, None);
-    verification::forget(draft, name);
-    draft.note("pair.deleted", name.as_str(), "", "deleted");
-    Ok(Reply::Done { revision: draft.revision })
+    tx.set_pair(name, None);
+    verification::remove_row(tx, name);
+    tx.audit("pair.deleted", name.as_str(), "", "deleted");
+    Ok(Reply::Done { revision: tx.revision })
 }
 
 /// Whether the pairs allow a service to be declared so.
-pub(in crate::state) fn may_put_service(
+pub(in crate::state) fn check_service_declaration(
     rows: &Tables,
     spec: &ServiceSpec,
 ) -> Result<(), Rejection> {
     if rows.pairs().contains_key(&spec.name) || rows.partition_named(&spec.name).is_some() {
         return Err(in_use("name", &spec.name, reason!(name_of_pair)));
     }
-    match rows.pair_of(&spec.name).zip(spec.unfit_as_site()) {
+    match rows.pair_of(&spec.name).zip(spec.pair_membership_problem()) {
         Some(((pair, _), (problem, fix))) => {
             Err(invalid("policy", reason!(unfit_site, pair = pair.spec.name, problem), fix))
         }
@@ -196,28 +208,28 @@ pub(in crate::state) fn may_put_service(
 }
 
 /// A site may be deleted only after a takeover, when it is gone for good. The pair ends with it.
-pub(in crate::state) fn forget_site(
-    draft: &mut Draft<'_>,
+pub(in crate::state) fn delete_with_site(
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
 ) -> Result<bool, Rejection> {
-    let Some((pair, _)) = draft.rows().pair_of(name) else { return Ok(false) };
+    let Some((pair, _)) = tx.tables().pair_of(name) else { return Ok(false) };
     let is_out = pair.takeover.as_ref().is_some_and(|it| it.stage != TakeoverStage::Fenced);
-    let is_split = is_out && Side::BOTH.into_iter().any(|side| pair.is_given_up(side));
+    let is_split = is_out && PairSide::BOTH.into_iter().any(|side| pair.is_site_lost(side));
     let pair = pair.spec.name.clone();
-    if !is_split || draft.rows().is_serving(name) {
+    if !is_split || tx.tables().is_serving(name) {
         return Err(in_use("service", name, reason!(site_of, pair)));
     }
-    draft.set_pair(&pair, None);
-    verification::forget(draft, &pair);
-    draft.note("pair.deleted", pair.as_str(), reason!(site_deleted, site = name), "deleted");
+    tx.set_pair(&pair, None);
+    verification::remove_row(tx, &pair);
+    tx.audit("pair.deleted", pair.as_str(), reason!(site_deleted, site = name), "deleted");
     Ok(true)
 }
 
 /// A restored log does not know what happened after its backup, so it asks the sites (P4).
-pub(in crate::state) fn begin_anew(draft: &mut Draft<'_>) {
-    let pairs: Vec<_> = draft.rows().pairs().values().cloned().collect();
+pub(in crate::state) fn reset_after_restore(tx: &mut Transaction<'_>) {
+    let pairs: Vec<_> = tx.tables().pairs().values().cloned().collect();
     for old in pairs {
-        let pair = Pair { declared: old.declared, ..new(draft, old.spec.clone()) };
-        save(draft, pair);
+        let pair = PairRow { declared: old.declared, ..new_pair(tx, old.spec.clone()) };
+        save(tx, pair);
     }
 }

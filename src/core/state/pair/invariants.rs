@@ -1,38 +1,42 @@
 //! What must be true of the row of a pair, and of each change of it.
 
-use super::row::{HandOverStage, Pair, TakeoverStage};
+use super::row::{HandOverStage, PairRow, TakeoverStage};
 use crate::reason;
-use crate::state::invariants::{Broken, must};
+use crate::state::invariants::{InvariantViolation, require};
 use crate::state::tables::Tables;
 
 /// `old` is the row before the entry.
 pub(in crate::state) fn check(
     tables: &Tables,
-    old: Option<&Pair>,
-    pair: &Pair,
-) -> Result<(), Broken> {
+    old: Option<&PairRow>,
+    pair: &PairRow,
+) -> Result<(), InvariantViolation> {
     let at = || format!("pair {}", pair.spec.name);
     let has_sites = pair.spec.sites.iter().all(|site| tables.services().contains_key(site));
-    must(has_sites, reason!(broken_undeclared_site), at)?;
+    require(has_sites, reason!(broken_undeclared_site), at)?;
     let is_declared = |name: &str| pair.spec.partition(name).is_some();
     let is_complete = pair.grants.len() == pair.spec.partitions.len()
         && pair.grants.keys().all(|name| is_declared(name.as_str()));
-    must(is_complete || pair.is_surveying(), reason!(broken_owners), at)?;
-    let is_busy = pair.closed().is_some() || pair.sites.iter().any(|site| site.refill.is_some());
-    must(!is_busy || pair.moving().is_none(), reason!(broken_hand_over_beside_refill), at)?;
+    require(is_complete || pair.awaits_inventory(), reason!(broken_owners), at)?;
+    let is_busy = pair.lost_site().is_some() || pair.sites.iter().any(|site| site.refill.is_some());
+    require(
+        !is_busy || pair.open_hand_over().is_none(),
+        reason!(broken_hand_over_beside_refill),
+        at,
+    )?;
     let Some(old) = old else { return Ok(()) };
-    must(pair.epoch >= old.epoch, reason!(broken_order_epoch_fell), at)?;
+    require(pair.epoch >= old.epoch, reason!(broken_order_epoch_fell), at)?;
     let is_handed = |name| {
         let is_assigned =
             pair.hand_over.as_ref().is_some_and(|it| it.stage == HandOverStage::Assigned);
-        old.is_shutting(name) && is_assigned
+        old.is_closing_gate(name) && is_assigned
     };
     let was_out = old.takeover.as_ref().is_some_and(|it| it.stage == TakeoverStage::Out);
     for (name, grant) in &pair.grants {
         let Some(was) = old.grants.get(name) else { continue };
-        must(grant.epoch >= was.epoch, reason!(broken_partition_epoch_fell), at)?;
+        require(grant.epoch >= was.epoch, reason!(broken_partition_epoch_fell), at)?;
         let is_earned = grant.epoch > was.epoch && (is_handed(name) || was_out);
-        must(grant.owner == was.owner || is_earned, reason!(broken_owner_unearned), at)?;
+        require(grant.owner == was.owner || is_earned, reason!(broken_owner_unearned), at)?;
     }
     Ok(())
 }

@@ -26,19 +26,19 @@ mod tests;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-pub(super) use declare::{begin_anew, forget_site, may_put_service};
-pub(super) use takeover::may_close_fence;
+pub(super) use declare::{check_service_declaration, delete_with_site, reset_after_restore};
+pub(super) use takeover::check_fence_closable;
 
-use self::row::Pair;
-use super::describe::{check_reason, not_found};
-use super::journal::Draft;
-use super::role::question::Say;
+use self::row::PairRow;
+use super::describe::{check_reason_length, not_found};
+use super::journal::Transaction;
+use super::role::approval_request::VoteChoice;
 use crate::command::Expect;
 use crate::id::{PartitionName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
-use crate::site::{Side, SiteReport};
+use crate::site::{PairSide, SiteReport};
 use crate::spec::PairSpec;
 
 /// What can be asked of a pair. A new variant goes to the end.
@@ -109,7 +109,7 @@ pub enum PairChange {
         #[n(0)]
         question: Revision,
         #[n(1)]
-        say: Say,
+        say: VoteChoice,
         #[n(2)]
         reason: Reason,
     },
@@ -150,64 +150,68 @@ impl PairChange {
 }
 
 pub(super) fn run(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
     change: PairChange,
 ) -> Result<Reply, Rejection> {
-    change.reason().map_or(Ok(()), |reason| check_reason("reason", reason, MAX_TEXT_BYTES))?;
-    let was = match (draft.rows().pairs().get(name).cloned(), &change) {
+    change
+        .reason()
+        .map_or(Ok(()), |reason| check_reason_length("reason", reason, MAX_TEXT_BYTES))?;
+    let was = match (tx.tables().pairs().get(name).cloned(), &change) {
         (_, PairChange::Declare { spec, expect }) => {
-            return declare::put(draft, name, spec.clone(), *expect);
+            return declare::put(tx, name, spec.clone(), *expect);
         }
         (Some(was), _) => was,
         (None, _) => return Err(not_found("pair", name)),
     };
-    let mut pair = Pair::clone(&was);
+    let mut pair = PairRow::clone(&was);
     let row = &mut pair;
     match change {
         PairChange::Declare { .. } => unreachable!("it has returned above"),
-        PairChange::Delete { expect } => return declare::delete(draft, row, expect),
-        PairChange::Report(report) => report::take(draft, row, report)?,
+        PairChange::Delete { expect } => return declare::delete(tx, row, expect),
+        PairChange::Report(report) => report::apply_report(tx, row, report)?,
         PairChange::Move { partition, to, reason } => {
-            hand_over::open(draft, row, &partition, side(&was, &to)?, &reason)?;
+            hand_over::open(tx, row, &partition, require_side(&was, &to)?, &reason)?;
         }
         PairChange::GiveUp { hand_over, reason } => {
-            if draft.level() < super::version::OPERATIONS_LEVEL {
-                super::role::by_cluster(draft)?;
+            if tx.feature_level() < super::version::OPERATIONS_LEVEL {
+                super::role::require_coordinator(tx)?;
             }
-            if row.moving().is_some_and(|open| open.id == hand_over) {
-                hand_over::give_up(draft, row, &reason);
+            if row.open_hand_over().is_some_and(|open| open.id == hand_over) {
+                hand_over::abort(tx, row, &reason);
             }
         }
         PairChange::Refill { site, reason } => {
-            report::refill_by_hand(draft, row, side(&was, &site)?, &reason)?;
+            report::request_manual_reload(tx, row, require_side(&was, &site)?, &reason)?;
         }
-        PairChange::Ask { lost, reason } => takeover::ask(draft, row, side(&was, &lost)?, reason)?,
+        PairChange::Ask { lost, reason } => {
+            takeover::request_takeover(tx, row, require_side(&was, &lost)?, reason)?
+        }
         PairChange::Withdraw { question, reason } => {
-            takeover::withdraw(draft, row, question, reason)?;
+            takeover::withdraw(tx, row, question, reason)?;
         }
         PairChange::Vote { question, say, reason } => {
-            takeover::vote(draft, row, question, say, reason)?;
+            takeover::vote(tx, row, question, say, reason)?;
         }
-        PairChange::ConfirmOut { question } => takeover::confirm_out(draft, row, question)?,
+        PairChange::ConfirmOut { question } => takeover::confirm_fenced(tx, row, question)?,
     }
     if pair == *was {
         return Ok(Reply::Unchanged { revision: was.changed });
     }
-    Ok(save(draft, pair))
+    Ok(save(tx, pair))
 }
 
-fn save(draft: &mut Draft<'_>, mut pair: Pair) -> Reply {
-    pair.changed = draft.revision;
+fn save(tx: &mut Transaction<'_>, mut pair: PairRow) -> Reply {
+    pair.changed = tx.revision;
     let name = pair.spec.name.clone();
-    draft.set_pair(&name, Some(pair));
-    Reply::Done { revision: draft.revision }
+    tx.set_pair(&name, Some(pair));
+    Reply::Done { revision: tx.revision }
 }
 
-fn side(pair: &Pair, site: &ServiceName) -> Result<Side, Rejection> {
+fn require_side(pair: &PairRow, site: &ServiceName) -> Result<PairSide, Rejection> {
     pair.spec.side_of(site).ok_or_else(|| not_found("site", format!("{}/{site}", pair.spec.name)))
 }
 
-fn not_now(why: impl Into<Reason>) -> Rejection {
+fn wrong_phase(why: impl Into<Reason>) -> Rejection {
     Rejection::RoleRule { rule: RoleRule::WrongPhase, why: why.into() }
 }

@@ -3,26 +3,28 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::row::{HandOverStage, Pair, TakeoverStage};
-use crate::effect::Change;
+use super::row::{HandOverStage, PairRow, TakeoverStage};
+use crate::effect::RowChange;
 use crate::id::{Epoch, PartitionName, ServiceName};
-use crate::site::{Gate, Hearing, Side, SiteOrder, Source, Stream, Task};
-use crate::state::State;
+use crate::site::{
+    PairSide, PeerPrimary, SiteOrder, SiteReplicationState, SiteTask, SubscriptionState, WriteGate,
+};
+use crate::state::ReplicatedState;
 use crate::state::tables::Tables;
 
-impl State {
+impl ReplicatedState {
     /// The pair that a service is a site of.
-    pub fn pair_of(&self, site: &ServiceName) -> Option<(&Arc<Pair>, Side)> {
+    pub fn pair_of(&self, site: &ServiceName) -> Option<(&Arc<PairRow>, PairSide)> {
         self.tables.pair_of(site)
     }
 
     /// The pairs whose own row, or a row of one of their sites, is among these changes.
-    pub fn pairs_touched<'a>(&'a self, changes: &'a [Change]) -> Vec<&'a Pair> {
+    pub fn pairs_touched<'a>(&'a self, changes: &'a [RowChange]) -> Vec<&'a PairRow> {
         let pairs = changes.iter().filter_map(|change| match change {
-            Change::Pair(pair) => Some(&**pair),
-            Change::Service(name, _) | Change::Role(name, _) | Change::Operation(name, ..) => {
-                self.pair_of(name).map(|(pair, _)| &**pair)
-            }
+            RowChange::Pair(pair) => Some(&**pair),
+            RowChange::Service(name, _)
+            | RowChange::Role(name, _)
+            | RowChange::Operation(name, ..) => self.pair_of(name).map(|(pair, _)| &**pair),
             _ => None,
         });
         let by_name: BTreeMap<_, _> = pairs.map(|pair| (&pair.spec.name, pair)).collect();
@@ -30,7 +32,7 @@ impl State {
     }
 
     /// The partition whose routes have this name, `PAIR/PARTITION`.
-    pub fn partition_named(&self, route: &ServiceName) -> Option<(&Arc<Pair>, &PartitionName)> {
+    pub fn partition_named(&self, route: &ServiceName) -> Option<(&Arc<PairRow>, &PartitionName)> {
         self.tables.partition_named(route)
     }
 
@@ -51,7 +53,7 @@ impl State {
     /// What the primary of a service is to do as a site; `None`: the service is no site.
     pub fn site_order(&self, site: &ServiceName) -> Option<SiteOrder> {
         let ((pair, me), rows) = (self.pair_of(site)?, &self.tables);
-        let gates = pair.spec.partitions.iter().map(|one| Gate {
+        let gates = pair.spec.partitions.iter().map(|one| WriteGate {
             name: one.name.clone(),
             value: one.value,
             owner: pair
@@ -67,30 +69,37 @@ impl State {
             epoch: pair.epoch,
             gates: gates.collect(),
             task: pair.task(me),
-            hearing: hearing(rows, pair, me).unwrap_or(Hearing::Nothing),
-            is_closed: pair.closed() == Some(me),
+            subscription: subscription_state(rows, pair, me).unwrap_or(SubscriptionState::Nothing),
+            is_closed: pair.lost_site() == Some(me),
             is_alone: !rows.is_serving(&pair.spec.sites[me.other()]),
-            is_current: pair.is_current(me),
+            is_current: pair.has_readable_copy(me),
             stream: rows.stream_of(pair, me).cloned(),
             problem: pair.sites[me].problem.clone(),
         })
     }
 
     /// What the present primary of a site has reported of its stream.
-    pub fn stream_of<'p>(&self, pair: &'p Pair, side: Side) -> Option<&'p Stream> {
+    pub fn stream_of<'p>(
+        &self,
+        pair: &'p PairRow,
+        side: PairSide,
+    ) -> Option<&'p SiteReplicationState> {
         self.tables.stream_of(pair, side)
     }
 }
 
 impl Tables {
-    pub(in crate::state) fn pair_of(&self, site: &ServiceName) -> Option<(&Arc<Pair>, Side)> {
+    pub(in crate::state) fn pair_of(
+        &self,
+        site: &ServiceName,
+    ) -> Option<(&Arc<PairRow>, PairSide)> {
         self.pairs().values().find_map(|pair| Some((pair, pair.spec.side_of(site)?)))
     }
 
     pub(super) fn partition_named(
         &self,
         route: &ServiceName,
-    ) -> Option<(&Arc<Pair>, &PartitionName)> {
+    ) -> Option<(&Arc<PairRow>, &PartitionName)> {
         let (pair, partition) = route.as_str().rsplit_once('/')?;
         let pair = self.pairs().get(pair)?;
         Some((pair, &pair.spec.partition(partition)?.name))
@@ -105,7 +114,11 @@ impl Tables {
         role.is_some_and(|it| it.lease.is_some() && it.fence.is_none() && it.promoted.is_some())
     }
 
-    pub(super) fn stream_of<'p>(&self, pair: &'p Pair, side: Side) -> Option<&'p Stream> {
+    pub(super) fn stream_of<'p>(
+        &self,
+        pair: &'p PairRow,
+        side: PairSide,
+    ) -> Option<&'p SiteReplicationState> {
         let (role, stream) = pair.sites[side].stream.as_ref()?;
         (*role == self.role_epoch(&pair.spec.sites[side])).then_some(stream)
     }
@@ -113,17 +126,17 @@ impl Tables {
 
 /// P6: the log decides which server is heard. A site that was given up is heard until it is out, so that
 /// as little as possible is lost.
-fn hearing(rows: &Tables, pair: &Pair, me: Side) -> Option<Hearing> {
+fn subscription_state(rows: &Tables, pair: &PairRow, me: PairSide) -> Option<SubscriptionState> {
     let stage = pair.takeover.as_ref().map(|it| &it.stage);
     let is_cut = matches!(stage, Some(TakeoverStage::Out | TakeoverStage::Taken(_)));
-    if pair.is_surveying() || is_cut {
+    if pair.awaits_inventory() || is_cut {
         return None;
     }
     let other = &pair.spec.sites[me.other()];
     let role = rows.roles().get(other)?;
     let primary = rows.services().get(other)?.spec.instance(role.holder.as_ref()?)?;
-    let source = Source { epoch: role.epoch, address: primary.address.clone() };
-    let Some(id) = pair.sites[me].refill else { return Some(Hearing::From(source)) };
+    let source = PeerPrimary { epoch: role.epoch, address: primary.address.clone() };
+    let Some(id) = pair.sites[me].refill else { return Some(SubscriptionState::From(source)) };
     // After a waived proof, a fenced primary may still write what the other site owns by now.
     let own = rows.roles().get(&pair.spec.sites[me]);
     if role.fence.is_some() || own.is_some_and(|own| own.fence.is_some()) {
@@ -132,35 +145,35 @@ fn hearing(rows: &Tables, pair: &Pair, me: Side) -> Option<Hearing> {
     let is_theirs = |name| pair.grants.get(name).is_some_and(|grant| grant.owner != me);
     let theirs = pair.spec.partitions.iter().filter(|one| is_theirs(&one.name));
     let values = pair.owns_any(me).then(|| theirs.map(|one| one.value).collect());
-    Some(Hearing::Refill { id, source, values })
+    Some(SubscriptionState::Refill { id, source, values })
 }
 
-impl Pair {
+impl PairRow {
     /// The work that the log waits for from one site.
-    pub fn task(&self, me: Side) -> Task {
+    pub fn task(&self, me: PairSide) -> SiteTask {
         match self.takeover.as_ref().map(|it| (&it.stage, it.lost == me)) {
-            Some((TakeoverStage::Fenced, true)) => return Task::Close,
-            Some((TakeoverStage::Out, true)) => return Task::Rest,
-            Some((TakeoverStage::Out, false)) => return Task::Pledge,
-            Some((TakeoverStage::Taken(after), true)) => return Task::Export { after: *after },
+            Some((TakeoverStage::Fenced, true)) => return SiteTask::Close,
+            Some((TakeoverStage::Out, true)) => return SiteTask::Rest,
+            Some((TakeoverStage::Out, false)) => return SiteTask::PromiseDetach,
+            Some((TakeoverStage::Taken(after), true)) => return SiteTask::Export { after: *after },
             _ => {}
         }
-        if self.is_surveying() && self.sites[me].survey.is_none() {
-            return Task::Survey;
+        if self.awaits_inventory() && self.sites[me].inventory.is_none() {
+            return SiteTask::Inventory;
         }
         if self.grants.values().any(|grant| grant.owner == me && !grant.is_confirmed) {
-            return Task::Confirm;
+            return SiteTask::Confirm;
         }
-        let Some(open) = self.moving() else { return Task::Rest };
-        let Some(one) = self.spec.partition(open.partition.as_str()) else { return Task::Rest };
+        let Some(open) = self.open_hand_over() else { return SiteTask::Rest };
+        let Some(one) = self.spec.partition(open.partition.as_str()) else { return SiteTask::Rest };
         let (value, drain_ms, routers_ms) = (one.value, self.spec.drain_ms, self.spec.routers_ms);
         match (&open.stage, open.to == me) {
-            (HandOverStage::Checks, false) => Task::Check { value, drain_ms },
+            (HandOverStage::Checks, false) => SiteTask::Check { value, drain_ms },
             (HandOverStage::Shuts { is_shut: false, .. }, false) => {
-                Task::Shut { value, drain_ms, routers_ms }
+                SiteTask::Shut { value, drain_ms, routers_ms }
             }
-            (HandOverStage::Shuts { is_held: false, .. }, true) => Task::Hold,
-            _ => Task::Rest,
+            (HandOverStage::Shuts { is_held: false, .. }, true) => SiteTask::Hold,
+            _ => SiteTask::Rest,
         }
     }
 }

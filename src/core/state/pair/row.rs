@@ -7,13 +7,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, PartitionName, Revision};
 use crate::reason::Reason;
-use crate::site::{Export, Heard, Side, Stream, Survey};
+use crate::site::{
+    AppliedPosition, LostTransactionExport, PairSide, SiteInventory, SiteReplicationState,
+};
 use crate::spec::PairSpec;
 use crate::state::role::row::Approval;
 
 /// Everything that the log knows of one pair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Pair {
+pub struct PairRow {
     /// As declared.
     #[n(0)]
     pub spec: PairSpec,
@@ -28,10 +30,10 @@ pub struct Pair {
     pub epoch: Epoch,
     /// One for each declared partition; none at all until the sites have reported their records (P4).
     #[n(4)]
-    pub grants: BTreeMap<PartitionName, Grant>,
+    pub grants: BTreeMap<PartitionName, PartitionGrant>,
     /// In the order of the declaration.
     #[n(5)]
-    pub sites: [Site; 2],
+    pub sites: [SiteState; 2],
     /// The newest hand-over.
     #[n(6)]
     pub hand_over: Option<HandOver>,
@@ -40,15 +42,15 @@ pub struct Pair {
     pub takeover: Option<Takeover>,
     /// The newest export, with its site and the number of its takeover. A later question does not hide it.
     #[n(8)]
-    pub exported: Option<(Side, Revision, Export)>,
+    pub exported: Option<(PairSide, Revision, LostTransactionExport)>,
 }
 
 /// The owner of one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Grant {
+pub struct PartitionGrant {
     /// The site that may write it.
     #[n(0)]
-    pub owner: Side,
+    pub owner: PairSide,
     /// The epoch of the assignment. It only rises (S3).
     #[n(1)]
     pub epoch: Epoch,
@@ -62,10 +64,11 @@ pub struct Grant {
 
 /// What is known of one site.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Site {
+pub struct SiteState {
     /// Its records, while the log waits for those of the other site.
     #[n(0)]
-    pub survey: Option<Survey>,
+    #[serde(rename = "survey")]
+    pub inventory: Option<SiteInventory>,
     /// It has been filled, and has not been given up since. Only such a site gets a partition.
     #[n(1)]
     pub is_whole: bool,
@@ -74,7 +77,7 @@ pub struct Site {
     pub refill: Option<Epoch>,
     /// Its stream from the other site, with the epoch of the primary that said so.
     #[n(3)]
-    pub stream: Option<(Epoch, Stream)>,
+    pub stream: Option<(Epoch, SiteReplicationState)>,
     /// What people have to mend; empty: nothing.
     #[n(4)]
     pub problem: String,
@@ -91,7 +94,7 @@ pub struct HandOver {
     pub partition: PartitionName,
     /// The next owner.
     #[n(2)]
-    pub to: Side,
+    pub to: PairSide,
     /// The epochs of the two primaries. It is void under any others.
     #[n(3)]
     pub roles: [Epoch; 2],
@@ -127,7 +130,7 @@ pub enum HandOverStage {
 pub struct Takeover {
     /// The site that is given up.
     #[n(0)]
-    pub lost: Side,
+    pub lost: PairSide,
     /// The epoch of its primary when people were asked.
     #[n(1)]
     pub role: Epoch,
@@ -159,10 +162,10 @@ pub enum TakeoverStage {
     Out,
     /// The other site owns everything. It has the lost site's commits up to this position.
     #[n(3)]
-    Taken(#[n(0)] Heard),
+    Taken(#[n(0)] AppliedPosition),
     /// The site is back. `None`: operators had it refilled without an export.
     #[n(4)]
-    Returned(#[n(0)] Option<Export>),
+    Returned(#[n(0)] Option<LostTransactionExport>),
     /// It ended before anything was taken over, for this reason.
     #[n(5)]
     Withdrawn(#[n(0)] Reason),
@@ -175,26 +178,26 @@ impl Takeover {
     }
 }
 
-impl Pair {
+impl PairRow {
     /// Whether the log waits for the sites' records.
-    pub fn is_surveying(&self) -> bool {
+    pub fn awaits_inventory(&self) -> bool {
         self.grants.is_empty()
     }
 
     /// The hand-over that is open.
-    pub fn moving(&self) -> Option<&HandOver> {
+    pub fn open_hand_over(&self) -> Option<&HandOver> {
         use HandOverStage::{Checks, Shuts};
         self.hand_over.as_ref().filter(|it| matches!(it.stage, Checks | Shuts { .. }))
     }
 
     /// Whether a hand-over has closed the route of this partition, and ordered its gate shut.
-    pub fn is_shutting(&self, partition: &PartitionName) -> bool {
-        self.moving()
+    pub fn is_closing_gate(&self, partition: &PartitionName) -> bool {
+        self.open_hand_over()
             .is_some_and(|it| it.partition == *partition && it.stage != HandOverStage::Checks)
     }
 
     /// The site that people have given up, until it has returned.
-    pub fn closed(&self) -> Option<Side> {
+    pub fn lost_site(&self) -> Option<PairSide> {
         use TakeoverStage::{Fenced, Out, Taken};
         self.takeover
             .as_ref()
@@ -203,41 +206,44 @@ impl Pair {
     }
 
     /// The takeover that waits for answers, or that people have denied.
-    pub fn question(&self) -> Option<&Takeover> {
+    pub fn requested_takeover(&self) -> Option<&Takeover> {
         self.takeover.as_ref().filter(|it| it.stage == TakeoverStage::Asked)
     }
 
     /// The site that may write a partition now. This is the only place that opens a gate (P2).
-    pub fn writer(&self, partition: &PartitionName) -> Option<Side> {
+    pub fn writer(&self, partition: &PartitionName) -> Option<PairSide> {
         let owner = self.grants.get(partition)?.owner;
-        (!self.is_shutting(partition) && self.closed() != Some(owner)).then_some(owner)
+        (!self.is_closing_gate(partition) && self.lost_site() != Some(owner)).then_some(owner)
     }
 
     /// Whether a site owns any partition.
-    pub fn owns_any(&self, side: Side) -> bool {
+    pub fn owns_any(&self, side: PairSide) -> bool {
         self.grants.values().any(|grant| grant.owner == side)
     }
 
     /// Whether a site's copy of the other one's partitions is fit for reads. It stays so through a failover
     /// inside a site, until the stream is reported as stalled.
-    pub fn is_current(&self, side: Side) -> bool {
+    pub fn has_readable_copy(&self, side: PairSide) -> bool {
         let site = &self.sites[side];
         site.is_whole
             && site.refill.is_none()
-            && self.closed() != Some(side)
-            && !matches!(site.stream, Some((_, Stream::Stalled { .. })))
+            && self.lost_site() != Some(side)
+            && !matches!(site.stream, Some((_, SiteReplicationState::Stalled { .. })))
     }
 
     /// Gives a partition to a site under `epoch`, which becomes the epoch of the orders.
-    pub(super) fn assign(&mut self, partition: &PartitionName, owner: Side, epoch: Epoch) {
+    pub(super) fn assign(&mut self, partition: &PartitionName, owner: PairSide, epoch: Epoch) {
         let same = self.grants.get(partition).filter(|old| old.owner == owner);
         let barrier = same.map_or(Epoch::NONE, |old| old.barrier);
-        self.grants.insert(partition.clone(), Grant { owner, epoch, barrier, is_confirmed: false });
+        self.grants.insert(
+            partition.clone(),
+            PartitionGrant { owner, epoch, barrier, is_confirmed: false },
+        );
         self.epoch = epoch;
     }
 
     /// The names of all declared partitions.
-    pub(super) fn names(&self) -> Vec<PartitionName> {
+    pub(super) fn partition_names(&self) -> Vec<PartitionName> {
         self.spec.partitions.iter().map(|one| one.name.clone()).collect()
     }
 }

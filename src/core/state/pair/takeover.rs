@@ -4,66 +4,73 @@
 //! either before this entry and outdates the question, or after it and is refused. Each later primary of the
 //! site sets its gates before it lets clients in (P3).
 
-use super::row::{Pair, Takeover, TakeoverStage};
-use super::{hand_over, not_now};
+use super::row::{PairRow, Takeover, TakeoverStage};
+use super::{hand_over, wrong_phase};
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, RoleRule};
-use crate::role::OutProof;
-use crate::role::{FenceKind, HolderInstant, Loss};
-use crate::site::{Beat, Heard, Side, Stream};
-use crate::spec::Approvals;
-use crate::state::State;
+use crate::role::FencingProof;
+use crate::role::{DataLoss, FenceKind, HolderInstant};
+use crate::site::{AppliedPosition, PairSide, SiteHeartbeat, SiteReplicationState};
+use crate::spec::ApprovalPolicy;
+use crate::state::ReplicatedState;
 use crate::state::approvals::ballot;
 use crate::state::describe::not_found;
-use crate::state::journal::Draft;
-use crate::state::role::judge::Case;
-use crate::state::role::question::{Say, Terms};
+use crate::state::journal::Transaction;
+use crate::state::role::approval_request::{ApprovalTerms, VoteChoice};
+use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::role::row::Approval;
 use crate::state::role::{self};
 use crate::state::tables::Tables;
 use crate::state::version::EVIDENCE_LEVEL;
 use crate::time::{Micros, WallMs};
-use crate::timing::TtlAsk;
+use crate::timing::TtlRequest;
 
-fn case<'t>(rows: &'t Tables, site: &ServiceName) -> Option<Case<'t>> {
+fn failover_evidence<'t>(rows: &'t Tables, site: &ServiceName) -> Option<FailoverEvidence<'t>> {
     let (service, role) = (rows.services().get(site)?, rows.roles().get(site)?);
-    Some(Case::in_rows(rows, site, &service.spec, role, None))
+    Some(FailoverEvidence::from_tables(rows, site, &service.spec, role, None))
 }
 
-fn rules(rows: &Tables, site: &ServiceName) -> Approvals {
+fn approval_rules(rows: &Tables, site: &ServiceName) -> ApprovalPolicy {
     rows.services().get(site).map(|row| row.spec.policy.approvals.clone()).unwrap_or_default()
 }
 
 /// The loss in milliseconds if the other site has `beat`: at most, and if the primary ended when it was heard
 /// last. All instants are on that primary's clock.
-fn loss_ms(rows: &Tables, site: &ServiceName, beat: Option<Beat>) -> (Option<u64>, Option<u64>) {
+fn loss_ms(
+    rows: &Tables,
+    site: &ServiceName,
+    heartbeat: Option<SiteHeartbeat>,
+) -> (Option<u64>, Option<u64>) {
     let known = || {
-        let (case, beat) = (case(rows, site)?, beat?);
-        let last =
-            case.last().filter(|it| it.epoch == case.role.epoch && it.report.boot == beat.boot)?;
-        let since = |end: HolderInstant| end.since(beat.at).0.div_ceil(1_000);
-        let next = Micros::from_ms(TtlAsk::default_interval_ms(last.ttl_ms));
-        Some((case.hold_end().map(since), Some(since(last.report.sent.plus(next)))))
+        let (case, heartbeat) = (failover_evidence(rows, site)?, heartbeat?);
+        let last = case
+            .last_renewal()
+            .filter(|it| it.epoch == case.role.epoch && it.report.boot == heartbeat.boot)?;
+        let since = |end: HolderInstant| end.since(heartbeat.at).0.div_ceil(1_000);
+        let next = Micros::from_ms(TtlRequest::default_interval_ms(last.ttl_ms));
+        Some((case.failsafe_end().map(since), Some(since(last.report.sent.plus(next)))))
     };
     known().unwrap_or_default()
 }
 
 /// The same by the newest beat that the other site has reported. There is no bound while the primary renews,
 /// or while the other site owes a refill: it may lack whole tables then.
-fn loss_now(rows: &Tables, pair: &Pair, lost: Side) -> (Option<u64>, Option<u64>) {
+fn current_loss_ms(rows: &Tables, pair: &PairRow, lost: PairSide) -> (Option<u64>, Option<u64>) {
     let site = &pair.spec.sites[lost];
     match rows.stream_of(pair, lost.other()).filter(|_| pair.sites[lost.other()].refill.is_none()) {
-        Some(Stream::Stalled { beat, .. }) if !rows.is_serving(site) => loss_ms(rows, site, *beat),
+        Some(SiteReplicationState::Stalled { heartbeat, .. }) if !rows.is_serving(site) => {
+            loss_ms(rows, site, *heartbeat)
+        }
         _ => (None, None),
     }
 }
 
 /// Whether the other site could take everything over.
-fn may_take_over(rows: &Tables, pair: &Pair, lost: Side) -> Result<(), Reason> {
+fn check_takeover_possible(rows: &Tables, pair: &PairRow, lost: PairSide) -> Result<(), Reason> {
     let heir = &pair.spec.sites[lost.other()];
-    if let Some(closed) = pair.closed() {
+    if let Some(closed) = pair.lost_site() {
         Err(reason!(site_given_up_already, site = pair.spec.sites[closed]))
     } else if !pair.sites[lost.other()].is_whole {
         Err(reason!(no_whole_copy, site = heir))
@@ -75,9 +82,9 @@ fn may_take_over(rows: &Tables, pair: &Pair, lost: Side) -> Result<(), Reason> {
 }
 
 /// Why a question does not describe the situation any more.
-fn why_outdated(rows: &Tables, pair: &Pair, open: &Takeover, now: WallMs) -> Option<Reason> {
+fn outdated_reason(rows: &Tables, pair: &PairRow, open: &Takeover, now: WallMs) -> Option<Reason> {
     let site = &pair.spec.sites[open.lost];
-    let (shown, (bound, _)) = (open.asked.loss.ms, loss_now(rows, pair, open.lost));
+    let (shown, (bound, _)) = (open.asked.loss.ms, current_loss_ms(rows, pair, open.lost));
     if granted_epoch(rows, site) != open.role || open.is_automatic() && rows.is_serving(site) {
         Some(reason!(site_has_primary, site))
     } else if open.asked.is_denied() {
@@ -85,13 +92,14 @@ fn why_outdated(rows: &Tables, pair: &Pair, open: &Takeover, now: WallMs) -> Opt
     } else if shown.is_some_and(|shown| bound.is_none_or(|bound| bound > shown)) {
         Some(reason!(loss_above_shown))
     } else {
-        open.asked.why_stale(&rules(rows, site), now)
+        open.asked.stale_reason(&approval_rules(rows, site), now)
     }
 }
 
 /// What proves that the lost site's primary has ended.
-fn proof(rows: &Tables, pair: &Pair, open: &Takeover) -> Result<Reason, Reason> {
-    let case = case(rows, &pair.spec.sites[open.lost]).ok_or(reason!(never_had_primary))?;
+fn fencing_proof(rows: &Tables, pair: &PairRow, open: &Takeover) -> Result<Reason, Reason> {
+    let case =
+        failover_evidence(rows, &pair.spec.sites[open.lost]).ok_or(reason!(never_had_primary))?;
     // After a restore the log knows no holder, so no fence was opened and nothing is proved.
     if open.role.incarnation != rows.cluster().incarnation.counter {
         return Err(reason!(primary_unknown_since_restore));
@@ -99,7 +107,7 @@ fn proof(rows: &Tables, pair: &Pair, open: &Takeover) -> Result<Reason, Reason> 
     if case.role.epoch > open.role {
         return Ok(reason!(later_primary_is_shut));
     }
-    case.proven_out().map(OutProof::reason)
+    case.fencing_proof_without_approval().map(FencingProof::reason)
 }
 
 /// The epoch of a site's primary. A fence without a holder raises the epoch too (G1), but no primary has led
@@ -110,122 +118,131 @@ fn granted_epoch(rows: &Tables, site: &ServiceName) -> Epoch {
     if is_granted { rows.role_epoch(site) } else { Epoch::NONE }
 }
 
-impl State {
+impl ReplicatedState {
     /// Whether people could be asked to give this site up.
-    pub fn may_take_over(&self, pair: &Pair, lost: Side) -> bool {
-        may_take_over(&self.tables, pair, lost).is_ok()
+    pub fn may_take_over(&self, pair: &PairRow, lost: PairSide) -> bool {
+        check_takeover_possible(&self.tables, pair, lost).is_ok()
     }
 
     /// Why the question of this pair is to be withdrawn.
-    pub fn why_question_is_outdated(&self, pair: &Pair, now: WallMs) -> Option<Reason> {
-        why_outdated(&self.tables, pair, pair.question()?, now)
+    pub fn takeover_withdrawal_reason(&self, pair: &PairRow, now: WallMs) -> Option<Reason> {
+        outdated_reason(&self.tables, pair, pair.requested_takeover()?, now)
     }
 
     /// For a takeover that waits for its proof: that proof, or what is missing.
-    pub fn proof_of_takeover(&self, pair: &Pair) -> Option<Result<Reason, Reason>> {
+    pub fn proof_of_takeover(&self, pair: &PairRow) -> Option<Result<Reason, Reason>> {
         let open = pair.takeover.as_ref().filter(|it| it.stage == TakeoverStage::Fenced)?;
-        Some(proof(&self.tables, pair, open))
+        Some(fencing_proof(&self.tables, pair, open))
     }
 }
 
-fn new(draft: &Draft<'_>, pair: &Pair, lost: Side, reason: Reason) -> Takeover {
-    let (rows, site, heir) = (draft.rows(), &pair.spec.sites[lost], &pair.spec.sites[lost.other()]);
-    let (ms, likely_ms) = loss_now(rows, pair, lost);
-    let ends_after_ms = case(rows, site).and_then(|case| case.hold_limit_ms().ok());
-    let terms = Terms { likely_ms, ends_after_ms, ..Terms::new(&rules(rows, site), draft.at) };
+fn new_takeover(tx: &Transaction<'_>, pair: &PairRow, lost: PairSide, reason: Reason) -> Takeover {
+    let (rows, site, heir) = (tx.tables(), &pair.spec.sites[lost], &pair.spec.sites[lost.other()]);
+    let (ms, likely_ms) = current_loss_ms(rows, pair, lost);
+    let ends_after_ms =
+        failover_evidence(rows, site).and_then(|case| case.failsafe_limit_ms().ok());
+    let terms = ApprovalTerms {
+        likely_ms,
+        ends_after_ms,
+        ..ApprovalTerms::new(&approval_rules(rows, site), tx.proposed_at)
+    };
     let warning = match pair.sites[lost.other()].refill {
         Some(_) => reason!(refill_prevents_export),
         None => Reason::NONE,
     };
     let asked = Approval {
-        id: draft.revision,
+        id: tx.revision,
         candidate: InstanceName::parse(heir.as_str()).expect("all names have the same rules"),
-        loss: Loss { ms, bytes: None },
+        loss: DataLoss { ms, bytes: None },
         without_out: false,
         question: reason!(ask_takeover, site, survivor = heir, warning),
         answer: None,
         terms: Some(Box::new(terms)),
     };
-    let (role, by) = (granted_epoch(rows, site), draft.by.to_string());
+    let (role, by) = (granted_epoch(rows, site), tx.principal.to_string());
     Takeover { lost, role, by, reason, asked, stage: TakeoverStage::Asked }
 }
 
-pub(super) fn ask(
-    draft: &mut Draft<'_>,
-    pair: &mut Pair,
-    lost: Side,
+pub(super) fn request_takeover(
+    tx: &mut Transaction<'_>,
+    pair: &mut PairRow,
+    lost: PairSide,
     reason: Reason,
 ) -> Result<(), Rejection> {
-    may_take_over(draft.rows(), pair, lost).map_err(not_now)?;
-    if pair.question().is_some_and(|open| open.lost == lost && !open.asked.is_denied()) {
+    check_takeover_possible(tx.tables(), pair, lost).map_err(wrong_phase)?;
+    if pair.requested_takeover().is_some_and(|open| open.lost == lost && !open.asked.is_denied()) {
         return Ok(());
     }
-    let takeover = new(draft, pair, lost, reason);
+    let takeover = new_takeover(tx, pair, lost, reason);
     let Approval { id, question, loss, .. } = &takeover.asked;
     let bound = loss.ms.map_or(reason!(loss_unknown), |ms| reason!(loss_at_most, ms));
     let outcome = reason!(takeover_asked, id, question, bound);
-    draft.note("approval.asked", pair.spec.name.as_str(), &takeover.reason, &outcome);
+    tx.audit("approval.asked", pair.spec.name.as_str(), &takeover.reason, &outcome);
     pair.takeover = Some(takeover);
     Ok(())
 }
 
-fn end(draft: &mut Draft<'_>, pair: &mut Pair, why: Reason) {
+fn mark_withdrawn(tx: &mut Transaction<'_>, pair: &mut PairRow, why: Reason) {
     let Some(open) = &mut pair.takeover else { return };
     let outcome = reason!(approval_withdrawn, id = open.asked.id);
-    draft.note("approval.withdrawn", pair.spec.name.as_str(), &why, &outcome);
+    tx.audit("approval.withdrawn", pair.spec.name.as_str(), &why, &outcome);
     open.stage = TakeoverStage::Withdrawn(why);
 }
 
 pub(super) fn withdraw(
-    draft: &mut Draft<'_>,
-    pair: &mut Pair,
+    tx: &mut Transaction<'_>,
+    pair: &mut PairRow,
     id: Revision,
     reason: Reason,
 ) -> Result<(), Rejection> {
-    role::by_cluster(draft)?;
-    if pair.question().is_some_and(|open| open.asked.id == id) {
-        end(draft, pair, reason);
+    role::require_coordinator(tx)?;
+    if pair.requested_takeover().is_some_and(|open| open.asked.id == id) {
+        mark_withdrawn(tx, pair, reason);
     }
     Ok(())
 }
 
 /// The takeover with this number, if people can still decide about it.
-fn undecided(draft: &Draft<'_>, pair: &Pair, id: Revision) -> Result<Takeover, Rejection> {
+fn votable_takeover(
+    tx: &Transaction<'_>,
+    pair: &PairRow,
+    id: Revision,
+) -> Result<Takeover, Rejection> {
     let open = pair.takeover.as_ref().filter(|it| it.asked.id == id);
     let open = open.ok_or_else(|| not_found("approval", format!("{}/{id}", pair.spec.name)))?;
     let why = match &open.stage {
-        TakeoverStage::Asked => why_outdated(draft.rows(), pair, open, draft.at)
-            .or_else(|| may_take_over(draft.rows(), pair, open.lost).err()),
+        TakeoverStage::Asked => outdated_reason(tx.tables(), pair, open, tx.proposed_at)
+            .or_else(|| check_takeover_possible(tx.tables(), pair, open.lost).err()),
         TakeoverStage::Fenced => None,
         TakeoverStage::Withdrawn(why) => Some(why.clone()),
         _ => Some(reason!(takeover_begun)),
     };
-    why.map_or(Ok(open.clone()), |why| Err(not_now(reason!(approval_closed, id, why))))
+    why.map_or(Ok(open.clone()), |why| Err(wrong_phase(reason!(approval_closed, id, why))))
 }
 
 pub(super) fn vote(
-    draft: &mut Draft<'_>,
-    pair: &mut Pair,
+    tx: &mut Transaction<'_>,
+    pair: &mut PairRow,
     id: Revision,
-    say: Say,
+    say: VoteChoice,
     reason: Reason,
 ) -> Result<(), Rejection> {
-    let mut open = undecided(draft, pair, id)?;
+    let mut open = votable_takeover(tx, pair, id)?;
     let site = pair.spec.sites[open.lost].clone();
-    let outcome = ballot::add(
-        draft,
+    let outcome = ballot::add_vote(
+        tx,
         &mut open.asked,
-        (&rules(draft.rows(), &site), (&open.by, "takeover")),
+        (&approval_rules(tx.tables(), &site), (&open.by, "takeover")),
         say,
         &reason,
     )?;
     let (was_fenced, is_granted) = (open.stage == TakeoverStage::Fenced, open.asked.is_granted());
     if is_granted && !was_fenced {
-        fence(draft, &site, &reason)?;
-        hand_over::give_up(draft, pair, reason!(site_given_up));
-        (open.stage, pair.epoch) = (TakeoverStage::Fenced, draft.epoch());
+        fence_site_primary(tx, &site, &reason)?;
+        hand_over::abort(tx, pair, reason!(site_given_up));
+        (open.stage, pair.epoch) = (TakeoverStage::Fenced, tx.epoch());
     }
-    draft.note(
+    tx.audit(
         "approval.answered",
         pair.spec.name.as_str(),
         &reason,
@@ -234,41 +251,45 @@ pub(super) fn vote(
     let (lost, is_waived) = (open.lost, is_granted && open.asked.without_out);
     pair.takeover = Some(open);
     if is_waived {
-        out(draft, pair, reason!(proof_waived));
+        mark_proven_fenced(tx, pair, reason!(proof_waived));
     } else if was_fenced && !is_granted {
-        end(draft, pair, reason!(yes_withdrawn));
-        pair.epoch = draft.epoch();
+        mark_withdrawn(tx, pair, reason!(yes_withdrawn));
+        pair.epoch = tx.epoch();
         let own = pair.grants.iter().filter(|(_, grant)| grant.owner == lost);
         for name in own.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
-            pair.assign(&name, lost, draft.epoch());
+            pair.assign(&name, lost, tx.epoch());
         }
     }
     Ok(())
 }
 
 /// Makes sure that the site's primary renews no more.
-fn fence(draft: &mut Draft<'_>, site: &ServiceName, reason: &Reason) -> Result<(), Rejection> {
-    let Some(row) = draft.rows().roles().get(site).filter(|row| row.holder.is_some()) else {
+fn fence_site_primary(
+    tx: &mut Transaction<'_>,
+    site: &ServiceName,
+    reason: &Reason,
+) -> Result<(), Rejection> {
+    let Some(row) = tx.tables().roles().get(site).filter(|row| row.holder.is_some()) else {
         return Ok(());
     };
     match &row.fence {
-        Some(open) if open.uncut => Err(not_now(reason!(site_switches_over, site))),
+        Some(open) if open.uncut => Err(wrong_phase(reason!(site_switches_over, site))),
         Some(_) => Ok(()),
         None => {
             let (kind, epoch) =
                 (FenceKind::Failover { verdict: "takeover".to_owned(), to: None }, row.epoch);
-            role::fence::open(draft, site, kind, epoch, reason.to_owned()).map(drop)
+            role::fence::open(tx, site, kind, epoch, reason.to_owned()).map(drop)
         }
     }
 }
 
 /// The primary that people gave up must not renew again: the bound that they saw counts from its last
 /// renewal.
-pub(in crate::state) fn may_close_fence(
+pub(in crate::state) fn check_fence_closable(
     rows: &Tables,
     site: &ServiceName,
 ) -> Result<(), Rejection> {
-    match rows.pair_of(site).filter(|(pair, side)| pair.closed() == Some(*side)) {
+    match rows.pair_of(site).filter(|(pair, side)| pair.lost_site() == Some(*side)) {
         Some((pair, _)) => Err(Rejection::RoleRule {
             rule: RoleRule::TooLate,
             why: reason!(given_up_by_pair, pair = pair.spec.name),
@@ -277,55 +298,73 @@ pub(in crate::state) fn may_close_fence(
     }
 }
 
-pub(super) fn confirm_out(
-    draft: &mut Draft<'_>,
-    pair: &mut Pair,
+pub(super) fn confirm_fenced(
+    tx: &mut Transaction<'_>,
+    pair: &mut PairRow,
     id: Revision,
 ) -> Result<(), Rejection> {
-    role::by_cluster(draft)?;
+    role::require_coordinator(tx)?;
     let waits = |it: &&Takeover| it.asked.id == id && it.stage == TakeoverStage::Fenced;
     let Some(open) = pair.takeover.as_ref().filter(waits) else { return Ok(()) };
-    let proof = proof(draft.rows(), pair, open);
-    out(draft, pair, &proof.map_err(|why| Rejection::RoleRule { rule: RoleRule::NotOut, why })?);
+    let proof = fencing_proof(tx.tables(), pair, open);
+    mark_proven_fenced(
+        tx,
+        pair,
+        &proof.map_err(|why| Rejection::RoleRule { rule: RoleRule::NotOut, why })?,
+    );
     Ok(())
 }
 
-pub(super) fn out(draft: &mut Draft<'_>, pair: &mut Pair, why: impl Into<Reason>) {
+pub(super) fn mark_proven_fenced(
+    tx: &mut Transaction<'_>,
+    pair: &mut PairRow,
+    why: impl Into<Reason>,
+) {
     let Some(open) = &mut pair.takeover else { return };
-    (open.stage, pair.epoch) = (TakeoverStage::Out, draft.epoch());
+    (open.stage, pair.epoch) = (TakeoverStage::Out, tx.epoch());
     // People have accepted the loss of whatever the other site lacks.
     pair.grants.values_mut().for_each(|grant| grant.barrier = Epoch::NONE);
-    draft.note("site.out", pair.spec.sites[open.lost].as_str(), why, reason!(site_out));
+    tx.audit("site.out", pair.spec.sites[open.lost].as_str(), why, reason!(site_out));
 }
 
 /// The other site has pledged, and gets everything.
-pub(super) fn take(draft: &mut Draft<'_>, pair: &mut Pair, heard: Heard, beat: Option<Beat>) {
+pub(super) fn transfer_partitions(
+    tx: &mut Transaction<'_>,
+    pair: &mut PairRow,
+    heard: AppliedPosition,
+    heartbeat: Option<SiteHeartbeat>,
+) {
     let Some(open) = &mut pair.takeover else { return };
     open.stage = TakeoverStage::Taken(heard);
-    let (lost, epoch) = (open.lost, draft.epoch());
-    let beat = beat.filter(|_| pair.sites[lost.other()].refill.is_none());
-    for name in pair.names() {
+    let (lost, epoch) = (open.lost, tx.epoch());
+    let heartbeat = heartbeat.filter(|_| pair.sites[lost.other()].refill.is_none());
+    for name in pair.partition_names() {
         if pair.grants.get(&name).is_none_or(|grant| grant.owner == lost) {
             pair.assign(&name, lost.other(), epoch);
         }
     }
     pair.epoch = epoch;
     for site in &mut pair.sites {
-        (site.survey, site.refill, site.stream) = (None, None, None);
+        (site.inventory, site.refill, site.stream) = (None, None, None);
     }
     pair.sites[lost].is_whole = false;
     let (site, heir) = (&pair.spec.sites[lost], &pair.spec.sites[lost.other()]);
-    let bound = loss_ms(draft.rows(), site, beat)
+    let bound = loss_ms(tx.tables(), site, heartbeat)
         .0
         .map_or(reason!(unknown), |ms| reason!(milliseconds, ms));
     let outcome = reason!(site_taken_over, site = heir, epoch, bound);
     let position = heard.position;
     let why = reason!(survivor_pledged, survivor = heir, site, position);
-    draft.note("site.taken_over", pair.spec.name.as_str(), &why, &outcome);
+    tx.audit("site.taken_over", pair.spec.name.as_str(), &why, &outcome);
 }
 
 /// A restored log learns of a takeover from the pledge that the surviving site has kept.
-pub(super) fn resume(draft: &mut Draft<'_>, pair: &mut Pair, lost: Side, heard: Heard) {
-    pair.takeover = Some(new(draft, pair, lost, reason!(pledged_before)));
-    take(draft, pair, heard, None);
+pub(super) fn recover_takeover(
+    tx: &mut Transaction<'_>,
+    pair: &mut PairRow,
+    lost: PairSide,
+    heard: AppliedPosition,
+) {
+    pair.takeover = Some(new_takeover(tx, pair, lost, reason!(pledged_before)));
+    transfer_partitions(tx, pair, heard, None);
 }

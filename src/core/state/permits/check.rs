@@ -11,16 +11,16 @@ use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::SyncSet;
-use crate::spec::{Mode, ServiceSpec};
-use crate::state::State;
-use crate::state::role::judge::electable;
+use crate::spec::{ReplicationMode, ServiceSpec};
+use crate::state::ReplicatedState;
+use crate::state::role::grant_checks::check_promotable;
 use crate::state::role::row::ServiceRole;
 use crate::state::tables::Tables;
 use crate::state::version::EVIDENCE_LEVEL;
 
 /// The result of the stop check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum StopCheckResult {
     /// Writes go on, and a whole copy stays.
     Safe,
     /// Writes go on, but only the primary has the newest commits. No wait would change that.
@@ -31,9 +31,9 @@ pub enum Answer {
     Waits(Reason),
 }
 
-impl Answer {
+impl StopCheckResult {
     /// One word for the wire and for scripts.
-    pub const fn word(&self) -> &'static str {
+    pub const fn as_str(&self) -> &'static str {
         match self {
             Self::Safe => "safe",
             Self::Unprotected(_) => "unprotected",
@@ -59,7 +59,7 @@ impl Answer {
     }
 
     /// The cost, or the obstacle.
-    pub fn why(&self) -> Reason {
+    pub fn reason(&self) -> Reason {
         match self {
             Self::Safe => reason!(stop_safe),
             Self::Unprotected(why) | Self::Pauses(why) | Self::Waits(why) => why.clone(),
@@ -67,155 +67,171 @@ impl Answer {
     }
 }
 
-impl State {
+impl ReplicatedState {
     /// The stop check. `streaming` has the standbys that stream from the primary; `instance` among them, if
     /// it does.
-    pub fn may_stop(
+    pub fn check_stop(
         &self,
         service: &ServiceName,
         instance: &InstanceName,
         streaming: &BTreeSet<InstanceName>,
-    ) -> Answer {
-        may_stop(&self.tables, service, instance, streaming)
+    ) -> StopCheckResult {
+        check_stop(&self.tables, service, instance, streaming)
     }
 }
 
 /// Whether the log knows nothing against counting on this instance.
-pub(super) fn is_there(rows: &Tables, role: &ServiceRole, instance: &InstanceName) -> bool {
+pub(super) fn is_available(rows: &Tables, role: &ServiceRole, instance: &InstanceName) -> bool {
     let row = role.instances.get(instance);
     row.is_some_and(|row| row.quarantined.is_none() && rows.sessions().contains_key(&row.session))
 }
 
-pub(super) fn may_stop(
+pub(super) fn check_stop(
     rows: &Tables,
     name: &ServiceName,
     instance: &InstanceName,
     streaming: &BTreeSet<InstanceName>,
-) -> Answer {
+) -> StopCheckResult {
     let held = rows.roles().get(name).and_then(|role| Some((role, role.holder.as_ref()?)));
     let (Some(service), Some((role, primary))) = (rows.services().get(name), held) else {
-        return Answer::Waits(reason!(stop_without_primary));
+        return StopCheckResult::Waits(reason!(stop_without_primary));
     };
     if let Some(fence) = &role.fence {
-        return Answer::Waits(reason!(operation_open, id = fence.operation));
+        return StopCheckResult::Waits(reason!(operation_open, id = fence.operation));
     }
     if instance != primary && !streaming.contains(instance) || leaves_out(Mutant::StopChecked) {
         // The service has nothing of this standby to lose, so its repair waits for no other instance.
-        return Answer::Safe;
+        return StopCheckResult::Safe;
     }
-    let upkeep = rows.upkeep().get(name);
-    let permitted = upkeep.and_then(|row| row.permit.as_ref()).map(|permit| &permit.instance);
+    let maintenance = rows.maintenance().get(name);
+    let permitted = maintenance.and_then(|row| row.permit.as_ref()).map(|permit| &permit.instance);
     let stays = |one: &&InstanceName| {
         ![Some(instance), Some(primary), permitted].contains(&Some(*one))
-            && is_there(rows, role, one)
+            && is_available(rows, role, one)
     };
     let is_delayed = |one: &&InstanceName| {
         rows.cluster().feature_level >= EVIDENCE_LEVEL
-            && upkeep.is_some_and(|row| row.settings.delays(one))
+            && maintenance.is_some_and(|row| row.settings.is_delayed_standby(one))
     };
-    let scene = Scene {
+    let scene = StopScenario {
         delayed: service.spec.instances.iter().map(|one| &one.name).filter(is_delayed).collect(),
         spec: &service.spec,
         role,
         primary,
         instance,
-        others: streaming.iter().filter(stays).collect(),
-        never_sync: upkeep.map(|row| row.settings.never_sync()).unwrap_or_default(),
+        remaining_standbys: streaming.iter().filter(stays).collect(),
+        never_sync: maintenance.map(|row| row.settings.never_sync()).unwrap_or_default(),
     };
-    if instance == primary { scene.of_primary() } else { scene.of_standby() }
+    if instance == primary { scene.check_primary_stop() } else { scene.check_standby_stop() }
 }
 
-struct Scene<'a> {
+struct StopScenario<'a> {
     spec: &'a ServiceSpec,
     role: &'a ServiceRole,
     primary: &'a InstanceName,
     instance: &'a InstanceName,
     /// The standbys that go on streaming.
-    others: BTreeSet<&'a InstanceName>,
+    remaining_standbys: BTreeSet<&'a InstanceName>,
     never_sync: BTreeSet<&'a InstanceName>,
     /// A delayed standby reopens its stream only after its whole delay, so no stop waits for it.
     delayed: BTreeSet<&'a InstanceName>,
 }
 
-impl Scene<'_> {
-    fn of_standby(&self) -> Answer {
+impl StopScenario<'_> {
+    fn check_standby_stop(&self) -> StopCheckResult {
         let instance = self.instance;
         let set = self.role.set.as_ref().filter(|set| !set.is_degraded());
         let is_short = |set: &SyncSet| {
-            set.members.iter().filter(|it| self.others.contains(it)).count() < set.k as usize
+            set.members.iter().filter(|it| self.remaining_standbys.contains(it)).count()
+                < set.k as usize
         };
         // The primary may still wait under a former set.
         let pauses = set.is_some() && self.role.ack_sets.iter().any(is_short);
-        if pauses && (self.may_acknowledge(self.primary, instance) || self.role.counts(instance)) {
+        if pauses
+            && (self.may_acknowledge(self.primary, instance) || self.role.is_sync_member(instance))
+        {
             let helps = |one: &InstanceName| self.may_acknowledge(self.primary, one);
-            return self.at_best(helps, Answer::Pauses(reason!(stop_pauses, instance)));
+            return self
+                .wait_or_accept(helps, StopCheckResult::Pauses(reason!(stop_pauses, instance)));
         }
         let is_remote =
-            |one: &InstanceName| self.spec.remote_heirs(self.primary).any(|it| it == one);
+            |one: &InstanceName| self.spec.remote_successors(self.primary).any(|it| it == one);
         if self.spec.policy.placement.hard_rpo_ms().is_some()
             && is_remote(instance)
-            && !self.others.iter().any(|one| is_remote(one))
+            && !self.remaining_standbys.iter().any(|one| is_remote(one))
         {
-            return self.at_best(is_remote, Answer::Pauses(reason!(stop_pauses_for_rpo, instance)));
+            return self.wait_or_accept(
+                is_remote,
+                StopCheckResult::Pauses(reason!(stop_pauses_for_rpo, instance)),
+            );
         }
-        if self.others.is_empty() {
+        if self.remaining_standbys.is_empty() {
             let primary = self.primary;
-            return self.at_best(|_| true, Answer::Unprotected(reason!(stop_last_copy, primary)));
+            return self.wait_or_accept(
+                |_| true,
+                StopCheckResult::Unprotected(reason!(stop_last_copy, primary)),
+            );
         }
-        Answer::Safe
+        StopCheckResult::Safe
     }
 
     /// A primary may not start again. Then a standby must be able to take over, and have standbys itself.
-    fn of_primary(&self) -> Answer {
+    fn check_primary_stop(&self) -> StopCheckResult {
         let (spec, primary) = (self.spec, self.primary);
         let could_serve = |heir: &&InstanceName| {
-            let rest = self.others.iter().copied().filter(|one| one != heir);
+            let rest = self.remaining_standbys.iter().copied().filter(|one| one != heir);
             let members = rest.clone().filter(|one| self.may_acknowledge(heir, one)).cloned();
-            electable(spec, self.role, heir).is_ok()
+            check_promotable(spec, self.role, heir).is_ok()
                 && rest.count() > 0
-                && (spec.policy.mode == Mode::Lease
-                    || spec.are_enough(&spec.policy, heir, &members.collect()))
+                && (spec.policy.mode == ReplicationMode::Lease
+                    || spec.has_enough_sync_standbys(&spec.policy, heir, &members.collect()))
         };
-        let pauses = Answer::Pauses(reason!(stop_of_primary, primary));
+        let pauses = StopCheckResult::Pauses(reason!(stop_of_primary, primary));
         if self.role.promoted.is_none() {
-            Answer::Waits(reason!(takes_no_writes, name = primary))
-        } else if self.others.iter().any(could_serve) && self.is_settled() {
+            StopCheckResult::Waits(reason!(takes_no_writes, name = primary))
+        } else if self.remaining_standbys.iter().any(could_serve) && self.is_sync_set_settled() {
             pauses
         } else {
-            self.at_best(|_| true, pauses)
+            self.wait_or_accept(|_| true, pauses)
         }
     }
 
     /// `cost`, once each standby is back that `helps`, and the sync set has followed.
-    fn at_best(&self, helps: impl Fn(&InstanceName) -> bool, cost: Answer) -> Answer {
+    fn wait_or_accept(
+        &self,
+        helps: impl Fn(&InstanceName) -> bool,
+        cost: StopCheckResult,
+    ) -> StopCheckResult {
         let is_away = |one: &&InstanceName| {
             ![self.instance, self.primary].contains(one)
-                && !self.others.contains(one)
+                && !self.remaining_standbys.contains(one)
                 && !self.delayed.contains(one)
                 && helps(one)
         };
         let missing: Vec<_> =
             self.spec.instances.iter().map(|it| &it.name).filter(is_away).collect();
         if !missing.is_empty() {
-            Answer::Waits(reason!(stop_needs, instance = self.instance, missing))
-        } else if !self.is_settled() {
-            Answer::Waits(reason!(set_changes))
+            StopCheckResult::Waits(reason!(stop_needs, instance = self.instance, missing))
+        } else if !self.is_sync_set_settled() {
+            StopCheckResult::Waits(reason!(set_changes))
         } else {
             cost
         }
     }
 
     /// Whether the sync set in force has each standby that stays and may acknowledge.
-    fn is_settled(&self) -> bool {
+    fn is_sync_set_settled(&self) -> bool {
         self.role.set.as_ref().is_none_or(|set| {
             let is_placed = |one: &&InstanceName| {
                 set.members.contains(*one) || !self.may_acknowledge(self.primary, one)
             };
-            set.is_degraded() || self.role.is_covered() && self.others.iter().all(is_placed)
+            set.is_degraded()
+                || self.role.is_covered() && self.remaining_standbys.iter().all(is_placed)
         })
     }
 
     fn may_acknowledge(&self, primary: &InstanceName, standby: &InstanceName) -> bool {
-        !self.never_sync.contains(standby) && self.spec.peers(primary).any(|it| it.name == *standby)
+        !self.never_sync.contains(standby)
+            && self.spec.sync_candidates(primary).any(|it| it.name == *standby)
     }
 }

@@ -11,21 +11,21 @@ use std::collections::BTreeSet;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-pub use self::check::Answer;
-use self::check::{is_there, may_stop};
-use super::journal::{Draft, SessionWas};
-use super::role::by_cluster;
+pub use self::check::StopCheckResult;
+use self::check::{check_stop, is_available};
+use super::journal::{SessionUndo, Transaction};
+use super::maintenance::{self, Maintenance, MaintenanceTask};
+use super::role::require_coordinator;
 use super::role::row::ServiceRole;
-use super::upkeep::{self, Upkeep, Work};
 use super::version::PERMITS_LEVEL;
-use super::{annex, role};
+use super::{extras, role};
 use crate::command::RoleCommand;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
-use crate::role::{Turn, WorkKind};
+use crate::role::{MaintenanceKind, RestartTurn};
 
 /// The right to disrupt one instance.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -39,7 +39,7 @@ pub struct Permit {
     #[n(2)]
     pub epoch: Epoch,
     #[n(3)]
-    pub purpose: Purpose,
+    pub purpose: PermitPurpose,
     /// The standbys on which the check has counted.
     #[n(4)]
     pub relies_on: BTreeSet<InstanceName>,
@@ -47,7 +47,7 @@ pub struct Permit {
 
 /// The disruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum Purpose {
+pub enum PermitPurpose {
     /// The restart or the reinit with this id.
     #[n(0)]
     Work(#[n(0)] Revision),
@@ -65,29 +65,39 @@ pub enum Purpose {
 impl Permit {
     /// Whether `instance` may be disrupted for `purpose`. A node hears of the rows of an entry one by one,
     /// so the role may be newer than the permit.
-    pub fn allows(&self, instance: &InstanceName, purpose: Purpose, role: &ServiceRole) -> bool {
-        (&self.instance, self.purpose) == (instance, purpose) && self.is_of(role)
+    pub fn allows(
+        &self,
+        instance: &InstanceName,
+        purpose: PermitPurpose,
+        role: &ServiceRole,
+    ) -> bool {
+        (&self.instance, self.purpose) == (instance, purpose) && self.is_valid_for(role)
     }
 
-    fn is_of(&self, role: &ServiceRole) -> bool {
+    fn is_valid_for(&self, role: &ServiceRole) -> bool {
         self.epoch == role.epoch && role.fence.is_none()
     }
 }
 
-impl Work {
+impl MaintenanceTask {
     /// The answer for this work, of the check's answer. A clone can take hours, so commits never wait for one
     /// unless an operator has overridden the check. An override ends with its epoch.
-    pub fn judge(&self, answer: Answer, instance: &InstanceName, role: &ServiceRole) -> Answer {
-        let is_clone = matches!(self.kind, WorkKind::Reinit { .. });
+    pub fn adjust_stop_verdict(
+        &self,
+        answer: StopCheckResult,
+        instance: &InstanceName,
+        role: &ServiceRole,
+    ) -> StopCheckResult {
+        let is_clone = matches!(self.kind, MaintenanceKind::Reinit { .. });
         match answer {
             _ if is_clone && role.holder.as_ref() == Some(instance) => {
-                Answer::Waits(reason!(instance_is_primary, instance))
+                StopCheckResult::Waits(reason!(instance_is_primary, instance))
             }
-            Answer::Waits(why) if self.is_forced_in(role) => {
-                Answer::Pauses(reason!(stop_forced, by = self.by, why))
+            StopCheckResult::Waits(why) if self.is_stop_check_overridden(role) => {
+                StopCheckResult::Pauses(reason!(stop_forced, by = self.by, why))
             }
-            Answer::Pauses(_) if is_clone && !self.is_forced_in(role) => {
-                Answer::Waits(reason!(clone_pauses, instance))
+            StopCheckResult::Pauses(_) if is_clone && !self.is_stop_check_overridden(role) => {
+                StopCheckResult::Waits(reason!(clone_pauses, instance))
             }
             answer => answer,
         }
@@ -99,176 +109,196 @@ fn refused(why: Reason) -> Rejection {
 }
 
 /// The leader asks for a permit, with the standbys that it has seen stream under the epoch `seen`.
-pub(super) fn ask(
-    draft: &mut Draft<'_>,
+pub(super) fn request_permit(
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
-    (instance, purpose): (InstanceName, Purpose),
+    (instance, purpose): (InstanceName, PermitPurpose),
     seen: Epoch,
     mut streaming: BTreeSet<InstanceName>,
 ) -> Result<Reply, Rejection> {
-    by_cluster(draft)?;
-    let (_, role, primary) = role::load_held(draft, name, seen)?;
-    let mut row = upkeep::row(draft, name);
+    require_coordinator(tx)?;
+    let (_, role, primary) = role::load_with_primary(tx, name, seen)?;
+    let mut row = maintenance::row_or_default(tx, name);
     if let Some(other) = &row.permit {
         let (what, name) = ("permit of".to_owned(), name.to_string());
         return Err(Rejection::Conflict { what, name, expected: Revision(0), found: other.id });
     }
-    let mut answer = may_stop(draft.rows(), name, &instance, &streaming);
+    let mut answer = check_stop(tx.tables(), name, &instance, &streaming);
     let mut of_work = None;
-    if let Purpose::Work(id) | Purpose::Switchover(id) = purpose {
-        let is_due = |it: &&Work| it.id == id && it.left().any(|one| *one == instance);
-        let work = row.open_work().filter(is_due).ok_or_else(|| upkeep::not_open(name, id))?;
-        answer = work.judge(answer, &instance, &role);
-        let turn = if instance == primary { Turn::Primary } else { Turn::Standbys };
-        of_work = Some(Work { waits_for: None, turn, ..work.clone() });
+    if let PermitPurpose::Work(id) | PermitPurpose::Switchover(id) = purpose {
+        let is_due = |it: &&MaintenanceTask| {
+            it.id == id && it.remaining_instances().any(|one| *one == instance)
+        };
+        let work = row
+            .running_task()
+            .filter(is_due)
+            .ok_or_else(|| maintenance::task_not_running(name, id))?;
+        answer = work.adjust_stop_verdict(answer, &instance, &role);
+        let turn = if instance == primary { RestartTurn::Primary } else { RestartTurn::Standbys };
+        of_work = Some(MaintenanceTask { waits_for: None, turn, ..work.clone() });
     }
-    if let Answer::Waits(why) = answer {
+    if let StopCheckResult::Waits(why) = answer {
         return Err(refused(why));
     }
     let resource = format!("{name}/{instance}");
     match (purpose, &mut of_work) {
-        (Purpose::Switchover(id), Some(work)) => {
+        (PermitPurpose::Switchover(id), Some(work)) => {
             let (to, reason) = (None, reason!(of_restart, id, why = work.reason));
-            role::run(draft, name, RoleCommand::PlanSwitchover { to, seen, reason })?;
-            work.turn = Turn::Standbys;
+            role::run(tx, name, RoleCommand::PlanSwitchover { to, seen, reason })?;
+            work.turn = RestartTurn::Standbys;
         }
         _ => {
             // The repair of a standby that does not stream relies on no other one.
             let is_needed = streaming.remove(&instance) || instance == primary;
-            streaming.retain(|one| is_needed && is_there(draft.rows(), &role, one));
-            let (id, relies_on) = (draft.revision, streaming);
-            if purpose == Purpose::Rename {
+            streaming.retain(|one| is_needed && is_available(tx.tables(), &role, one));
+            let (id, relies_on) = (tx.revision, streaming);
+            if purpose == PermitPurpose::Rename {
                 // The primary has no stream, so its name changes with the first one.
-                annex::rename(draft, name, |one| *one != instance && *one != primary);
+                extras::rename_streams(tx, name, |one| *one != instance && *one != primary);
             }
             row.permit = Some(Permit { id, instance, epoch: seen, purpose, relies_on });
         }
     }
-    draft.note("permit.given", &resource, why(purpose), answer.why());
+    tx.audit("permit.given", &resource, purpose_reason(purpose), answer.reason());
     row.work = of_work.or(row.work);
-    draft.set_upkeep(name, Some(row));
-    Ok(Reply::Done { revision: draft.revision })
+    tx.set_maintenance(name, Some(row));
+    Ok(Reply::Done { revision: tx.revision })
 }
 
-fn why(purpose: Purpose) -> Reason {
+fn purpose_reason(purpose: PermitPurpose) -> Reason {
     match purpose {
-        Purpose::Work(id) | Purpose::Switchover(id) | Purpose::Drill(id) => {
+        PermitPurpose::Work(id) | PermitPurpose::Switchover(id) | PermitPurpose::Drill(id) => {
             reason!(permit_for_operation, id)
         }
-        Purpose::Rename => reason!(permit_for_rename),
+        PermitPurpose::Rename => reason!(permit_for_rename),
     }
 }
 
 /// The leader ends a permit: a rename is over, or the check would fail now.
 pub(super) fn revoke(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
     id: Revision,
     why: &Reason,
 ) -> Result<Reply, Rejection> {
-    by_cluster(draft)?;
-    if upkeep::row(draft, name).permit.is_none_or(|it| it.id != id) {
-        return Ok(Reply::Unchanged { revision: draft.revision });
+    require_coordinator(tx)?;
+    if maintenance::row_or_default(tx, name).permit.is_none_or(|it| it.id != id) {
+        return Ok(Reply::Unchanged { revision: tx.revision });
     }
-    end(draft, name, why);
-    Ok(Reply::Done { revision: draft.revision })
+    remove_permit(tx, name, why);
+    Ok(Reply::Done { revision: tx.revision })
 }
 
 /// An empty `why`: the disruption is over, which its own record says.
-fn end(draft: &mut Draft<'_>, name: &ServiceName, why: &Reason) {
-    let mut row = upkeep::row(draft, name);
+fn remove_permit(tx: &mut Transaction<'_>, name: &ServiceName, why: &Reason) {
+    let mut row = maintenance::row_or_default(tx, name);
     let Some(permit) = row.permit.take() else { return };
-    draft.set_upkeep(name, (row != Upkeep::default()).then_some(row));
+    tx.set_maintenance(name, (row != Maintenance::default()).then_some(row));
     if !why.is_empty() {
         let resource = format!("{name}/{}", permit.instance);
-        draft.note("permit.revoked", &resource, why, reason!(permit_revoked, id = permit.id));
+        tx.audit("permit.revoked", &resource, why, reason!(permit_revoked, id = permit.id));
     }
 }
 
 /// V2, after each command: ends the permits that the entry has made void.
-pub(super) fn settle(draft: &mut Draft<'_>) {
-    if draft.level() < PERMITS_LEVEL {
+pub(super) fn revoke_invalid_permits(tx: &mut Transaction<'_>) {
+    if tx.feature_level() < PERMITS_LEVEL {
         return;
     }
-    let was = draft.touched();
+    let was = tx.old_rows();
     let drilled = was.drills.values().flatten().map(|row| row.plan.service.clone());
-    let left = draft.touched_sessions().iter().filter_map(|was| match was {
-        SessionWas::Row(_, row) => Some(row.as_ref()?.owner.instance()?.0),
-        SessionWas::Marks(..) => None,
+    let left = tx.old_sessions().iter().filter_map(|was| match was {
+        SessionUndo::Row(_, row) => Some(row.as_ref()?.owner.instance()?.0),
+        SessionUndo::Marks(..) => None,
     });
-    let touched: BTreeSet<_> =
-        was.roles.keys().chain(was.upkeep.keys()).cloned().chain(drilled).chain(left).collect();
+    let touched: BTreeSet<_> = was
+        .roles
+        .keys()
+        .chain(was.maintenance.keys())
+        .cloned()
+        .chain(drilled)
+        .chain(left)
+        .collect();
     for name in &touched {
-        if let Some(why) = why_void(draft, name) {
-            end(draft, name, &why);
+        if let Some(why) = revocation_reason(tx, name) {
+            remove_permit(tx, name, &why);
         }
-        pass_to_old_primary(draft, name);
+        pass_to_old_primary(tx, name);
     }
 }
 
-fn why_void(draft: &Draft<'_>, name: &ServiceName) -> Option<Reason> {
-    let rows = draft.rows();
-    let row = rows.upkeep().get(name)?;
+fn revocation_reason(tx: &Transaction<'_>, name: &ServiceName) -> Option<Reason> {
+    let rows = tx.tables();
+    let row = rows.maintenance().get(name)?;
     let permit = row.permit.as_ref()?;
-    let is_wanted = match permit.purpose {
-        Purpose::Work(id) | Purpose::Switchover(id) => row
-            .open_work()
-            .is_some_and(|it| it.id == id && it.left().any(|one| *one == permit.instance)),
-        Purpose::Drill(id) => {
-            let step = rows.drills().get(&id).and_then(|row| row.running());
+    let is_required = match permit.purpose {
+        PermitPurpose::Work(id) | PermitPurpose::Switchover(id) => {
+            row.running_task().is_some_and(|it| {
+                it.id == id && it.remaining_instances().any(|one| *one == permit.instance)
+            })
+        }
+        PermitPurpose::Drill(id) => {
+            let step = rows.drills().get(&id).and_then(|row| row.running_step());
             step.is_some_and(|step| step.begun.revision == permit.id)
         }
-        Purpose::Rename => true,
+        PermitPurpose::Rename => true,
     };
     let role = rows.roles().get(name).filter(|role| role.holder.is_some());
-    let Some(role) = role.filter(|_| is_wanted) else { return Some(Reason::NONE) };
-    if !permit.is_of(role) {
+    let Some(role) = role.filter(|_| is_required) else { return Some(Reason::NONE) };
+    if !permit.is_valid_for(role) {
         return Some(reason!(permit_role_changes));
     }
-    let before = draft.touched().roles.get(name).and_then(|was| was.as_ref()?.set.as_ref());
+    let before = tx.old_rows().roles.get(name).and_then(|was| was.as_ref()?.set.as_ref());
     let has_left_set = |one: &InstanceName| {
         before.is_some_and(|set| set.members.contains(one))
             && role.set.as_ref().is_some_and(|set| !set.members.contains(one))
     };
-    let lost = permit.relies_on.iter().find(|one| !is_there(rows, role, one) || has_left_set(one));
+    let lost =
+        permit.relies_on.iter().find(|one| !is_available(rows, role, one) || has_left_set(one));
     lost.filter(|_| !leaves_out(Mutant::LossRevokes)).map(|lost| reason!(permit_lost, lost))
 }
 
 /// A grant has stopped the old primary. If a restart is due there, its next start is that restart. No other
 /// instance restarts before it is back, because the cause of its end may be a setting that all share.
-fn pass_to_old_primary(draft: &mut Draft<'_>, name: &ServiceName) {
-    let was = draft.touched().roles.get(name).and_then(|was| was.as_ref()?.holder.clone());
-    let (Some(instance), Some(role)) = (was, draft.rows().roles().get(name)) else { return };
+fn pass_to_old_primary(tx: &mut Transaction<'_>, name: &ServiceName) {
+    let was = tx.old_rows().roles.get(name).and_then(|was| was.as_ref()?.holder.clone());
+    let (Some(instance), Some(role)) = (was, tx.tables().roles().get(name)) else { return };
     if role.holder.as_ref().is_none_or(|holder| *holder == instance) {
         return;
     }
-    let mut row = upkeep::row(draft, name);
-    let is_due = |work: &&mut Work| {
+    let mut row = maintenance::row_or_default(tx, name);
+    let is_due = |work: &&mut MaintenanceTask| {
         work.end.is_none()
             && work.needs_permit()
-            && matches!(work.kind, WorkKind::Restart { .. })
-            && work.left().any(|one| *one == instance)
+            && matches!(work.kind, MaintenanceKind::Restart { .. })
+            && work.remaining_instances().any(|one| *one == instance)
     };
     let Some(work) = row.work.as_mut().filter(is_due) else { return };
-    (work.turn, work.waits_for) = (Turn::Standbys, None);
-    let (id, epoch, purpose) = (draft.revision, role.epoch, Purpose::Work(work.id));
-    draft.note("permit.given", &format!("{name}/{instance}"), why(purpose), reason!(stop_is_over));
+    (work.turn, work.waits_for) = (RestartTurn::Standbys, None);
+    let (id, epoch, purpose) = (tx.revision, role.epoch, PermitPurpose::Work(work.id));
+    tx.audit(
+        "permit.given",
+        &format!("{name}/{instance}"),
+        purpose_reason(purpose),
+        reason!(stop_is_over),
+    );
     row.permit = Some(Permit { id, instance, epoch, purpose, relies_on: BTreeSet::new() });
-    draft.set_upkeep(name, Some(row));
+    tx.set_maintenance(name, Some(row));
 }
 
 /// A drill's fault needs a permit too. The leader has seen all standbys stream.
-pub(super) fn for_drill(
-    draft: &mut Draft<'_>,
+pub(super) fn issue_for_drill(
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
     (instance, drill): (&InstanceName, Revision),
     seen: Epoch,
 ) -> Result<(), Rejection> {
-    let Some(role) = draft.rows().roles().get(name).filter(|_| draft.level() >= PERMITS_LEVEL)
+    let Some(role) = tx.tables().roles().get(name).filter(|_| tx.feature_level() >= PERMITS_LEVEL)
     else {
         return Ok(());
     };
     let standbys = role.instances.keys().filter(|one| role.holder.as_ref() != Some(*one));
     let streaming = standbys.cloned().collect();
-    ask(draft, name, (instance.clone(), Purpose::Drill(drill)), seen, streaming).map(drop)
+    request_permit(tx, name, (instance.clone(), PermitPurpose::Drill(drill)), seen, streaming)
+        .map(drop)
 }

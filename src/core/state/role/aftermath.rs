@@ -5,26 +5,26 @@ use std::fmt;
 
 use minicbor::{Decode, Encode};
 
-use super::row::{InstanceRow, OldPrimaryDisk, Operation};
+use super::row::{InstanceRow, OldPrimaryDisk, RoleOperation};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
-use crate::role::{Loss, OutProof};
-use crate::state::State;
-use crate::state::describe::{check_reason, not_found};
-use crate::state::journal::Draft;
-use crate::state::recovery::record_of;
+use crate::role::{DataLoss, FencingProof};
+use crate::state::ReplicatedState;
+use crate::state::describe::{check_reason_length, not_found};
+use crate::state::journal::Transaction;
+use crate::state::recovery::history_of;
 use crate::state::version::{EVIDENCE_LEVEL, PROBLEMS_LEVEL};
 use crate::time::WallMs;
 
 /// Beyond this number the oldest loss is forgotten. The audit chain keeps each one.
-const MAX_OPEN: usize = 16;
+const MAX_UNRESOLVED_FAILOVERS: usize = 16;
 
 /// The open part of one failover. At least one of `waived_by` and `loss` is there.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Aftermath {
+pub struct FailoverAftermath {
     /// The failover.
     #[n(0)]
     pub operation: Revision,
@@ -39,7 +39,7 @@ pub struct Aftermath {
     pub waived_by: Option<String>,
     /// The bound of a loss that no operator has acknowledged.
     #[n(4)]
-    pub loss: Option<Loss>,
+    pub loss: Option<DataLoss>,
     /// Where the old primary ran. `None` below [`EVIDENCE_LEVEL`].
     #[n(5)]
     pub disk: Option<OldPrimaryDisk>,
@@ -73,10 +73,10 @@ impl fmt::Debug for OldPrimary {
     }
 }
 
-impl Aftermath {
+impl FailoverAftermath {
     /// Whether the agent of `row` runs where the old primary ran. A new host or a copy of the volume reports
     /// under the same name, and knows nothing about the original, which may still take writes.
-    pub fn is_at_old_primary(&self, row: &InstanceRow) -> bool {
+    pub fn is_on_old_primary_disk(&self, row: &InstanceRow) -> bool {
         row.quarantined.is_none()
             && self.disk.is_none_or(|disk| disk == OldPrimaryDisk::Known(row.disk))
     }
@@ -86,7 +86,7 @@ impl Aftermath {
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, Encode, Decode,
 )]
-pub struct Closed {
+pub struct ResolvedAftermath {
     /// The old primary runs no more.
     #[n(0)]
     pub fence: bool,
@@ -95,54 +95,54 @@ pub struct Closed {
     pub loss: bool,
 }
 
-impl State {
+impl ReplicatedState {
     /// The failovers of a service that have left something open, the oldest first.
-    pub fn aftermath(&self, service: &ServiceName) -> &[Aftermath] {
+    pub fn unresolved_failovers(&self, service: &ServiceName) -> &[FailoverAftermath] {
         self.records().get(service).and_then(|row| row.aftermath.as_deref()).unwrap_or_default()
     }
 }
 
 /// After the grant of the operation `id`. `former_disk` is set if the fence had no holder (G1), because an
 /// instance with the old primary's name is then on a new host.
-pub(super) fn open(
-    draft: &mut Draft<'_>,
+pub(super) fn record_problems(
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
-    (id, row): (Revision, &Operation),
+    (id, row): (Revision, &RoleOperation),
     former_disk: Option<OldPrimaryDisk>,
 ) {
-    if draft.level() < PROBLEMS_LEVEL || row.from.is_none() && former_disk.is_none() {
+    if tx.feature_level() < PROBLEMS_LEVEL || row.from.is_none() && former_disk.is_none() {
         return;
     }
     let from = OldPrimary(row.from.clone());
     let approver = row.approval.as_ref().and_then(|it| it.answer.as_ref()).map(|it| it.by.clone());
-    let waived_by = (row.out == Some(OutProof::Approved)).then(|| approver.unwrap_or_default());
+    let waived_by = (row.out == Some(FencingProof::Approved)).then(|| approver.unwrap_or_default());
     let loss = (row.loss.ms != Some(0)).then_some(row.loss);
     if waived_by.is_none() && loss.is_none() {
         return;
     }
     let old_primary =
-        draft.rows().roles().get(name).and_then(|role| role.instances.get(from.name()?));
-    let disk = (draft.level() >= EVIDENCE_LEVEL)
+        tx.tables().roles().get(name).and_then(|role| role.instances.get(from.name()?));
+    let disk = (tx.feature_level() >= EVIDENCE_LEVEL)
         .then(|| former_disk.unwrap_or_else(|| OldPrimaryDisk::of(old_primary)));
-    let mut record = record_of(draft, name);
+    let mut record = history_of(tx, name);
     let all = record.aftermath.get_or_insert_default();
-    if all.len() >= MAX_OPEN {
+    if all.len() >= MAX_UNRESOLVED_FAILOVERS {
         all.remove(all.iter().position(|it| it.waived_by.is_none()).unwrap_or(0));
     }
-    all.push(Aftermath { operation: id, from, at: draft.at, waived_by, loss, disk });
-    draft.set_record(name, Some(record));
+    all.push(FailoverAftermath { operation: id, from, at: tx.proposed_at, waived_by, loss, disk });
+    tx.set_record(name, Some(record));
 }
 
 /// Ends these parts of one failover, or of all if `operation` is `None`.
-pub(in crate::state) fn close(
-    draft: &mut Draft<'_>,
+pub(in crate::state) fn resolve_problems(
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
-    (operation, closed): (Option<Revision>, Closed),
+    (operation, closed): (Option<Revision>, ResolvedAftermath),
     why: &Reason,
 ) -> Result<Reply, Rejection> {
-    check_reason("reason", why, MAX_TEXT_BYTES)?;
-    draft.rows().services().get(name).ok_or_else(|| not_found("service", name))?;
-    let (mut record, mut notes) = (record_of(draft, name), Vec::new());
+    check_reason_length("reason", why, MAX_TEXT_BYTES)?;
+    tx.tables().services().get(name).ok_or_else(|| not_found("service", name))?;
+    let (mut record, mut notes) = (history_of(tx, name), Vec::new());
     let mut all = record.aftermath.take().unwrap_or_default();
     for it in all.iter_mut().filter(|it| operation.is_none_or(|id| id == it.operation)) {
         let (resource, from) = (format!("{name}/{}", it.operation), &it.from.to_string());
@@ -154,13 +154,13 @@ pub(in crate::state) fn close(
         }
     }
     if notes.is_empty() {
-        return Ok(Reply::Unchanged { revision: draft.revision });
+        return Ok(Reply::Unchanged { revision: tx.revision });
     }
     for (what, resource, outcome) in notes {
-        draft.note(what, &resource, why, outcome);
+        tx.audit(what, &resource, why, outcome);
     }
     all.retain(|it| it.waived_by.is_some() || it.loss.is_some());
     record.aftermath = Some(all).filter(|all| !all.is_empty());
-    draft.set_record(name, Some(record));
-    Ok(Reply::Done { revision: draft.revision })
+    tx.set_record(name, Some(record));
+    Ok(Reply::Done { revision: tx.revision })
 }

@@ -2,95 +2,104 @@
 
 use std::collections::BTreeSet;
 
-use super::row::{Operation, ServiceRole};
-use super::{enter, first, out, owed, save};
+use super::row::{RoleOperation, ServiceRole};
+use super::{enter_phase, fencing_evidence, first_grant, outstanding, save_role};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::reason;
-use crate::role::{Order, Phase, SyncSet};
+use crate::role::{DesiredRole, RoleChangePhase, SyncSet};
 use crate::spec::ServiceSpec;
-use crate::state::journal::Draft;
+use crate::state::journal::Transaction;
 use crate::state::session;
 
-fn role_of(draft: &Draft<'_>, name: &ServiceName) -> Option<ServiceRole> {
-    draft.rows().roles().get(name).map(|role| ServiceRole::clone(role))
+fn cloned_role(tx: &Transaction<'_>, name: &ServiceName) -> Option<ServiceRole> {
+    tx.tables().roles().get(name).map(|role| ServiceRole::clone(role))
 }
 
 /// D9: a failover during a restore must not begin the timeline of the restored copy. Both reach one archive.
-pub(in crate::state) fn set_timeline_aside(draft: &mut Draft<'_>, name: &ServiceName, number: u32) {
-    if let Some(role) = role_of(draft, name) {
-        save(draft, name, ServiceRole { timeline: role.timeline.max(number), ..role });
+pub(in crate::state) fn reserve_timeline(
+    tx: &mut Transaction<'_>,
+    name: &ServiceName,
+    number: u32,
+) {
+    if let Some(role) = cloned_role(tx, name) {
+        save_role(tx, name, ServiceRole { timeline: role.timeline.max(number), ..role });
     }
 }
 
 /// Routers hold their clients back from here on.
-pub(in crate::state) fn close_routes(draft: &mut Draft<'_>, name: &ServiceName) {
-    if let Some(role) = role_of(draft, name) {
-        save(draft, name, ServiceRole { routes_open: false, ..role });
+pub(in crate::state) fn close_routes(tx: &mut Transaction<'_>, name: &ServiceName) {
+    if let Some(role) = cloned_role(tx, name) {
+        save_role(tx, name, ServiceRole { routes_open: false, ..role });
     }
 }
 
 /// The old data has no primary from here on, and no lease can start one. Returns the last holder.
-pub(in crate::state) fn vacate(
-    draft: &mut Draft<'_>,
+pub(in crate::state) fn remove_primary(
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
     timeline: u32,
 ) -> Option<InstanceName> {
-    owed::end_doubts(draft, name);
-    let was = role_of(draft, name)?;
-    let open = draft.rows().operations_of(name).filter(|(_, row)| !row.phase.is_over());
-    for (id, mut row) in open.map(|(id, row)| (id, Operation::clone(row))).collect::<Vec<_>>() {
-        let end = if row.epoch.is_some() { Phase::Done } else { Phase::GivenUp };
-        enter(draft, &mut row, end);
-        draft.set_operation(&(name.clone(), id), Some(row));
+    outstanding::clear_untrusted_marks(tx, name);
+    let was = cloned_role(tx, name)?;
+    let open = tx.tables().operations_of(name).filter(|(_, row)| !row.phase.is_finished());
+    for (id, mut row) in open.map(|(id, row)| (id, RoleOperation::clone(row))).collect::<Vec<_>>() {
+        let end =
+            if row.epoch.is_some() { RoleChangePhase::Done } else { RoleChangePhase::GivenUp };
+        enter_phase(tx, &mut row, end);
+        tx.set_operation(&(name.clone(), id), Some(row));
     }
-    if draft.rows().holders().contains_key(name) {
-        draft.set_holder(name, None);
+    if tx.tables().holders().contains_key(name) {
+        tx.set_holder(name, None);
     }
-    owed::settle(draft, name);
-    out::forget(draft, name);
+    outstanding::clear_risks(tx, name);
+    fencing_evidence::delete_row(tx, name);
     let mut role = ServiceRole {
         timeline: was.newest_timeline().max(timeline),
         epoch: was.epoch,
         paused: was.paused,
         instances: was.instances,
         operation: was.operation,
-        ..ServiceRole::new(draft.revision)
+        ..ServiceRole::new(tx.revision)
     };
     for instance in role.instances.keys().cloned().collect::<Vec<_>>() {
-        role.order(&instance, Order::Wait, draft.revision);
+        role.set_desired_role(&instance, DesiredRole::Wait, tx.revision);
     }
-    save(draft, name, role);
+    save_role(tx, name, role);
     if let Some(lease) = was.lease {
-        session::end(draft, &BTreeSet::from([lease.session]), session::End::Replaced);
+        session::end_sessions(
+            tx,
+            &BTreeSet::from([lease.session]),
+            session::SessionEndCause::Replaced,
+        );
     }
     was.holder
 }
 
 /// The first grant on the new data. Only instances that have swapped can acknowledge.
 pub(in crate::state) fn grant(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
     candidate: InstanceName,
     mut swapped: BTreeSet<InstanceName>,
     id: Revision,
 ) {
-    let service = draft.rows().services().get(name).cloned();
-    let (Some(service), Some(role)) = (service, role_of(draft, name)) else { return };
+    let service = tx.tables().services().get(name).cloned();
+    let (Some(service), Some(role)) = (service, cloned_role(tx, name)) else { return };
     swapped.remove(&candidate);
-    let outcome = reason!(granted_after_cutover, candidate, epoch = draft.epoch());
-    first::establish(draft, &service, role, candidate, swapped);
-    draft.note("role.granted", name.as_str(), reason!(cutover, id), &outcome);
+    let outcome = reason!(granted_after_cutover, candidate, epoch = tx.epoch());
+    first_grant::install_first_primary(tx, &service, role, candidate, swapped);
+    tx.audit("role.granted", name.as_str(), reason!(cutover, id), &outcome);
 }
 
 /// R4: kept standbys may lag, and one that has not swapped may be the only one with a commit. So a failover
 /// needs the receipts of all standbys until the first set on the kept data is covered.
-pub(in crate::state) fn count_all_standbys(draft: &mut Draft<'_>, spec: &ServiceSpec) {
-    let Some(mut role) = role_of(draft, &spec.name) else { return };
+pub(in crate::state) fn require_all_standbys(tx: &mut Transaction<'_>, spec: &ServiceSpec) {
+    let Some(mut role) = cloned_role(tx, &spec.name) else { return };
     let (Some(holder), Some(first)) = (&role.holder, &role.set) else { return };
-    let peers = spec.peers(holder).map(|one| one.name.clone()).collect();
-    let (members, _) = super::grant::first_names(draft, spec, holder, peers);
+    let peers = spec.sync_candidates(holder).map(|one| one.name.clone()).collect();
+    let (members, _) = super::grant::choose_sync_standbys(tx, spec, holder, peers);
     if members != first.members {
         role.uncovered_sets.push(SyncSet { members, k: 1, ..first.clone() });
-        save(draft, &spec.name, role);
+        save_role(tx, &spec.name, role);
     }
 }

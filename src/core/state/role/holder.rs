@@ -11,22 +11,22 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::row::ServiceRole;
-use super::{owed, question};
+use super::{approval_request, outstanding};
 use crate::id::{Epoch, InstanceName, RenewalNumber, Revision, ServiceName, SessionId};
 use crate::limits::{MAX_FORMER_POLICIES, MAX_WATERMARKS};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::{HolderInstant, HolderReport, StopInstant, Watermark};
 use crate::spec::Policy;
-use crate::state::annex;
-use crate::state::journal::Draft;
-use crate::state::session::Session;
-use crate::state::version::{REGIONS_LEVEL, REPORTS_LEVEL};
+use crate::state::extras;
+use crate::state::journal::Transaction;
+use crate::state::session::SessionRow;
+use crate::state::version::{REGIONS_LEVEL, RENEWAL_REPORTS_LEVEL};
 use crate::time::Micros;
 
 /// So many of the newest watermarks are never thinned: the usual loss bound needs each of them.
-pub(super) const DENSE_MARKS: usize = MAX_WATERMARKS / 2;
+pub(super) const DENSE_WATERMARKS: usize = MAX_WATERMARKS / 2;
 /// Watermarks reach this far back. The loss of a standby that is further behind is unknown.
-const MARKS_REACH: Micros = Micros::from_ms(3_600_000);
+const WATERMARK_RETENTION: Micros = Micros::from_ms(3_600_000);
 
 /// What is known of a service's holder beside the role's row.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -93,20 +93,20 @@ impl HolderRow {
 }
 
 /// Whether the cluster has the level for any of this.
-pub(in crate::state) fn is_kept(draft: &Draft<'_>) -> bool {
-    draft.rows().cluster().feature_level >= REPORTS_LEVEL
+pub(in crate::state) fn stores_renewals(tx: &Transaction<'_>) -> bool {
+    tx.tables().cluster().feature_level >= RENEWAL_REPORTS_LEVEL
 }
 
 /// A renewal of the lease of `service` was taken. One that does not name the grant is of a holder that
 /// does not act yet (C8).
-pub(in crate::state) fn renewed(
-    draft: &mut Draft<'_>,
+pub(in crate::state) fn record_renewal(
+    tx: &mut Transaction<'_>,
     service: &ServiceName,
     id: SessionId,
     report: Option<&HolderReport>,
 ) {
-    question::withdraw_for_renewal(draft, service);
-    let rows = draft.rows();
+    approval_request::withdraw_for_renewal(tx, service);
+    let rows = tx.tables();
     let (Some(role), Some(session)) = (rows.roles().get(service), rows.sessions().get(&id)) else {
         return;
     };
@@ -118,34 +118,34 @@ pub(in crate::state) fn renewed(
         // The last one says nothing, so nothing is known (C4).
         if let Some(old) = old.filter(|old| old.renewal.is_some()) {
             let row = HolderRow { renewal: None, former: old.former.clone() };
-            draft.set_holder(service, Some(row));
+            tx.set_holder(service, Some(row));
         }
         return;
     };
     let before = old.and_then(|old| old.renewal.as_ref());
     let replaced = before.filter(|last| last.epoch != role.epoch).cloned();
-    let mut renewal = next(role, holder, id, session, before, report.clone());
-    if draft.level() >= REGIONS_LEVEL {
-        thin(&mut renewal.marks);
+    let mut renewal = build_last_renewal(role, holder, id, session, before, report.clone());
+    if tx.feature_level() >= REGIONS_LEVEL {
+        thin_watermarks(&mut renewal.marks);
     }
     let renewal = Some(renewal);
     let taken_up = |former: &&FormerPolicy| former.until > report.policy;
     let former = old.map(|old| old.former.iter().filter(taken_up).cloned().collect());
-    draft.set_holder(service, Some(HolderRow { renewal, former: former.unwrap_or_default() }));
+    tx.set_holder(service, Some(HolderRow { renewal, former: former.unwrap_or_default() }));
     if let Some(last) = replaced {
-        owed::acts(draft, service, &last);
+        outstanding::record_primary_active(tx, service, &last);
     }
     if report.promises.as_ref().is_some_and(|it| it.rpo.is_some()) && !leaves_out(Mutant::LiftEnds)
     {
-        annex::end_lift(draft, service);
+        extras::end_rpo_suspension(tx, service);
     }
 }
 
-fn next(
+fn build_last_renewal(
     role: &ServiceRole,
     holder: &InstanceName,
     id: SessionId,
-    session: &Session,
+    session: &SessionRow,
     before: Option<&LastRenewal>,
     report: HolderReport,
 ) -> LastRenewal {
@@ -153,7 +153,7 @@ fn next(
     let same_clock = before.filter(|last| last.report.boot == report.boot);
     let mut marks = same_clock.map_or_else(Vec::new, |last| last.marks.clone());
     if let Some(mark) = report.watermark {
-        note(&mut marks, mark);
+        push_watermark(&mut marks, mark);
     }
     LastRenewal {
         instance: holder.clone(),
@@ -170,7 +170,7 @@ fn next(
 
 /// Takes a mark in. The same end, seen later, is the newer watermark of the two; one that goes back
 /// says nothing that may be believed.
-fn note(marks: &mut Vec<Watermark>, mark: Watermark) {
+fn push_watermark(marks: &mut Vec<Watermark>, mark: Watermark) {
     if let Some(last) = marks.last_mut() {
         if !mark.at.covers(&last.at) || mark.sampled < last.sampled {
             return;
@@ -188,21 +188,25 @@ fn note(marks: &mut Vec<Watermark>, mark: Watermark) {
 
 /// Makes room for the next mark. It takes out the one whose absence makes a bound least wider, relative to
 /// that bound. So the gaps grow with their age, and a standby that is minutes behind still holds a mark.
-fn thin(marks: &mut Vec<Watermark>) {
+fn thin_watermarks(marks: &mut Vec<Watermark>) {
     let Some(now) = marks.last().filter(|_| marks.len() >= MAX_WATERMARKS).map(|it| it.sampled)
     else {
         return;
     };
     let age = |at: usize| now.since(marks[at].sampled);
     let widens = |at: &usize| age(at - 1).0.saturating_mul(1_000) / age(at + 1).0.max(1);
-    let least = (1..marks.len() - DENSE_MARKS).min_by_key(widens);
-    let at = least.filter(|_| age(1) < MARKS_REACH).unwrap_or(0);
+    let least = (1..marks.len() - DENSE_WATERMARKS).min_by_key(widens);
+    let at = least.filter(|_| age(1) < WATERMARK_RETENTION).unwrap_or(0);
     marks.remove(at);
 }
 
 /// The holder's receipt said when its last process had ended.
-pub(super) fn stopped(draft: &mut Draft<'_>, service: &ServiceName, stopped: StopInstant) {
-    let rows = draft.rows();
+pub(super) fn record_stop_time(
+    tx: &mut Transaction<'_>,
+    service: &ServiceName,
+    stopped: StopInstant,
+) {
+    let rows = tx.tables();
     let (Some(role), Some(old)) = (rows.roles().get(service), rows.holders().get(service)) else {
         return;
     };
@@ -214,45 +218,53 @@ pub(super) fn stopped(draft: &mut Draft<'_>, service: &ServiceName, stopped: Sto
     if of_it && last.stopped.is_none() {
         let mut row = HolderRow::clone(old);
         row.renewal = row.renewal.map(|last| LastRenewal { stopped: Some(stopped), ..last });
-        draft.set_holder(service, Some(row));
+        tx.set_holder(service, Some(row));
     }
 }
 
 /// An instance has a new disk. Its receipt says nothing about the host that was a witness (K8, H8).
-pub(super) fn unwitness(draft: &mut Draft<'_>, service: &ServiceName, instance: &InstanceName) {
-    let Some(old) = draft.rows().holders().get(service) else { return };
+pub(super) fn remove_witness(
+    tx: &mut Transaction<'_>,
+    service: &ServiceName,
+    instance: &InstanceName,
+) {
+    let Some(old) = tx.tables().holders().get(service) else { return };
     let mut row = HolderRow::clone(old);
     if let Some(promises) = row.renewal.as_mut().and_then(|last| last.report.promises.as_mut()) {
         promises.hold.iter_mut().for_each(|it| _ = it.witnesses.remove(instance));
         promises.rpo.iter_mut().for_each(|it| _ = it.witnesses.remove(instance));
-        draft.set_holder(service, Some(row));
+        tx.set_holder(service, Some(row));
     }
 }
 
 /// The next epoch is granted: by when the old holder was out, of one that ever acted.
-pub(super) fn followed(
-    draft: &mut Draft<'_>,
+pub(super) fn record_fenced_time(
+    tx: &mut Transaction<'_>,
     service: &ServiceName,
     former: Epoch,
     out_by: Option<HolderInstant>,
 ) {
-    let Some(old) = draft.rows().holders().get(service) else { return };
+    let Some(old) = tx.tables().holders().get(service) else { return };
     if old.renewal.as_ref().is_some_and(|last| last.epoch == former) {
         let mut row = HolderRow::clone(old);
         row.renewal = row.renewal.map(|last| LastRenewal { out_by, ..last });
-        draft.set_holder(service, Some(row));
+        tx.set_holder(service, Some(row));
     }
 }
 
 /// A policy is replaced at this revision: a holder may go on by it (C7).
-pub(in crate::state) fn replaced(draft: &mut Draft<'_>, service: &ServiceName, policy: Policy) {
-    let held = draft.rows().roles().get(service).is_some_and(|role| role.holder.is_some());
-    if !held || !is_kept(draft) {
+pub(in crate::state) fn record_replaced_policy(
+    tx: &mut Transaction<'_>,
+    service: &ServiceName,
+    policy: Policy,
+) {
+    let held = tx.tables().roles().get(service).is_some_and(|role| role.holder.is_some());
+    if !held || !stores_renewals(tx) {
         return;
     }
-    let old = draft.rows().holders().get(service);
+    let old = tx.tables().holders().get(service);
     let mut row = old.map(|row| HolderRow::clone(row)).unwrap_or_default();
-    row.former.push(FormerPolicy { until: draft.revision, policy });
+    row.former.push(FormerPolicy { until: tx.revision, policy });
     if row.former.len() > MAX_FORMER_POLICIES {
         // Two become one that is as careful as both.
         let oldest = row.former.remove(0);
@@ -260,7 +272,7 @@ pub(in crate::state) fn replaced(draft: &mut Draft<'_>, service: &ServiceName, p
             next.policy = next.policy.safer(&oldest.policy);
         }
     }
-    draft.set_holder(service, Some(row));
+    tx.set_holder(service, Some(row));
 }
 
 #[cfg(test)]
@@ -278,11 +290,11 @@ mod tests {
     fn an_idle_primary_does_not_push_its_watermarks_out() {
         let mut marks = Vec::new();
         for ms in 0..1_000 {
-            note(&mut marks, mark(7, ms));
+            push_watermark(&mut marks, mark(7, ms));
         }
         assert_eq!(marks, [mark(7, 999)], "the newest instant of the same end");
         for end in 8..1_000 {
-            note(&mut marks, mark(end, 1_000 + end));
+            push_watermark(&mut marks, mark(end, 1_000 + end));
         }
         assert_eq!(marks.len(), MAX_WATERMARKS);
         assert_eq!(marks.last(), Some(&mark(999, 1_999)));
@@ -292,8 +304,8 @@ mod tests {
     fn a_standby_up_to_an_hour_behind_holds_a_mark_of_at_most_three_times_its_lag() {
         let (mut marks, now_ms) = (Vec::new(), 20_000_000);
         for ms in (0..=now_ms).step_by(500) {
-            note(&mut marks, mark(ms, ms));
-            thin(&mut marks);
+            push_watermark(&mut marks, mark(ms, ms));
+            thin_watermarks(&mut marks);
         }
         for lag_ms in (1_000..3_600_000).step_by(1_000) {
             let held = marks.iter().rev().find(|it| it.at.end.0 <= now_ms - lag_ms).unwrap();
@@ -304,8 +316,8 @@ mod tests {
     #[test]
     fn a_mark_that_goes_back_in_wal_or_in_time_is_not_taken() {
         let mut marks = vec![mark(10, 500)];
-        note(&mut marks, mark(9, 600));
-        note(&mut marks, mark(11, 400));
+        push_watermark(&mut marks, mark(9, 600));
+        push_watermark(&mut marks, mark(11, 400));
         assert_eq!(marks, [mark(10, 500)]);
     }
 }

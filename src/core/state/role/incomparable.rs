@@ -1,7 +1,7 @@
 //! The first grant among servers behind a driver whose data cannot be compared (protocol.md N16).
 
-use super::judge::Case;
-use super::{fence, first, load};
+use super::grant_checks::FailoverEvidence;
+use super::{fence, first_grant, load_role};
 use crate::id::{InstanceName, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::mutant::{Mutant, leaves_out};
@@ -9,33 +9,34 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::role::FenceKind;
-use crate::role::lineage::Extent;
-use crate::spec::Engine;
-use crate::state::describe::clipped;
-use crate::state::journal::Draft;
+use crate::role::lineage::DataExtent;
+use crate::spec::EngineKind;
+use crate::state::describe::truncate_reason;
+use crate::state::journal::Transaction;
 use crate::state::version::EVIDENCE_LEVEL;
 
 /// The verdict of the failover that N16 opens.
 const POSITIONS_UNKNOWN: &str = "PositionsUnknown";
 
-impl Case<'_> {
+impl FailoverEvidence<'_> {
     /// N16: why a first grant to `candidate` could discard newer data.
-    pub fn why_incomparable(&self, candidate: &InstanceName) -> Option<Reason> {
+    pub fn incomparable_reason(&self, candidate: &InstanceName) -> Option<Reason> {
         let own = self.role.instances.get(candidate)?.data?;
-        let is_compared = self.spec.engine == Engine::Driver && !own.out_of_recovery;
+        let is_compared = self.spec.engine == EngineKind::Driver && !own.out_of_recovery;
         if !is_compared || leaves_out(Mutant::UnknownFirstAsks) {
             return None;
         }
         let extents = self.role.instances.iter().filter_map(|(name, row)| {
-            Some((name, Extent::of(row.data?.position?))).filter(|it| it.1 != Extent::Empty)
+            Some((name, DataExtent::from_position(row.data?.position?)))
+                .filter(|it| it.1 != DataExtent::Empty)
         });
         let with_data: Vec<_> = extents.collect();
-        let unknown = with_data.iter().filter(|(_, extent)| *extent == Extent::Unknown);
+        let unknown = with_data.iter().filter(|(_, extent)| *extent == DataExtent::Unknown);
         let instances: Vec<_> = unknown.map(|(name, _)| name.as_str()).collect();
         if with_data.len() > 1 && !instances.is_empty() {
             return Some(reason!(positions_incomparable, instances));
         }
-        let former = self.former()?;
+        let former = self.former_primary()?;
         let disk = self.role.instances.get(&former.instance).map(|row| row.disk);
         if disk != Some(former.disk) {
             return Some(reason!(former_primary_unreported));
@@ -48,22 +49,22 @@ impl Case<'_> {
 /// `candidate` is never told to lead under this grant. That failover has no loss bound, and therefore needs
 /// an approval unless the policy accepts any loss. An operator can also choose another candidate in it.
 pub(super) fn grant_first(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
     candidate: InstanceName,
 ) -> Result<Reply, Rejection> {
-    let (service, role) = load(draft, name)?;
-    let case = Case::in_rows(draft.rows(), name, &service.spec, &role, None);
-    let is_first = draft.level() >= EVIDENCE_LEVEL && role.holder.is_none();
-    let Some(why) = case.why_incomparable(&candidate).filter(|_| is_first) else {
-        return first::grant(draft, name, candidate);
+    let (service, role) = load_role(tx, name)?;
+    let case = FailoverEvidence::from_tables(tx.tables(), name, &service.spec, &role, None);
+    let is_first = tx.feature_level() >= EVIDENCE_LEVEL && role.holder.is_none();
+    let Some(why) = case.incomparable_reason(&candidate).filter(|_| is_first) else {
+        return first_grant::grant(tx, name, candidate);
     };
-    fence::not_paused(draft, &role)?;
-    let reply = first::grant(draft, name, candidate)?;
+    fence::require_not_paused(tx, &role)?;
+    let reply = first_grant::grant(tx, name, candidate)?;
     if matches!(reply, Reply::Granted { .. }) {
         let kind = FenceKind::Failover { verdict: POSITIONS_UNKNOWN.to_owned(), to: None };
-        let (epoch, why) = (draft.epoch(), clipped(why, MAX_TEXT_BYTES));
-        fence::open(draft, name, kind, epoch, why)?;
+        let (epoch, why) = (tx.epoch(), truncate_reason(why, MAX_TEXT_BYTES));
+        fence::open(tx, name, kind, epoch, why)?;
     }
     Ok(reply)
 }

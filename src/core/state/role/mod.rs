@@ -22,189 +22,215 @@
 //!   the cluster begins.
 
 pub mod aftermath;
+mod agent_start;
+pub mod announcement;
+pub mod approval_request;
 pub(super) mod cutover;
+mod deferred_failover;
 pub(super) mod engines;
+pub(super) mod external_primary;
+pub mod external_source;
 pub(super) mod fence;
-mod first;
-mod former;
-mod frozen;
+pub mod fencing_evidence;
+mod first_grant;
+mod former_primary;
 mod grant;
+pub mod grant_checks;
 pub mod holder;
 mod incomparable;
 pub(super) mod invariants;
-pub mod judge;
 mod last_copy;
-mod later;
-pub(super) mod life;
+mod later_primary;
+pub(super) mod lifecycle;
 mod loss;
 mod operation;
-pub mod out;
-pub(super) mod outside;
-pub mod owed;
+pub mod outstanding;
 mod paused;
-pub mod plan;
-pub mod question;
 mod receipt;
 mod redirect;
 pub(crate) mod relays;
-mod replace;
+mod replace_host;
 pub mod row;
-mod set;
-pub mod source;
-mod start;
+mod sync_set;
 mod unprotected;
 pub(super) mod vote;
 mod witnesses;
 
 use std::sync::Arc;
 
-use self::question::Say;
-use self::row::{Fence, Operation, ServiceRole};
-use super::journal::Draft;
-use super::service::{self, Service};
-use crate::authz::{Principal, Role};
+use self::approval_request::VoteChoice;
+use self::row::{Fence, RoleOperation, ServiceRole};
+use super::journal::Transaction;
+use super::service::{self, DeclaredService};
+use crate::authz::{AccessRole, Principal};
 use crate::command::RoleCommand;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::{MAX_NAME_BYTES, MAX_PHASES};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
-use crate::role::{FenceKind, Phase, Proof};
+use crate::role::{FenceAckKind, FenceKind, RoleChangePhase};
 use crate::spec::TopologyKind;
-use crate::state::describe::{check_text, not_found};
-use crate::state::legacy::sentences::at_level;
+use crate::state::describe::{check_text_length, not_found};
+use crate::state::legacy::sentences::reason_at_level;
 use crate::state::version::REGIONS_LEVEL;
-use crate::state::{OperationKey, annex};
+use crate::state::{OperationKey, extras};
 
 /// Runs a command of a role.
 pub(super) fn run(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
     command: RoleCommand,
 ) -> Result<Reply, Rejection> {
     match command {
         RoleCommand::AcceptStart { instance, start, level } => {
-            start::accept(draft, name, &instance, &start, level)
+            agent_start::accept_start(tx, name, &instance, &start, level)
         }
         RoleCommand::PlanToRegion { kind, region, seen, reason } => {
-            check_text("region", &region, MAX_NAME_BYTES)?;
-            let reply = plan::open(draft, name, kind, seen, reason)?;
-            annex::aim_at(draft, name, region);
+            check_text_length("region", &region, MAX_NAME_BYTES)?;
+            let reply = announcement::announce(tx, name, kind, seen, reason)?;
+            extras::set_target_region(tx, name, region);
             Ok(reply)
         }
-        RoleCommand::TakeOver { step } => outside::run(draft, name, *step),
-        RoleCommand::GrantFirst { candidate } => incomparable::grant_first(draft, name, candidate),
-        RoleCommand::FenceFormer { reason } => former::open(draft, name, reason),
+        RoleCommand::TakeOver { step } => external_primary::apply_takeover_step(tx, name, *step),
+        RoleCommand::GrantFirst { candidate } => incomparable::grant_first(tx, name, candidate),
+        RoleCommand::FenceFormer { reason } => former_primary::open(tx, name, reason),
         RoleCommand::OutwaitFormer { fence, standbys, waited_ms } => {
-            former::outwait(draft, name, fence, (standbys, waited_ms))
+            former_primary::record_wait(tx, name, fence, (standbys, waited_ms))
         }
         RoleCommand::PlanSwitchover { to, seen, reason } => {
-            plan::open(draft, name, FenceKind::Switchover { to }, seen, reason)
+            announcement::announce(tx, name, FenceKind::Switchover { to }, seen, reason)
         }
-        RoleCommand::CloseRoutes { operation } => plan::drain(draft, name, operation),
-        RoleCommand::OpenFence { kind, seen, reason }
-            if last_copy::is_asked_for(draft, name, &kind) =>
-        {
-            last_copy::open(draft, name, kind, seen, reason)
+        RoleCommand::CloseRoutes { operation } => announcement::close_routes(tx, name, operation),
+        RoleCommand::OpenFence { kind, seen, reason } if last_copy::applies_to(tx, name, &kind) => {
+            last_copy::open(tx, name, kind, seen, reason)
         }
-        RoleCommand::OpenFence { kind, seen, reason }
-            if redirect::is_asked_for(draft, name, &kind) =>
-        {
-            redirect::run(draft, name, kind, seen, &reason)
+        RoleCommand::OpenFence { kind, seen, reason } if redirect::is_redirect(tx, name, &kind) => {
+            redirect::redirect_failover(tx, name, kind, seen, &reason)
         }
-        RoleCommand::OpenFence { kind, seen, reason } => {
-            fence::open(draft, name, kind, seen, reason)
-        }
-        RoleCommand::CutStandbys { fence } => fence::cut(draft, name, fence),
+        RoleCommand::OpenFence { kind, seen, reason } => fence::open(tx, name, kind, seen, reason),
+        RoleCommand::CutStandbys { fence } => fence::detach_after_shutdown(tx, name, fence),
         RoleCommand::TakeOverFence { fence, verdict, reason } => {
-            fence::take_over(draft, name, fence, verdict, &reason)
+            fence::convert_to_failover(tx, name, fence, verdict, &reason)
         }
         RoleCommand::RecordReceipt { receipt, stopped } => {
-            let role = draft.rows().roles().get(name);
-            let is_doubted = role.is_some_and(|role| role.doubt_of(&receipt.instance).is_some());
-            let is_end = receipt.proof >= Proof::Stopped && !is_doubted;
-            let reply = receipt::record(draft, name, *receipt)?;
+            let role = tx.tables().roles().get(name);
+            let is_doubted =
+                role.is_some_and(|role| role.untrusted_admission(&receipt.instance).is_some());
+            let is_end = receipt.proof >= FenceAckKind::Stopped && !is_doubted;
+            let reply = receipt::record(tx, name, *receipt)?;
             if let Some(stopped) = stopped.filter(|_| is_end) {
-                holder::stopped(draft, name, stopped);
+                holder::record_stop_time(tx, name, stopped);
             }
             Ok(reply)
         }
-        RoleCommand::OrderFetch { fence, to, from } => fence::fetch(draft, name, fence, &to, from),
+        RoleCommand::OrderFetch { fence, to, from } => fence::fetch(tx, name, fence, &to, from),
         RoleCommand::GrantRole { fence, candidate, loss, approval } => {
-            grant::grant(draft, name, fence, grant::Bid { candidate, loss, approval })
+            grant::grant(tx, name, fence, grant::GrantProposal { candidate, loss, approval })
         }
-        RoleCommand::CloseFence { fence, reason } => fence::close(draft, name, fence, &reason),
-        RoleCommand::ChangeSet { seen, members, k } => set::change(draft, name, seen, members, k),
-        RoleCommand::ConfirmCovered { epoch, set } => set::covered(draft, name, epoch, set),
+        RoleCommand::CloseFence { fence, reason } => fence::close(tx, name, fence, &reason),
+        RoleCommand::ChangeSet { seen, members, k } => {
+            sync_set::change_sync_set(tx, name, seen, members, k)
+        }
+        RoleCommand::ConfirmCovered { epoch, set } => sync_set::mark_covered(tx, name, epoch, set),
         RoleCommand::ChooseRelays { epoch, relays, reason } => {
-            relays::choose(draft, name, epoch, relays, &reason)
+            relays::set_relays(tx, name, epoch, relays, &reason)
         }
-        RoleCommand::SkipTimeline { timeline } => grant::skip_timeline(draft, name, timeline),
+        RoleCommand::SkipTimeline { timeline } => grant::skip_timeline(tx, name, timeline),
         RoleCommand::RecordProtection { epoch, are_protected } => {
-            unprotected::record(draft, name, epoch, are_protected)
+            unprotected::record_commit_protection(tx, name, epoch, are_protected)
         }
         RoleCommand::RecordHistory { epoch, history } => {
-            engines::record_history(draft, name, epoch, history)
+            engines::record_history(tx, name, epoch, history)
         }
         RoleCommand::RecordPromotion { epoch, timeline, switch } => {
-            operation::promoted(draft, name, epoch, timeline, switch)
+            operation::record_promotion(tx, name, epoch, timeline, switch)
         }
         RoleCommand::AdvanceOperation { operation, phase } => {
-            operation::advance(draft, name, operation, phase)
+            operation::advance(tx, name, operation, phase)
         }
         RoleCommand::AnswerApproval { approval, granted, reason }
-            if draft.level() >= REGIONS_LEVEL =>
+            if tx.feature_level() >= REGIONS_LEVEL =>
         {
-            vote::cast(draft, name, approval, if granted { Say::Yes } else { Say::No }, reason)
+            vote::cast_vote(
+                tx,
+                name,
+                approval,
+                if granted { VoteChoice::Yes } else { VoteChoice::No },
+                reason,
+            )
         }
-        RoleCommand::OpenApproval { fence, candidate, loss, without_out, question } => {
-            let ask = operation::PlainQuestion { candidate, loss, without_out, question };
-            operation::ask(draft, name, fence, ask)
+        RoleCommand::OpenApproval {
+            fence,
+            candidate,
+            loss,
+            without_out: waives_fencing_proof,
+            question,
+        } => {
+            let ask = operation::SimpleApprovalRequest {
+                candidate,
+                loss,
+                waives_fencing_proof,
+                question,
+            };
+            operation::request_approval(tx, name, fence, ask)
         }
         RoleCommand::AnswerApproval { approval, granted, reason } => {
-            operation::answer(draft, name, approval, granted, reason)
+            operation::record_answer(tx, name, approval, granted, reason)
         }
-        RoleCommand::SetPause { paused, reason } => operation::pause(draft, name, paused, reason),
+        RoleCommand::SetPause { paused, reason } => operation::set_paused(tx, name, paused, reason),
         RoleCommand::ReplaceInstance { instance, reason } => {
-            replace::replace(draft, name, &instance, &reason)
+            replace_host::declare_host_lost(tx, name, &instance, &reason)
         }
-        RoleCommand::PlanFailover { to, verdict, seen, reason } => {
-            plan::open(draft, name, FenceKind::Failover { verdict, to: Some(to) }, seen, reason)
-        }
-        RoleCommand::AskPeople { operation, question } => {
-            question::ask(draft, name, operation, *question)
+        RoleCommand::PlanFailover { to, verdict, seen, reason } => announcement::announce(
+            tx,
+            name,
+            FenceKind::Failover { verdict, to: Some(to) },
+            seen,
+            reason,
+        ),
+        RoleCommand::RequestApproval { operation, question } => {
+            approval_request::open_request(tx, name, operation, *question)
         }
         RoleCommand::CastVote { approval, say, reason } => {
-            vote::cast(draft, name, approval, say, reason)
+            vote::cast_vote(tx, name, approval, say, reason)
         }
         RoleCommand::LapseHold { fence, last, limit_ms } => {
-            out::lapse(draft, name, fence, last, limit_ms)
+            fencing_evidence::record_failsafe_expiry(tx, name, fence, last, limit_ms)
         }
         RoleCommand::BeginHook { fence, timeout_ms } => {
-            out::begin_hook(draft, name, fence, timeout_ms)
+            fencing_evidence::begin_hook(tx, name, fence, timeout_ms)
         }
         RoleCommand::EndHook { call, is_off, detail } => {
-            out::end_hook(draft, name, call, is_off, detail)
+            fencing_evidence::end_hook(tx, name, call, is_off, detail)
         }
         RoleCommand::AskFirst { to, holds, proofs, verdict, seen, reason, excess } => {
             let (plan, cause) = ((to, holds, proofs), (verdict, reason));
             match excess {
-                Some(why) => frozen::ask_about_loss(draft, name, plan, why, cause, seen),
-                None => frozen::ask_first(draft, name, plan, cause, seen),
+                Some(why) => {
+                    deferred_failover::request_loss_approval(tx, name, plan, why, cause, seen)
+                }
+                None => deferred_failover::request_policy_approval(tx, name, plan, cause, seen),
             }
         }
         RoleCommand::HoldBack { freeze, to, verdict, seen, reason } => {
-            frozen::hold_back(draft, name, (freeze, to), (verdict, reason), seen)
+            deferred_failover::request_freeze_override(
+                tx,
+                name,
+                (freeze, to),
+                (verdict, reason),
+                seen,
+            )
         }
     }
 }
 
 /// The service, if it can have a role and is not quarantined.
-pub(in crate::state) fn active(
-    draft: &Draft<'_>,
+pub(in crate::state) fn active_passive_service(
+    tx: &Transaction<'_>,
     name: &ServiceName,
-) -> Result<Arc<Service>, Rejection> {
-    let service = service::open(draft, name)?;
+) -> Result<Arc<DeclaredService>, Rejection> {
+    let service = service::get_unquarantined(tx, name)?;
     if service.spec.topology == TopologyKind::ActivePassive {
         return Ok(service);
     }
@@ -216,9 +242,12 @@ pub(in crate::state) fn active(
 }
 
 /// The service and a copy of its role, to be written when all checks are done.
-fn load(draft: &Draft<'_>, name: &ServiceName) -> Result<(Arc<Service>, ServiceRole), Rejection> {
-    let service = active(draft, name)?;
-    let Some(role) = draft.rows().roles().get(name) else {
+fn load_role(
+    tx: &Transaction<'_>,
+    name: &ServiceName,
+) -> Result<(Arc<DeclaredService>, ServiceRole), Rejection> {
+    let service = active_passive_service(tx, name)?;
+    let Some(role) = tx.tables().roles().get(name) else {
         return Err(not_found("role of service", name.to_string()));
     };
     Ok((service, ServiceRole::clone(role)))
@@ -226,51 +255,52 @@ fn load(draft: &Draft<'_>, name: &ServiceName) -> Result<(Arc<Service>, ServiceR
 
 /// A role with a primary that may be replaced: the epoch is as the caller saw it, and no fence is
 /// open.
-pub(in crate::state) fn load_held(
-    draft: &Draft<'_>,
+pub(in crate::state) fn load_with_primary(
+    tx: &Transaction<'_>,
     name: &ServiceName,
     seen: Epoch,
-) -> Result<(Arc<Service>, ServiceRole, InstanceName), Rejection> {
-    let (service, role) = load(draft, name)?;
+) -> Result<(Arc<DeclaredService>, ServiceRole, InstanceName), Rejection> {
+    let (service, role) = load_role(tx, name)?;
     let Some(holder) = role.holder.clone() else {
-        let why = match draft.rows().following(name) {
+        let why = match tx.tables().external_primary(name) {
             Some(_) => reason!(needs_takeover, service = name),
             None => reason!(needs_first_grant, service = name),
         };
-        return Err(rule(RoleRule::NotAdopted, why));
+        return Err(rule_violation(RoleRule::NotAdopted, why));
     };
-    same_epoch(&role, seen)?;
-    no_fence(&role)?;
+    require_epoch(&role, seen)?;
+    require_no_fence(&role)?;
     Ok((service, role, holder))
 }
 
-fn save(draft: &mut Draft<'_>, name: &ServiceName, mut role: ServiceRole) {
-    role.changed = draft.revision;
-    draft.set_role(name, Some(role));
+fn save_role(tx: &mut Transaction<'_>, name: &ServiceName, mut role: ServiceRole) {
+    role.changed = tx.revision;
+    tx.set_role(name, Some(role));
 }
 
 /// The open role change, if it is this one.
-fn this_fence(role: &ServiceRole, fence: Revision) -> Result<&Fence, Rejection> {
+fn require_open_fence(role: &ServiceRole, fence: Revision) -> Result<&Fence, Rejection> {
     match &role.fence {
         Some(open) if open.fence == fence => Ok(open),
-        Some(open) => {
-            Err(rule(RoleRule::FenceNotOpen, reason!(other_fence_open, open = open.fence, fence)))
-        }
-        None => Err(rule(RoleRule::FenceNotOpen, reason!(no_role_change))),
+        Some(open) => Err(rule_violation(
+            RoleRule::FenceNotOpen,
+            reason!(other_fence_open, open = open.fence, fence),
+        )),
+        None => Err(rule_violation(RoleRule::FenceNotOpen, reason!(no_role_change))),
     }
 }
 
-fn no_fence(role: &ServiceRole) -> Result<(), Rejection> {
+fn require_no_fence(role: &ServiceRole) -> Result<(), Rejection> {
     match &role.fence {
         None => Ok(()),
         Some(fence) => {
             let (kind, since) = (fence.kind.name(), fence.fence);
-            Err(rule(RoleRule::FenceOpen, reason!(under_way_since, kind, since)))
+            Err(rule_violation(RoleRule::FenceOpen, reason!(under_way_since, kind, since)))
         }
     }
 }
 
-fn same_epoch(role: &ServiceRole, got: Epoch) -> Result<(), Rejection> {
+fn require_epoch(role: &ServiceRole, got: Epoch) -> Result<(), Rejection> {
     if role.epoch == got {
         return Ok(());
     }
@@ -278,7 +308,7 @@ fn same_epoch(role: &ServiceRole, got: Epoch) -> Result<(), Rejection> {
 }
 
 /// Refuses a principal that speaks for an instance and is not its agent.
-fn speaks_for(
+fn require_agent_of(
     by: &Principal,
     service: &ServiceName,
     instance: &InstanceName,
@@ -295,56 +325,60 @@ fn speaks_for(
 }
 
 /// Refuses all but the cluster itself.
-pub(in crate::state) fn by_cluster(draft: &Draft<'_>) -> Result<(), Rejection> {
-    if draft.by.role == Role::Node {
+pub(in crate::state) fn require_coordinator(tx: &Transaction<'_>) -> Result<(), Rejection> {
+    if tx.principal.role == AccessRole::Node {
         return Ok(());
     }
-    Err(rule(RoleRule::WrongPhase, reason!(not_the_cluster, by = draft.by)))
+    Err(rule_violation(RoleRule::WrongPhase, reason!(not_the_cluster, by = tx.principal)))
 }
 
 /// Refuses all but the holder's agent and the cluster itself.
-fn holder_or_cluster(
-    draft: &Draft<'_>,
+fn require_primary_or_coordinator(
+    tx: &Transaction<'_>,
     service: &ServiceName,
     role: &ServiceRole,
 ) -> Result<(), Rejection> {
     match &role.holder {
-        Some(holder) if draft.by.role != Role::Node => speaks_for(draft.by, service, holder),
+        Some(holder) if tx.principal.role != AccessRole::Node => {
+            require_agent_of(tx.principal, service, holder)
+        }
         Some(_) => Ok(()),
         None => {
-            let why = at_level(draft.level(), reason!(never_granted));
-            Err(rule(RoleRule::NotAdopted, why))
+            let why = reason_at_level(tx.feature_level(), reason!(never_granted));
+            Err(rule_violation(RoleRule::NotAdopted, why))
         }
     }
 }
 
 /// The row of an operation that exists, with a phase more in its history.
-fn operation_in(
-    draft: &Draft<'_>,
+fn operation_with_phase(
+    tx: &Transaction<'_>,
     key: &OperationKey,
-    phase: Phase,
-) -> Result<Operation, Rejection> {
-    let Some(row) = draft.rows().operations().get(key) else {
+    phase: RoleChangePhase,
+) -> Result<RoleOperation, Rejection> {
+    let Some(row) = tx.tables().operations().get(key) else {
         return Err(not_found("operation", format!("{}/{}", key.0, key.1)));
     };
-    let mut row = Operation::clone(row);
-    if row.history.len() >= MAX_PHASES && matches!(phase, Phase::Fence | Phase::Approval) {
+    let mut row = RoleOperation::clone(row);
+    if row.history.len() >= MAX_PHASES
+        && matches!(phase, RoleChangePhase::Fence | RoleChangePhase::Approval)
+    {
         let what = reason!(limit_phases);
         return Err(Rejection::Quota { what, limit: MAX_PHASES as u64 });
     }
-    enter(draft, &mut row, phase);
+    enter_phase(tx, &mut row, phase);
     Ok(row)
 }
 
-fn enter(draft: &Draft<'_>, row: &mut Operation, phase: Phase) {
+fn enter_phase(tx: &Transaction<'_>, row: &mut RoleOperation, phase: RoleChangePhase) {
     row.phase = phase;
-    row.history.push((phase, draft.revision, draft.at));
+    row.history.push((phase, tx.revision, tx.proposed_at));
 }
 
-fn rule(rule: RoleRule, why: Reason) -> Rejection {
+fn rule_violation(rule: RoleRule, why: Reason) -> Rejection {
     Rejection::RoleRule { rule, why }
 }
 
-fn at(service: &ServiceName, instance: &InstanceName) -> String {
+fn instance_path(service: &ServiceName, instance: &InstanceName) -> String {
     format!("{service}/{instance}")
 }

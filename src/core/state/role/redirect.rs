@@ -4,37 +4,37 @@
 //! neither choose another candidate nor get a new request after a denial. It only withdraws the request: the
 //! fence and its receipts stay, and the grant needs the same proofs or a new approval.
 
-use super::judge::electable;
-use super::row::Operation;
-use super::{fence, last_copy, load, rule, same_epoch, save};
-use crate::authz::Role;
+use super::grant_checks::check_promotable;
+use super::row::RoleOperation;
+use super::{fence, last_copy, load_role, require_epoch, rule_violation, save_role};
+use crate::authz::AccessRole;
 use crate::id::{Epoch, InstanceName, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::FenceKind;
-use crate::spec::Engine;
-use crate::state::describe::check_reason;
-use crate::state::journal::Draft;
+use crate::spec::EngineKind;
+use crate::state::describe::check_reason_length;
+use crate::state::journal::Transaction;
 use crate::state::tables::Tables;
 use crate::state::version::EVIDENCE_LEVEL;
-use crate::state::{State, annex};
+use crate::state::{ReplicatedState, extras};
 
-impl State {
+impl ReplicatedState {
     /// Whether an operator's failover, to `to` or to the best candidate, would replace the approval request
     /// of the open failover.
     pub fn may_redirect(&self, name: &ServiceName, to: Option<&InstanceName>) -> bool {
-        replaced(&self.tables, name, to).is_some()
+        redirectable_failover(&self.tables, name, to).is_some()
     }
 }
 
 /// The open failover, if its request was denied or proposes another instance than `to`.
-fn replaced<'a>(
+fn redirectable_failover<'a>(
     rows: &'a Tables,
     name: &ServiceName,
     to: Option<&InstanceName>,
-) -> Option<&'a Operation> {
+) -> Option<&'a RoleOperation> {
     let open = rows.roles().get(name)?.fence.as_ref()?;
     let row = rows.operations().get(&(name.clone(), open.operation))?;
     let asked = row.approval.as_ref()?;
@@ -47,47 +47,49 @@ fn replaced<'a>(
     is_replaced.then_some(&**row)
 }
 
-pub(super) fn is_asked_for(draft: &Draft<'_>, name: &ServiceName, kind: &FenceKind) -> bool {
-    draft.by.role != Role::Node
+pub(super) fn is_redirect(tx: &Transaction<'_>, name: &ServiceName, kind: &FenceKind) -> bool {
+    tx.principal.role != AccessRole::Node
         && !kind.is_planned()
-        && replaced(draft.rows(), name, kind.wanted()).is_some()
+        && redirectable_failover(tx.tables(), name, kind.requested_candidate()).is_some()
 }
 
-pub(super) fn run(
-    draft: &mut Draft<'_>,
+pub(super) fn redirect_failover(
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
     kind: FenceKind,
     seen: Epoch,
     reason: &Reason,
 ) -> Result<Reply, Rejection> {
-    check_reason("reason", reason, MAX_TEXT_BYTES)?;
-    let (service, mut role) = load(draft, name)?;
-    same_epoch(&role, seen)?;
+    check_reason_length("reason", reason, MAX_TEXT_BYTES)?;
+    let (service, mut role) = load_role(tx, name)?;
+    require_epoch(&role, seen)?;
     match (&kind, service.spec.engine) {
         // N4: behind a driver, the former primary is a candidate like any other.
-        (FenceKind::Failover { verdict, to: Some(to) }, Engine::Driver) => {
-            electable(&service.spec, &role, to).map_err(|why| rule(RoleRule::NotFree, why))?;
+        (FenceKind::Failover { verdict, to: Some(to) }, EngineKind::Driver) => {
+            check_promotable(&service.spec, &role, to)
+                .map_err(|why| rule_violation(RoleRule::NotFree, why))?;
             let unnamed = FenceKind::Failover { verdict: verdict.clone(), to: None };
             fence::check_kind(&service.spec, &role, &unnamed)?;
         }
         _ => fence::check_kind(&service.spec, &role, &kind)?,
     }
-    let (Some(open), Some(row)) = (&mut role.fence, replaced(draft.rows(), name, kind.wanted()))
+    let (Some(open), Some(row)) =
+        (&mut role.fence, redirectable_failover(tx.tables(), name, kind.requested_candidate()))
     else {
-        return Err(rule(RoleRule::FenceNotOpen, reason!(no_role_change)));
+        return Err(rule_violation(RoleRule::FenceNotOpen, reason!(no_role_change)));
     };
-    let (operation, by) = (open.operation, draft.by.to_string());
-    let outcome = match kind.wanted() {
+    let (operation, by) = (open.operation, tx.principal.to_string());
+    let outcome = match kind.requested_candidate() {
         Some(to) => reason!(failover_redirected, operation, to),
         None => reason!(failover_requested_again, operation),
     };
     open.kind = kind.clone();
     // H1: this operator is the requester from now on.
-    let row = Operation { kind, by, reason: reason.clone(), ..row.clone() };
-    let row = last_copy::without_request(draft, row);
-    draft.set_operation(&(name.clone(), operation), Some(row));
-    annex::change(draft, name, |row| _ = row.region.take_if(|(of, _)| *of == operation));
-    save(draft, name, role);
-    draft.note("role.redirected", name.as_str(), reason, outcome);
-    Ok(Reply::Done { revision: draft.revision })
+    let row = RoleOperation { kind, by, reason: reason.clone(), ..row.clone() };
+    let row = last_copy::clear_approval_request(tx, row);
+    tx.set_operation(&(name.clone(), operation), Some(row));
+    extras::update(tx, name, |row| _ = row.region.take_if(|(of, _)| *of == operation));
+    save_role(tx, name, role);
+    tx.audit("role.redirected", name.as_str(), reason, outcome);
+    Ok(Reply::Done { revision: tx.revision })
 }

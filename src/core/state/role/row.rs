@@ -6,19 +6,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::question::Terms;
-use crate::calendar::Span;
+use super::approval_request::ApprovalTerms;
+use crate::calendar::TimeSpan;
 use crate::id::{Epoch, InstanceName, Locality, Nonce, Revision, SessionId};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::{
-    Armed, CompleteProof, DataIdentity, Directive, DirectiveNumber, FenceKind, Loss, Lsn, Order,
-    OutProof, Phase, Receipt, SyncSet,
+    CompletenessProof, DataIdentity, DataLoss, DesiredRole, Directive, DirectiveNumber, FenceKind,
+    FencerGuarantee, FencingProof, Lsn, Receipt, RoleChangePhase, SyncSet,
 };
-use crate::spec::Mode;
+use crate::spec::ReplicationMode;
 use crate::state::legacy::approval::StoredApproval;
-use crate::state::version::{EVIDENCE_LEVEL, REPORTS_LEVEL};
+use crate::state::version::{EVIDENCE_LEVEL, RENEWAL_REPORTS_LEVEL};
 use crate::time::WallMs;
 
 /// Everything the log knows of one service's role. It appears with the first start of one of its
@@ -36,7 +36,7 @@ pub struct ServiceRole {
     pub lease: Option<RoleLease>,
     /// Its session lapsed, and how it was armed then: OUT (b).
     #[n(3)]
-    pub lapsed: Option<Armed>,
+    pub lapsed: Option<FencerGuarantee>,
     /// Whether the holder has named its grant, as far as ended sessions said it; the session of
     /// `lease` may say so too. One that never has never acted (C8).
     #[n(4)]
@@ -65,7 +65,7 @@ pub struct ServiceRole {
     pub routes_open: bool,
     /// Set while people have paused the service (E5).
     #[n(12)]
-    pub paused: Option<Pause>,
+    pub paused: Option<ServicePause>,
     /// The declared instances that have ever started an agent.
     #[n(13)]
     pub instances: BTreeMap<InstanceName, InstanceRow>,
@@ -94,7 +94,7 @@ pub struct RoleLease {
     /// How PostgreSQL is tied to the fencer of *this* session's agent. A later start of the same
     /// instance may have a better fencer and says nothing about what still runs.
     #[n(2)]
-    pub fencer: Armed,
+    pub fencer: FencerGuarantee,
     /// Which run of the fencer that is; 0: not known.
     #[n(3)]
     pub run: Nonce,
@@ -144,7 +144,7 @@ pub struct InstanceRow {
     pub session: SessionId,
     /// How PostgreSQL is tied to its fencer.
     #[n(4)]
-    pub fencer: Armed,
+    pub fencer: FencerGuarantee,
     /// Which run of the fencer.
     #[n(5)]
     pub run: Nonce,
@@ -154,7 +154,8 @@ pub struct InstanceRow {
     /// Directive under which its newest receipt was given: an agent that knows of none as high has
     /// forgotten a pledge.
     #[n(7)]
-    pub pledged: DirectiveNumber,
+    #[serde(rename = "pledged")]
+    pub promised_directive: DirectiveNumber,
     /// Why it has no role until it is cloned anew.
     #[n(8)]
     pub quarantined: Option<Reason>,
@@ -164,7 +165,7 @@ pub struct InstanceRow {
     /// Set from its admission against a quarantine until a new set is covered (B3b).
     #[n(10)]
     #[serde(skip)]
-    pub doubt: Option<Box<Doubt>>,
+    pub doubt: Option<Box<UntrustedAdmission>>,
 }
 
 /// A verified promotion.
@@ -183,7 +184,7 @@ pub struct Promotion {
 
 /// A pause by people.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Pause {
+pub struct ServicePause {
     /// Since which entry.
     #[n(0)]
     pub since: Revision,
@@ -197,7 +198,7 @@ pub struct Pause {
 
 /// One run of a failover or a switchover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Operation {
+pub struct RoleOperation {
     /// Its kind.
     #[n(0)]
     pub kind: FenceKind,
@@ -218,28 +219,28 @@ pub struct Operation {
     pub epoch: Option<Epoch>,
     /// Why the old primary is out.
     #[n(6)]
-    pub out: Option<OutProof>,
+    pub out: Option<FencingProof>,
     /// Why the new one is complete.
     #[n(7)]
-    pub complete: Option<CompleteProof>,
+    pub complete: Option<CompletenessProof>,
     /// What could be lost at most.
     #[n(8)]
-    pub loss: Loss,
+    pub loss: DataLoss,
     /// Where it stands.
     #[n(9)]
-    pub phase: Phase,
+    pub phase: RoleChangePhase,
     /// Each phase, with the entry that began it and the proposer's wall clock, for people.
     #[n(10)]
-    pub history: Vec<(Phase, Revision, WallMs)>,
+    pub history: Vec<(RoleChangePhase, Revision, WallMs)>,
     /// The approval it waits for or was given.
     #[n(11)]
     pub approval: Option<Approval>,
 }
 
-impl Operation {
+impl RoleOperation {
     /// Whether it is a failover that has no fence yet (H3).
     pub fn is_announced_failover(&self) -> bool {
-        self.phase == Phase::Prepare && !self.kind.is_planned()
+        self.phase == RoleChangePhase::Prepare && !self.kind.is_planned()
     }
 
     /// Whether the cluster began it by itself.
@@ -248,35 +249,36 @@ impl Operation {
     }
 
     /// The times in which it waited for approvers, until `now`.
-    pub fn approval_spans(&self, now: WallMs) -> impl Iterator<Item = Span> + '_ {
+    pub fn approval_spans(&self, now: WallMs) -> impl Iterator<Item = TimeSpan> + '_ {
         let asks_first =
             !self.kind.is_planned() && (self.is_automatic() || self.approval.is_some());
         let ends = self.history.iter().skip(1).map(|(.., at)| *at).chain([now]);
         self.history.iter().zip(ends).filter_map(move |((phase, _, from), until)| {
-            let waits = *phase == Phase::Approval || *phase == Phase::Prepare && asks_first;
-            waits.then_some(Span { from: *from, until })
+            let waits = *phase == RoleChangePhase::Approval
+                || *phase == RoleChangePhase::Prepare && asks_first;
+            waits.then_some(TimeSpan { from: *from, until })
         })
     }
 
     /// How it has missed its goal; `None`: it has not, or has granted nothing. Any primary is the goal of a
     /// failover that the cluster has begun.
-    pub fn miss(&self) -> Option<Reason> {
-        self.miss_at_level(EVIDENCE_LEVEL)
+    pub fn missed_goal(&self) -> Option<Reason> {
+        self.missed_goal_at_level(EVIDENCE_LEVEL)
     }
 
     /// Below [`EVIDENCE_LEVEL`], the audit chain also records a miss if the old primary was the goal.
-    pub(super) fn miss_at_level(&self, level: u32) -> Option<Reason> {
+    pub(super) fn missed_goal_at_level(&self, level: u32) -> Option<Reason> {
         let (to, is_asked) = (self.to.as_ref()?, self.kind.is_planned() || !self.is_automatic());
-        let was_promoted = self.history.iter().any(|(phase, ..)| *phase == Phase::Repair);
+        let was_promoted = self.history.iter().any(|(phase, ..)| *phase == RoleChangePhase::Repair);
         let is_last_copy = self.approval.as_ref().is_some_and(Approval::is_about_last_copy);
-        let is_wanted = level >= EVIDENCE_LEVEL && self.kind.wanted() == Some(to);
-        let is_back = self.from.as_ref() == Some(to) && !is_wanted;
-        match self.kind.wanted().filter(|wanted| is_asked && *wanted != to) {
-            Some(wanted) => Some(reason!(missed_wanted, wanted, to)),
+        let is_requested_target =
+            level >= EVIDENCE_LEVEL && self.kind.requested_candidate() == Some(to);
+        let is_back = self.from.as_ref() == Some(to) && !is_requested_target;
+        match self.kind.requested_candidate().filter(|requested| is_asked && *requested != to) {
+            Some(requested) => Some(reason!(missed_wanted, wanted = requested, to)),
             None if is_asked && is_back && !is_last_copy => Some(reason!(missed_back_to_old, to)),
-            None => {
-                (self.phase.is_over() && !was_promoted).then(|| reason!(missed_not_promoted, to))
-            }
+            None => (self.phase.is_finished() && !was_promoted)
+                .then(|| reason!(missed_not_promoted, to)),
         }
     }
 }
@@ -293,7 +295,7 @@ pub struct Approval {
     pub candidate: InstanceName,
     /// Ceilings: at the grant, no value may be above.
     #[n(2)]
-    pub loss: Loss,
+    pub loss: DataLoss,
     /// Whether a granted approval stands in for the proof of the old primary's end.
     #[n(3)]
     pub without_out: bool,
@@ -302,15 +304,15 @@ pub struct Approval {
     pub question: Reason,
     /// What they said, once it is decided.
     #[n(5)]
-    pub answer: Option<Answer>,
+    pub answer: Option<ApprovalAnswer>,
     /// Further ceilings, and each person's yes; `None`: it was asked below the level of those.
     #[n(6)]
-    pub terms: Option<Box<Terms>>,
+    pub terms: Option<Box<ApprovalTerms>>,
 }
 
 /// What people said.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Answer {
+pub struct ApprovalAnswer {
     /// Yes or no.
     #[n(0)]
     pub granted: bool,
@@ -348,39 +350,44 @@ impl ServiceRole {
 
     /// Whether the end of the lease can prove anything about the holder (OUT (b)): in lease mode,
     /// and while commits may wait for no standby.
-    pub fn lapse_counts(&self, mode: Mode) -> bool {
-        mode == Mode::Lease || self.ack_sets.iter().any(SyncSet::is_degraded)
+    pub fn can_expiry_prove_fencing(&self, mode: ReplicationMode) -> bool {
+        mode == ReplicationMode::Lease || self.ack_sets.iter().any(SyncSet::is_degraded)
     }
 
     /// Q7: whether time may come to prove the end of this holder under this declaration.
-    pub fn lapse_may_count(&self, spec: &crate::spec::ServiceSpec) -> bool {
-        self.lapse_counts(spec.policy.mode)
-            || self.holder.as_ref().is_none_or(|holder| spec.lapse_may_count(holder))
+    pub fn may_rely_on_expiry(&self, spec: &crate::spec::ServiceSpec) -> bool {
+        self.can_expiry_prove_fencing(spec.policy.mode)
+            || self.holder.as_ref().is_none_or(|holder| spec.expiry_may_prove_fencing(holder))
     }
 
     /// The highest timeline that is known of any instance, or that was set aside by a grant.
     pub fn newest_timeline(&self) -> u32 {
         let receipts = self.fence.iter().flat_map(|fence| fence.receipts.values());
-        let told = receipts.filter_map(|receipt| receipt.position);
+        let reported = receipts.filter_map(|receipt| receipt.position);
         let starts = self.instances.values().filter_map(|row| row.data?.position);
-        told.chain(starts).map(|position| position.timeline).fold(self.timeline, u32::max)
+        reported.chain(starts).map(|position| position.timeline).fold(self.timeline, u32::max)
     }
 
     /// Whether the data of an instance is that of a primary under Regent. A restored log may not know of
     /// its grant.
-    pub fn has_led(&self, instance: &InstanceName) -> bool {
+    pub fn has_primary_data(&self, instance: &InstanceName) -> bool {
         let data = self.instances.get(instance).and_then(|row| row.data);
         data.is_some_and(|it| it.out_of_recovery && it.epoch != Epoch::NONE)
     }
 
     /// Whether an instance is counted in a set that is not covered yet.
-    pub fn counts(&self, instance: &InstanceName) -> bool {
+    pub fn is_sync_member(&self, instance: &InstanceName) -> bool {
         self.ack_sets.iter().chain(&self.uncovered_sets).any(|set| set.members.contains(instance))
     }
 
     /// Tells an instance what to be. The number of its directive rises only when the order changes.
     /// An instance in quarantine stays there.
-    pub(in crate::state) fn order(&mut self, to: &InstanceName, order: Order, revision: Revision) {
+    pub(in crate::state) fn set_desired_role(
+        &mut self,
+        to: &InstanceName,
+        order: DesiredRole,
+        revision: Revision,
+    ) {
         let epoch = self.epoch;
         let Some(row) = self.instances.get_mut(to) else { return };
         let same = row.directive.order == order && row.directive.epoch == epoch;
@@ -392,20 +399,21 @@ impl ServiceRole {
     /// The pause that agents are told of, for the holder's to obey it (E5). None below the level at
     /// which renewals say that: a fencer that lost its deadline would stand behind renewals that name no
     /// pause, and a lapse would prove its end once the pause is over.
-    pub fn pause_to_obey(&self, feature_level: u32) -> Option<Revision> {
-        let told = feature_level >= REPORTS_LEVEL || leaves_out(Mutant::PauseNeedsLevel);
-        self.paused.as_ref().filter(|_| told).map(|pause| pause.since)
+    pub fn pause_for_agents(&self, feature_level: u32) -> Option<Revision> {
+        let reported =
+            feature_level >= RENEWAL_REPORTS_LEVEL || leaves_out(Mutant::PauseNeedsLevel);
+        self.paused.as_ref().filter(|_| reported).map(|pause| pause.since)
     }
 
     /// The names that the holder is to use: none in lease mode, where no commit waits.
-    pub(in crate::state) fn names(&self, revision: Revision) -> SyncSet {
+    pub(in crate::state) fn desired_sync_set(&self, revision: Revision) -> SyncSet {
         let none = || SyncSet { epoch: self.epoch, revision, members: BTreeSet::new(), k: 0 };
         self.set.clone().unwrap_or_else(none)
     }
 
     /// The instances that have ever started an agent, but for one.
-    pub fn others(&self, than: &InstanceName) -> Vec<InstanceName> {
-        self.instances.keys().filter(|name| *name != than).cloned().collect()
+    pub fn other_instances(&self, excluded: &InstanceName) -> Vec<InstanceName> {
+        self.instances.keys().filter(|name| *name != excluded).cloned().collect()
     }
 
     /// Whether nothing but the present set matters: what was acknowledged under any other is
@@ -473,7 +481,7 @@ pub struct FormerPrimary {
 
 /// Of an instance whose start was admitted against its quarantine (B3b).
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Doubt {
+pub struct UntrustedAdmission {
     /// The entry that admitted it.
     #[n(0)]
     pub since: Revision,
@@ -490,13 +498,13 @@ pub struct Doubt {
 
 impl ServiceRole {
     /// Whether the instance may lack what it acknowledged under a set that is not covered yet.
-    pub fn is_in_doubt(&self, name: &InstanceName) -> bool {
+    pub fn has_untrusted_data(&self, name: &InstanceName) -> bool {
         self.instances.get(name).is_some_and(|row| row.doubt.is_some())
     }
 
     /// The doubt that voids the receipts of an instance. A holder that was granted on its present disk
     /// speaks for its own epoch.
-    pub fn doubt_of(&self, name: &InstanceName) -> Option<&Doubt> {
+    pub fn untrusted_admission(&self, name: &InstanceName) -> Option<&UntrustedAdmission> {
         let doubt = self.instances.get(name)?.doubt.as_ref()?;
         let is_holder = self.holder.as_ref() == Some(name) || leaves_out(Mutant::DoubtUntilCovered);
         let is_granted = is_holder && doubt.since < self.epoch.revision;
@@ -504,19 +512,19 @@ impl ServiceRole {
     }
 
     /// The receipt of the open fence from an instance in doubt.
-    pub fn doubted_receipt(&self, name: &InstanceName) -> Option<&Receipt> {
+    pub fn untrusted_receipt(&self, name: &InstanceName) -> Option<&Receipt> {
         let fence = self.fence.as_ref()?.fence;
-        self.doubt_of(name)?.receipt.as_ref().filter(|receipt| receipt.fence == fence)
+        self.untrusted_admission(name)?.receipt.as_ref().filter(|receipt| receipt.fence == fence)
     }
 
     /// Whether the open fence admits starts that would be quarantined.
-    pub fn admits(&self) -> bool {
+    pub fn admits_quarantined(&self) -> bool {
         self.fence.as_ref().is_some_and(|fence| fence.admits.is_some())
     }
 
     /// Whether the instance was admitted after the last grant.
-    pub(super) fn is_on_trial(&self, name: &InstanceName) -> bool {
-        self.doubt_of(name).is_some_and(|doubt| doubt.since > self.epoch.revision)
+    pub(super) fn is_provisionally_admitted(&self, name: &InstanceName) -> bool {
+        self.untrusted_admission(name).is_some_and(|doubt| doubt.since > self.epoch.revision)
     }
 
     /// The fence is aborted: without a grant, no admitted instance may lead or follow.
@@ -525,7 +533,7 @@ impl ServiceRole {
         for row in self.instances.values_mut() {
             if let Some(doubt) = row.doubt.take_if(|doubt| doubt.since > epoch.revision) {
                 row.quarantined = Some(doubt.why);
-                row.directive = Directive { epoch, revision, order: Order::Quarantined };
+                row.directive = Directive { epoch, revision, order: DesiredRole::Quarantined };
             }
         }
     }

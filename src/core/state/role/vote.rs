@@ -3,96 +3,105 @@
 //! The yes that completes an approval also opens the fence, if there is none yet. So a renewal of the old
 //! primary comes either before that entry and withdraws the question, or after it and is refused (H3).
 
-use super::question::Say;
-use super::row::{Approval, Operation};
-use super::{enter, fence, load, not_found, save};
+use super::approval_request::VoteChoice;
+use super::row::{Approval, RoleOperation};
+use super::{enter_phase, fence, load_role, not_found, save_role};
 use crate::id::{Revision, ServiceName};
 use crate::limits::{MAX_PHASES, MAX_TEXT_BYTES};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
-use crate::role::Phase;
-use crate::state::annex;
-use crate::state::approvals::ballot::{add, too_late};
-use crate::state::describe::check_reason;
-use crate::state::journal::Draft;
+use crate::role::RoleChangePhase;
+use crate::state::approvals::ballot::{add_vote, too_late_rejection};
+use crate::state::describe::check_reason_length;
+use crate::state::extras;
+use crate::state::journal::Transaction;
 use crate::state::version::DRILLS_LEVEL;
 
-pub(in crate::state) fn cast(
-    draft: &mut Draft<'_>,
+pub(in crate::state) fn cast_vote(
+    tx: &mut Transaction<'_>,
     name: &ServiceName,
     id: Revision,
-    say: Say,
+    choice: VoteChoice,
     reason: Reason,
 ) -> Result<Reply, Rejection> {
-    check_reason("reason", &reason, MAX_TEXT_BYTES)?;
-    let (service, role) = load(draft, name)?;
+    check_reason_length("reason", &reason, MAX_TEXT_BYTES)?;
+    let (service, role) = load_role(tx, name)?;
     let rules = &service.spec.policy.approvals;
-    let (operation, mut row, mut asked) = find(draft, name, id)?;
-    if let Some(why) = asked.why_stale(rules, draft.at) {
-        return Err(too_late(reason!(approval_void, id, why)));
+    let (operation, mut row, mut asked) = find_open_request(tx, name, id)?;
+    if let Some(why) = asked.stale_reason(rules, tx.proposed_at) {
+        return Err(too_late_rejection(reason!(approval_void, id, why)));
     }
-    let outcome = add(draft, &mut asked, (rules, (&row.by, row.kind.name())), say, &reason)?;
+    let outcome = add_vote(tx, &mut asked, (rules, (&row.by, row.kind.name())), choice, &reason)?;
     let opens = asked.is_granted() && role.fence.is_none();
     if opens {
         fence::check_kind(&service.spec, &role, &row.kind)?;
     }
-    let phase = if asked.answer.is_some() { Phase::Fence } else { Phase::Approval };
+    let phase =
+        if asked.answer.is_some() { RoleChangePhase::Fence } else { RoleChangePhase::Approval };
     if role.fence.is_some() && row.phase != phase && row.history.len() < MAX_PHASES {
-        enter(draft, &mut row, phase);
+        enter_phase(tx, &mut row, phase);
     }
-    let is_spent = opens && asked.is_held_back() && !leaves_out(Mutant::FreezeYesSpent);
-    if is_spent && asked.is_by_policy() {
+    let is_spent = opens && asked.only_starts_failover() && !leaves_out(Mutant::FreezeYesSpent);
+    if is_spent && asked.is_required_by_policy() {
         let region = service.spec.instance(&asked.candidate).map(|it| it.locality.region.clone());
-        annex::change(draft, name, |row| row.allowed = region.map(|it| (operation, it)));
+        extras::update(tx, name, |row| row.allowed = region.map(|it| (operation, it)));
     }
     row.approval = Some(asked).filter(|_| !is_spent);
     let (kind, epoch) = (row.kind.clone(), role.epoch);
-    draft.set_operation(&(name.clone(), operation), Some(row));
-    save(draft, name, role);
-    draft.note(
+    tx.set_operation(&(name.clone(), operation), Some(row));
+    save_role(tx, name, role);
+    tx.audit(
         "approval.answered",
         name.as_str(),
         &reason,
         reason!(about, subject = id, why = outcome),
     );
     if opens {
-        fence::open(draft, name, kind, epoch, reason)?;
+        fence::open(tx, name, kind, epoch, reason)?;
     }
-    Ok(Reply::Done { revision: draft.revision })
+    Ok(Reply::Done { revision: tx.revision })
 }
 
 /// The open question with this number, or what became of it.
-fn find(
-    draft: &Draft<'_>,
+fn find_open_request(
+    tx: &Transaction<'_>,
     name: &ServiceName,
     id: Revision,
-) -> Result<(Revision, Operation, Approval), Rejection> {
-    for (operation, row) in draft.rows().operations_of(name).rev() {
-        if draft.level() >= DRILLS_LEVEL
+) -> Result<(Revision, RoleOperation, Approval), Rejection> {
+    for (operation, row) in tx.tables().operations_of(name).rev() {
+        if tx.feature_level() >= DRILLS_LEVEL
             && operation == id
             && row.approval.as_ref().is_none_or(|asked| asked.id != id)
         {
-            return Err(too_late(reason!(no_open_approval, id, phase = row.phase)));
+            return Err(too_late_rejection(reason!(no_open_approval, id, phase = row.phase)));
         }
         let Some(asked) = &row.approval else { continue };
         let terms = asked.terms.as_deref();
         if let Some((_, why)) = terms.and_then(|it| it.replaces.as_ref()).filter(|it| it.0 == id) {
-            return Err(too_late(reason!(approval_replaced, id, why, successor = asked.id)));
+            return Err(too_late_rejection(reason!(
+                approval_replaced,
+                id,
+                why,
+                successor = asked.id
+            )));
         }
         if asked.id != id {
             continue;
         }
-        if matches!(row.phase, Phase::Prepare | Phase::Fence | Phase::Approval) {
-            return Ok((operation, Operation::clone(row), asked.clone()));
+        if matches!(
+            row.phase,
+            RoleChangePhase::Prepare | RoleChangePhase::Fence | RoleChangePhase::Approval
+        ) {
+            return Ok((operation, RoleOperation::clone(row), asked.clone()));
         }
         let why = match (&row.to, terms.filter(|it| !it.withdrawn.is_empty())) {
             (Some(to), _) => reason!(role_was_granted, instance = to),
             (None, Some(terms)) => terms.withdrawn.clone(),
             (None, None) => reason!(operation_was_aborted, operation),
         };
-        return Err(too_late(reason!(approval_not_asked, id, why)));
+        return Err(too_late_rejection(reason!(approval_not_asked, id, why)));
     }
     Err(not_found("approval", format!("{name}/{id}")))
 }

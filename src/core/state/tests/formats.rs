@@ -5,13 +5,13 @@ use std::fmt;
 use serde::de::DeserializeSeed;
 use serde::{Deserialize, Deserializer};
 
-use crate::authz::{Principal, Role};
-use crate::command::{Command, Entry};
+use crate::authz::{AccessRole, Principal};
+use crate::command::{CommandEntry, StateCommand};
 use crate::cutover::{CutoverOrder, CutoverReport};
 use crate::site::{SiteOrder, SiteReport};
-use crate::state::legacy::snapshot::{FIRST_LEVELS, Layout};
-use crate::state::version::NUMBERED_LEVEL;
-use crate::state::{State, legacy};
+use crate::state::legacy::snapshot::{LAYOUT_MIN_LEVELS, SnapshotSeed};
+use crate::state::version::CBOR_ENCODING_LEVEL;
+use crate::state::{ReplicatedState, legacy};
 use crate::time::WallMs;
 use regent_formats::Format;
 
@@ -21,22 +21,22 @@ const DERIVED: &[&str] = &["index", "by_owner", "mixer"];
 
 #[test]
 fn entries_are_read_and_written_as_each_release_did() {
-    let decode = |bytes: &[u8]| Entry::decode(bytes).map_err(|why| why.to_string());
-    Format::new(HOME, "entry", &Entry::encode, &decode).check();
+    let decode = |bytes: &[u8]| CommandEntry::decode(bytes).map_err(|why| why.to_string());
+    Format::new(HOME, "entry", &CommandEntry::encode, &decode).check();
 }
 
 /// In its entry, whose version and scope must not change either.
 #[test]
 fn commands_are_read_and_written_as_each_release_did() {
-    let by = Principal::new(Role::Operator, "ann");
-    let encode = |flat: &legacy::command::Command| {
-        Entry::new(WallMs(1), by.clone(), None, &Command::from(flat.clone())).encode()
+    let by = Principal::new(AccessRole::Operator, "ann");
+    let encode = |flat: &legacy::command::LegacyCommand| {
+        CommandEntry::new(WallMs(1), by.clone(), None, &StateCommand::from(flat.clone())).encode()
     };
     let decode = |bytes: &[u8]| {
-        let command = Entry::decode(bytes).and_then(|entry| match entry.command() {
+        let command = CommandEntry::decode(bytes).and_then(|entry| match entry.command() {
             // Both enums have the changes of a cutover, and the later ones exist only with numbered fields.
-            Ok(Command::Cutover(service, change)) if change.level() >= NUMBERED_LEVEL => {
-                Ok(legacy::command::Command::ChangeCutover { service, change })
+            Ok(StateCommand::Cutover(service, change)) if change.level() >= CBOR_ENCODING_LEVEL => {
+                Ok(legacy::command::LegacyCommand::ChangeCutover { service, change })
             }
             _ => postcard::from_bytes(&entry.body),
         });
@@ -47,19 +47,19 @@ fn commands_are_read_and_written_as_each_release_did() {
 
 #[test]
 fn numbered_commands_are_read_and_written_as_each_release_did() {
-    let by = Principal::new(Role::Operator, "ann");
-    let encode = |command: &Command| {
-        Entry::at_level(NUMBERED_LEVEL, WallMs(1), by.clone(), None, command).encode()
+    let by = Principal::new(AccessRole::Operator, "ann");
+    let encode = |command: &StateCommand| {
+        CommandEntry::at_level(CBOR_ENCODING_LEVEL, WallMs(1), by.clone(), None, command).encode()
     };
     let decode = |bytes: &[u8]| {
-        let command = Entry::decode(bytes).and_then(|entry| entry.command());
+        let command = CommandEntry::decode(bytes).and_then(|entry| entry.command());
         command.map_err(|why| why.to_string())
     };
     Format::new(HOME, "numbered-command", &encode, &decode).check();
 }
 
 /// A state as the layout `VERSION` keeps it.
-struct InLayout<const VERSION: u16>(State);
+struct InLayout<const VERSION: u16>(ReplicatedState);
 
 impl<const VERSION: u16> fmt::Debug for InLayout<VERSION> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -69,9 +69,9 @@ impl<const VERSION: u16> fmt::Debug for InLayout<VERSION> {
 
 impl<'de, const VERSION: u16> Deserialize<'de> for InLayout<VERSION> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let mut state = Layout(VERSION).deserialize(from)?;
+        let mut state = SnapshotSeed(VERSION).deserialize(from)?;
         state.tables.cluster.feature_level =
-            FIRST_LEVELS.get(usize::from(VERSION) - 1).copied().unwrap_or(NUMBERED_LEVEL);
+            LAYOUT_MIN_LEVELS.get(usize::from(VERSION) - 1).copied().unwrap_or(CBOR_ENCODING_LEVEL);
         Ok(Self(state))
     }
 }
@@ -80,7 +80,9 @@ impl<'de, const VERSION: u16> Deserialize<'de> for InLayout<VERSION> {
 fn check<const VERSION: u16>() {
     let encode = |state: &InLayout<VERSION>| state.0.encode_snapshot();
     let decode = |bytes: &[u8]| {
-        State::decode_snapshot(bytes).map(InLayout::<VERSION>).map_err(|why| why.to_string())
+        ReplicatedState::decode_snapshot(bytes)
+            .map(InLayout::<VERSION>)
+            .map_err(|why| why.to_string())
     };
     let name = format!("snapshot-{VERSION}");
     Format::new(HOME, &name, &encode, &decode).without(DERIVED).check();

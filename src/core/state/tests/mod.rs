@@ -11,41 +11,42 @@ mod script;
 mod speed;
 mod upkeep_words;
 
-use crate::authz::{Principal, Role};
+use crate::authz::{AccessRole, Principal};
 use crate::command::{
-    ClusterCommand, Command, ElectionCommand, Entry, Expect, Request, SessionCommand, SpecCommand,
+    ClusterCommand, CommandEntry, ElectionCommand, Expect, IdempotencyKey, SessionCommand,
+    SpecCommand, StateCommand,
 };
-use crate::effect::Applied;
+use crate::effect::AppliedEntry;
 use crate::id::{
     ClientId, Incarnation, InstanceName, Locality, Nonce, PartitionName, Revision, Serial,
     ServiceName, SessionId,
 };
 use crate::reply::{Rejection, Reply};
 use crate::spec::{
-    AwaitRouters, CoordinatorLoss, Engine, InstanceSpec, LossBound, LoweredSync, Mode, OnViolation,
-    Policy, Scope, ServiceSpec, Survive, TooFewSync, TopologyKind,
+    AwaitRouters, CoordinatorLoss, EngineKind, FailoverScope, InstanceSpec, LossBound, LoweredSync,
+    OnViolation, Policy, ReplicationMode, ServiceSpec, SurvivalTarget, TooFewSync, TopologyKind,
 };
-use crate::state::State;
-use crate::state::version::{FEATURE_LEVEL, NUMBERED_LEVEL, STRICT_LEVEL};
+use crate::state::ReplicatedState;
+use crate::state::version::{CBOR_ENCODING_LEVEL, FEATURE_LEVEL, STRICT_SYNC_COMMIT_LEVEL};
 use crate::time::WallMs;
 use crate::timing::Timing;
 
 /// A state that numbers its own entries.
 struct Bench {
-    state: State,
+    state: ReplicatedState,
     by: Principal,
 }
 
 impl Bench {
     fn empty() -> Self {
-        Self { state: State::default(), by: Principal::new(Role::Client, "ann") }
+        Self { state: ReplicatedState::default(), by: Principal::new(AccessRole::Client, "ann") }
     }
 
     fn new() -> Self {
         let mut bench = Self::empty();
         let incarnation = Incarnation { counter: 1, id: 7 };
         let timing = Timing::LAN;
-        bench.run(Command::Cluster(ClusterCommand::Bootstrap {
+        bench.run(StateCommand::Cluster(ClusterCommand::Bootstrap {
             incarnation,
             cluster: "lab".into(),
             timing,
@@ -53,22 +54,29 @@ impl Bench {
         bench
     }
 
-    fn run(&mut self, command: Command) -> Applied {
+    fn run(&mut self, command: StateCommand) -> AppliedEntry {
         self.run_as(None, command)
     }
 
-    fn run_as(&mut self, lane: Option<(u64, u64)>, command: Command) -> Applied {
-        let request = lane
-            .map(|(client, serial)| Request { client: ClientId(client), serial: Serial(serial) });
-        let entry =
-            Entry::at_level(self.state.level(), WallMs(1_000), self.by.clone(), request, &command);
+    fn run_as(&mut self, lane: Option<(u64, u64)>, command: StateCommand) -> AppliedEntry {
+        let request = lane.map(|(client, serial)| IdempotencyKey {
+            client: ClientId(client),
+            serial: Serial(serial),
+        });
+        let entry = CommandEntry::at_level(
+            self.state.feature_level(),
+            WallMs(1_000),
+            self.by.clone(),
+            request,
+            &command,
+        );
         self.raw(&entry.encode())
     }
 
-    fn raw(&mut self, bytes: &[u8]) -> Applied {
+    fn raw(&mut self, bytes: &[u8]) -> AppliedEntry {
         let revision = self.state.revision().next();
         let applied = self.state.apply(revision, bytes);
-        self.state.check().unwrap();
+        self.state.check_invariants().unwrap();
         applied
     }
 
@@ -80,8 +88,8 @@ impl Bench {
     }
 }
 
-fn open_session(ttl_ms: u64, nonce: u64) -> Command {
-    Command::Session(SessionCommand::Open {
+fn open_session(ttl_ms: u64, nonce: u64) -> StateCommand {
+    StateCommand::Session(SessionCommand::Open {
         ttl_ms,
         renew_interval_ms: 300,
         fence_budget_ms: 250,
@@ -90,8 +98,8 @@ fn open_session(ttl_ms: u64, nonce: u64) -> Command {
     })
 }
 
-fn campaign(election: &str, session: SessionId, nonce: u64, priority: i32) -> Command {
-    Command::Election(
+fn campaign(election: &str, session: SessionId, nonce: u64, priority: i32) -> StateCommand {
+    StateCommand::Election(
         election.parse().unwrap(),
         ElectionCommand::Campaign {
             session,
@@ -114,7 +122,7 @@ pub(crate) fn service(name: &str, instances: &[&str], partitions: &[&str]) -> Se
     ServiceSpec {
         name: ServiceName::parse(name).unwrap(),
         description: String::new(),
-        engine: if active { Engine::Exec } else { Engine::Postgres },
+        engine: if active { EngineKind::Exec } else { EngineKind::Postgres },
         topology: if active { TopologyKind::ActiveActive } else { TopologyKind::ActivePassive },
         instances: instances.iter().enumerate().map(instance).collect(),
         partitions: partitions.iter().map(|name| PartitionName::parse(name).unwrap()).collect(),
@@ -126,18 +134,22 @@ pub(crate) fn service(name: &str, instances: &[&str], partitions: &[&str]) -> Se
             on_lowered_sync: LoweredSync::Report,
             on_coordinator_loss: CoordinatorLoss::Stop,
             loss_bound: LossBound { max_bytes: 0, max_ms: 11_000, on_violation: OnViolation::Ask },
-            max_failover_scope: Scope::Region,
-            survive: Survive::Instance,
+            max_failover_scope: FailoverScope::Region,
+            survive: SurvivalTarget::Instance,
             restart_grace_ms: 10_000,
             failover_cooldown_ms: 60_000,
             await_routers: AwaitRouters::NONE,
-            ..Policy::default_for(Mode::Lease)
+            ..Policy::default_for(ReplicationMode::Lease)
         },
     }
 }
 
-fn put_service(spec: ServiceSpec) -> Command {
-    Command::Spec(SpecCommand::Put { spec: Box::new(spec), expect: Expect::Any, settings: None })
+fn put_service(spec: ServiceSpec) -> StateCommand {
+    StateCommand::Spec(SpecCommand::Put {
+        spec: Box::new(spec),
+        expect: Expect::Any,
+        settings: None,
+    })
 }
 
 #[test]
@@ -146,13 +158,13 @@ fn elections_are_named_by_prefix_and_from_where_a_page_ended() {
     for name in ["a", "b/1", "b/2", "b/3", "b0", "c"] {
         let election = name.parse().unwrap();
         let preferred = Locality::default();
-        bench.run(Command::Election(
+        bench.run(StateCommand::Election(
             election,
             ElectionCommand::Put { preferred, expect: Expect::Any },
         ));
     }
     let named = |prefix, after| -> Vec<_> {
-        bench.state.elections_named(prefix, after).map(|(name, _)| name.as_str()).collect()
+        bench.state.elections_with_prefix(prefix, after).map(|(name, _)| name.as_str()).collect()
     };
     assert_eq!(named("", "").len(), 6);
     assert_eq!(named("b/", ""), ["b/1", "b/2", "b/3"]);
@@ -168,7 +180,8 @@ fn a_revision_that_does_not_rise_changes_nothing() {
     let mut bench = Bench::new();
     bench.open(1);
     let before = bench.state.encode_snapshot();
-    let entry = Entry::new(WallMs(0), bench.by.clone(), None, &open_session(5_000, 2)).encode();
+    let entry =
+        CommandEntry::new(WallMs(0), bench.by.clone(), None, &open_session(5_000, 2)).encode();
     for revision in [0, 1, 2] {
         let applied = bench.state.apply(Revision(revision), &entry);
         assert!(matches!(applied.reply, Reply::Rejected(_)), "{applied:?}");
@@ -181,15 +194,15 @@ fn a_revision_that_does_not_rise_changes_nothing() {
 #[test]
 fn behind_the_barrier_nothing_is_applied_not_even_the_revision() {
     let mut bench = Bench::new();
-    assert_eq!(bench.state.barrier(), None);
-    bench.run(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: FEATURE_LEVEL + 1 }));
-    assert!(bench.state.barrier().is_some());
+    assert_eq!(bench.state.version_barrier(), None);
+    bench.run(StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to: FEATURE_LEVEL + 1 }));
+    assert!(bench.state.version_barrier().is_some());
     let before = (bench.state.revision(), bench.state.rolling_hash());
     let applied = bench.run(open_session(5_000, 1));
     assert!(matches!(applied.reply, Reply::Rejected(_)), "{applied:?}");
     bench.state.apply_blank(Revision(100));
     assert_eq!((bench.state.revision(), bench.state.rolling_hash()), before);
-    let error = State::decode_snapshot(&bench.state.encode_snapshot()).unwrap_err();
+    let error = ReplicatedState::decode_snapshot(&bench.state.encode_snapshot()).unwrap_err();
     let level = format!("feature level {}", FEATURE_LEVEL + 1);
     assert!(error.to_string().contains(&level), "{error}");
 }
@@ -198,16 +211,16 @@ fn behind_the_barrier_nothing_is_applied_not_even_the_revision() {
 fn below_the_level_of_roles_a_snapshot_is_one_that_the_release_before_can_read() {
     let mut bench = Bench::new();
     bench.run(put_service(service("s", &["a"], &[])));
-    let version = |state: &State| {
+    let version = |state: &ReplicatedState| {
         let bytes = state.encode_snapshot();
-        let read = State::decode_snapshot(&bytes).unwrap();
+        let read = ReplicatedState::decode_snapshot(&bytes).unwrap();
         assert_eq!(read.encode_snapshot(), bytes);
         u16::from_le_bytes([bytes[8], bytes[9]])
     };
     assert_eq!(version(&bench.state), 1);
-    bench.run(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: 2 }));
+    bench.run(StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to: 2 }));
     assert_eq!(version(&bench.state), 2);
-    bench.run(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: 3 }));
+    bench.run(StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to: 3 }));
     assert_eq!(version(&bench.state), 3);
 }
 
@@ -215,15 +228,17 @@ fn below_the_level_of_roles_a_snapshot_is_one_that_the_release_before_can_read()
 fn a_policy_that_an_older_member_cannot_read_waits_for_its_level() {
     let mut bench = Bench::new();
     let mut spec = service("s", &["a", "b"], &[]);
-    spec.policy = Policy::default_for(Mode::Quorum);
+    spec.policy = Policy::default_for(ReplicationMode::Quorum);
     spec.policy.on_lowered_sync = LoweredSync::Strict;
     let refused = bench.run(put_service(spec.clone())).reply;
-    let (need, have) = (STRICT_LEVEL, 1);
+    let (need, have) = (STRICT_SYNC_COMMIT_LEVEL, 1);
     assert_eq!(refused, Reply::Rejected(Rejection::FeatureLevel { need, have }));
-    bench.run(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: STRICT_LEVEL }));
+    bench.run(StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel {
+        to: STRICT_SYNC_COMMIT_LEVEL,
+    }));
     assert!(bench.run(put_service(spec.clone())).reply.revision().is_some());
     let bytes = bench.state.encode_snapshot();
-    let read = State::decode_snapshot(&bytes).unwrap();
+    let read = ReplicatedState::decode_snapshot(&bytes).unwrap();
     assert_eq!((&read.services()[&spec.name].spec, read.encode_snapshot()), (&spec, bytes));
     // What asks for less is written as before, and needs no more than before.
     spec.policy.on_lowered_sync = LoweredSync::Report;
@@ -243,7 +258,7 @@ fn a_renewal_under_way_cannot_confirm_a_grant_that_was_taken_back() {
     bench.run(campaign("e", second, 2, 0));
     let election: crate::id::ElectionName = "e".parse().unwrap();
     let unused = vec![UnusedGrant { election: election.clone(), epoch }];
-    bench.run(Command::Session(SessionCommand::ExpireGrants { unused }));
+    bench.run(StateCommand::Session(SessionCommand::ExpireGrants { unused }));
     let late = Renewal {
         session: first,
         nonce: Nonce(1),
@@ -251,8 +266,10 @@ fn a_renewal_under_way_cannot_confirm_a_grant_that_was_taken_back() {
         acked: RenewalNumber(0),
         known_grant: epoch.revision,
     };
-    let applied = bench
-        .run(Command::Session(SessionCommand::Renew { renewals: vec![late], reports: Vec::new() }));
+    let applied = bench.run(StateCommand::Session(SessionCommand::Renew {
+        renewals: vec![late],
+        reports: Vec::new(),
+    }));
     let revision = applied.revision;
     let outcomes = vec![RenewalOutcome::SessionGone];
     assert_eq!(applied.reply, Reply::Renewed { outcomes, revision });
@@ -263,32 +280,32 @@ fn a_renewal_under_way_cannot_confirm_a_grant_that_was_taken_back() {
 
 #[test]
 fn a_node_that_read_a_positional_snapshot_has_the_same_numbered_state_as_one_that_read_the_log() {
-    let raise = |to| Command::Cluster(ClusterCommand::RaiseFeatureLevel { to });
+    let raise = |to| StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to });
     let mut of_log = Bench::new();
-    of_log.run(raise(NUMBERED_LEVEL - 1));
+    of_log.run(raise(CBOR_ENCODING_LEVEL - 1));
     of_log.run(put_service(service("s", &["a"], &[])));
     of_log.run_as(Some((1, 1)), open_session(1, 1));
-    let state = State::decode_snapshot(&of_log.state.encode_snapshot()).unwrap();
+    let state = ReplicatedState::decode_snapshot(&of_log.state.encode_snapshot()).unwrap();
     let mut of_snapshot = Bench { state, by: of_log.by.clone() };
     for bench in [&mut of_log, &mut of_snapshot] {
-        bench.run(raise(NUMBERED_LEVEL));
+        bench.run(raise(CBOR_ENCODING_LEVEL));
         bench.open(2);
         // An entry that was on its way while the level rose.
-        let late = Entry::new(WallMs(1), bench.by.clone(), None, &open_session(5_000, 3));
+        let late = CommandEntry::new(WallMs(1), bench.by.clone(), None, &open_session(5_000, 3));
         assert!(matches!(bench.raw(&late.encode()).reply, Reply::SessionOpened { .. }));
     }
     let bytes = of_log.state.encode_snapshot();
     assert_eq!((bytes[8], &bytes), (11, &of_snapshot.state.encode_snapshot()));
-    assert_eq!(State::decode_snapshot(&bytes).unwrap().encode_snapshot(), bytes);
+    assert_eq!(ReplicatedState::decode_snapshot(&bytes).unwrap().encode_snapshot(), bytes);
 }
 
-impl State {
+impl ReplicatedState {
     /// Lets each agent of a service have stated this release's feature level.
     pub(crate) fn state_agent_levels(&mut self, service: &ServiceName) {
         let names = self.roles()[service].instances.keys();
         let agent_levels =
             names.map(|name| (name.clone(), super::version::FEATURE_LEVEL)).collect();
-        let annex = super::annex::Annex { agent_levels, ..Default::default() };
-        self.tables.annexes.write(&mut Default::default(), service, Some(annex));
+        let extras = super::extras::ServiceExtras { agent_levels, ..Default::default() };
+        self.tables.extras.write(&mut Default::default(), service, Some(extras));
     }
 }

@@ -7,14 +7,14 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::authz::Verb;
+use crate::authz::Permission;
 use crate::command::{
-    ClusterCommand, ElectionCommand, Lapsed, Refusal, Renewal, ServiceCommand, SessionCommand,
-    UnusedGrant,
+    ClusterCommand, ElectionCommand, ExpiredSession, RefusedAttempt, Renewal, ServiceCommand,
+    SessionCommand, UnusedGrant,
 };
-use crate::effect::{Change, ClockEffect};
+use crate::effect::{ClockEffect, RowChange};
 use crate::id::{ElectionName, Epoch, NodeId, RenewalNumber};
-use crate::state::audit::{Anchor, verify};
+use crate::state::audit::{AuditAnchor, verify};
 
 /// What a step wants; which session, epoch or revision it means is looked up in the state, so that
 /// most commands hit something, and some are off by one on purpose.
@@ -91,7 +91,7 @@ enum Logged {
     Members(Vec<NodeId>),
 }
 
-fn feed(state: &mut State, logged: &Logged) -> Applied {
+fn feed(state: &mut ReplicatedState, logged: &Logged) -> AppliedEntry {
     let revision = state.revision().next();
     match logged {
         Logged::Bytes(bytes) => state.apply(revision, bytes),
@@ -108,13 +108,13 @@ fn service_name(name: u8) -> ServiceName {
     format!("s{name}").parse().unwrap()
 }
 
-fn command_of(state: &State, step: &Step) -> Option<Command> {
+fn command_of(state: &ReplicatedState, step: &Step) -> Option<StateCommand> {
     let ids: Vec<_> = state.sessions().keys().copied().collect();
     let pick = |at: usize| ids.get(at % ids.len().max(1)).copied().unwrap_or(SessionId(99_999));
     let zone = |zone: u8| Locality { zone: format!("z{zone}"), ..Locality::default() };
     Some(match step.clone() {
         Step::Open => open_session(5_000, 1),
-        Step::Campaign { who, on, priority, zone: z, value } => Command::Election(
+        Step::Campaign { who, on, priority, zone: z, value } => StateCommand::Election(
             election_name(on),
             ElectionCommand::Campaign {
                 session: pick(who),
@@ -124,7 +124,7 @@ fn command_of(state: &State, step: &Step) -> Option<Command> {
                 value: vec![value],
             },
         ),
-        Step::Resign { who, on } => Command::Election(
+        Step::Resign { who, on } => StateCommand::Election(
             election_name(on),
             ElectionCommand::Resign { session: pick(who), nonce: Nonce(1) },
         ),
@@ -135,7 +135,7 @@ fn command_of(state: &State, step: &Step) -> Option<Command> {
             let mut epoch = row.map_or(Epoch::NONE, |row| row.epoch);
             epoch.revision.0 = epoch.revision.0.saturating_sub(off.into());
             let election = election_name(on);
-            Command::Election(
+            StateCommand::Election(
                 election,
                 ElectionCommand::ResignEpoch { session, nonce: Nonce(1), epoch },
             )
@@ -146,12 +146,12 @@ fn command_of(state: &State, step: &Step) -> Option<Command> {
             let session = holder.map_or(pick(who), |holder| holder.session);
             let mut epoch = row.map_or(Epoch::NONE, |row| row.epoch);
             epoch.revision.0 = epoch.revision.0.saturating_sub(off.into());
-            Command::Election(
+            StateCommand::Election(
                 election_name(on),
                 ElectionCommand::Proclaim { session, epoch, value: vec![off] },
             )
         }
-        Step::Renew { first, count, jump, knows } => Command::Session(SessionCommand::Renew {
+        Step::Renew { first, count, jump, knows } => StateCommand::Session(SessionCommand::Renew {
             renewals: (first..first + count)
                 .map(|at| {
                     let session = pick(at);
@@ -169,20 +169,20 @@ fn command_of(state: &State, step: &Step) -> Option<Command> {
             reports: Vec::new(),
         }),
         Step::Close { who } => {
-            Command::Session(SessionCommand::Close { session: pick(who), nonce: Nonce(1) })
+            StateCommand::Session(SessionCommand::Close { session: pick(who), nonce: Nonce(1) })
         }
-        Step::Expire { first, count, off } => Command::Session(SessionCommand::Expire {
+        Step::Expire { first, count, off } => StateCommand::Session(SessionCommand::Expire {
             lapsed: (first..first + count)
                 .map(|at| {
                     let session = pick(at);
                     let seen = state.sessions().get(&session).map_or(0, |row| row.renewed.0);
-                    Lapsed { session, seen: RenewalNumber(seen + u64::from(off)) }
+                    ExpiredSession { session, seen: RenewalNumber(seen + u64::from(off)) }
                 })
                 .collect(),
         }),
-        Step::ExpireGrants { off } => Command::Session(SessionCommand::ExpireGrants {
+        Step::ExpireGrants { off } => StateCommand::Session(SessionCommand::ExpireGrants {
             unused: state
-                .unconfirmed()
+                .unconfirmed_elections()
                 .iter()
                 .map(|name| {
                     let mut epoch = state.elections()[name].epoch;
@@ -191,13 +191,14 @@ fn command_of(state: &State, step: &Step) -> Option<Command> {
                 })
                 .collect(),
         }),
-        Step::PutElection { on, zone: z } => Command::Election(
+        Step::PutElection { on, zone: z } => StateCommand::Election(
             election_name(on),
             ElectionCommand::Put { preferred: zone(z), expect: Expect::Any },
         ),
-        Step::DeleteElection { on } => {
-            Command::Election(election_name(on), ElectionCommand::Delete { expect: Expect::Any })
-        }
+        Step::DeleteElection { on } => StateCommand::Election(
+            election_name(on),
+            ElectionCommand::Delete { expect: Expect::Any },
+        ),
         Step::Service { name, partitions, about } => {
             let parts = ["p0", "p1", "p2"];
             let parts = &parts[..usize::from(partitions).min(3)];
@@ -205,18 +206,19 @@ fn command_of(state: &State, step: &Step) -> Option<Command> {
             spec.description = format!("{about}");
             put_service(spec)
         }
-        Step::DeleteService { name } => {
-            Command::Service(service_name(name), ServiceCommand::Delete { expect: Expect::Any })
-        }
+        Step::DeleteService { name } => StateCommand::Service(
+            service_name(name),
+            ServiceCommand::Delete { expect: Expect::Any },
+        ),
         Step::Assign { name, part, to, off } => {
             let partition: PartitionName = format!("p{part}").parse().unwrap();
             let key = (service_name(name), partition.clone());
             let mut seen = state.partitions().get(&key).map_or(Epoch::NONE, |row| row.epoch);
             seen.revision.0 += u64::from(off);
             let to = to.map(|to| format!("i{to}").parse().unwrap());
-            Command::Service(key.0, ServiceCommand::AssignPartition { partition, to, seen })
+            StateCommand::Service(key.0, ServiceCommand::AssignPartition { partition, to, seen })
         }
-        Step::Release { name } => Command::Service(
+        Step::Release { name } => StateCommand::Service(
             service_name(name),
             ServiceCommand::ReleaseQuarantine { reason: "seen".into() },
         ),
@@ -224,7 +226,7 @@ fn command_of(state: &State, step: &Step) -> Option<Command> {
             let counter = state.incarnation().counter + u64::from(rise);
             let incarnation = Incarnation { counter, id: 8 };
             let hold_ms = if hold { None } else { Some(0) };
-            Command::Cluster(ClusterCommand::BeginIncarnation {
+            StateCommand::Cluster(ClusterCommand::BeginIncarnation {
                 incarnation,
                 reason: "restore".into(),
                 hold_ms,
@@ -233,19 +235,26 @@ fn command_of(state: &State, step: &Step) -> Option<Command> {
         Step::OpenGrants { off } => {
             let mut incarnation = state.incarnation();
             incarnation.counter += u64::from(off);
-            Command::Cluster(ClusterCommand::OpenGrants { incarnation })
+            StateCommand::Cluster(ClusterCommand::OpenGrants { incarnation })
         }
         Step::Boot { node, rise } => {
             let node = NodeId(node.into());
             let have = state.cluster().boots.get(&node).map_or(1, |start| start.boot);
             let boot = have.saturating_add_signed(rise.into());
-            Command::Cluster(ClusterCommand::RecordBoot { node, disk: 5, boot, nonce: Nonce(boot) })
+            StateCommand::Cluster(ClusterCommand::RecordBoot {
+                node,
+                disk: 5,
+                boot,
+                nonce: Nonce(boot),
+            })
         }
-        Step::Allocate => Command::Cluster(ClusterCommand::AllocateNode { label: "node".into() }),
-        Step::Refusals { by, count } => Command::Cluster(ClusterCommand::RecordRefusals {
-            refusals: vec![Refusal {
+        Step::Allocate => {
+            StateCommand::Cluster(ClusterCommand::AllocateNode { label: "node".into() })
+        }
+        Step::Refusals { by, count } => StateCommand::Cluster(ClusterCommand::RecordRefusals {
+            refusals: vec![RefusedAttempt {
                 by: format!("client/{by}"),
-                verb: Verb::Backup,
+                verb: Permission::Backup,
                 resource: "all".into(),
                 reason: "no right".into(),
                 count: count.into(),
@@ -256,16 +265,20 @@ fn command_of(state: &State, step: &Step) -> Option<Command> {
 }
 
 /// The entry a step makes of the present state. `lane`: some commands are sent twice.
-fn log_entry(state: &State, step: &Step, lane: Option<(u64, u64)>, owner: u8) -> Logged {
+fn log_entry(state: &ReplicatedState, step: &Step, lane: Option<(u64, u64)>, owner: u8) -> Logged {
     // Two owners, so that some commands use another's session.
-    let by = Principal::new(Role::Client, format!("c{}", owner / 200));
-    let request =
-        lane.map(|(client, serial)| Request { client: ClientId(client), serial: Serial(serial) });
+    let by = Principal::new(AccessRole::Client, format!("c{}", owner / 200));
+    let request = lane.map(|(client, serial)| IdempotencyKey {
+        client: ClientId(client),
+        serial: Serial(serial),
+    });
     match (command_of(state, step), step) {
-        (Some(command), _) => Logged::Bytes(Entry::new(WallMs(1), by, request, &command).encode()),
+        (Some(command), _) => {
+            Logged::Bytes(CommandEntry::new(WallMs(1), by, request, &command).encode())
+        }
         (None, Step::Corrupt { name }) => {
             let spec = service(service_name(*name).as_str(), &["i0"], &[]);
-            let mut entry = Entry::new(WallMs(1), by, request, &put_service(spec));
+            let mut entry = CommandEntry::new(WallMs(1), by, request, &put_service(spec));
             entry.body.pop();
             Logged::Bytes(entry.encode())
         }
@@ -286,16 +299,16 @@ struct Watcher {
 
 impl Watcher {
     /// S3, one holder, and no life after the end, from the effects alone.
-    fn see(&mut self, before: &State, state: &State, applied: &Applied) {
+    fn see(&mut self, before: &ReplicatedState, state: &ReplicatedState, applied: &AppliedEntry) {
         for change in &applied.changes {
             let (key, epoch, was) = match change {
-                Change::Election(name, Some(row)) => {
+                RowChange::Election(name, Some(row)) => {
                     let Some(holder) = &row.holder else { continue };
                     assert!(!row.queue.iter().any(|waiting| waiting.session == holder.session));
                     let was = before.elections().get(name).and_then(|row| row.holder.as_ref());
                     (format!("e {name}"), holder.epoch, was.map(|holder| holder.epoch))
                 }
-                Change::Partition(name, part, Some(row)) if row.owner.is_some() => {
+                RowChange::Partition(name, part, Some(row)) if row.owner.is_some() => {
                     let was = before.partitions().get(&(name.clone(), part.clone()));
                     (format!("p {name}/{part}"), row.epoch, was.map(|row| row.epoch))
                 }
@@ -319,7 +332,7 @@ impl Watcher {
             }
         }
         if let Reply::Rejected(_) = applied.reply {
-            let rows = |state: &State| {
+            let rows = |state: &ReplicatedState| {
                 (state.sessions().clone(), state.elections().clone(), state.partitions().clone())
             };
             assert_eq!(rows(before), rows(state), "a rejected entry changed rows");
@@ -328,7 +341,7 @@ impl Watcher {
 }
 
 /// C4, C8: the next holder is the best of the candidates that waited when the holder left.
-fn check_succession(before: &State, state: &State) {
+fn check_succession(before: &ReplicatedState, state: &ReplicatedState) {
     for (name, row) in state.elections() {
         let Some(was) = before.elections().get(name) else { continue };
         let Some(holder) = row
@@ -341,7 +354,7 @@ fn check_succession(before: &State, state: &State) {
         let mut waited = (**was).clone();
         waited.queue.retain(|waiting| state.sessions().contains_key(&waiting.session));
         // An entry that ends an incarnation or lets the same session campaign again has no queue.
-        if let Some(next) = waited.next() {
+        if let Some(next) = waited.next_winner_index() {
             assert_eq!(waited.queue[next].session, holder.session, "{name}: out of turn");
         }
     }
@@ -358,7 +371,7 @@ fn history(steps: &[(Step, u8)]) -> Vec<Logged> {
         for _ in 0..if twice { 2 } else { 1 } {
             let before = bench.state.clone();
             let applied = feed(&mut bench.state, &logged);
-            bench.state.check().unwrap();
+            bench.state.check_invariants().unwrap();
             watcher.see(&before, &bench.state, &applied);
             check_succession(&before, &bench.state);
             log.push(logged.clone());
@@ -380,7 +393,7 @@ proptest! {
         let cut = cut.index(log.len());
         for (at, logged) in log.iter().enumerate() {
             if at == cut {
-                two = State::decode_snapshot(&two.encode_snapshot()).unwrap();
+                two = ReplicatedState::decode_snapshot(&two.encode_snapshot()).unwrap();
             }
             let (a, b) = (feed(&mut one, logged), feed(&mut two, logged));
             prop_assert_eq!(a, b);
@@ -388,7 +401,7 @@ proptest! {
         }
         prop_assert_eq!(one.encode_snapshot(), two.encode_snapshot());
         prop_assert_eq!(one.full_hash(), two.full_hash());
-        let end = verify(one.audit().records().map(|r| &**r), Anchor::default());
+        let end = verify(one.audit().records().map(|r| &**r), AuditAnchor::default());
         prop_assert_eq!(end, Ok(one.audit().head()));
     }
 
@@ -423,7 +436,7 @@ proptest! {
         let mut bench = Bench::new();
         bench.open(1);
         bench.run(put_service(service("s0", &["i0", "i1"], &["p0"])));
-        prop_assert!(State::decode_snapshot(&bytes).is_err());
+        prop_assert!(ReplicatedState::decode_snapshot(&bytes).is_err());
         bench.raw(&bytes);
         if let Logged::Bytes(mut entry) = log_entry(&bench.state, &step, None, owner) {
             for (at, mask) in &flips {
@@ -435,15 +448,15 @@ proptest! {
             bench.raw(&entry);
         }
         // Bytes may happen to raise the level beyond this binary: then it reads no snapshot at all.
-        if bench.state.barrier().is_some() {
+        if bench.state.version_barrier().is_some() {
             return Ok(());
         }
         // A body that was signed by a liar: the checksum holds, the content does not.
-        let mut body = super::super::snapshot::open(&bench.state.encode_snapshot()).unwrap().1.to_vec();
+        let mut body = super::super::snapshot::verify_frame(&bench.state.encode_snapshot()).unwrap().1.to_vec();
         for (at, mask) in &flips {
             let at = at.index(body.len());
             body[at] ^= mask;
         }
-        let _ = State::decode_snapshot(&super::super::snapshot::seal(1, &body));
+        let _ = ReplicatedState::decode_snapshot(&super::super::snapshot::frame_body(1, &body));
     }
 }

@@ -2,21 +2,21 @@
 //! replicas alike, and everything else goes on.
 
 use super::*;
-use crate::command::Scope as Touches;
+use crate::command::EntryScope as Touches;
 use crate::command::{ClusterCommand, RoleCommand, ServiceCommand, SessionCommand};
-use crate::effect::Change;
+use crate::effect::RowChange;
 use crate::id::Epoch;
 use crate::reason::Reason;
 use crate::reply::Rejection;
-use crate::role::{AgentStart, Armed, DataIdentity, DirectiveNumber, Position};
-use crate::state::journal::Draft;
+use crate::role::{AgentStart, DataIdentity, DirectiveNumber, FencerGuarantee, Position};
+use crate::state::journal::Transaction;
 use crate::state::role::row::ServiceRole;
 
 /// A readable envelope for `service` around a body that is no command.
 fn corrupted(service: &str) -> Vec<u8> {
     let spec = service_spec(service);
-    let by = Principal::new(Role::Operator, "eve");
-    let mut entry = Entry::new(WallMs(5), by, None, &put_service(spec));
+    let by = Principal::new(AccessRole::Operator, "eve");
+    let mut entry = CommandEntry::new(WallMs(5), by, None, &put_service(spec));
     entry.body.truncate(entry.body.len() / 2);
     entry.encode()
 }
@@ -35,7 +35,7 @@ fn a_corrupted_entry_quarantines_one_service_alike_on_two_replicas_and_others_go
         let applied = bench.raw(&corrupted("orders"));
         assert!(matches!(applied.reply, Reply::Rejected(Rejection::Poisoned { .. })));
         assert_eq!(applied.audit[0].what, "service.quarantined");
-        assert!(matches!(&applied.changes[..], [Change::Service(..)]), "{:?}", applied.changes);
+        assert!(matches!(&applied.changes[..], [RowChange::Service(..)]), "{:?}", applied.changes);
 
         let mut orders = service_spec("orders");
         orders.description = "changed".into();
@@ -47,8 +47,10 @@ fn a_corrupted_entry_quarantines_one_service_alike_on_two_replicas_and_others_go
         bench.open(1);
 
         let reason = Reason::from("looked at it");
-        let release =
-            Command::Service(orders.name.clone(), ServiceCommand::ReleaseQuarantine { reason });
+        let release = StateCommand::Service(
+            orders.name.clone(),
+            ServiceCommand::ReleaseQuarantine { reason },
+        );
         assert!(bench.run(release).reply.revision().is_some());
         assert!(bench.run(put_service(orders)).reply.revision().is_some());
     }
@@ -61,8 +63,8 @@ fn a_corrupted_entry_quarantines_one_service_alike_on_two_replicas_and_others_go
 fn poison_for_no_service_is_refused_and_recorded_and_quarantines_nothing() {
     let mut bench = Bench::new();
     bench.run(put_service(service_spec("orders")));
-    let by = Principal::new(Role::Client, "eve");
-    let mut entry = Entry::new(WallMs(5), by, None, &open_session(5_000, 1));
+    let by = Principal::new(AccessRole::Client, "eve");
+    let mut entry = CommandEntry::new(WallMs(5), by, None, &open_session(5_000, 1));
     entry.body = vec![0xff; 9];
     for bytes in [entry.encode(), vec![], vec![0], vec![1, 2, 3], corrupted("unheard-of")] {
         let applied = bench.raw(&bytes);
@@ -77,7 +79,7 @@ fn poison_for_no_service_is_refused_and_recorded_and_quarantines_nothing() {
 fn a_command_in_the_envelope_of_another_service_is_poison() {
     let mut bench = Bench::new();
     let by = bench.by.clone();
-    let mut entry = Entry::new(WallMs(5), by, None, &put_service(service_spec("orders")));
+    let mut entry = CommandEntry::new(WallMs(5), by, None, &put_service(service_spec("orders")));
     entry.scope = Touches::Service("bills".parse().unwrap());
     let applied = bench.raw(&entry.encode());
     assert!(matches!(applied.reply, Reply::Rejected(Rejection::Poisoned { .. })));
@@ -85,7 +87,7 @@ fn a_command_in_the_envelope_of_another_service_is_poison() {
 }
 
 /// Runs a wrong handler on a busy state and shows that nothing of it is left.
-fn rolled_back(handler: impl FnOnce(&mut Draft<'_>) -> Result<Reply, Rejection>) -> String {
+fn rolled_back(handler: impl FnOnce(&mut Transaction<'_>) -> Result<Reply, Rejection>) -> String {
     let mut bench = Bench::new();
     bench.run(put_service(service("parts", &["a", "b"], &["p", "q"])));
     let session = bench.open(1);
@@ -93,29 +95,28 @@ fn rolled_back(handler: impl FnOnce(&mut Draft<'_>) -> Result<Reply, Rejection>)
     let before = bench.state.encode_snapshot();
     let revision = bench.state.revision().next();
     let by = bench.by.clone();
-    let why = bench.state.attempt(revision, &by, handler).unwrap_err();
+    let why = bench.state.run_in_transaction(revision, &by, handler).unwrap_err();
     assert_eq!(bench.state.encode_snapshot(), before);
-    bench.state.check().unwrap();
+    bench.state.check_invariants().unwrap();
     why.to_string()
 }
 
 fn first_election(
-    draft: &Draft<'_>,
+    tx: &Transaction<'_>,
 ) -> (crate::id::ElectionName, crate::state::election::Election) {
-    let (name, row) = draft.rows().elections().iter().next().unwrap();
+    let (name, row) = tx.tables().elections().iter().next().unwrap();
     (name.clone(), (**row).clone())
 }
 
 #[test]
 fn a_handler_that_panics_half_way_leaves_nothing_behind() {
-    let why = rolled_back(|draft| {
-        let (name, _) = first_election(draft);
-        let (id, row) =
-            draft.rows().sessions().iter().next().map(|(i, r)| (*i, r.clone())).unwrap();
-        draft.open_session(SessionId(900), row);
-        draft.end_session(id);
-        draft.set_election(&name, None);
-        draft.void_sessions();
+    let why = rolled_back(|tx| {
+        let (name, _) = first_election(tx);
+        let (id, row) = tx.tables().sessions().iter().next().map(|(i, r)| (*i, r.clone())).unwrap();
+        tx.open_session(SessionId(900), row);
+        tx.end_session(id);
+        tx.set_election(&name, None);
+        tx.void_sessions();
         panic!("a wrong handler (this message in the output of the test is expected)");
     });
     assert_eq!(why, "the code that applies the Raft log entry panicked");
@@ -123,12 +124,12 @@ fn a_handler_that_panics_half_way_leaves_nothing_behind() {
 
 /// A service with a primary, by the commands that make one.
 fn with_primary(bench: &mut Bench) -> ServiceName {
-    bench.run(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: 2 }));
+    bench.run(StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to: 2 }));
     let spec = service_spec("orders");
     let name = spec.name.clone();
     bench.run(put_service(spec));
     for instance in ["a", "b"] {
-        bench.by = Principal::new(Role::Agent, format!("orders/{instance}"));
+        bench.by = Principal::new(AccessRole::Agent, format!("orders/{instance}"));
         let session = bench.open(1);
         let data = DataIdentity {
             system: 1,
@@ -144,11 +145,11 @@ fn with_primary(bench: &mut Bench) -> ServiceName {
             disk: session.0,
             seen: DirectiveNumber::default(),
             data: Some(data),
-            fencer: Armed::Armed,
+            fencer: FencerGuarantee::Armed,
             run: Nonce(0),
         });
         let instance = InstanceName::parse(instance).unwrap();
-        bench.run(Command::Role(
+        bench.run(StateCommand::Role(
             name.clone(),
             RoleCommand::AcceptStart { instance, start, level: None },
         ));
@@ -156,7 +157,7 @@ fn with_primary(bench: &mut Bench) -> ServiceName {
     bench.by = Principal::cluster();
     let candidate = InstanceName::parse("a").unwrap();
     let granted =
-        bench.run(Command::Role(name.clone(), RoleCommand::GrantFirst { candidate })).reply;
+        bench.run(StateCommand::Role(name.clone(), RoleCommand::GrantFirst { candidate })).reply;
     assert!(matches!(granted, Reply::Granted { .. }), "{granted:?}");
     name
 }
@@ -178,10 +179,10 @@ fn a_broken_rule_of_a_role_is_rolled_back_and_nothing_else_is_touched() {
         let before = bench.state.encode_snapshot();
         let revision = bench.state.revision().next();
         let by = bench.by.clone();
-        let why = bench.state.attempt(revision, &by, |draft| {
-            let mut role = ServiceRole::clone(&draft.rows().roles()[&name]);
+        let why = bench.state.run_in_transaction(revision, &by, |tx| {
+            let mut role = ServiceRole::clone(&tx.tables().roles()[&name]);
             wrong(&mut role);
-            draft.set_role(&name, Some(role));
+            tx.set_role(&name, Some(role));
             Ok(Reply::Done { revision })
         });
         let why = why.unwrap_err();
@@ -195,9 +196,11 @@ fn an_unreadable_entry_of_a_role_lets_only_its_service_stand_still() {
     let mut bench = Bench::new();
     let name = with_primary(&mut bench);
     bench.run(put_service(service_spec("bills")));
-    let pause =
-        Command::Role(name.clone(), RoleCommand::SetPause { paused: true, reason: Reason::NONE });
-    let mut entry = Entry::new(WallMs(5), bench.by.clone(), None, &pause);
+    let pause = StateCommand::Role(
+        name.clone(),
+        RoleCommand::SetPause { paused: true, reason: Reason::NONE },
+    );
+    let mut entry = CommandEntry::new(WallMs(5), bench.by.clone(), None, &pause);
     entry.body.pop();
     bench.raw(&entry.encode());
     let quarantined = |bench: &Bench, name: &str| {
@@ -209,20 +212,20 @@ fn an_unreadable_entry_of_a_role_lets_only_its_service_stand_still() {
     // The end of the holder's session is still written down.
     let lease = bench.state.roles()[&name].lease.clone().unwrap();
     let seen = crate::id::RenewalNumber(0);
-    let lapsed = vec![crate::command::Lapsed { session: lease.session, seen }];
-    bench.run(Command::Session(SessionCommand::Expire { lapsed }));
+    let lapsed = vec![crate::command::ExpiredSession { session: lease.session, seen }];
+    bench.run(StateCommand::Session(SessionCommand::Expire { lapsed }));
     assert_eq!(bench.state.roles()[&name].lease, None);
 }
 
 #[test]
 fn a_grant_without_a_higher_epoch_is_rolled_back() {
-    let why = rolled_back(|draft| {
-        let (name, mut row) = first_election(draft);
-        let session = draft.rows().sessions().values().next().unwrap().clone();
-        draft.open_session(SessionId(900), session);
+    let why = rolled_back(|tx| {
+        let (name, mut row) = first_election(tx);
+        let session = tx.tables().sessions().values().next().unwrap().clone();
+        tx.open_session(SessionId(900), session);
         row.holder.as_mut().unwrap().session = SessionId(900);
-        draft.set_election(&name, Some(row));
-        Ok(Reply::Done { revision: draft.revision })
+        tx.set_election(&name, Some(row));
+        Ok(Reply::Done { revision: tx.revision })
     });
     assert!(
         why.starts_with("an internal consistency check failed: a lease was granted, but the epoch"),
@@ -232,10 +235,10 @@ fn a_grant_without_a_higher_epoch_is_rolled_back() {
 
 #[test]
 fn a_holder_without_a_session_is_rolled_back() {
-    let why = rolled_back(|draft| {
-        let id = *draft.rows().sessions().keys().next().unwrap();
-        draft.end_session(id);
-        Ok(Reply::Done { revision: draft.revision })
+    let why = rolled_back(|tx| {
+        let id = *tx.tables().sessions().keys().next().unwrap();
+        tx.end_session(id);
+        Ok(Reply::Done { revision: tx.revision })
     });
     assert!(
         why.starts_with("an internal consistency check failed: a candidacy in an election remains"),
@@ -245,12 +248,12 @@ fn a_holder_without_a_session_is_rolled_back() {
 
 #[test]
 fn an_epoch_that_goes_back_is_rolled_back() {
-    let why = rolled_back(|draft| {
-        let (name, mut row) = first_election(draft);
+    let why = rolled_back(|tx| {
+        let (name, mut row) = first_election(tx);
         row.epoch.revision.0 -= 1;
         row.holder = None;
-        draft.set_election(&name, Some(row));
-        Ok(Reply::Done { revision: draft.revision })
+        tx.set_election(&name, Some(row));
+        Ok(Reply::Done { revision: tx.revision })
     });
     assert!(
         why.starts_with("an internal consistency check failed: an election's epoch decreased"),
@@ -260,10 +263,10 @@ fn an_epoch_that_goes_back_is_rolled_back() {
 
 #[test]
 fn a_refusal_after_a_write_is_rolled_back() {
-    let why = rolled_back(|draft| {
-        let id = *draft.rows().sessions().keys().next().unwrap();
-        let marks = draft.rows().sessions()[&id].marks();
-        draft.mark_session(id, marks);
+    let why = rolled_back(|tx| {
+        let id = *tx.tables().sessions().keys().next().unwrap();
+        let marks = tx.tables().sessions()[&id].counters();
+        tx.set_session_counters(id, marks);
         Err(Rejection::SessionGone { session: id })
     });
     assert!(why.contains("changed the coordinators' state before it was rejected"), "{why}");
@@ -271,14 +274,14 @@ fn a_refusal_after_a_write_is_rolled_back() {
 
 #[test]
 fn a_partition_that_nobody_declared_is_rolled_back() {
-    let why = rolled_back(|draft| {
-        let (key, row) = draft.rows().partitions().iter().next().unwrap();
+    let why = rolled_back(|tx| {
+        let (key, row) = tx.tables().partitions().iter().next().unwrap();
         let (key, row) = (key.clone(), (**row).clone());
         let stray = (key.0.clone(), PartitionName::parse("stray").unwrap());
-        draft.set_partition(&stray, Some(row));
-        let service = draft.rows().services()[&key.0].clone();
-        draft.set_service(&key.0, Some((*service).clone()));
-        Ok(Reply::Done { revision: draft.revision })
+        tx.set_partition(&stray, Some(row));
+        let service = tx.tables().services()[&key.0].clone();
+        tx.set_service(&key.0, Some((*service).clone()));
+        Ok(Reply::Done { revision: tx.revision })
     });
     assert!(
         why.starts_with(

@@ -13,11 +13,11 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
-use crate::effect::Applied;
+use crate::effect::AppliedEntry;
 use crate::id::{NodeId, Revision};
 use crate::reply::Reply;
-use crate::state::State;
-use crate::state::hash::Kind;
+use crate::state::ReplicatedState;
+use crate::state::hash::HashedEntryKind;
 
 /// Names the file to which all tests of this crate append the entries that they apply.
 const RECORD: &str = "REGENT_RECORD_ENTRIES";
@@ -34,9 +34,9 @@ fn hex(bytes: &[u8]) -> String {
 
 pub(in crate::state) fn record(
     (before, after): ([u8; 16], [u8; 16]),
-    kind: Kind,
+    kind: HashedEntryKind,
     entry: &[u8],
-    applied: &Applied,
+    applied: &AppliedEntry,
 ) {
     static ONE_WRITER: Mutex<()> = Mutex::new(());
     let Some(path) = std::env::var_os(RECORD).filter(|_| entry.len() <= MAX_ENTRY_BYTES) else {
@@ -50,7 +50,7 @@ pub(in crate::state) fn record(
 }
 
 /// Applies the entry of a line, and returns the hash that the line expects.
-fn apply<'l>(state: &mut State, line: &'l str) -> (Applied, &'l str) {
+fn apply<'l>(state: &mut ReplicatedState, line: &'l str) -> (AppliedEntry, &'l str) {
     let [revision, kind, entry, hash, ..] = line.split(' ').collect::<Vec<_>>()[..] else {
         panic!("a line of a log is incomplete: {line}");
     };
@@ -71,7 +71,7 @@ fn apply<'l>(state: &mut State, line: &'l str) -> (Applied, &'l str) {
 }
 
 /// The sentences of an entry's reply and audit records, without numbers and short names.
-fn sentences(applied: &Applied) -> Vec<String> {
+fn sentences(applied: &AppliedEntry) -> Vec<String> {
     let records = applied.audit.iter().map(|it| format!("{} {}", it.what, it.outcome));
     let words = |text: String| {
         let all = text.split(|c: char| !c.is_ascii_alphabetic()).filter(|word| word.len() > 3);
@@ -88,14 +88,14 @@ fn shortest_logs(recorded: &str) -> BTreeSet<Vec<&str>> {
         children.entry(before).or_default().insert(line);
     }
     let (mut seen, mut logs) = (BTreeSet::new(), BTreeSet::new());
-    let mut level = vec![(State::default(), Vec::new())];
+    let mut level = vec![(ReplicatedState::default(), Vec::new())];
     for _ in 0..MAX_DEPTH {
         let mut next = Vec::new();
         for (before, log) in level {
             for line in children.get(hex(&before.rolling_hash()).as_str()).into_iter().flatten() {
                 let mut state = before.clone();
                 let (applied, hash) = apply(&mut state, line);
-                if hash != hex(&state.rolling_hash()) || state.barrier().is_some() {
+                if hash != hex(&state.rolling_hash()) || state.version_barrier().is_some() {
                     continue;
                 }
                 let log = [&log[..], &[*line]].concat();
@@ -116,7 +116,7 @@ fn tree(logs: &BTreeSet<Vec<&str>>) -> String {
     let (mut text, mut last): (_, &[&str]) = (String::new(), &[]);
     for log in logs {
         let shared = log.iter().zip(last).take_while(|(one, other)| one == other).count();
-        let mut state = State::default();
+        let mut state = ReplicatedState::default();
         for (depth, line) in log.iter().enumerate() {
             let said = match apply(&mut state, line).0.reply {
                 Reply::Rejected(why) => format!(" refused: {}", why.to_string().escape_debug()),
@@ -143,7 +143,7 @@ fn the_logs_of_releases_replay_to_the_hashes_that_they_recorded() {
     let mut refusal_count = 0;
     for release in std::fs::read_dir(home).unwrap() {
         let path = release.unwrap().path().join("replay.log");
-        let mut states = vec![State::default()];
+        let mut states = vec![ReplicatedState::default()];
         for (at, line) in std::fs::read_to_string(&path).unwrap_or_default().lines().enumerate() {
             let (depth, line) = line.split_once(' ').unwrap();
             states.truncate(depth.parse::<usize>().unwrap() + 1);

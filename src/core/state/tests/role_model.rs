@@ -9,18 +9,19 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::command::{
-    ClusterCommand, FullRenewal, Lapsed, Renewal, RoleCommand, ServiceCommand, SessionCommand,
+    ClusterCommand, ExpiredSession, Renewal, RenewalWithReport, RoleCommand, ServiceCommand,
+    SessionCommand,
 };
 use crate::id::{Epoch, RenewalNumber};
 use crate::role::{
-    AgentStart, Armed, CompleteProof, DataIdentity, DirectiveNumber, FenceKind, HolderInstant,
-    HolderReport, Loss, Lsn, MachineBoot, Order, OutProof, Phase, Position, Proof, Receipt,
-    StopInstant, SyncSet, Watermark,
+    AgentStart, CompletenessProof, DataIdentity, DataLoss, DesiredRole, DirectiveNumber,
+    FenceAckKind, FenceKind, FencerGuarantee, FencingProof, HolderInstant, HolderReport, Lsn,
+    MachineBoot, Position, Receipt, RoleChangePhase, StopInstant, SyncSet, Watermark,
 };
-use crate::spec::Mode;
-use crate::state::role::judge::Case;
+use crate::spec::ReplicationMode;
+use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::role::row::ServiceRole;
-use crate::state::version::LOSS_LEVEL;
+use crate::state::version::LOSS_TRACKING_LEVEL;
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
@@ -95,22 +96,22 @@ fn instance(who: u8) -> InstanceName {
 }
 
 fn agent(who: u8) -> Principal {
-    Principal::new(Role::Agent, format!("s/{}", instance(who)))
+    Principal::new(AccessRole::Agent, format!("s/{}", instance(who)))
 }
 
-fn declare(instances: u8, quorum: bool) -> Command {
+fn declare(instances: u8, quorum: bool) -> StateCommand {
     let names: Vec<_> =
         (0..3).filter(|at| instances & (1 << at) != 0).map(|at| NAMES[at]).collect();
     let mut spec = service("s", &names, &[]);
     if quorum {
-        spec.policy = Policy { ttl_ms: 10_000, ..Policy::default_for(Mode::Quorum) };
+        spec.policy = Policy { ttl_ms: 10_000, ..Policy::default_for(ReplicationMode::Quorum) };
         spec.policy.on_too_few_sync = TooFewSync::Degrade;
     }
     put_service(spec)
 }
 
 /// The command of a step in a state, and its sender.
-fn command_of(state: &State, step: &Step) -> (Principal, Command) {
+fn command_of(state: &ReplicatedState, step: &Step) -> (Principal, StateCommand) {
     let name: ServiceName = "s".parse().unwrap();
     let none = ServiceRole::new(Revision(0));
     let role = state.roles().get(&name).map_or(&none, |row| &**row);
@@ -149,20 +150,25 @@ fn command_of(state: &State, step: &Step) -> (Principal, Command) {
                 },
                 seen: if seen { number } else { DirectiveNumber::default() },
                 data: Some(data),
-                fencer: if nonce == 1 { Armed::Armed } else { Armed::Weak },
+                fencer: if nonce == 1 { FencerGuarantee::Armed } else { FencerGuarantee::Weak },
                 run: Nonce(off.into()),
             };
             let start = Box::new(start);
             return (
                 agent(who),
-                Command::Role(
+                StateCommand::Role(
                     service,
                     RoleCommand::AcceptStart { instance: instance(who), start, level: None },
                 ),
             );
         }
         Step::Receipt { who, proof, end, off } => {
-            let kinds = [Proof::Detached, Proof::Recruited, Proof::Stopped, Proof::Resigned];
+            let kinds = [
+                FenceAckKind::Detached,
+                FenceAckKind::Recruited,
+                FenceAckKind::Stopped,
+                FenceAckKind::Resigned,
+            ];
             let kind = if who == holder { proof | 2 } else { proof & 1 };
             let level = state.cluster().feature_level;
             let receipt = Receipt {
@@ -181,11 +187,11 @@ fn command_of(state: &State, step: &Step) -> (Principal, Command) {
             return (
                 agent(who),
                 match level {
-                    2 => Command::Role(
+                    2 => StateCommand::Role(
                         service,
                         RoleCommand::RecordReceipt { receipt, stopped: None },
                     ),
-                    _ => Command::Role(
+                    _ => StateCommand::Role(
                         service,
                         RoleCommand::RecordReceipt { receipt, stopped: Some(stopped) },
                     ),
@@ -193,7 +199,7 @@ fn command_of(state: &State, step: &Step) -> (Principal, Command) {
             );
         }
         Step::First { who } => {
-            Command::Role(service, RoleCommand::GrantFirst { candidate: instance(who) })
+            StateCommand::Role(service, RoleCommand::GrantFirst { candidate: instance(who) })
         }
         Step::Fence { planned, off } => {
             let row = state.operations().get(&(name, operation));
@@ -205,65 +211,72 @@ fn command_of(state: &State, step: &Step) -> (Principal, Command) {
             };
             let mut seen = role.epoch;
             seen.revision.0 += u64::from(off);
-            Command::Role(service, RoleCommand::OpenFence { kind, seen, reason: reason.into() })
+            StateCommand::Role(
+                service,
+                RoleCommand::OpenFence { kind, seen, reason: reason.into() },
+            )
         }
         Step::Plan { to, off } => {
             let mut seen = role.epoch;
             seen.revision.0 += u64::from(off);
             let to = (to < 3).then(|| instance(to));
-            Command::Role(service, RoleCommand::PlanSwitchover { to, seen, reason: reason.into() })
+            StateCommand::Role(
+                service,
+                RoleCommand::PlanSwitchover { to, seen, reason: reason.into() },
+            )
         }
-        Step::Drain => Command::Role(service, RoleCommand::CloseRoutes { operation }),
-        Step::Cut => Command::Role(service, RoleCommand::CutStandbys { fence }),
-        Step::TakeOver => Command::Role(
+        Step::Drain => StateCommand::Role(service, RoleCommand::CloseRoutes { operation }),
+        Step::Cut => StateCommand::Role(service, RoleCommand::CutStandbys { fence }),
+        Step::TakeOver => StateCommand::Role(
             service,
             RoleCommand::TakeOverFence { fence, verdict: "gone".into(), reason: reason.into() },
         ),
-        Step::Fetch { to, from } => Command::Role(
+        Step::Fetch { to, from } => StateCommand::Role(
             service,
             RoleCommand::OrderFetch { fence, to: instance(to), from: instance(from) },
         ),
         Step::Grant { who, loss, approved } => {
-            let case = Case::of(state, &name, None).filter(|case| case.said.is_some());
-            let zero = Loss { ms: Some(0), bytes: Some(0) };
-            let named = case.map_or(zero, |case| case.loss(&instance(who)));
+            let case =
+                FailoverEvidence::of(state, &name, None).filter(|case| case.holder_row.is_some());
+            let zero = DataLoss { ms: Some(0), bytes: Some(0) };
+            let named = case.map_or(zero, |case| case.max_loss(&instance(who)));
             let row = state.operations().get(&(name, operation));
             let asked = row.and_then(|row| row.approval.as_ref()).map(|asked| asked.id);
-            Command::Role(
+            StateCommand::Role(
                 service,
                 RoleCommand::GrantRole {
                     fence,
                     candidate: instance(who),
-                    loss: if loss { named } else { Loss::default() },
+                    loss: if loss { named } else { DataLoss::default() },
                     approval: asked.filter(|_| approved),
                 },
             )
         }
         Step::Close => {
             let fence = if role.fence.is_some() { fence } else { operation };
-            Command::Role(service, RoleCommand::CloseFence { fence, reason: reason.into() })
+            StateCommand::Role(service, RoleCommand::CloseFence { fence, reason: reason.into() })
         }
         Step::Set { members, k } => {
             let members = (0..3).filter(|at| members & (1 << at) != 0).map(instance).collect();
-            Command::Role(service, RoleCommand::ChangeSet { seen: set, members, k: k.into() })
+            StateCommand::Role(service, RoleCommand::ChangeSet { seen: set, members, k: k.into() })
         }
         Step::Covered => {
-            Command::Role(service, RoleCommand::ConfirmCovered { epoch: role.epoch, set })
+            StateCommand::Role(service, RoleCommand::ConfirmCovered { epoch: role.epoch, set })
         }
         Step::Promoted => {
             let (timeline, switch) = (2, Lsn(1));
-            Command::Role(
+            StateCommand::Role(
                 service,
                 RoleCommand::RecordPromotion { epoch: role.epoch, timeline, switch },
             )
         }
         Step::Advance { phase } => {
-            let phase = if phase { Phase::Repair } else { Phase::Done };
-            Command::Role(service, RoleCommand::AdvanceOperation { operation, phase })
+            let phase = if phase { RoleChangePhase::Repair } else { RoleChangePhase::Done };
+            StateCommand::Role(service, RoleCommand::AdvanceOperation { operation, phase })
         }
         Step::Ask { who, without_out } => {
-            let (candidate, loss) = (instance(who), Loss::default());
-            Command::Role(
+            let (candidate, loss) = (instance(who), DataLoss::default());
+            StateCommand::Role(
                 service,
                 RoleCommand::OpenApproval {
                     fence,
@@ -278,13 +291,13 @@ fn command_of(state: &State, step: &Step) -> (Principal, Command) {
             let row = state.operations().get(&(name, operation));
             let asked = row.and_then(|row| row.approval.as_ref());
             let approval = asked.map_or(Revision(1), |asked| asked.id);
-            Command::Role(
+            StateCommand::Role(
                 service,
                 RoleCommand::AnswerApproval { approval, granted, reason: reason.into() },
             )
         }
         Step::Pause { on } => {
-            Command::Role(service, RoleCommand::SetPause { paused: on, reason: reason.into() })
+            StateCommand::Role(service, RoleCommand::SetPause { paused: on, reason: reason.into() })
         }
         Step::Renew { who, knows, says } => {
             let session = newest(who);
@@ -294,7 +307,7 @@ fn command_of(state: &State, step: &Step) -> (Principal, Command) {
             let renewal = Renewal { session, nonce, number, acked, known_grant };
             let report = (says > 0).then(|| Box::new(report(state, says)));
             let level = state.cluster().feature_level;
-            Command::renew(&[FullRenewal { renewal, report }], level)
+            StateCommand::renew(&[RenewalWithReport { renewal, report }], level)
         }
         Step::End { who, close } => {
             let session = newest(who);
@@ -302,16 +315,20 @@ fn command_of(state: &State, step: &Step) -> (Principal, Command) {
             if close {
                 return (
                     agent(who),
-                    Command::Session(SessionCommand::Close { session, nonce: Nonce(1) }),
+                    StateCommand::Session(SessionCommand::Close { session, nonce: Nonce(1) }),
                 );
             }
-            Command::Session(SessionCommand::Expire { lapsed: vec![Lapsed { session, seen }] })
+            StateCommand::Session(SessionCommand::Expire {
+                lapsed: vec![ExpiredSession { session, seen }],
+            })
         }
         Step::Put { instances, quorum } => declare(instances, quorum),
-        Step::Delete => Command::Service(service, ServiceCommand::Delete { expect: Expect::Any }),
+        Step::Delete => {
+            StateCommand::Service(service, ServiceCommand::Delete { expect: Expect::Any })
+        }
         Step::Incarnation => {
             let incarnation = Incarnation { counter: state.incarnation().counter + 1, id: 8 };
-            Command::Cluster(ClusterCommand::BeginIncarnation {
+            StateCommand::Cluster(ClusterCommand::BeginIncarnation {
                 incarnation,
                 reason: reason.into(),
                 hold_ms: Some(0),
@@ -322,11 +339,11 @@ fn command_of(state: &State, step: &Step) -> (Principal, Command) {
 }
 
 /// What an agent says with a renewal; time is the revision, in milliseconds.
-fn report(state: &State, says: u8) -> HolderReport {
+fn report(state: &ReplicatedState, says: u8) -> HolderReport {
     let sent = HolderInstant(state.revision().0 * 1_000);
     let at = Position { epoch: Epoch::NONE, end: Lsn(u64::from(says % 3)), timeline: 1 };
     HolderReport {
-        armed: if says == 2 { Armed::Weak } else { Armed::Armed },
+        armed: if says == 2 { FencerGuarantee::Weak } else { FencerGuarantee::Armed },
         boot: MachineBoot(u64::from(says == 5) + 1),
         sent,
         watermark: (says != 4).then_some(Watermark { at, sampled: sent }),
@@ -340,7 +357,7 @@ fn report(state: &State, says: u8) -> HolderReport {
 
 fn ready(level: u32, quorum: bool) -> Bench {
     let mut bench = Bench::new();
-    bench.run(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: level }));
+    bench.run(StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to: level }));
     bench.run(declare(7, quorum));
     for who in 0..3 {
         let start =
@@ -355,7 +372,11 @@ fn ready(level: u32, quorum: bool) -> Bench {
 }
 
 /// A grant, as an outsider sees it: the old holder's end and the candidate's receipt are in the log.
-fn check_grants(before: &State, after: &State, highest: &mut BTreeMap<ServiceName, Epoch>) {
+fn check_grants(
+    before: &ReplicatedState,
+    after: &ReplicatedState,
+    highest: &mut BTreeMap<ServiceName, Epoch>,
+) {
     for (name, role) in after.roles() {
         let was = before.roles().get(name);
         if was.is_none_or(|was| was.epoch == role.epoch) {
@@ -368,26 +389,26 @@ fn check_grants(before: &State, after: &State, highest: &mut BTreeMap<ServiceNam
         assert!(fence.receipts.contains_key(candidate), "a primary without a receipt");
         let operation = &after.operations()[&(name.clone(), fence.operation)];
         let was = was.unwrap();
-        if operation.out == Some(OutProof::QuorumRevoked) {
-            let met = was.ack_sets.iter().all(|set| set.is_met_by(fence.receipts.keys()));
+        if operation.out == Some(FencingProof::QuorumRevoked) {
+            let met = was.ack_sets.iter().all(|set| set.has_fencing_quorum(fence.receipts.keys()));
             assert!(met && !was.ack_sets.is_empty(), "S1: the old primary still has a quorum");
         }
         let quorum = !was.ack_sets.is_empty() && was.ack_sets.iter().all(|set| !set.is_degraded());
-        assert!(!quorum || operation.out != Some(OutProof::Lapsed), "a lapse in quorum mode");
+        assert!(!quorum || operation.out != Some(FencingProof::Lapsed), "a lapse in quorum mode");
         let said = before.holders().get(name).and_then(|row| row.renewal.as_ref());
-        if before.cluster().feature_level >= 3 && operation.out == Some(OutProof::Lapsed) {
+        if before.cluster().feature_level >= 3 && operation.out == Some(FencingProof::Lapsed) {
             let last = said.unwrap();
             assert_eq!((last.epoch, last.report.pause), (was.epoch, None), "E5");
-            assert_eq!(last.report.armed, Armed::Armed, "C4");
+            assert_eq!(last.report.armed, FencerGuarantee::Armed, "C4");
         }
         if before.cluster().feature_level >= 3
-            && operation.complete == Some(CompleteProof::WithinBound)
+            && operation.complete == Some(CompletenessProof::WithinBound)
         {
-            let must = Case::of(before, name, None).unwrap().loss(candidate);
+            let must = FailoverEvidence::of(before, name, None).unwrap().max_loss(candidate);
             assert!(operation.loss.ms >= must.ms, "S7: {:?} {must:?}", operation.loss);
         }
         let told = &role.instances[candidate].directive.order;
-        assert!(matches!(told, Order::Lead { .. }), "{told}");
+        assert!(matches!(told, DesiredRole::Lead { .. }), "{told}");
     }
 }
 
@@ -397,18 +418,24 @@ fn check_grants(before: &State, after: &State, highest: &mut BTreeMap<ServiceNam
 struct Ledger(Vec<SyncSet>);
 
 impl Ledger {
-    fn note(&mut self, before: &State, after: &State, command: &Command, done: bool) {
+    fn note(
+        &mut self,
+        before: &ReplicatedState,
+        after: &ReplicatedState,
+        command: &StateCommand,
+        done: bool,
+    ) {
         let name: ServiceName = "s".parse().unwrap();
         let (was, role) = (before.roles().get(&name), after.roles().get(&name));
         let Some(role) = role.filter(|role| role.holder.is_some()) else { return self.0.clear() };
         if let Some(was) = was.filter(|was| was.epoch != role.epoch) {
-            let acted = Case::of(before, &name, None).unwrap().is_confirmed();
+            let acted = FailoverEvidence::of(before, &name, None).unwrap().is_grant_confirmed();
             if !acted && self.0.iter().any(|set| set.epoch != was.epoch) {
                 self.0.retain(|set| set.epoch != was.epoch);
             }
             self.judge(was, role, after);
         }
-        if done && matches!(command, Command::Role(_, RoleCommand::ConfirmCovered { .. })) {
+        if done && matches!(command, StateCommand::Role(_, RoleCommand::ConfirmCovered { .. })) {
             self.0.clear();
         }
         let new =
@@ -418,17 +445,17 @@ impl Ledger {
 
     /// A holder that was granted as complete has the most of enough recruits of every one of these
     /// sets.
-    fn judge(&self, was: &ServiceRole, role: &ServiceRole, after: &State) {
+    fn judge(&self, was: &ServiceRole, role: &ServiceRole, after: &ReplicatedState) {
         let Some(fence) = &was.fence else { return };
         let operation = &after.operations()[&("s".parse().unwrap(), fence.operation)];
-        if operation.complete != Some(CompleteProof::Recruits) {
+        if operation.complete != Some(CompletenessProof::Recruits) {
             return;
         }
         let own = fence.receipts[role.holder.as_ref().unwrap()].position.unwrap();
-        let recruits = fence.receipts.iter().filter(|(_, it)| it.proof != Proof::Detached);
+        let recruits = fence.receipts.iter().filter(|(_, it)| it.proof != FenceAckKind::Detached);
         let recruits: Vec<_> = recruits.filter_map(|(who, it)| Some((who, it.position?))).collect();
         for set in &self.0 {
-            let met = set.is_met_by(recruits.iter().map(|(who, _)| *who));
+            let met = set.has_fencing_quorum(recruits.iter().map(|(who, _)| *who));
             let mut members = recruits.iter().filter(|(who, _)| set.members.contains(*who));
             assert!(met && members.all(|(_, at)| own.covers(at)), "S2: {set} of {}", set.epoch);
         }
@@ -442,7 +469,7 @@ proptest! {
     fn random_role_changes_keep_the_invariants_and_replay_to_the_same_bytes(
         steps in vec(steps(), 1..160),
         cut in any::<prop::sample::Index>(),
-        level in prop_oneof![2..=4u32, Just(LOSS_LEVEL)],
+        level in prop_oneof![2..=4u32, Just(LOSS_TRACKING_LEVEL)],
         quorum: bool,
     ) {
         let mut bench = ready(level, quorum);
@@ -450,7 +477,7 @@ proptest! {
         let (mut highest, mut ledger) = (BTreeMap::new(), Ledger::default());
         for step in &steps {
             let (by, command) = command_of(&bench.state, step);
-            let entry = Entry::at_level(bench.state.level(), WallMs(7), by, None, &command).encode();
+            let entry = CommandEntry::at_level(bench.state.feature_level(), WallMs(7), by, None, &command).encode();
             let before = bench.state.clone();
             let applied = bench.raw(&entry);
             let poisoned = matches!(
@@ -463,7 +490,7 @@ proptest! {
                 prop_assert_eq!(before.holders(), bench.state.holders());
             }
             check_grants(&before, &bench.state, &mut highest);
-            if level >= LOSS_LEVEL {
+            if level >= LOSS_TRACKING_LEVEL {
                 let done = matches!(applied.reply, Reply::Done { .. });
                 ledger.note(&before, &bench.state, &command, done);
             }
@@ -473,7 +500,7 @@ proptest! {
         let cut = cut.index(log.len());
         for (at, entry) in log.iter().enumerate() {
             if at == cut {
-                two = State::decode_snapshot(&two.encode_snapshot()).unwrap();
+                two = ReplicatedState::decode_snapshot(&two.encode_snapshot()).unwrap();
             }
             let revision = one.revision().next();
             prop_assert_eq!(one.apply(revision, entry), two.apply(revision, entry));

@@ -3,16 +3,19 @@
 use std::fmt::Write as _;
 
 use super::script::{Words, epoch, list};
-use crate::authz::{Principal, Role};
-use crate::command::{Command, Lapsed, RoleCommand};
+use crate::authz::{AccessRole, Principal};
+use crate::command::{ExpiredSession, RoleCommand, StateCommand};
 use crate::id::{Epoch, InstanceName, Nonce, RenewalNumber, Revision, ServiceName, SessionId};
 use crate::role::{
-    AgentStart, Armed, DataIdentity, DirectiveNumber, FenceKind, HolderInstant, HolderReport, Loss,
-    Lsn, MachineBoot, Phase, Position, Proof, Receipt, StopInstant, Watermark,
+    AgentStart, DataIdentity, DataLoss, DirectiveNumber, FenceAckKind, FenceKind, FencerGuarantee,
+    HolderInstant, HolderReport, Lsn, MachineBoot, Position, Receipt, RoleChangePhase, StopInstant,
+    Watermark,
 };
-use crate::spec::{AwaitRouters, LossBound, Mode, OnViolation, Policy, ServiceSpec, TooFewSync};
-use crate::state::State;
-use crate::state::role::row::{Operation, ServiceRole};
+use crate::spec::{
+    AwaitRouters, LossBound, OnViolation, Policy, ReplicationMode, ServiceSpec, TooFewSync,
+};
+use crate::state::ReplicatedState;
+use crate::state::role::row::{RoleOperation, ServiceRole};
 
 fn revision(text: &str) -> Revision {
     Revision(text.parse().expect("a revision"))
@@ -35,9 +38,11 @@ fn position(words: &Words<'_>) -> Position {
 }
 
 /// `loss=ms:bytes`; without it nothing is known.
-fn loss(words: &Words<'_>) -> Loss {
-    let Some((ms, bytes)) = words.option("loss").split_once(':') else { return Loss::default() };
-    Loss { ms: ms.parse().ok(), bytes: bytes.parse().ok() }
+fn loss(words: &Words<'_>) -> DataLoss {
+    let Some((ms, bytes)) = words.option("loss").split_once(':') else {
+        return DataLoss::default();
+    };
+    DataLoss { ms: ms.parse().ok(), bytes: bytes.parse().ok() }
 }
 
 fn start(words: &Words<'_>, instance: &InstanceName) -> AgentStart {
@@ -62,7 +67,11 @@ fn start(words: &Words<'_>, instance: &InstanceName) -> AgentStart {
         disk: words.option_number("disk", disk),
         seen: number(words.option("seen")),
         data: (words.option("data") != "none").then_some(data),
-        fencer: if words.option("fencer") == "weak" { Armed::Weak } else { Armed::Armed },
+        fencer: if words.option("fencer") == "weak" {
+            FencerGuarantee::Weak
+        } else {
+            FencerGuarantee::Armed
+        },
         run: Nonce(words.option_number("run", 0)),
     }
 }
@@ -70,10 +79,10 @@ fn start(words: &Words<'_>, instance: &InstanceName) -> AgentStart {
 fn receipt(words: &mut Words<'_>) -> Receipt {
     let instance = words.next().parse().unwrap();
     let proof = match words.next() {
-        "detached" => Proof::Detached,
-        "recruited" => Proof::Recruited,
-        "stopped" => Proof::Stopped,
-        "resigned" => Proof::Resigned,
+        "detached" => FenceAckKind::Detached,
+        "recruited" => FenceAckKind::Recruited,
+        "stopped" => FenceAckKind::Stopped,
+        "resigned" => FenceAckKind::Resigned,
         other => panic!("no proof {other}"),
     };
     Receipt {
@@ -100,7 +109,11 @@ fn boot_of_machine(words: &Words<'_>) -> MachineBoot {
 pub(super) fn report(words: &Words<'_>) -> HolderReport {
     let mark = Watermark { at: position(words), sampled: instant(words, "sampled") };
     HolderReport {
-        armed: if words.option("armed") == "no" { Armed::Weak } else { Armed::Armed },
+        armed: if words.option("armed") == "no" {
+            FencerGuarantee::Weak
+        } else {
+            FencerGuarantee::Armed
+        },
         boot: boot_of_machine(words),
         sent: instant(words, "sent"),
         watermark: (!words.option("end").is_empty()).then_some(mark),
@@ -113,7 +126,7 @@ pub(super) fn report(words: &Words<'_>) -> HolderReport {
 }
 
 /// What holders said last, a line each.
-pub(super) fn said(state: &State) -> String {
+pub(super) fn said(state: &ReplicatedState) -> String {
     let mut out = String::new();
     for (name, row) in state.holders() {
         match &row.renewal {
@@ -155,7 +168,7 @@ pub(super) fn said(state: &State) -> String {
             writeln!(out, "    until {}: a loss of {bound} ms", former.until).unwrap();
         }
     }
-    for (name, row) in state.owed() {
+    for (name, row) in state.outstanding() {
         let unproven: Vec<_> = row.unproven.iter().map(InstanceName::as_str).collect();
         let before: Vec<_> = row.before.iter().map(|last| last.instance.as_str()).collect();
         let (loss, unproven, before) = (row.loss, unproven.join(", "), before.join(", "));
@@ -167,21 +180,21 @@ pub(super) fn said(state: &State) -> String {
     out
 }
 
-fn phase(text: &str) -> Phase {
+fn phase(text: &str) -> RoleChangePhase {
     match text {
-        "fence" => Phase::Fence,
-        "promote" => Phase::Promote,
-        "repair" => Phase::Repair,
-        "done" => Phase::Done,
-        "given-up" => Phase::GivenUp,
+        "fence" => RoleChangePhase::Fence,
+        "promote" => RoleChangePhase::Promote,
+        "repair" => RoleChangePhase::Repair,
+        "done" => RoleChangePhase::Done,
+        "given-up" => RoleChangePhase::GivenUp,
         other => panic!("no phase {other}"),
     }
 }
 
 /// Puts what stands in the role of the first service in the place of `@fence`, `@op`, `@epoch`,
 /// `@set`, `@lease`, `@mark`, `@pause` and `@asked`, and its newest work in that of `@work`.
-pub(super) fn resolve(state: &State, line: &str) -> String {
-    let work = state.upkeep().values().next().and_then(|row| row.work.as_ref());
+pub(super) fn resolve(state: &ReplicatedState, line: &str) -> String {
+    let work = state.maintenance().values().next().and_then(|row| row.work.as_ref());
     let line = line.replace("@work", &work.map_or(Revision(0), |work| work.id).to_string());
     let Some((name, role)) = state.roles().iter().next() else { return line };
     let op = role.operation.unwrap_or_default();
@@ -203,25 +216,26 @@ pub(super) fn resolve(state: &State, line: &str) -> String {
 }
 
 /// Whose agent sends a command, if it is one that agents send for their own instance.
-pub(super) fn sender(command: &Command) -> Option<Principal> {
+pub(super) fn sender(command: &StateCommand) -> Option<Principal> {
     let agent = |service: &ServiceName, instance: &InstanceName| {
-        Some(Principal::new(Role::Agent, format!("{service}/{instance}")))
+        Some(Principal::new(AccessRole::Agent, format!("{service}/{instance}")))
     };
     match command {
-        Command::Role(service, RoleCommand::AcceptStart { instance, .. }) => {
+        StateCommand::Role(service, RoleCommand::AcceptStart { instance, .. }) => {
             agent(service, instance)
         }
-        Command::Role(service, RoleCommand::RecordReceipt { receipt, stopped: None })
-        | Command::Role(service, RoleCommand::RecordReceipt { receipt, stopped: Some(_), .. }) => {
-            agent(service, &receipt.instance)
-        }
+        StateCommand::Role(service, RoleCommand::RecordReceipt { receipt, stopped: None })
+        | StateCommand::Role(
+            service,
+            RoleCommand::RecordReceipt { receipt, stopped: Some(_), .. },
+        ) => agent(service, &receipt.instance),
         _ => None,
     }
 }
 
 /// A start that names no session comes over the newest one of its agent.
-pub(super) fn on_newest(state: &State, by: &Principal, command: &mut Command) {
-    if let Command::Role(_, RoleCommand::AcceptStart { start, .. }) = command
+pub(super) fn on_newest(state: &ReplicatedState, by: &Principal, command: &mut StateCommand) {
+    if let StateCommand::Role(_, RoleCommand::AcceptStart { start, .. }) = command
         && start.session == SessionId(0)
     {
         let own = state.sessions().iter().filter(|(_, row)| row.owner == *by);
@@ -230,7 +244,7 @@ pub(super) fn on_newest(state: &State, by: &Principal, command: &mut Command) {
 }
 
 /// The command of a verb about roles.
-pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
+pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<StateCommand> {
     const VERBS: [&str; 19] = [
         "start",
         "first",
@@ -261,9 +275,9 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
         "start" => {
             let instance: InstanceName = words.next().parse().unwrap();
             let start = Box::new(start(words, &instance));
-            Command::Role(service, RoleCommand::AcceptStart { instance, start, level: None })
+            StateCommand::Role(service, RoleCommand::AcceptStart { instance, start, level: None })
         }
-        "first" => Command::Role(
+        "first" => StateCommand::Role(
             service,
             RoleCommand::GrantFirst { candidate: words.next().parse().unwrap() },
         ),
@@ -275,22 +289,28 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
                 },
                 _ => FenceKind::Switchover { to: words.option("to").parse().ok() },
             };
-            Command::Role(
+            StateCommand::Role(
                 service,
                 RoleCommand::OpenFence { kind, seen: epoch(words.next()), reason: reason.into() },
             )
         }
         "plan" => {
             let (to, seen) = (words.option("to").parse().ok(), epoch(words.next()));
-            Command::Role(service, RoleCommand::PlanSwitchover { to, seen, reason: reason.into() })
+            StateCommand::Role(
+                service,
+                RoleCommand::PlanSwitchover { to, seen, reason: reason.into() },
+            )
         }
-        "drain" => {
-            Command::Role(service, RoleCommand::CloseRoutes { operation: revision(words.next()) })
+        "drain" => StateCommand::Role(
+            service,
+            RoleCommand::CloseRoutes { operation: revision(words.next()) },
+        ),
+        "cut" => {
+            StateCommand::Role(service, RoleCommand::CutStandbys { fence: revision(words.next()) })
         }
-        "cut" => Command::Role(service, RoleCommand::CutStandbys { fence: revision(words.next()) }),
         "take-over" => {
             let (fence, verdict) = (revision(words.next()), "primary_gone".to_owned());
-            Command::Role(
+            StateCommand::Role(
                 service,
                 RoleCommand::TakeOverFence { fence, verdict, reason: reason.into() },
             )
@@ -300,14 +320,17 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
             let stopped =
                 StopInstant { boot: boot_of_machine(words), at: instant(words, "stopped") };
             match words.option("stopped") {
-                "" => Command::Role(service, RoleCommand::RecordReceipt { receipt, stopped: None }),
-                _ => Command::Role(
+                "" => StateCommand::Role(
+                    service,
+                    RoleCommand::RecordReceipt { receipt, stopped: None },
+                ),
+                _ => StateCommand::Role(
                     service,
                     RoleCommand::RecordReceipt { receipt, stopped: Some(stopped) },
                 ),
             }
         }
-        "fetch" => Command::Role(
+        "fetch" => StateCommand::Role(
             service,
             RoleCommand::OrderFetch {
                 fence: revision(words.next()),
@@ -315,7 +338,7 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
                 from: words.next().parse().unwrap(),
             },
         ),
-        "grant" => Command::Role(
+        "grant" => StateCommand::Role(
             service,
             RoleCommand::GrantRole {
                 fence: revision(words.next()),
@@ -324,11 +347,11 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
                 approval: words.option("approval").parse().ok().map(Revision),
             },
         ),
-        "close-fence" => Command::Role(
+        "close-fence" => StateCommand::Role(
             service,
             RoleCommand::CloseFence { fence: revision(words.next()), reason: reason.into() },
         ),
-        "set" => Command::Role(
+        "set" => StateCommand::Role(
             service,
             RoleCommand::ChangeSet {
                 seen: revision(words.next()),
@@ -336,11 +359,11 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
                 k: words.option_number("k", 1) as u32,
             },
         ),
-        "covered" => Command::Role(
+        "covered" => StateCommand::Role(
             service,
             RoleCommand::ConfirmCovered { epoch: epoch(words.next()), set: revision(words.next()) },
         ),
-        "promoted" => Command::Role(
+        "promoted" => StateCommand::Role(
             service,
             RoleCommand::RecordPromotion {
                 epoch: epoch(words.next()),
@@ -348,14 +371,14 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
                 switch: lsn(words.option("switch")),
             },
         ),
-        "advance" => Command::Role(
+        "advance" => StateCommand::Role(
             service,
             RoleCommand::AdvanceOperation {
                 operation: revision(words.next()),
                 phase: phase(words.next()),
             },
         ),
-        "ask" => Command::Role(
+        "ask" => StateCommand::Role(
             service,
             RoleCommand::OpenApproval {
                 fence: revision(words.next()),
@@ -365,18 +388,18 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
                 question: "may it?".into(),
             },
         ),
-        "lapse-hold" => Command::Role(
+        "lapse-hold" => StateCommand::Role(
             service,
             RoleCommand::LapseHold {
                 fence: revision(words.next()),
-                last: Lapsed {
+                last: ExpiredSession {
                     session: SessionId(words.option_number("session", 0)),
                     seen: RenewalNumber(words.option_number("seen", 0)),
                 },
                 limit_ms: words.option_number("hold", 0),
             },
         ),
-        "answer" => Command::Role(
+        "answer" => StateCommand::Role(
             service,
             RoleCommand::AnswerApproval {
                 approval: revision(words.next()),
@@ -384,7 +407,7 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
                 reason: reason.into(),
             },
         ),
-        _ => Command::Role(
+        _ => StateCommand::Role(
             service,
             RoleCommand::SetPause { paused: words.next() == "on", reason: reason.into() },
         ),
@@ -395,7 +418,8 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
 /// zero=pg3 await=100 most=1000` (the last a loss in milliseconds, with any bytes).
 pub(super) fn policy(spec: &mut ServiceSpec, words: &Words<'_>) {
     if words.option("mode") == "quorum" {
-        spec.policy = Policy { ttl_ms: spec.policy.ttl_ms, ..Policy::default_for(Mode::Quorum) };
+        spec.policy =
+            Policy { ttl_ms: spec.policy.ttl_ms, ..Policy::default_for(ReplicationMode::Quorum) };
         spec.policy.sync_standbys = words.option_number("k", 1) as u32;
         spec.policy.min_sync_standbys = words.option_number("kmin", 1) as u32;
     }
@@ -468,7 +492,7 @@ pub(super) fn role(name: &ServiceName, row: Option<&ServiceRole>) -> String {
 }
 
 /// An operation on a line.
-pub(super) fn operation(name: &ServiceName, id: Revision, row: Option<&Operation>) -> String {
+pub(super) fn operation(name: &ServiceName, id: Revision, row: Option<&RoleOperation>) -> String {
     let Some(row) = row else { return format!("  operation {name} {id} gone\n") };
     let mut out = format!("  operation {name} {id} {} {}", row.kind.name(), row.phase);
     if let (Some(out_by), Some(complete), Some(to)) = (row.out, row.complete, &row.to) {

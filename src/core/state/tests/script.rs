@@ -11,12 +11,12 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use super::{role_words, upkeep_words, *};
-use crate::authz::Verb;
+use crate::authz::Permission;
 use crate::command::{
-    ClusterCommand, ElectionCommand, Lapsed, Refusal, Renewal, ServiceCommand, SessionCommand,
-    SpecCommand, UnusedGrant,
+    ClusterCommand, ElectionCommand, ExpiredSession, RefusedAttempt, Renewal, ServiceCommand,
+    SessionCommand, SpecCommand, UnusedGrant,
 };
-use crate::effect::Change;
+use crate::effect::RowChange;
 use crate::id::{Epoch, NodeId, RenewalNumber};
 use crate::limits::{MAX_QUEUE_BYTES, MAX_VALUE_BYTES};
 
@@ -169,7 +169,7 @@ fn step(bench: &mut Bench, line: &str) -> String {
         "said" => return role_words::said(&bench.state),
         "snapshot" => {
             let bytes = bench.state.encode_snapshot();
-            bench.state = State::decode_snapshot(&bytes).unwrap();
+            bench.state = ReplicatedState::decode_snapshot(&bytes).unwrap();
             assert_eq!(bench.state.encode_snapshot(), bytes);
             return String::new();
         }
@@ -180,14 +180,15 @@ fn step(bench: &mut Bench, line: &str) -> String {
         }
         "garbage" => bench.raw(&[1, 2, 3]),
         "future" => {
-            let mut entry = Entry::new(WallMs(0), bench.by.clone(), None, &open_session(1, 1));
+            let mut entry =
+                CommandEntry::new(WallMs(0), bench.by.clone(), None, &open_session(1, 1));
             entry.version = 9;
             bench.raw(&entry.encode())
         }
         "corrupt" => {
             let spec = service(words.next(), &["a"], &[]);
             let by = bench.by.clone();
-            let mut entry = Entry::new(WallMs(0), by, None, &put_service(spec));
+            let mut entry = CommandEntry::new(WallMs(0), by, None, &put_service(spec));
             entry.body.pop();
             bench.raw(&entry.encode())
         }
@@ -209,23 +210,23 @@ fn step(bench: &mut Bench, line: &str) -> String {
             applied
         }
     };
-    bench.state.check().unwrap();
+    bench.state.check_invariants().unwrap();
     render(&applied)
 }
 
-fn command(verb: &str, words: &mut Words<'_>) -> Command {
+fn command(verb: &str, words: &mut Words<'_>) -> StateCommand {
     let session = |words: &mut Words<'_>| SessionId(words.number());
     let nonce = |words: &mut Words<'_>| Nonce(words.number());
     if let Some(command) = upkeep_words::command(verb, words) {
         return command;
     }
     match verb {
-        "bootstrap" => Command::Cluster(ClusterCommand::Bootstrap {
+        "bootstrap" => StateCommand::Cluster(ClusterCommand::Bootstrap {
             incarnation: Incarnation { counter: words.number(), id: words.number() },
             cluster: words.next().to_owned(),
             timing: timing(words.next()),
         }),
-        "incarnation" => Command::Cluster(ClusterCommand::BeginIncarnation {
+        "incarnation" => StateCommand::Cluster(ClusterCommand::BeginIncarnation {
             incarnation: Incarnation { counter: words.number(), id: words.number() },
             reason: "restored".into(),
             hold_ms: match words.option("hold") {
@@ -233,32 +234,34 @@ fn command(verb: &str, words: &mut Words<'_>) -> Command {
                 _ => Some(words.option_number("hold", 0)),
             },
         }),
-        "open-grants" => Command::Cluster(ClusterCommand::OpenGrants {
+        "open-grants" => StateCommand::Cluster(ClusterCommand::OpenGrants {
             incarnation: Incarnation { counter: words.number(), id: words.number() },
         }),
-        "timing" => Command::Cluster(ClusterCommand::SetTiming { timing: timing(words.next()) }),
-        "level" => {
-            Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: words.number() as u32 })
+        "timing" => {
+            StateCommand::Cluster(ClusterCommand::SetTiming { timing: timing(words.next()) })
         }
-        "boot" => Command::Cluster(ClusterCommand::RecordBoot {
+        "level" => {
+            StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to: words.number() as u32 })
+        }
+        "boot" => StateCommand::Cluster(ClusterCommand::RecordBoot {
             node: NodeId(words.number()),
             disk: words.number(),
             boot: words.number(),
             nonce: nonce(words),
         }),
         "allocate" => {
-            Command::Cluster(ClusterCommand::AllocateNode { label: words.next().to_owned() })
+            StateCommand::Cluster(ClusterCommand::AllocateNode { label: words.next().to_owned() })
         }
-        "act" => Command::Cluster(ClusterCommand::RecordAct {
-            verb: Verb::Backup,
+        "act" => StateCommand::Cluster(ClusterCommand::RecordAct {
+            verb: Permission::Backup,
             resource: words.next().to_owned(),
             outcome: "done".into(),
             reason: words.option("reason").into(),
         }),
-        "refused" => Command::Cluster(ClusterCommand::RecordRefusals {
-            refusals: vec![Refusal {
+        "refused" => StateCommand::Cluster(ClusterCommand::RecordRefusals {
+            refusals: vec![RefusedAttempt {
                 by: words.next().to_owned(),
-                verb: Verb::MembersWrite,
+                verb: Permission::MembersWrite,
                 resource: words.next().to_owned(),
                 reason: "no right".into(),
                 count: words.number() as u32,
@@ -270,21 +273,21 @@ fn command(verb: &str, words: &mut Words<'_>) -> Command {
             spec.description = words.option("about").to_owned();
             role_words::policy(&mut spec, words);
             spec.policy.ttl_ms = words.option_number("ttl", spec.policy.ttl_ms);
-            Command::Spec(SpecCommand::Put {
+            StateCommand::Spec(SpecCommand::Put {
                 spec: Box::new(spec),
                 expect: words.expect(),
                 settings: None,
             })
         }
-        "delete-service" => Command::Service(
+        "delete-service" => StateCommand::Service(
             words.next().parse().unwrap(),
             ServiceCommand::Delete { expect: words.expect() },
         ),
-        "release" => Command::Service(
+        "release" => StateCommand::Service(
             words.next().parse().unwrap(),
             ServiceCommand::ReleaseQuarantine { reason: words.option("reason").into() },
         ),
-        "assign" => Command::Service(
+        "assign" => StateCommand::Service(
             words.next().parse().unwrap(),
             ServiceCommand::AssignPartition {
                 partition: words.next().parse().unwrap(),
@@ -292,38 +295,39 @@ fn command(verb: &str, words: &mut Words<'_>) -> Command {
                 seen: epoch(words.next()),
             },
         ),
-        "open" => Command::Session(SessionCommand::Open {
+        "open" => StateCommand::Session(SessionCommand::Open {
             ttl_ms: words.number(),
             renew_interval_ms: words.option_number("every", 300),
             fence_budget_ms: words.option_number("fence", 250),
             nonce: Nonce(words.option_number("nonce", 1)),
             label: words.option("label").to_owned(),
         }),
-        "renew" => Command::Session(SessionCommand::Renew {
+        "renew" => StateCommand::Session(SessionCommand::Renew {
             renewals: words.plain.by_ref().map(renewal).collect(),
             reports: Vec::new(),
         }),
-        "report" => Command::Session(SessionCommand::Renew {
+        "report" => StateCommand::Session(SessionCommand::Renew {
             renewals: vec![renewal(words.next())],
             reports: vec![(0, role_words::report(words))],
         }),
-        "close" => {
-            Command::Session(SessionCommand::Close { session: session(words), nonce: nonce(words) })
-        }
-        "expire" => Command::Session(SessionCommand::Expire {
+        "close" => StateCommand::Session(SessionCommand::Close {
+            session: session(words),
+            nonce: nonce(words),
+        }),
+        "expire" => StateCommand::Session(SessionCommand::Expire {
             lapsed: words
                 .plain
                 .by_ref()
                 .map(|word| {
                     let (session, seen) = word.split_once(':').unwrap();
-                    Lapsed {
+                    ExpiredSession {
                         session: SessionId(session.parse().unwrap()),
                         seen: RenewalNumber(seen.parse().unwrap()),
                     }
                 })
                 .collect(),
         }),
-        "expire-grants" => Command::Session(SessionCommand::ExpireGrants {
+        "expire-grants" => StateCommand::Session(SessionCommand::ExpireGrants {
             unused: words
                 .plain
                 .by_ref()
@@ -333,7 +337,7 @@ fn command(verb: &str, words: &mut Words<'_>) -> Command {
                 })
                 .collect(),
         }),
-        "campaign" => Command::Election(
+        "campaign" => StateCommand::Election(
             words.next().parse().unwrap(),
             ElectionCommand::Campaign {
                 session: session(words),
@@ -343,14 +347,14 @@ fn command(verb: &str, words: &mut Words<'_>) -> Command {
                 value: value(words.option("value")),
             },
         ),
-        "resign" => Command::Election(
+        "resign" => StateCommand::Election(
             words.next().parse().unwrap(),
             ElectionCommand::Resign {
                 session: session(words),
                 nonce: Nonce(words.option_number("nonce", 1)),
             },
         ),
-        "resign_epoch" => Command::Election(
+        "resign_epoch" => StateCommand::Election(
             words.next().parse().unwrap(),
             ElectionCommand::ResignEpoch {
                 session: session(words),
@@ -358,7 +362,7 @@ fn command(verb: &str, words: &mut Words<'_>) -> Command {
                 nonce: Nonce(words.option_number("nonce", 1)),
             },
         ),
-        "proclaim" => Command::Election(
+        "proclaim" => StateCommand::Election(
             words.next().parse().unwrap(),
             ElectionCommand::Proclaim {
                 session: session(words),
@@ -366,14 +370,14 @@ fn command(verb: &str, words: &mut Words<'_>) -> Command {
                 value: value(words.next()),
             },
         ),
-        "election" => Command::Election(
+        "election" => StateCommand::Election(
             words.next().parse().unwrap(),
             ElectionCommand::Put {
                 preferred: locality(words.option("at")),
                 expect: words.expect(),
             },
         ),
-        "delete-election" => Command::Election(
+        "delete-election" => StateCommand::Election(
             words.next().parse().unwrap(),
             ElectionCommand::Delete { expect: words.expect() },
         ),
@@ -394,7 +398,7 @@ fn renewal(word: &str) -> Renewal {
     }
 }
 
-fn render(applied: &Applied) -> String {
+fn render(applied: &AppliedEntry) -> String {
     let mut out = format!("{}: ", applied.revision);
     match &applied.reply {
         Reply::Done { revision } => write!(out, "done at {revision}"),
@@ -415,32 +419,36 @@ fn render(applied: &Applied) -> String {
     out.push('\n');
     for change in &applied.changes {
         match change {
-            Change::Service(name, Some(row)) => {
+            RowChange::Service(name, Some(row)) => {
                 let quarantined = if row.quarantine.is_some() { " quarantined" } else { "" };
                 writeln!(out, "  service {name} {:?}{quarantined}", row.life)
             }
-            Change::Election(name, Some(row)) => writeln!(out, "  election {name} {}", places(row)),
-            Change::Partition(name, part, Some(row)) => {
+            RowChange::Election(name, Some(row)) => {
+                writeln!(out, "  election {name} {}", places(row))
+            }
+            RowChange::Partition(name, part, Some(row)) => {
                 let owner = row.owner.as_ref().map_or("nobody", |owner| owner.as_str());
                 writeln!(out, "  partition {name}/{part} {owner} {}", row.epoch)
             }
-            Change::Verifications(name, _) => writeln!(out, "  verifications of {name}"),
-            Change::Service(name, None) => writeln!(out, "  service {name} gone"),
-            Change::Election(name, None) => writeln!(out, "  election {name} gone"),
-            Change::Partition(name, part, None) => writeln!(out, "  partition {name}/{part} gone"),
-            Change::Role(name, row) => write!(out, "{}", role_words::role(name, row.as_deref())),
-            Change::Operation(name, id, row) => {
+            RowChange::Verifications(name, _) => writeln!(out, "  verifications of {name}"),
+            RowChange::Service(name, None) => writeln!(out, "  service {name} gone"),
+            RowChange::Election(name, None) => writeln!(out, "  election {name} gone"),
+            RowChange::Partition(name, part, None) => {
+                writeln!(out, "  partition {name}/{part} gone")
+            }
+            RowChange::Role(name, row) => write!(out, "{}", role_words::role(name, row.as_deref())),
+            RowChange::Operation(name, id, row) => {
                 write!(out, "{}", role_words::operation(name, *id, row.as_deref()))
             }
-            Change::Annex(name, _) => writeln!(out, "  annex of {name}"),
-            Change::Cutover(name, _) => writeln!(out, "  cutover of {name}"),
-            Change::Pair(row) => writeln!(out, "pair {}", row.spec.name),
-            Change::Drill(name, row) => writeln!(out, "drill of {name}: {}", row.stage.as_str()),
-            Change::Upkeep(name, row) => {
+            RowChange::Extras(name, _) => writeln!(out, "  annex of {name}"),
+            RowChange::Cutover(name, _) => writeln!(out, "  cutover of {name}"),
+            RowChange::Pair(row) => writeln!(out, "pair {}", row.spec.name),
+            RowChange::Drill(name, row) => writeln!(out, "drill of {name}: {}", row.stage.as_str()),
+            RowChange::Maintenance(name, row) => {
                 write!(out, "{}", upkeep_words::row(name, row.as_deref()))
             }
-            Change::Cluster => writeln!(out, "  cluster"),
-            Change::Incarnation => writeln!(out, "  incarnation"),
+            RowChange::Cluster => writeln!(out, "  cluster"),
+            RowChange::Incarnation => writeln!(out, "  incarnation"),
         }
         .unwrap();
     }
@@ -474,7 +482,7 @@ fn places(row: &crate::state::election::Election) -> String {
     out
 }
 
-fn show(state: &State) -> String {
+fn show(state: &ReplicatedState) -> String {
     let mut out = String::new();
     let cluster = state.cluster();
     writeln!(
@@ -501,7 +509,7 @@ fn show(state: &State) -> String {
     for (name, row) in state.elections() {
         writeln!(out, "  election {name} {}", places(row)).unwrap();
     }
-    for name in state.unconfirmed() {
+    for name in state.unconfirmed_elections() {
         writeln!(out, "  unconfirmed {name}").unwrap();
     }
     for (name, row) in state.services() {

@@ -10,11 +10,15 @@ use crate::id::RenewalNumber;
 const SESSIONS: u64 = 20_000;
 
 fn loaded() -> Bench {
-    let mut bench = Bench { state: State::default(), by: Principal::new(Role::Client, "ann") };
+    let mut bench =
+        Bench { state: ReplicatedState::default(), by: Principal::new(AccessRole::Client, "ann") };
     let incarnation = Incarnation { counter: 1, id: 7 };
     let timing = Timing::LAN;
-    let boot =
-        Command::Cluster(ClusterCommand::Bootstrap { incarnation, cluster: "lab".into(), timing });
+    let boot = StateCommand::Cluster(ClusterCommand::Bootstrap {
+        incarnation,
+        cluster: "lab".into(),
+        timing,
+    });
     apply(&mut bench, &[boot]);
     let open: Vec<_> = (0..SESSIONS).map(|n| open_session(5_000, n)).collect();
     apply(&mut bench, &open);
@@ -22,17 +26,18 @@ fn loaded() -> Bench {
 }
 
 /// Applies without the full check; microseconds per entry.
-fn apply(bench: &mut Bench, commands: &[Command]) -> f64 {
+fn apply(bench: &mut Bench, commands: &[StateCommand]) -> f64 {
     let by = &bench.by;
     let entries: Vec<_> = commands
         .iter()
         .enumerate()
         .map(|(n, command)| {
-            let request = Request { client: ClientId(n as u64 % 256), serial: Serial(u64::MAX) };
+            let request =
+                IdempotencyKey { client: ClientId(n as u64 % 256), serial: Serial(u64::MAX) };
             // One lane in use, so that the cost of lanes is in; never the same serial twice.
             let serial = Serial(bench.state.revision().0 + n as u64 + 1);
-            let request = Some(Request { serial, ..request });
-            Entry::new(WallMs(0), by.clone(), request, command).encode()
+            let request = Some(IdempotencyKey { serial, ..request });
+            CommandEntry::new(WallMs(0), by.clone(), request, command).encode()
         })
         .collect();
     let start = Instant::now();
@@ -51,13 +56,13 @@ fn proclaiming_and_renewing_cost_microseconds() {
     let first = sessions[0];
     let granted = apply(&mut bench, &[campaign("e", first, 0, 0)]);
     let epoch = bench.state.elections().values().next().unwrap().epoch;
-    let proclaim = Command::Election(
+    let proclaim = StateCommand::Election(
         "e".parse().unwrap(),
         ElectionCommand::Proclaim { session: first, epoch, value: vec![7; 256] },
     );
     let proclaims = apply(&mut bench, &vec![proclaim; 20_000]);
     let tick = |number| {
-        Command::Session(SessionCommand::Renew {
+        StateCommand::Session(SessionCommand::Renew {
             renewals: sessions
                 .iter()
                 .enumerate()
@@ -79,7 +84,7 @@ fn proclaiming_and_renewing_cost_microseconds() {
     let bytes = bench.state.encode_snapshot();
     let encode = start.elapsed();
     let start = Instant::now();
-    let back = State::decode_snapshot(&bytes).unwrap();
+    let back = ReplicatedState::decode_snapshot(&bytes).unwrap();
     let decode = start.elapsed();
     assert_eq!(back.encode_snapshot(), bytes);
     println!(

@@ -4,11 +4,11 @@ use std::fmt::Write as _;
 
 use super::script::{Words, list};
 use super::service;
-use crate::command::{Command, Expect, RoleCommand, SpecCommand, WorkCommand};
+use crate::command::{Expect, MaintenanceCommand, RoleCommand, SpecCommand, StateCommand};
 use crate::id::{Revision, ServiceName};
-use crate::role::{Turn, WorkKind};
-use crate::spec::{InstanceSettings, Parameters, Settings};
-use crate::state::upkeep::Upkeep;
+use crate::role::{MaintenanceKind, RestartTurn};
+use crate::spec::{InstanceSettings, Parameters, ServiceSettings};
+use crate::state::maintenance::Maintenance;
 
 fn parameters(text: &str) -> Parameters {
     let pairs = list(text).into_iter().filter_map(|pair| pair.split_once(':'));
@@ -16,13 +16,15 @@ fn parameters(text: &str) -> Parameters {
 }
 
 /// The command of a verb, if it is one of these.
-pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
+pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<StateCommand> {
     let number = |text: &str| Revision(text.parse().expect("a revision"));
     let command = match verb {
         "declare" => {
             let (name, instances) = (words.next(), list(words.next()));
-            let mut settings =
-                Settings { parameters: parameters(words.option("set")), ..Settings::default() };
+            let mut settings = ServiceSettings {
+                parameters: parameters(words.option("set")),
+                ..ServiceSettings::default()
+            };
             for instance in list(words.option("never_sync")) {
                 let own = InstanceSettings { never_sync: true, ..InstanceSettings::default() };
                 settings.instances.insert(instance.parse().unwrap(), own);
@@ -30,18 +32,22 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
             let mut spec = service(name, &instances, &[]);
             super::role_words::policy(&mut spec, words);
             let (spec, settings) = (Box::new(spec), Box::new(settings));
-            Command::Spec(SpecCommand::Put { spec, expect: Expect::Any, settings: Some(settings) })
+            StateCommand::Spec(SpecCommand::Put {
+                spec,
+                expect: Expect::Any,
+                settings: Some(settings),
+            })
         }
         "work" => {
             let kind = match words.next() {
-                "restart" => WorkKind::Restart { in_place: words.option("here") == "yes" },
-                "reload" => WorkKind::Reload,
-                "reinit" => WorkKind::Reinit { discard: false },
+                "restart" => MaintenanceKind::Restart { in_place: words.option("here") == "yes" },
+                "reload" => MaintenanceKind::Reload,
+                "reinit" => MaintenanceKind::Reinit { discard: false },
                 other => panic!("no work {other}"),
             };
-            Command::Work(
+            StateCommand::Work(
                 words.next().parse().unwrap(),
-                WorkCommand::Begin {
+                MaintenanceCommand::Begin {
                     kind,
                     instances: list(words.option("on"))
                         .iter()
@@ -51,23 +57,26 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
                 },
             )
         }
-        "advance-work" => Command::Work(
+        "advance-work" => StateCommand::Work(
             words.next().parse().unwrap(),
-            WorkCommand::Advance {
+            MaintenanceCommand::Advance {
                 work: number(words.next()),
                 done: list(words.option("done")).iter().map(|it| it.parse().unwrap()).collect(),
                 turn: if words.option("turn") == "primary" {
-                    Turn::Primary
+                    RestartTurn::Primary
                 } else {
-                    Turn::Standbys
+                    RestartTurn::Standbys
                 },
             },
         ),
-        "end-work" => Command::Work(
+        "end-work" => StateCommand::Work(
             words.next().parse().unwrap(),
-            WorkCommand::End { work: number(words.next()), reason: words.option("reason").into() },
+            MaintenanceCommand::End {
+                work: number(words.next()),
+                reason: words.option("reason").into(),
+            },
         ),
-        "replace" => Command::Role(
+        "replace" => StateCommand::Role(
             words.next().parse().unwrap(),
             RoleCommand::ReplaceInstance {
                 instance: words.next().parse().unwrap(),
@@ -80,12 +89,12 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
 }
 
 /// A row for people.
-pub(super) fn row(name: &ServiceName, row: Option<&Upkeep>) -> String {
+pub(super) fn row(name: &ServiceName, row: Option<&Maintenance>) -> String {
     let Some(row) = row else { return format!("  upkeep {name} gone\n") };
     let set = row.settings.parameters.iter().map(|(key, value)| format!("{key} = {value}"));
     let mut out = format!("  upkeep {name} [{}]", set.collect::<Vec<_>>().join(", "));
     if let Some(work) = &row.work {
-        let left: Vec<_> = work.left().map(|name| name.as_str()).collect();
+        let left: Vec<_> = work.remaining_instances().map(|name| name.as_str()).collect();
         let end = work.end.clone().unwrap_or_else(|| "open".into());
         let (kind, id, turn) = (work.kind.name(), work.id, work.turn);
         write!(out, " {kind} {id} left [{}] {turn:?} {end}", left.join(", ")).unwrap();

@@ -8,23 +8,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use regent_core::role::Lsn;
 use regent_core::time::WallMs;
 
-use super::backup::{Backup, segment_of, timeline_of};
-use super::histories::{BACKUP_SLACK_MS, Branch};
+use super::backup::{ArchivedBackup, segment_of, timeline_of};
+use super::histories::{BACKUP_SLACK_MS, TimelineBranch};
 use crate::error::DiskError;
-use crate::postgres::options::Options;
+use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::{durable, pg_control};
 use crate::postgres::programs::Programs;
 use crate::postgres::wal::pg_wal;
-use crate::postgres::wal::timeline_history::{self, Line};
+use crate::postgres::wal::timeline_history::{self, TimelineHistory};
 
 /// The output of the verb `list`.
 #[derive(Clone, Debug, Default)]
-pub(in crate::postgres) struct Catalog {
-    pub backups: Vec<Backup>,
+pub(in crate::postgres) struct ArchiveCatalog {
+    pub backups: Vec<ArchivedBackup>,
     /// By system and name: when it was archived.
     pub(super) segments: BTreeMap<(u64, String), WallMs>,
     /// By system and timeline.
-    pub(super) histories: BTreeMap<(u64, u32), Line>,
+    pub(super) histories: BTreeMap<(u64, u32), TimelineHistory>,
     /// By the id of a backup.
     damage: BTreeMap<String, String>,
     /// The parts of the archive that the list lacks, each with the cause.
@@ -37,7 +37,7 @@ pub(in crate::postgres) struct Catalog {
 
 /// The data directory beside the restore. Its WAL is newer than the archive's.
 #[derive(Clone, Debug, Default)]
-pub(in crate::postgres) struct Live {
+pub(in crate::postgres) struct LiveCluster {
     pub system: u64,
     pub timeline: u32,
     pub segment_bytes: u64,
@@ -47,13 +47,13 @@ pub(in crate::postgres) struct Live {
     pub files: BTreeSet<String>,
 }
 
-fn seconds(word: &str) -> Option<WallMs> {
+fn parse_unix_seconds(word: &str) -> Option<WallMs> {
     word.parse::<u64>().ok()?.checked_mul(1_000).map(WallMs)
 }
 
-impl Line {
+impl TimelineHistory {
     /// The file that has this segment. The segment of a fork is in the file of the newer timeline.
-    pub(in crate::postgres) fn file_of(&self, number: u64, segment_bytes: u64) -> String {
+    pub(in crate::postgres) fn segment_file_name(&self, number: u64, segment_bytes: u64) -> String {
         let older = self.ancestors.iter().find(|it| number < it.end.0 / segment_bytes);
         let timeline = older.map_or(self.timeline, |it| it.timeline);
         format!(
@@ -63,9 +63,12 @@ impl Line {
     }
 }
 
-impl Live {
+impl LiveCluster {
     /// `None`: the data directory has no cluster that can be read.
-    pub async fn read(options: &Options, programs: &Programs) -> Result<Option<Self>, DiskError> {
+    pub async fn read(
+        options: &PostgresOptions,
+        programs: &Programs,
+    ) -> Result<Option<Self>, DiskError> {
         let dir = &options.data_dir;
         let Ok(cluster) = pg_control::read(dir, programs).await else { return Ok(None) };
         let histories =
@@ -77,28 +80,31 @@ impl Live {
             checkpoint: cluster.checkpoint,
             version: cluster.version,
             histories,
-            files: durable::names(&dir.join("pg_wal"))?.into_iter().collect(),
+            files: durable::list_dir(&dir.join("pg_wal"))?.into_iter().collect(),
         }))
     }
 
-    pub fn line(&self) -> Line {
-        Line::parse(self.timeline, self.histories.get(&self.timeline).map_or("", String::as_str))
+    pub fn timeline_history(&self) -> TimelineHistory {
+        TimelineHistory::parse(
+            self.timeline,
+            self.histories.get(&self.timeline).map_or("", String::as_str),
+        )
     }
 }
 
-impl Catalog {
+impl ArchiveCatalog {
     /// Takes one line; `None`: it is malformed. A line of an unknown kind is of a later contract.
-    pub fn take(&mut self, line: &str) -> Option<()> {
+    pub fn parse_line(&mut self, line: &str) -> Option<()> {
         let words: Vec<_> = line.split_whitespace().collect();
         match words[..] {
             ["backup", id, system, version, ended, bytes, spaces, first, start, stop, ..] => {
-                self.backups.push(Backup {
+                self.backups.push(ArchivedBackup {
                     id: id.to_owned(),
                     system: system.parse().ok()?,
                     version: version.parse().ok()?,
-                    ended: seconds(ended)?,
+                    finished_at: parse_unix_seconds(ended)?,
                     bytes: bytes.parse().ok()?,
-                    space_count: spaces.parse().ok()?,
+                    tablespace_count: spaces.parse().ok()?,
                     damage: self.damage.get(id).cloned(),
                     warnings: Vec::new(),
                     first_segment: timeline_of(first).map(|_| first.to_owned())?,
@@ -107,11 +113,13 @@ impl Catalog {
                 });
             }
             ["wal", system, name, at, ..] => {
-                self.segments.insert((system.parse().ok()?, name.to_owned()), seconds(at)?);
+                self.segments
+                    .insert((system.parse().ok()?, name.to_owned()), parse_unix_seconds(at)?);
             }
             ["history", system, name, at, ref text @ ..] => {
-                seconds(at)?;
-                let line = Line::parse(timeline_of(name)?, &text.join(" ").replace(';', "\n"));
+                parse_unix_seconds(at)?;
+                let line =
+                    TimelineHistory::parse(timeline_of(name)?, &text.join(" ").replace(';', "\n"));
                 self.histories.insert((system.parse().ok()?, line.timeline), line);
             }
             ["damaged", id, ref why @ ..] => {
@@ -129,7 +137,7 @@ impl Catalog {
     }
 
     /// Whether the archive lacks a segment, and has an earlier one. Retention removes only the oldest ones.
-    pub fn lacks(&self, system: u64, name: &str) -> bool {
+    pub fn has_gap_at(&self, system: u64, name: &str) -> bool {
         let key = (system, name.to_owned());
         !self.segments.contains_key(&key)
             && self.segments.range((system, String::new())..key).next().is_some()
@@ -159,43 +167,50 @@ impl Catalog {
     /// the segment of its newest backup shows.
     fn last_archived_at(&self, system: u64) -> Option<WallMs> {
         let backup =
-            self.backups.iter().filter(|it| it.system == system).max_by_key(|it| it.ended)?;
+            self.backups.iter().filter(|it| it.system == system).max_by_key(|it| it.finished_at)?;
         let first = self.archived_at(system, &backup.first_segment)?;
         let times = self.segments.iter().filter(|((of, _), _)| *of == system).map(|(_, at)| *at);
-        times.max().filter(|_| first.0 <= backup.ended.0 + BACKUP_SLACK_MS)
+        times.max().filter(|_| first.0 <= backup.finished_at.0 + BACKUP_SLACK_MS)
     }
 
     /// Whether the archive lists this file.
-    pub fn has(&self, system: u64, name: &str) -> bool {
+    pub fn has_segment(&self, system: u64, name: &str) -> bool {
         self.segments.contains_key(&(system, name.to_owned()))
     }
 
-    fn line(&self, system: u64, timeline: u32, live: Option<&Live>) -> Line {
-        let own =
-            live.filter(|live| live.system == system && live.timeline == timeline).map(Live::line);
+    fn timeline_history(
+        &self,
+        system: u64,
+        timeline: u32,
+        live: Option<&LiveCluster>,
+    ) -> TimelineHistory {
+        let own = live
+            .filter(|live| live.system == system && live.timeline == timeline)
+            .map(LiveCluster::timeline_history);
         let of_descendant = || {
             let mut all = self.histories.iter().filter(|((of, _), _)| *of == system);
             let ancestors = all.find_map(|(_, line)| {
                 let at = line.ancestors.iter().position(|it| it.timeline == timeline)?;
                 Some(line.ancestors[..at].to_vec())
             });
-            Line { timeline, ancestors: ancestors.unwrap_or_default() }
+            TimelineHistory { timeline, ancestors: ancestors.unwrap_or_default() }
         };
         self.histories.get(&(system, timeline)).cloned().or(own).unwrap_or_else(of_descendant)
     }
 
-    fn branch(&self, system: u64, timeline: u32, live: Option<&Live>) -> Branch {
+    fn branch(&self, system: u64, timeline: u32, live: Option<&LiveCluster>) -> TimelineBranch {
         let own = live.filter(|live| live.system == system);
         let backup = self.backups.iter().find(|it| it.system == system);
         // An upgrade keeps the size of a segment.
         let likely = live.map(|live| live.segment_bytes);
         let size = backup.or(self.backups.first()).and_then(|it| it.segment_bytes(likely));
-        let (line, size) = (self.line(system, timeline, live), size.unwrap_or(16 << 20));
-        let on = |line: &Line, name: &str| {
-            segment_of(name, size).filter(|it| line.file_of(*it, size) == name)
+        let (line, size) =
+            (self.timeline_history(system, timeline, live), size.unwrap_or(16 << 20));
+        let on = |line: &TimelineHistory, name: &str| {
+            segment_of(name, size).filter(|it| line.segment_file_name(*it, size) == name)
         };
         let archived = self.segments.keys().filter(|(of, _)| *of == system).map(|(_, name)| name);
-        let own_line = own.map(Live::line);
+        let own_line = own.map(LiveCluster::timeline_history);
         let is_current =
             |name: &&String| own_line.as_ref().is_some_and(|line| on(line, name).is_some());
         let here = own.into_iter().flat_map(|live| &live.files).filter(is_current);
@@ -203,12 +218,12 @@ impl Catalog {
             archived.clone().chain(here).filter_map(|name| on(&line, name)).collect();
         let is_own = |name: &String| timeline_of(name) == Some(timeline);
         let is_live = own.is_some_and(|live| live.timeline == timeline);
-        Branch {
+        TimelineBranch {
             system,
             segment_bytes: size,
             version: backup.map(|it| it.version).or(own.map(|live| live.version)),
-            numbers: numbers.into_iter().collect(),
-            last_own: archived
+            segment_numbers: numbers.into_iter().collect(),
+            last_own_segment: archived
                 .filter(|name| is_own(name))
                 .filter_map(|it| segment_of(it, size))
                 .max(),
@@ -219,7 +234,7 @@ impl Catalog {
     }
 
     /// Each timeline that the archive or the instance knows of, with its ancestors.
-    pub fn timelines(&self, live: Option<&Live>) -> Vec<Branch> {
+    pub fn timelines(&self, live: Option<&LiveCluster>) -> Vec<TimelineBranch> {
         let named = |(system, name): (u64, &str)| Some((system, timeline_of(name)?));
         let segments = self.segments.keys().map(|(system, name)| (*system, name.as_str()));
         let backups = self.backups.iter().map(|it| (it.system, it.first_segment.as_str()));

@@ -10,25 +10,25 @@ use std::time::{Duration, SystemTime};
 
 use regent_core::role::Lsn;
 
-use super::backup::Backup;
-use super::catalog::Catalog;
+use super::backup::ArchivedBackup;
+use super::catalog::ArchiveCatalog;
 use super::histories::BACKUP_SLACK_MS;
-use super::{LONG, SHORT};
+use super::{COMMAND_TIMEOUT, TRANSFER_TIMEOUT};
 use crate::error::DiskError;
 use crate::postgres::instance::Postgres;
-use crate::postgres::options::{Archive, Options};
+use crate::postgres::options::{Archive, PostgresOptions};
 use crate::postgres::pgdata::pg_control;
 use crate::postgres::programs::Programs;
 
 /// The name of the socket. No server of the test listens on a network.
 const PORT: u16 = 5432;
-const ARCHIVER_WITHIN: Duration = Duration::from_secs(60);
+const ARCHIVER_TIMEOUT: Duration = Duration::from_secs(60);
 const CLUSTERS: [&str; 3] = ["first", "restored", "upgraded"];
 
 /// The rule of the contract that a program has broken.
 #[derive(Debug, thiserror::Error)]
 #[error("{rule}: {why}")]
-pub struct Breach {
+pub struct ContractViolation {
     /// The rule.
     pub rule: &'static str,
     /// What the test saw.
@@ -36,10 +36,10 @@ pub struct Breach {
 }
 
 /// What the test saw instead of the expected result.
-struct Seen(String);
-type Tried<T = ()> = Result<T, Seen>;
+struct TestFailure(String);
+type TestResult<T = ()> = Result<T, TestFailure>;
 
-impl<E: std::error::Error> From<E> for Seen {
+impl<E: std::error::Error> From<E> for TestFailure {
     fn from(error: E) -> Self {
         let causes =
             std::iter::successors(Some(&error as &dyn std::error::Error), |it| it.source());
@@ -47,32 +47,32 @@ impl<E: std::error::Error> From<E> for Seen {
     }
 }
 
-fn demand(holds: bool, or: impl Into<String>) -> Tried {
-    if holds { Ok(()) } else { Err(Seen(or.into())) }
+fn ensure(holds: bool, or: impl Into<String>) -> TestResult {
+    if holds { Ok(()) } else { Err(TestFailure(or.into())) }
 }
 
-async fn rule<T>(
+async fn check_rule<T>(
     rule: &'static str,
     passed: &impl Fn(&'static str),
-    test: impl Future<Output = Tried<T>>,
-) -> Result<T, Breach> {
-    let value = Box::pin(test).await.map_err(|Seen(why)| Breach { rule, why })?;
+    test: impl Future<Output = TestResult<T>>,
+) -> Result<T, ContractViolation> {
+    let value = Box::pin(test).await.map_err(|TestFailure(why)| ContractViolation { rule, why })?;
     passed(rule);
     Ok(value)
 }
 
 /// The test's directory. A drop stops its servers, and removes it.
-struct Bench<'a> {
+struct ConformanceFixture<'a> {
     dir: PathBuf,
     archive: Archive,
-    usual: &'a Options,
+    service_options: &'a PostgresOptions,
     programs: &'a Programs,
 }
 
-impl Drop for Bench<'_> {
+impl Drop for ConformanceFixture<'_> {
     fn drop(&mut self) {
         for name in CLUSTERS {
-            let (program, before) = self.programs.line("pg_ctl");
+            let (program, before) = self.programs.command_line("pg_ctl");
             let mut stop = std::process::Command::new(program);
             stop.args(before).args(["stop", "-m", "immediate", "-D"]).arg(self.dir.join(name));
             // Most of them do not run.
@@ -91,76 +91,92 @@ impl Postgres {
         &self,
         name: &str,
         passed: impl Fn(&'static str),
-    ) -> Result<(), Breach> {
+    ) -> Result<(), ContractViolation> {
         let begun = async {
             let archive = Archive { service: name.to_owned(), ..self.archive()?.clone() };
             let (dir, programs) =
                 (std::env::temp_dir().join(name.replace('/', "_")), self.programs());
             let mkdir = ["-m700".as_ref(), dir.as_os_str()];
             run(programs, "/bin/mkdir", &mkdir).await?;
-            let bench = Bench { dir, archive, usual: &self.options, programs };
-            Ok((bench.make("first").await?, bench))
+            let bench =
+                ConformanceFixture { dir, archive, service_options: &self.options, programs };
+            Ok((bench.create_cluster("first").await?, bench))
         };
         let (system, it) =
-            rule("a temporary PostgreSQL cluster starts for the test", &passed, begun).await?;
-        rule(
+            check_rule("a temporary PostgreSQL cluster starts for the test", &passed, begun)
+                .await?;
+        check_rule(
             "`check` succeeds, and `list` shows a new archive as empty",
             &passed,
-            it.begins_empty(),
+            it.check_starts_empty(),
         )
         .await?;
-        rule("`prepare` can be repeated", &passed, it.prepares("first")).await?;
+        check_rule("`prepare` can be repeated", &passed, it.check_prepare_repeats("first")).await?;
         let listed = "`list` shows a new `backup` with its system identifier, time and LSNs";
-        let backup = rule(listed, &passed, it.backs_up("first", system)).await?;
-        let last =
-            rule("`list` shows every segment stored by `archive`", &passed, it.archives(&backup))
-                .await?;
+        let backup = check_rule(listed, &passed, it.check_backup("first", system)).await?;
+        let last = check_rule(
+            "`list` shows every segment stored by `archive`",
+            &passed,
+            it.check_archiving(&backup),
+        )
+        .await?;
         let twice = "`archive` accepts the same file twice, but rejects different content";
-        rule(twice, &passed, it.keeps_the_first(&last)).await?;
-        rule(
+        check_rule(twice, &passed, it.check_rejects_overwrite(&last)).await?;
+        check_rule(
             "`fetch` returns the stored bytes, and fails for a missing file",
             &passed,
-            it.fetches(&last),
+            it.check_fetch(&last),
         )
         .await?;
-        rule("`restore` and the fetched WAL bring the rows back", &passed, it.restores(&backup))
-            .await?;
-        rule("`list` shows the history file of a new timeline", &passed, it.lists_history(system))
-            .await?;
+        check_rule(
+            "`restore` and the fetched WAL bring the rows back",
+            &passed,
+            it.check_restore(&backup),
+        )
+        .await?;
+        check_rule(
+            "`list` shows the history file of a new timeline",
+            &passed,
+            it.check_history_listed(system),
+        )
+        .await?;
         let heir = "backups work after a major upgrade, and the old archive stays readable";
-        rule(heir, &passed, it.takes_a_second_system(&backup, &last)).await
+        check_rule(heir, &passed, it.check_second_system(&backup, &last)).await
     }
 }
 
 async fn run(programs: &Programs, program: &str, args: &[&OsStr]) -> Result<String, DiskError> {
-    let ended = programs.run(program, args, &[], "", SHORT).await?;
-    if ended.ok { Ok(ended.out.trim().to_owned()) } else { Err(ended.failure(program)) }
+    let ended = programs.run(program, args, &[], "", COMMAND_TIMEOUT).await?;
+    if ended.ok { Ok(ended.stdout.trim().to_owned()) } else { Err(ended.failure(program)) }
 }
 
-impl Bench<'_> {
-    fn options(&self, cluster: &str) -> Options {
+impl ConformanceFixture<'_> {
+    fn options(&self, cluster: &str) -> PostgresOptions {
         let (data_dir, socket_dir) = (self.dir.join(cluster), Some(self.dir.clone()));
-        Options { data_dir, socket_dir, port: PORT, ..self.usual.clone() }
+        PostgresOptions { data_dir, socket_dir, port: PORT, ..self.service_options.clone() }
     }
 
-    async fn verb(&self, cluster: &str, words: &[&OsStr]) -> Result<(), DiskError> {
-        self.archive.run(&self.options(cluster), self.programs, words, LONG).await.map(drop)
+    async fn run_backup_command(&self, cluster: &str, words: &[&OsStr]) -> Result<(), DiskError> {
+        self.archive
+            .run(&self.options(cluster), self.programs, words, TRANSFER_TIMEOUT)
+            .await
+            .map(drop)
     }
 
-    async fn list(&self) -> Tried<Catalog> {
+    async fn list(&self) -> TestResult<ArchiveCatalog> {
         let catalog = self.archive.list(&self.options("first"), self.programs).await?;
-        demand(catalog.unreadable.is_empty(), catalog.caveats().join("; "))?;
+        ensure(catalog.unreadable.is_empty(), catalog.caveats().join("; "))?;
         Ok(catalog)
     }
 
-    fn write(&self, path: &Path, bytes: &[u8]) -> Tried {
+    fn write(&self, path: &Path, bytes: &[u8]) -> TestResult {
         let owner = fs::metadata(&self.dir)?;
         fs::write(path, bytes)?;
         Ok(chown(path, Some(owner.uid()), Some(owner.gid()))?)
     }
 
     /// Makes a cluster, and returns its system identifier.
-    async fn make(&self, cluster: &str) -> Tried<u64> {
+    async fn create_cluster(&self, cluster: &str) -> TestResult<u64> {
         let options = self.options(cluster);
         let data = &options.data_dir;
         run(self.programs, "initdb", &["-kNAtrust".as_ref(), data.as_ref()]).await?;
@@ -177,7 +193,7 @@ impl Bench<'_> {
         Ok(pg_control::read(data, self.programs).await?.system_identifier)
     }
 
-    fn log(&self) -> String {
+    fn log_tail(&self) -> String {
         let log = fs::read_to_string(self.dir.join("log")).unwrap_or_default();
         let last: Vec<_> = log.lines().rev().take(6).collect();
         format!(
@@ -186,7 +202,7 @@ impl Bench<'_> {
         )
     }
 
-    async fn control(&self, cluster: &str, verb: &str) -> Tried {
+    async fn run_pg_ctl(&self, cluster: &str, verb: &str) -> TestResult {
         // By its whole path, a program gets the whole environment, which the backup program may need.
         let pg_ctl = self.programs.path("pg_ctl").display().to_string();
         let (data, log) = (self.dir.join(cluster), self.dir.join("log"));
@@ -199,203 +215,205 @@ impl Bench<'_> {
             log.as_ref(),
         ];
         let done = run(self.programs, &pg_ctl, &words).await;
-        demand(done.is_ok(), format!("pg_ctl {verb} failed; {}", self.log()))
+        ensure(done.is_ok(), format!("pg_ctl {verb} failed; {}", self.log_tail()))
     }
 
-    async fn sql(&self, text: &str) -> Tried<String> {
+    async fn sql(&self, text: &str) -> TestResult<String> {
         let port = format!("-p{PORT}");
         let words = ["-XAtq", "-dpostgres", &port, "-c", text, "-h"].map(OsStr::new);
         Ok(run(self.programs, "psql", &[&words[..], &[self.dir.as_os_str()]].concat()).await?)
     }
 
-    async fn until(&self, question: &str, or: &str) -> Tried {
+    async fn wait_until_true(&self, question: &str, or: &str) -> TestResult {
         let began = tokio::time::Instant::now();
         while self.sql(question).await? != "t" {
-            demand(began.elapsed() < ARCHIVER_WITHIN, format!("{or}; {}", self.log()))?;
+            ensure(began.elapsed() < ARCHIVER_TIMEOUT, format!("{or}; {}", self.log_tail()))?;
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         Ok(())
     }
 
     /// Ends the present segment, waits for the archiver, and returns the segment's name.
-    async fn switch(&self) -> Tried<String> {
+    async fn switch_wal_segment(&self) -> TestResult<String> {
         let name = self.sql("SELECT pg_walfile_name(pg_switch_wal()) FROM txid_current()").await?;
         let is_done =
             "SELECT count(*) = 0 FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'";
-        self.until(is_done, "`archive` does not succeed").await?;
+        self.wait_until_true(is_done, "`archive` does not succeed").await?;
         Ok(name)
     }
 
-    async fn position(&self) -> Tried<Lsn> {
+    async fn insert_lsn(&self) -> TestResult<Lsn> {
         let text = self.sql("SELECT pg_current_wal_insert_lsn()").await?;
-        text.parse().map_err(|_| Seen(format!("{text} is not a valid LSN")))
+        text.parse().map_err(|_| TestFailure(format!("{text} is not a valid LSN")))
     }
 
-    async fn begins_empty(&self) -> Tried {
-        self.verb("first", &["check".as_ref()]).await?;
+    async fn check_starts_empty(&self) -> TestResult {
+        self.run_backup_command("first", &["check".as_ref()]).await?;
         let has_some = "the archive is not empty: the program must keep a separate archive for \
             each REGENT_SERVICE";
-        demand(self.list().await?.systems().is_empty(), has_some)
+        ensure(self.list().await?.systems().is_empty(), has_some)
     }
 
-    async fn prepares(&self, cluster: &str) -> Tried {
-        self.verb(cluster, &["prepare".as_ref()]).await?;
-        Ok(self.verb(cluster, &["prepare".as_ref()]).await?)
+    async fn check_prepare_repeats(&self, cluster: &str) -> TestResult {
+        self.run_backup_command(cluster, &["prepare".as_ref()]).await?;
+        Ok(self.run_backup_command(cluster, &["prepare".as_ref()]).await?)
     }
 
-    async fn backs_up(&self, cluster: &str, system: u64) -> Tried<Backup> {
+    async fn check_backup(&self, cluster: &str, system: u64) -> TestResult<ArchivedBackup> {
         let now = || SystemTime::UNIX_EPOCH.elapsed().map(|it| it.as_millis() as u64);
-        self.control(cluster, "start").await?;
+        self.run_pg_ctl(cluster, "start").await?;
         self.sql("CREATE TABLE t AS SELECT 1 AS n").await?;
-        let (before, began) = (self.position().await?, now()?);
-        self.verb(cluster, &["backup".as_ref()]).await?;
-        let (after, ended) = (self.position().await?, now()?);
+        let (before, began) = (self.insert_lsn().await?, now()?);
+        self.run_backup_command(cluster, &["backup".as_ref()]).await?;
+        let (after, ended) = (self.insert_lsn().await?, now()?);
         let catalog = self.list().await?;
         let found = catalog.backups.iter().find(|it| it.system == system).cloned();
-        let it =
-            found.ok_or(Seen(format!("no backup with system identifier {system} is listed")))?;
+        let it = found
+            .ok_or(TestFailure(format!("no backup with system identifier {system} is listed")))?;
         let version = self.programs.version;
-        demand(
+        ensure(
             it.version == version,
             format!("the listed version is {}, but should be {version}", it.version),
         )?;
-        let is_timely = (began - 1_000..ended + BACKUP_SLACK_MS).contains(&it.ended.0);
-        demand(
+        let is_timely = (began - 1_000..ended + BACKUP_SLACK_MS).contains(&it.finished_at.0);
+        ensure(
             is_timely,
             format!(
                 "the listed time is {}, but should be close to {}",
-                it.ended.0 / 1_000,
+                it.finished_at.0 / 1_000,
                 ended / 1_000
             ),
         )?;
         let are_inside = before <= it.start && it.start <= it.stop && it.stop <= after;
-        demand(
+        ensure(
             are_inside,
             format!(
                 "the listed LSN range {} to {} is outside {before} to {after}",
                 it.start, it.stop
             ),
         )?;
-        demand(
+        ensure(
             it.segment_bytes(None).is_some(),
             "the listed first WAL segment does not contain the backup's start LSN",
         )?;
-        demand(
-            it.space_count == 0,
+        ensure(
+            it.tablespace_count == 0,
             "the backup is listed with a tablespace, but the cluster has none",
         )?;
-        demand(
+        ensure(
             it.bytes > 10 << 20,
             format!("the listed size of {} bytes is less than a restore needs", it.bytes),
         )?;
-        demand(
-            catalog.has(system, &it.first_segment),
+        ensure(
+            catalog.has_segment(system, &it.first_segment),
             "`backup` ended before its WAL was archived",
         )?;
         Ok(it)
     }
 
     /// Returns the last segment.
-    async fn archives(&self, backup: &Backup) -> Tried<String> {
+    async fn check_archiving(&self, backup: &ArchivedBackup) -> TestResult<String> {
         self.sql("INSERT INTO t VALUES (2)").await?;
-        let (last, catalog) = (self.switch().await?, self.list().await?);
+        let (last, catalog) = (self.switch_wal_segment().await?, self.list().await?);
         let names = self.sql("SELECT name FROM pg_ls_waldir() WHERE length(name) = 24").await?;
         for name in names.lines().filter(|name| (&*backup.first_segment..=&*last).contains(name)) {
             let at = catalog
                 .archived_at(backup.system, name)
-                .ok_or(Seen(format!("`list` does not show {name}")))?;
-            let is_timely = at.0.abs_diff(backup.ended.0) < SHORT.as_millis() as u64;
-            demand(is_timely, format!("{name} is listed with the wrong time {}", at.0 / 1_000))?;
+                .ok_or(TestFailure(format!("`list` does not show {name}")))?;
+            let is_timely =
+                at.0.abs_diff(backup.finished_at.0) < COMMAND_TIMEOUT.as_millis() as u64;
+            ensure(is_timely, format!("{name} is listed with the wrong time {}", at.0 / 1_000))?;
         }
         Ok(last)
     }
 
-    fn segment(&self, name: &str) -> PathBuf {
+    fn segment_path(&self, name: &str) -> PathBuf {
         self.dir.join("first/pg_wal").join(name)
     }
 
-    async fn keeps_the_first(&self, name: &str) -> Tried {
-        let (own, other) = (self.segment(name), self.dir.join(name));
-        self.verb("first", &["archive".as_ref(), own.as_ref()]).await?;
+    async fn check_rejects_overwrite(&self, name: &str) -> TestResult {
+        let (own, other) = (self.segment_path(name), self.dir.join(name));
+        self.run_backup_command("first", &["archive".as_ref(), own.as_ref()]).await?;
         let mut bytes = fs::read(own)?;
         bytes.iter_mut().rev().take(1).for_each(|byte| *byte ^= 1);
         self.write(&other, &bytes)?;
-        let is_refused = self.verb("first", &["archive".as_ref(), other.as_ref()]).await.is_err();
-        demand(is_refused, "`archive` accepted a modified copy of an archived segment")
+        let is_refused =
+            self.run_backup_command("first", &["archive".as_ref(), other.as_ref()]).await.is_err();
+        ensure(is_refused, "`archive` accepted a modified copy of an archived segment")
     }
 
-    async fn fetches(&self, name: &str) -> Tried {
+    async fn check_fetch(&self, name: &str) -> TestResult {
         let (options, to) = (self.options("first"), self.dir.join("fetched"));
         self.archive.fetch(&options, self.programs, name, &to).await?;
-        demand(
-            fs::read(&to)? == fs::read(self.segment(name))?,
+        ensure(
+            fs::read(&to)? == fs::read(self.segment_path(name))?,
             format!("the content of {name} has changed in the archive"),
         )?;
         fs::remove_file(&to)?;
         // A standby archives the end of its old timeline under such a name.
         let (missing, partial) =
             ("0000000100000000000000F0", self.dir.join("0000000100000000000000F0.partial"));
-        self.write(&partial, &fs::read(self.segment(name))?)?;
-        self.verb("first", &["archive".as_ref(), partial.as_ref()]).await?;
+        self.write(&partial, &fs::read(self.segment_path(name))?)?;
+        self.run_backup_command("first", &["archive".as_ref(), partial.as_ref()]).await?;
         let is_refused = self.archive.fetch(&options, self.programs, missing, &to).await.is_err();
-        demand(
+        ensure(
             is_refused,
             format!("`fetch` returned {missing}, although the archive has only its .partial file"),
         )
     }
 
-    async fn restores(&self, backup: &Backup) -> Tried {
-        self.control("first", "stop").await?;
+    async fn check_restore(&self, backup: &ArchivedBackup) -> TestResult {
+        self.run_pg_ctl("first", "stop").await?;
         let data = self.dir.join("restored");
         run(self.programs, "/bin/mkdir", &["-m700".as_ref(), data.as_ref()]).await?;
         self.archive.restore(&self.options("restored"), self.programs, &backup.id).await?;
-        demand(data.join("backup_label").exists(), "the restored directory has no backup_label")?;
+        ensure(data.join("backup_label").exists(), "the restored directory has no backup_label")?;
         let automatic = fs::read_to_string(data.join("postgresql.auto.conf")).unwrap_or_default();
         // Regent writes `recovery.signal` itself.
         let has_signal = data.join("standby.signal").exists();
         let has_setting = automatic.contains("recovery_") || automatic.contains("restore_command");
-        demand(
+        ensure(
             !has_signal && !has_setting,
             "`restore` must not write recovery settings, but it did",
         )?;
         self.write(&data.join("recovery.signal"), b"")?;
-        self.control("restored", "start").await?;
-        self.until(
+        self.run_pg_ctl("restored", "start").await?;
+        self.wait_until_true(
             "SELECT NOT pg_is_in_recovery()",
             "recovery of the restored data does not finish",
         )
         .await?;
-        demand(
+        ensure(
             self.sql("SELECT count(*) FROM t").await? == "2",
             "a row written after the backup is missing",
         )
     }
 
-    async fn lists_history(&self, system: u64) -> Tried {
-        self.switch().await?;
+    async fn check_history_listed(&self, system: u64) -> TestResult {
+        self.switch_wal_segment().await?;
         let catalog = self.list().await?;
         let line = catalog
             .histories
             .get(&(system, 2))
-            .ok_or(Seen("`list` does not show 00000002.history".into()))?;
-        demand(
+            .ok_or(TestFailure("`list` does not show 00000002.history".into()))?;
+        ensure(
             line.ancestors.len() == 1,
             "the listed text of 00000002.history does not show exactly one timeline switch",
         )
     }
 
-    async fn takes_a_second_system(&self, old: &Backup, last: &str) -> Tried {
-        self.control("restored", "stop").await?;
-        let system = self.make("upgraded").await?;
-        self.verb("upgraded", &["check".as_ref()]).await?;
-        self.prepares("upgraded").await?;
-        self.backs_up("upgraded", system).await?;
+    async fn check_second_system(&self, old: &ArchivedBackup, last: &str) -> TestResult {
+        self.run_pg_ctl("restored", "stop").await?;
+        let system = self.create_cluster("upgraded").await?;
+        self.run_backup_command("upgraded", &["check".as_ref()]).await?;
+        self.check_prepare_repeats("upgraded").await?;
+        self.check_backup("upgraded", system).await?;
         let (catalog, to) = (self.list().await?, self.dir.join("fetched"));
         // Retention may have removed the old backup.
         if catalog.backups.iter().any(|it| it.system == old.system) {
             self.archive.fetch(&self.options("first"), self.programs, last, &to).await?;
-            demand(
-                fs::read(to)? == fs::read(self.segment(last))?,
+            ensure(
+                fs::read(to)? == fs::read(self.segment_path(last))?,
                 format!("the fetched {last} differs from the original"),
             )?;
         }

@@ -22,24 +22,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use regent_core::limits::MAX_SKIPPED_TIMELINES;
 
 use super::backup::{segment_of, timeline_of};
-use super::catalog::{Catalog, Live};
-use super::route::Route;
-use crate::postgres::wal::timeline_history::Line;
+use super::catalog::{ArchiveCatalog, LiveCluster};
+use super::route::RestoreRoute;
+use crate::postgres::wal::timeline_history::TimelineHistory;
 
 /// By timeline: the first segment from which the archive's files are not those of the service.
-pub(super) type Conflicts = BTreeMap<u32, u64>;
+pub(super) type WalConflicts = BTreeMap<u32, u64>;
 
 /// What the service knows about a timeline of its archive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Finding {
+pub(super) struct TimelineFinding {
     /// The first conflicting segment, if the service's own history has the same timeline number.
     pub conflict_from: Option<u64>,
-    pub kind: Kind,
+    pub kind: TimelineWriter,
 }
 
 /// Who has written a timeline, or its conflicting segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum TimelineWriter {
     /// Another server.
     #[default]
     Foreign,
@@ -49,9 +49,9 @@ pub(super) enum Kind {
     Own,
 }
 
-impl Kind {
+impl TimelineWriter {
     /// Its stored form.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Foreign => "foreign",
             Self::Acknowledged => "acknowledged",
@@ -60,43 +60,49 @@ impl Kind {
     }
 
     /// A word of a later release is reported.
-    pub fn from_word(word: &str) -> Self {
-        [Self::Acknowledged, Self::Own].into_iter().find(|it| it.word() == word).unwrap_or_default()
+    pub fn from_stored(word: &str) -> Self {
+        [Self::Acknowledged, Self::Own]
+            .into_iter()
+            .find(|it| it.as_str() == word)
+            .unwrap_or_default()
     }
 }
 
 /// By timeline.
-pub(super) type Findings = BTreeMap<u32, Finding>;
+pub(super) type TimelineFindings = BTreeMap<u32, TimelineFinding>;
 
 /// The conflicts among the findings. An acknowledgement does not make the files usable.
-pub(super) fn conflicts(findings: &Findings) -> Conflicts {
+pub(super) fn conflicts(findings: &TimelineFindings) -> WalConflicts {
     findings.iter().filter_map(|(timeline, it)| Some((*timeline, it.conflict_from?))).collect()
 }
 
 /// Marks the foreign WAL as acknowledged by an operator.
-pub(super) fn acknowledge(findings: &mut Findings) {
-    for finding in findings.values_mut().filter(|it| it.kind == Kind::Foreign) {
-        finding.kind = Kind::Acknowledged;
+pub(super) fn acknowledge(findings: &mut TimelineFindings) {
+    for finding in findings.values_mut().filter(|it| it.kind == TimelineWriter::Foreign) {
+        finding.kind = TimelineWriter::Acknowledged;
     }
 }
 
 /// Adds that the archive has other content from the segment `first` on. Returns whether that is new.
-pub(super) fn add_conflict(findings: &mut Findings, timeline: u32, first: u64) -> bool {
+pub(super) fn add_conflict(findings: &mut TimelineFindings, timeline: u32, first: u64) -> bool {
     let known = findings.get(&timeline).and_then(|it| it.conflict_from);
     let is_new = known.is_none_or(|known| first < known);
     if is_new {
-        findings.insert(timeline, Finding { conflict_from: Some(first), kind: Kind::Foreign });
+        findings.insert(
+            timeline,
+            TimelineFinding { conflict_from: Some(first), kind: TimelineWriter::Foreign },
+        );
     }
     is_new
 }
 
 /// Whether the segment of this name is among the conflicts.
-pub(super) fn is_conflict(conflicts: &Conflicts, name: &str, segment_bytes: u64) -> bool {
+pub(super) fn is_conflict(conflicts: &WalConflicts, name: &str, segment_bytes: u64) -> bool {
     let first = timeline_of(name).and_then(|timeline| conflicts.get(&timeline));
     first.zip(segment_of(name, segment_bytes)).is_some_and(|(first, number)| number >= *first)
 }
 
-impl Catalog {
+impl ArchiveCatalog {
     /// The timelines of a system that have a segment or a history file.
     pub(super) fn timeline_numbers(&self, system: u64) -> BTreeSet<u32> {
         let segments = self.segments.keys().filter(|(of, _)| *of == system);
@@ -108,13 +114,13 @@ impl Catalog {
     }
 
     /// The timeline that the next promotion must exceed (D9).
-    pub(super) fn highest_timeline(&self, live: &Live) -> Option<u32> {
+    pub(super) fn highest_timeline(&self, live: &LiveCluster) -> Option<u32> {
         let limit = live.timeline.saturating_add(MAX_SKIPPED_TIMELINES);
         self.timeline_numbers(live.system).range(..=limit).next_back().copied()
     }
 
     /// The timelines of `line` that begin at another position in the archive's history file of that number.
-    pub(super) fn reused_timelines(&self, system: u64, line: &Line) -> Conflicts {
+    pub(super) fn reused_timelines(&self, system: u64, line: &TimelineHistory) -> WalConflicts {
         let children = line.ancestors.iter().skip(1).map(|it| it.timeline).chain([line.timeline]);
         let differs = |(timeline, fork): &(u32, _)| {
             let archived = self.histories.get(&(system, *timeline));
@@ -124,10 +130,10 @@ impl Catalog {
     }
 
     /// The archive without the conflicting segments, and without the backups that need them.
-    pub(super) fn without(
+    pub(super) fn without_conflicts(
         mut self,
         system: u64,
-        conflicts: &Conflicts,
+        conflicts: &WalConflicts,
         segment_bytes: u64,
     ) -> Self {
         self.segments
@@ -141,37 +147,42 @@ impl Catalog {
     }
 
     /// The archive without the files that another server has stored under a timeline number of `line`.
-    pub fn without_reused_timelines(self, system: u64, line: &Line) -> Self {
+    pub fn without_reused_timelines(self, system: u64, line: &TimelineHistory) -> Self {
         let reused = self.reused_timelines(system, line);
         // These conflicts cover whole timelines, so the size of a segment does not matter.
-        self.without(system, &reused, 16 << 20)
+        self.without_conflicts(system, &reused, 16 << 20)
     }
 
     /// The findings that `known` lacks. `abandoned` has the timelines of the data that cutovers have kept.
     pub(super) fn new_findings(
         &self,
-        live: &Live,
-        known: &Findings,
+        live: &LiveCluster,
+        known: &TimelineFindings,
         abandoned: &BTreeSet<u32>,
-    ) -> Findings {
-        let line = live.line();
+    ) -> TimelineFindings {
+        let line = live.timeline_history();
         // When this timeline was recorded, the archive had the service's lower ones already.
-        let surveyed = known.range(..=live.timeline).rev().find(|(_, it)| it.kind == Kind::Own);
-        let may_be_own = surveyed.map_or(0, |(timeline, _)| *timeline)..=live.timeline;
+        let newest_own =
+            known.range(..=live.timeline).rev().find(|(_, it)| it.kind == TimelineWriter::Own);
+        let may_be_own = newest_own.map_or(0, |(timeline, _)| *timeline)..=live.timeline;
         let listed = self.timeline_numbers(live.system).into_iter().map(|timeline| {
             let is_own = may_be_own.contains(&timeline)
                 || abandoned.contains(&timeline)
                 || line.ancestors.iter().any(|it| it.timeline == timeline);
-            let kind = if is_own { Kind::Own } else { Kind::Foreign };
-            (timeline, Finding { conflict_from: None, kind })
+            let kind = if is_own { TimelineWriter::Own } else { TimelineWriter::Foreign };
+            (timeline, TimelineFinding { conflict_from: None, kind })
         });
         // A partial list may lack some of the service's own timelines, which would seem to appear later.
-        let listed = listed.filter(|(_, it)| it.kind != Kind::Own || self.unreadable.is_empty());
+        let listed =
+            listed.filter(|(_, it)| it.kind != TimelineWriter::Own || self.unreadable.is_empty());
         let reused = self.reused_timelines(live.system, &line).into_iter();
         let reused = reused.map(|(timeline, first)| {
-            (timeline, Finding { conflict_from: Some(first), kind: Kind::Foreign })
+            (
+                timeline,
+                TimelineFinding { conflict_from: Some(first), kind: TimelineWriter::Foreign },
+            )
         });
-        let is_new = |(timeline, found): &(u32, Finding)| {
+        let is_new = |(timeline, found): &(u32, TimelineFinding)| {
             let known = known.get(timeline);
             known.is_none_or(|it| it.conflict_from.is_none() && found.conflict_from.is_some())
         };
@@ -179,7 +190,11 @@ impl Catalog {
     }
 
     /// The detail of the condition `archive_foreign`; `None`: there is nothing to report.
-    pub(super) fn describe_findings(&self, live: &Live, findings: &Findings) -> Option<String> {
+    pub(super) fn describe_findings(
+        &self,
+        live: &LiveCluster,
+        findings: &TimelineFindings,
+    ) -> Option<String> {
         if findings.get(&live.timeline).is_some_and(|it| it.conflict_from.is_some()) {
             return Some(format!(
                 "another server has archived different WAL on the primary's timeline {}, so new \
@@ -188,9 +203,9 @@ impl Catalog {
             ));
         }
         let listed = self.timeline_numbers(live.system);
-        let open = findings
-            .iter()
-            .filter(|(timeline, it)| it.kind == Kind::Foreign && listed.contains(timeline));
+        let open = findings.iter().filter(|(timeline, it)| {
+            it.kind == TimelineWriter::Foreign && listed.contains(timeline)
+        });
         let (timeline, finding) = open.max_by_key(|(_, it)| it.conflict_from.is_some())?;
         Some(match finding.conflict_from {
             Some(_) => format!(
@@ -206,22 +221,27 @@ impl Catalog {
 
     /// Keeps the route from replaying another server's WAL under the names of its own history. `own` is the
     /// instance's data, unless an operator has chosen the history.
-    pub(super) fn refuse_reused(
+    pub(super) fn reject_reused_timelines(
         &self,
-        route: &mut Route,
-        own: Option<&Live>,
+        route: &mut RestoreRoute,
+        own: Option<&LiveCluster>,
     ) -> Result<(), String> {
         let (system, line) = (route.backup.system, &route.line);
         let own = own.filter(|it| it.system == system && it.timeline == line.timeline);
         let mut reused = self.reused_timelines(system, line);
-        reused.extend(own.iter().flat_map(|it| self.reused_timelines(system, &it.line())));
-        refuse(route, &reused)
+        reused.extend(
+            own.iter().flat_map(|it| self.reused_timelines(system, &it.timeline_history())),
+        );
+        reject_conflicts(route, &reused)
     }
 }
 
 /// Keeps the route from replaying a conflicting segment.
-pub(super) fn refuse(route: &mut Route, conflicts: &Conflicts) -> Result<(), String> {
-    end_before(route, conflicts, |name| {
+pub(super) fn reject_conflicts(
+    route: &mut RestoreRoute,
+    conflicts: &WalConflicts,
+) -> Result<(), String> {
+    truncate_before_foreign(route, conflicts, |name| {
         format!(
             "WAL segment {name} in the archive was written by another server. Choose an earlier \
              target time, or a time after a later backup"
@@ -230,16 +250,20 @@ pub(super) fn refuse(route: &mut Route, conflicts: &Conflicts) -> Result<(), Str
 }
 
 /// Keeps the route from following a timeline that another server has begun.
-pub(super) fn refuse_timelines(route: &mut Route, findings: &Findings) -> Result<(), String> {
-    let others =
-        findings.iter().filter(|(_, it)| it.conflict_from.is_none() && it.kind != Kind::Own);
-    let others: Conflicts = others.map(|(timeline, _)| (*timeline, 0)).collect();
+pub(super) fn reject_foreign_timelines(
+    route: &mut RestoreRoute,
+    findings: &TimelineFindings,
+) -> Result<(), String> {
+    let others = findings
+        .iter()
+        .filter(|(_, it)| it.conflict_from.is_none() && it.kind != TimelineWriter::Own);
+    let others: WalConflicts = others.map(|(timeline, _)| (*timeline, 0)).collect();
     // A foreign ancestor of the service's own timeline is one that an operator has chosen for a restore.
     let timeline = route.line.timeline;
     if !others.contains_key(&timeline) {
         return Ok(());
     }
-    end_before(route, &others, |_| {
+    truncate_before_foreign(route, &others, |_| {
         format!(
             "the target time is on timeline {timeline}, which another server wrote. Choose a \
              timeline with --timeline"
@@ -250,13 +274,14 @@ pub(super) fn refuse_timelines(route: &mut Route, findings: &Findings) -> Result
 /// Ends the route before its first segment that is among `foreign`, and fails if the target is known to need
 /// that segment. Only the replay finds out whether it needs a later segment than the route has estimated, so
 /// the route keeps the refusal.
-fn end_before(
-    route: &mut Route,
-    foreign: &Conflicts,
+fn truncate_before_foreign(
+    route: &mut RestoreRoute,
+    foreign: &WalConflicts,
     refusal: impl FnOnce(&str) -> String,
 ) -> Result<(), String> {
     let ((first, last), size) = (route.segments, route.segment_bytes);
-    let mut names = (first..=route.last_archived).map(|it| (it, route.line.file_of(it, size)));
+    let mut names =
+        (first..=route.last_archived).map(|it| (it, route.line.segment_file_name(it, size)));
     let Some((number, name)) = names.find(|(_, name)| is_conflict(foreign, name, size)) else {
         return Ok(());
     };
@@ -266,6 +291,6 @@ fn end_before(
     }
     route.last_archived = number - 1;
     route.segments.1 = last.min(route.last_archived);
-    route.foreign_after = Some(refusal(&name));
+    route.foreign_wal_error = Some(refusal(&name));
     Ok(())
 }

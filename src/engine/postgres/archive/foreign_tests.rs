@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 
 use regent_core::time::WallMs;
 
-use super::catalog::Live;
-use super::foreign::{Findings, Kind, acknowledge, conflicts, refuse_timelines};
-use super::route::Wanted;
+use super::catalog::LiveCluster;
+use super::foreign::{
+    TimelineFindings, TimelineWriter, acknowledge, conflicts, reject_foreign_timelines,
+};
+use super::route::RestoreTargetSpec;
 use super::tests::{FAILOVER, catalog, find, route};
 
 /// A copy was restored to second 250, and has run beside the service of [`FAILOVER`] since second 420.
@@ -21,22 +23,28 @@ wal 7 000000040000000000000007 740 710 720
 wal 7 000000040000000000000008 750 730 740
 wal 7 000000050000000000000009 900 stop 800 810 890";
 
-fn live(timeline: u32, history: &str) -> Live {
+fn live(timeline: u32, history: &str) -> LiveCluster {
     let histories = [(timeline, history.to_owned())].into();
-    Live { system: 7, timeline, segment_bytes: 16 << 20, histories, ..Live::default() }
+    LiveCluster {
+        system: 7,
+        timeline,
+        segment_bytes: 16 << 20,
+        histories,
+        ..LiveCluster::default()
+    }
 }
 
-fn foreign(findings: &Findings) -> Vec<u32> {
+fn foreign(findings: &TimelineFindings) -> Vec<u32> {
     findings
         .iter()
-        .filter(|(_, it)| it.kind == Kind::Foreign)
+        .filter(|(_, it)| it.kind == TimelineWriter::Foreign)
         .map(|(timeline, _)| *timeline)
         .collect()
 }
 
 /// The findings after successive surveys, each of one list by one primary.
-fn surveyed(surveys: &[(&str, &Live)]) -> Findings {
-    surveys.iter().fold(Findings::new(), |mut known, (list, live)| {
+fn surveyed(surveys: &[(&str, &LiveCluster)]) -> TimelineFindings {
+    surveys.iter().fold(TimelineFindings::new(), |mut known, (list, live)| {
         known.extend(catalog(list).new_findings(live, &known, &BTreeSet::new()));
         known
     })
@@ -91,16 +99,16 @@ fn a_foreign_timeline_is_reported_beyond_the_next_promotion_until_it_is_accepted
     let (archive, none) = (catalog(&format!("{FAILOVER}\n{COPY}")), BTreeSet::new());
     let (before, after) = (live(3, "1 0/5000100"), live(5, "1 0/5000100\n3 0/7000100"));
     assert_eq!(archive.highest_timeline(&before), Some(4));
-    let mut findings = archive.new_findings(&before, &Findings::new(), &none);
+    let mut findings = archive.new_findings(&before, &TimelineFindings::new(), &none);
     assert_eq!(foreign(&findings), [4]);
-    assert_eq!(archive.new_findings(&after, &findings, &none), Findings::new());
+    assert_eq!(archive.new_findings(&after, &findings, &none), TimelineFindings::new());
     let detail = archive.describe_findings(&after, &findings).expect("a condition");
     assert!(detail.contains("has written timeline 4"), "{detail}");
     assert_eq!(catalog(FAILOVER).describe_findings(&after, &findings), None, "it has expired");
     acknowledge(&mut findings);
     assert_eq!(archive.describe_findings(&after, &findings), None);
 
-    let after_back = archive.new_findings(&before, &Findings::new(), &[4].into());
+    let after_back = archive.new_findings(&before, &TimelineFindings::new(), &[4].into());
     assert_eq!(archive.describe_findings(&before, &after_back), None);
 }
 
@@ -108,20 +116,22 @@ fn a_foreign_timeline_is_reported_beyond_the_next_promotion_until_it_is_accepted
 fn a_timeline_that_two_servers_have_used_ends_the_window_and_is_never_replayed() {
     let text = format!("{FAILOVER}\n{COPY}\n{FIVE}");
     let (archive, five) = (catalog(&text), live(5, &format!("{OWN_FOUR}\n4 0/9000100")));
-    let findings = archive.new_findings(&five, &Findings::new(), &BTreeSet::new());
+    let findings = archive.new_findings(&five, &TimelineFindings::new(), &BTreeSet::new());
     assert!(
         archive.describe_findings(&five, &findings).expect("one").contains("cannot be restored")
     );
     assert_eq!(archive.coverage(&five, 10).gap, None, "the names alone look complete");
-    let own = archive.clone().without(7, &conflicts(&findings), 16 << 20).coverage(&five, 10);
+    let own =
+        archive.clone().without_conflicts(7, &conflicts(&findings), 16 << 20).coverage(&five, 10);
     assert_eq!(own.gap.as_deref(), Some("000000040000000000000007"));
     assert!(own.restorable.windows.iter().all(|(_, to)| to.0 <= 590_000), "{own:?}");
 
-    let is_refused = |to_s: u64, history: &str, own: Option<&Live>| {
+    let is_refused = |to_s: u64, history: &str, own: Option<&LiveCluster>| {
         let (to, history) = (Some(WallMs(to_s * 1_000)), history.parse().ok());
         let mut found =
-            find(&text, Wanted { to, history, ..Wanted::default() }, None).expect("a way");
-        archive.refuse_reused(&mut found, own).is_err()
+            find(&text, RestoreTargetSpec { to, history, ..RestoreTargetSpec::default() }, None)
+                .expect("a way");
+        archive.reject_reused_timelines(&mut found, own).is_err()
     };
     assert!(is_refused(850, "5", None) && !is_refused(150, "5", None));
     assert!(is_refused(460, "4", Some(&live(4, OWN_FOUR))) && !is_refused(460, "4", None));
@@ -130,10 +140,10 @@ fn a_timeline_that_two_servers_have_used_ends_the_window_and_is_never_replayed()
 #[test]
 fn a_restore_refuses_a_foreign_timeline_also_after_it_is_acknowledged() {
     let (text, three) = (format!("{FAILOVER}\n{COPY}"), live(3, "1 0/5000100"));
-    let refusal = |to_s: u64, findings: &Findings| {
+    let refusal = |to_s: u64, findings: &TimelineFindings| {
         let (to, history) = (Some(WallMs(to_s * 1_000)), "4".parse().ok());
-        let wanted = Wanted { to, history, ..Wanted::default() };
-        refuse_timelines(&mut find(&text, wanted, None).expect("a route"), findings).err()
+        let wanted = RestoreTargetSpec { to, history, ..RestoreTargetSpec::default() };
+        reject_foreign_timelines(&mut find(&text, wanted, None).expect("a route"), findings).err()
     };
     let mut findings = surveyed(&[(&text, &three)]);
     assert!(refusal(625, &findings).is_some_and(|why| why.contains("timeline 4")));
@@ -141,7 +151,7 @@ fn a_restore_refuses_a_foreign_timeline_also_after_it_is_acknowledged() {
     assert!(refusal(625, &findings).is_some(), "acknowledged");
     assert_eq!(refusal(150, &findings), None, "before the fork, the WAL is the service's");
 
-    let mut after_back = catalog(&text).new_findings(&three, &Findings::new(), &[4].into());
+    let mut after_back = catalog(&text).new_findings(&three, &TimelineFindings::new(), &[4].into());
     acknowledge(&mut after_back);
     assert_eq!(refusal(625, &after_back), None);
 }

@@ -6,13 +6,13 @@
 //! not decide, an operator does.
 
 use async_trait::async_trait;
-use regent_core::calendar::utc;
-use regent_core::cutover::History;
+use regent_core::calendar::format_utc;
+use regent_core::cutover::ArchiveHistory;
 use regent_core::time::WallMs;
 
-use super::backup::Backup;
+use super::backup::ArchivedBackup;
 use crate::postgres::times;
-use crate::postgres::wal::timeline_history::Line;
+use crate::postgres::wal::timeline_history::TimelineHistory;
 
 /// The end of a backup is rounded to seconds, and follows the last commit in it.
 pub(super) const BACKUP_SLACK_MS: u64 = 60_000;
@@ -34,16 +34,16 @@ const STOPPED_FOR_MS: u64 = 360_000;
 
 /// A timeline with its ancestors.
 #[derive(Clone, Debug)]
-pub(in crate::postgres) struct Branch {
+pub(in crate::postgres) struct TimelineBranch {
     pub system: u64,
-    pub line: Line,
+    pub line: TimelineHistory,
     pub segment_bytes: u64,
     /// Its major version, if a backup or the instance tells.
     pub version: Option<u32>,
     /// The segments of the line that the archive or the instance has, in order.
-    pub numbers: Vec<u64>,
+    pub segment_numbers: Vec<u64>,
     /// The last archived segment of the timeline itself.
-    pub last_own: Option<u64>,
+    pub last_own_segment: Option<u64>,
     /// The instance's own data is on this timeline.
     pub is_live: bool,
     /// When the newest segment of its system was archived, if the times of the files can be trusted.
@@ -52,34 +52,38 @@ pub(in crate::postgres) struct Branch {
 
 /// An instant as RFC 3339 with microseconds. Its text sorts as its time does.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Time(pub String);
+pub(super) struct WalTimestamp(pub String);
 
 /// A record of the WAL that tells when a server ran.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Mark {
+pub(super) enum WalEvent {
     /// A transaction ended.
-    Commit(Time),
+    Commit(WalTimestamp),
     /// The server stopped, or ended its recovery.
     Stop,
     /// Follows a [`Mark::Stop`]: a standby was promoted to this timeline. A restore writes no such mark.
-    Promotion(u32, Time),
+    Promotion(u32, WalTimestamp),
     /// Records cannot be read here.
     Hole,
 }
 
 /// Reads segments.
 #[async_trait]
-pub(super) trait Reader: Send {
+pub(super) trait WalEventReader: Send {
     /// The marks of one segment of a branch.
-    async fn marks(&mut self, branch: &Branch, number: u64) -> Result<Vec<Mark>, String>;
+    async fn read_events(
+        &mut self,
+        branch: &TimelineBranch,
+        number: u64,
+    ) -> Result<Vec<WalEvent>, String>;
 }
 
 /// A history around a moment.
 #[derive(Clone, Debug, Default)]
-struct Activity {
+struct BranchActivity {
     /// The last commit up to the moment, and the first one after it.
-    before: Option<Time>,
-    after: Option<Time>,
+    before: Option<WalTimestamp>,
+    after: Option<WalTimestamp>,
     /// Between these two.
     has_stop: bool,
     has_hole: bool,
@@ -88,29 +92,29 @@ struct Activity {
     /// its former history.
     is_brief: bool,
     /// The marks that follow `after` in its segment, and the place of the next segment in `numbers`.
-    rest: (Vec<Mark>, usize),
+    remaining: (Vec<WalEvent>, usize),
 }
 
-impl From<WallMs> for Time {
+impl From<WallMs> for WalTimestamp {
     fn from(at: WallMs) -> Self {
-        Self(utc(at).replace('Z', "000Z"))
+        Self(format_utc(at).replace('Z', "000Z"))
     }
 }
 
-impl Activity {
+impl BranchActivity {
     /// Whether one server committed before the moment and after it.
-    fn ran(&self) -> bool {
+    fn was_running(&self) -> bool {
         self.before.is_some() && self.after.is_some() && !self.has_stop && !self.has_hole
     }
 }
 
-impl Branch {
+impl TimelineBranch {
     fn has_wal(&self) -> bool {
-        self.last_own.is_some() || self.is_live
+        self.last_own_segment.is_some() || self.is_live
     }
 
     /// `initdb` puts its time into the upper half of a system identifier.
-    fn born(&self) -> WallMs {
+    fn created_at(&self) -> WallMs {
         WallMs((self.system >> 32) * 1_000)
     }
 
@@ -125,18 +129,19 @@ impl Branch {
         let continues = |other: &Self| {
             let fork = other.line.ancestors.iter().find(|it| it.timeline == self.line.timeline);
             fork.is_some_and(|it| {
-                self.last_own.is_none_or(|last| last < it.end.0 / self.segment_bytes)
+                self.last_own_segment.is_none_or(|last| last < it.end.0 / self.segment_bytes)
             })
         };
-        !self.is_live && (self.numbers.is_empty() && !self.has_wal() || same.any(continues))
+        !self.is_live && (self.segment_numbers.is_empty() && !self.has_wal() || same.any(continues))
     }
 
     /// Whether the service has left this branch's system for that of `winner`. It judges a system whose WAL
     /// cannot be read, as on a host with one version of PostgreSQL. The order of the systems proves nothing,
     /// because `database back` returns to the older one. But the agent then takes a backup.
-    fn was_left_for(&self, winner: &Self, backups: &[Backup]) -> bool {
-        let newest =
-            |of: &Self| backups.iter().filter(|it| it.system == of.system).map(|it| it.ended).max();
+    fn was_left_for(&self, winner: &Self, backups: &[ArchivedBackup]) -> bool {
+        let newest = |of: &Self| {
+            backups.iter().filter(|it| it.system == of.system).map(|it| it.finished_at).max()
+        };
         let times = self.last_archived_at.zip(winner.last_archived_at);
         let is_older = match newest(self) {
             Some(own) => Some(own) < newest(winner),
@@ -146,29 +151,32 @@ impl Branch {
     }
 
     /// Its name for `--timeline`.
-    fn name(&self, all: &[Self]) -> History {
+    fn name(&self, all: &[Self]) -> ArchiveHistory {
         let system = all.iter().any(|it| it.system != self.system).then_some(self.system);
-        History { system, timeline: self.line.timeline }
+        ArchiveHistory { system, timeline: self.line.timeline }
     }
 
     /// Finds the segment with the last commit up to `to`, and reads on from there. Most branches end before
     /// the moment, so the search begins at the end.
     async fn activity(
         &self,
-        to: Option<&Time>,
-        reader: &mut dyn Reader,
-    ) -> Result<Activity, String> {
-        let is_before = |time: &Time| to.is_none_or(|to| time <= to);
-        let (mut low, mut high, mut found) = (0, self.numbers.len(), 0);
+        to: Option<&WalTimestamp>,
+        reader: &mut dyn WalEventReader,
+    ) -> Result<BranchActivity, String> {
+        let is_before = |time: &WalTimestamp| to.is_none_or(|to| time <= to);
+        let (mut low, mut high, mut found) = (0, self.segment_numbers.len(), 0);
         while low < high {
-            let probe =
-                if high == self.numbers.len() && low == 0 { high - 1 } else { low.midpoint(high) };
+            let probe = if high == self.segment_numbers.len() && low == 0 {
+                high - 1
+            } else {
+                low.midpoint(high)
+            };
             let mut first = None;
             for at in (low..=probe).rev() {
-                let marks = reader.marks(self, self.numbers[at]).await?;
+                let marks = reader.read_events(self, self.segment_numbers[at]).await?;
                 first = marks.into_iter().find_map(|mark| match mark {
-                    Mark::Commit(time) => Some((at, time)),
-                    Mark::Stop | Mark::Promotion(..) | Mark::Hole => None,
+                    WalEvent::Commit(time) => Some((at, time)),
+                    WalEvent::Stop | WalEvent::Promotion(..) | WalEvent::Hole => None,
                 });
                 if first.is_some() {
                     break;
@@ -179,32 +187,33 @@ impl Branch {
                 other => (low, found) = (probe + 1, other.map_or(found, |(at, _)| at)),
             }
         }
-        let (mut seen, mut last, mut has_started) = (Activity::default(), None, false);
-        let (mut later, mut next) = (Vec::new(), self.numbers.len());
-        'read: for (at, number) in self.numbers.iter().enumerate().skip(found) {
+        let (mut seen, mut last, mut has_started) = (BranchActivity::default(), None, false);
+        let (mut later, mut next) = (Vec::new(), self.segment_numbers.len());
+        'read: for (at, number) in self.segment_numbers.iter().enumerate().skip(found) {
             seen.has_hole |= last.replace(*number).is_some_and(|last| last + 1 != *number);
-            let mut marks = reader.marks(self, *number).await?.into_iter();
+            let mut marks = reader.read_events(self, *number).await?.into_iter();
             while let Some(mark) = marks.next() {
                 match mark {
-                    Mark::Commit(time) if is_before(&time) => {
+                    WalEvent::Commit(time) if is_before(&time) => {
                         has_started |= seen.has_stop;
-                        seen = Activity { before: Some(time), ..Activity::default() };
+                        seen = BranchActivity { before: Some(time), ..BranchActivity::default() };
                     }
-                    Mark::Commit(time) => {
+                    WalEvent::Commit(time) => {
                         seen.after = Some(time);
                         (later, next) = (marks.collect(), at + 1);
                         break 'read;
                     }
-                    Mark::Stop => seen.has_stop = true,
-                    Mark::Promotion(..) => {}
-                    Mark::Hole => seen.has_hole = true,
+                    WalEvent::Stop => seen.has_stop = true,
+                    WalEvent::Promotion(..) => {}
+                    WalEvent::Hole => seen.has_hole = true,
                 }
             }
         }
-        seen.is_brief =
-            (seen.has_stop || later.contains(&Mark::Stop) || self.may_stop_in(next, reader).await)
-                && (has_started || found > 0 && self.may_stop_in(found - 1, reader).await);
-        seen.rest = (later, next);
+        seen.is_brief = (seen.has_stop
+            || later.contains(&WalEvent::Stop)
+            || self.may_stop_in(next, reader).await)
+            && (has_started || found > 0 && self.may_stop_in(found - 1, reader).await);
+        seen.remaining = (later, next);
         Ok(seen)
     }
 
@@ -212,25 +221,26 @@ impl Branch {
     /// does that when it replaces the service, whereas a second service keeps running.
     async fn restarts_after(
         &self,
-        moment: &Time,
-        (mut marks, next): (Vec<Mark>, usize),
-        reader: &mut dyn Reader,
+        moment: &WalTimestamp,
+        (mut marks, next): (Vec<WalEvent>, usize),
+        reader: &mut dyn WalEventReader,
     ) -> bool {
         let Some(moment) = times::from_rfc_3339(&moment.0) else { return false };
-        let setup_ends = Time::from(WallMs(moment.0 + HANDOVER_SETUP_MS));
-        let is_late = |mark: &&Mark| !matches!(mark, Mark::Commit(time) if *time <= setup_ends);
-        let mut numbers = self.numbers.iter().skip(next).take(HANDOVER_SEGMENTS);
+        let setup_ends = WalTimestamp::from(WallMs(moment.0 + HANDOVER_SETUP_MS));
+        let is_late =
+            |mark: &&WalEvent| !matches!(mark, WalEvent::Commit(time) if *time <= setup_ends);
+        let mut numbers = self.segment_numbers.iter().skip(next).take(HANDOVER_SEGMENTS);
         loop {
-            let stop = marks.iter().position(|it| *it == Mark::Stop).unwrap_or(marks.len());
+            let stop = marks.iter().position(|it| *it == WalEvent::Stop).unwrap_or(marks.len());
             let (running, stopped) = marks.split_at(stop);
             if running.iter().filter(is_late).count() > HANDOVER_COMMITS {
                 return false;
             }
-            if stopped.iter().any(|it| matches!(it, Mark::Commit(_))) {
+            if stopped.iter().any(|it| matches!(it, WalEvent::Commit(_))) {
                 return true;
             }
             let Some(number) = numbers.next() else { return false };
-            let Ok(more) = reader.marks(self, *number).await else { return false };
+            let Ok(more) = reader.read_events(self, *number).await else { return false };
             marks.extend(more);
         }
     }
@@ -239,9 +249,9 @@ impl Branch {
     /// them may be a copy that archives under the service's name.
     async fn overlaps(
         &self,
-        (rival, theirs): (&Self, &Activity),
+        (rival, theirs): (&Self, &BranchActivity),
         is_to_end: bool,
-        reader: &mut dyn Reader,
+        reader: &mut dyn WalEventReader,
     ) -> bool {
         // A later history that ended while this one ran may be the service's, on a slow clock.
         let is_later_end = is_to_end && rival.rank() > self.rank();
@@ -253,19 +263,19 @@ impl Branch {
             return false;
         };
         let Ok(then) = self.activity(Some(last), reader).await else { return true };
-        if !then.ran() || then.before == theirs.before {
+        if !then.was_running() || then.before == theirs.before {
             return false;
         }
         let is_staged = match is_later_end {
             // The staged copy of a restore to before an upgrade always runs beside a later system.
             true => then.is_brief && rival.system != self.system,
-            false => self.restarts_after(last, then.rest, reader).await,
+            false => self.restarts_after(last, then.remaining, reader).await,
         };
         !is_staged && !self.has_replaced(rival, reader).await
     }
 
     /// Whether this branch left the history of `rival` by a failover, and `rival` stopped soon afterwards.
-    async fn has_replaced(&self, rival: &Self, reader: &mut dyn Reader) -> bool {
+    async fn has_replaced(&self, rival: &Self, reader: &mut dyn WalEventReader) -> bool {
         if rival.is_live || rival.system != self.system || rival.rank() > self.rank() {
             return false;
         }
@@ -278,9 +288,12 @@ impl Branch {
         let Some((child, parent)) = forks.find(|(child, _)| !is_shared(*child)) else {
             return false;
         };
-        let marks = reader.marks(self, parent.end.0 / self.segment_bytes).await.unwrap_or_default();
+        let marks =
+            reader.read_events(self, parent.end.0 / self.segment_bytes).await.unwrap_or_default();
         let promoted = marks.iter().find_map(|mark| match mark {
-            Mark::Promotion(timeline, time) if *timeline == child => times::from_rfc_3339(&time.0),
+            WalEvent::Promotion(timeline, time) if *timeline == child => {
+                times::from_rfc_3339(&time.0)
+            }
             _ => None,
         });
         let Some(promoted) = promoted else { return false };
@@ -292,32 +305,35 @@ impl Branch {
         theirs.0 <= promoted.0 + REPLACED_WITHIN_MS && theirs.0 + STOPPED_FOR_MS < own.0
     }
 
-    async fn last_commit(&self, reader: &mut dyn Reader) -> Option<WallMs> {
+    async fn last_commit(&self, reader: &mut dyn WalEventReader) -> Option<WallMs> {
         times::from_rfc_3339(&self.activity(None, reader).await.ok()?.before?.0)
     }
 
     /// Whether a server may have started or stopped in the segment at this place of `numbers`. A restore may
     /// not need that segment, so damage there is only a doubt.
-    async fn may_stop_in(&self, at: usize, reader: &mut dyn Reader) -> bool {
-        let Some(number) = self.numbers.get(at) else { return false };
-        let marks = reader.marks(self, *number).await;
-        !marks.is_ok_and(|marks| marks.iter().all(|it| matches!(it, Mark::Commit(_))))
+    async fn may_stop_in(&self, at: usize, reader: &mut dyn WalEventReader) -> bool {
+        let Some(number) = self.segment_numbers.get(at) else { return false };
+        let marks = reader.read_events(self, *number).await;
+        !marks.is_ok_and(|marks| marks.iter().all(|it| matches!(it, WalEvent::Commit(_))))
     }
 }
 
 /// The branch that an operator has named.
-pub(super) fn named(all: &[Branch], wanted: History) -> Result<&Branch, String> {
+pub(super) fn find_requested_branch(
+    all: &[TimelineBranch],
+    requested: ArchiveHistory,
+) -> Result<&TimelineBranch, String> {
     let usable = all.iter().filter(|it| it.has_wal());
-    let fits = |it: &&Branch| {
-        it.line.timeline == wanted.timeline
-            && wanted.system.is_none_or(|system| system == it.system)
+    let fits = |it: &&TimelineBranch| {
+        it.line.timeline == requested.timeline
+            && requested.system.is_none_or(|system| system == it.system)
     };
     match usable.clone().filter(fits).collect::<Vec<_>>()[..] {
         [one] => Ok(one),
         _ => {
             let names: Vec<_> = usable.map(|it| it.name(all).to_string()).collect();
             Err(format!(
-                "--timeline {wanted} does not identify exactly one of these timelines; specify one \
+                "--timeline {requested} does not identify exactly one of these timelines; specify one \
                  as it is written here: {}",
                 names.join(", ")
             ))
@@ -325,25 +341,26 @@ pub(super) fn named(all: &[Branch], wanted: History) -> Result<&Branch, String> 
     }
 }
 
-type Seen<'b> = (&'b Branch, Result<Activity, String>);
+type InspectedBranch<'b> = (&'b TimelineBranch, Result<BranchActivity, String>);
 
 /// The branch that the service had at `to`, or had last. With it comes the reason, if there was a choice.
 ///
 /// # Errors
 /// A question to the operator, and one line for each history.
-pub(super) async fn choose<'b>(
-    all: &'b [Branch],
-    backups: &[Backup],
+pub(super) async fn choose_branch<'b>(
+    all: &'b [TimelineBranch],
+    backups: &[ArchivedBackup],
     to: Option<WallMs>,
-    reader: &mut dyn Reader,
-) -> Result<(&'b Branch, Option<String>), Vec<String>> {
-    let counts =
-        |it: &&Branch| !it.is_outdated(all) && to.map_or(it.has_wal(), |to| it.born() <= to);
+    reader: &mut dyn WalEventReader,
+) -> Result<(&'b TimelineBranch, Option<String>), Vec<String>> {
+    let counts = |it: &&TimelineBranch| {
+        !it.is_outdated(all) && to.map_or(it.has_wal(), |to| it.created_at() <= to)
+    };
     let branches: Vec<_> = all.iter().filter(counts).collect();
     if let [one] = branches[..] {
         return Ok((one, None));
     }
-    let (moment, mut seen) = (to.map(Time::from), Vec::<Seen<'_>>::new());
+    let (moment, mut seen) = (to.map(WalTimestamp::from), Vec::<InspectedBranch<'_>>::new());
     for branch in branches {
         seen.push(match branch.has_wal() {
             true => (branch, branch.activity(moment.as_ref(), reader).await),
@@ -358,7 +375,7 @@ pub(super) async fn choose<'b>(
     let best = read.max_by_key(|(branch, it)| {
         (it.before.clone(), it.after.is_some(), !it.has_hole, branch.is_live, branch.rank())
     });
-    let Some((winner, own @ Activity { before: Some(last), .. })) = best else {
+    let Some((winner, own @ BranchActivity { before: Some(last), .. })) = best else {
         return Err(ask("no timeline is known to have a commit before the target time"));
     };
     for (rival, theirs) in seen.iter().filter(|(rival, _)| rival.rank() != winner.rank()) {
@@ -366,13 +383,13 @@ pub(super) async fn choose<'b>(
             (Ok(theirs), _) if theirs.before == own.before => {}
             (Ok(theirs), _) => {
                 if to.is_some() {
-                    contest(own, theirs).map_err(ask)?;
+                    check_unambiguous(own, theirs).map_err(ask)?;
                 }
                 if winner.overlaps((rival, theirs), to.is_none(), reader).await {
                     return Err(ask("two timelines were being written at the same time"));
                 }
             }
-            (Err(_), Some(_)) if own.ran() => {}
+            (Err(_), Some(_)) if own.was_running() => {}
             (Err(_), None) if rival.was_left_for(winner, backups) => {}
             (Err(_), _) => {
                 return Err(ask(
@@ -382,10 +399,10 @@ pub(super) async fn choose<'b>(
             }
         }
     }
-    let is_newer = |it: &&Backup| {
-        to.is_none_or(|to| it.ended <= to)
-            && Time::from(WallMs(it.ended.0.saturating_sub(BACKUP_SLACK_MS))) > *last
-            && !it.leads_to(winner.system, &winner.line)
+    let is_newer = |it: &&ArchivedBackup| {
+        to.is_none_or(|to| it.finished_at <= to)
+            && WalTimestamp::from(WallMs(it.finished_at.0.saturating_sub(BACKUP_SLACK_MS))) > *last
+            && !it.is_on_history(winner.system, &winner.line)
     };
     if let Some(backup) = backups.iter().find(is_newer) {
         return Err(ask(&format!(
@@ -405,10 +422,10 @@ pub(super) async fn choose<'b>(
 }
 
 /// Fails if a rival may have had the moment, although the winner has the last commit before it.
-fn contest(winner: &Activity, rival: &Activity) -> Result<(), &'static str> {
-    if rival.ran() {
+fn check_unambiguous(winner: &BranchActivity, rival: &BranchActivity) -> Result<(), &'static str> {
+    if rival.was_running() {
         Err("two timelines were active at the target time")
-    } else if !winner.ran() && (rival.has_hole || rival.before.is_none()) {
+    } else if !winner.was_running() && (rival.has_hole || rival.before.is_none()) {
         Err("another timeline's WAL for the target time is missing from the archive")
     } else if winner.after.is_none() && rival.after.is_some() {
         Err("the matching timeline ends before the target time. Specify an earlier time, or \
@@ -421,13 +438,18 @@ fn contest(winner: &Activity, rival: &Activity) -> Result<(), &'static str> {
     }
 }
 
-fn describe((branch, seen): &Seen<'_>, all: &[Branch]) -> String {
-    let time = |time: &Option<Time>| time.as_ref().map_or("none".to_owned(), |it| it.0.clone());
+fn describe((branch, seen): &InspectedBranch<'_>, all: &[TimelineBranch]) -> String {
+    let time =
+        |time: &Option<WalTimestamp>| time.as_ref().map_or("none".to_owned(), |it| it.0.clone());
     let what = match seen {
         Ok(it) => format!("last commit {}, next commit {}", time(&it.before), time(&it.after)),
         Err(why) => why.clone(),
     };
-    let ran = if seen.as_ref().is_ok_and(Activity::ran) { "; it ran at that moment" } else { "" };
+    let ran = if seen.as_ref().is_ok_and(BranchActivity::was_running) {
+        "; it ran at that moment"
+    } else {
+        ""
+    };
     let live = if branch.is_live { "; this host's data is on it" } else { "" };
     format!("--timeline {}: {what}{ran}{live}", branch.name(all))
 }

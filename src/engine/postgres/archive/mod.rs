@@ -11,14 +11,14 @@ mod foreign;
 #[cfg(test)]
 mod foreign_tests;
 mod histories;
-mod keep;
+mod maintenance;
 #[cfg(test)]
 mod model_tests;
 pub(super) mod owner;
 pub(super) mod route;
-mod survey;
 #[cfg(test)]
 mod tests;
+mod wal_scan;
 mod window;
 #[cfg(test)]
 mod window_tests;
@@ -32,19 +32,19 @@ use std::time::Duration;
 
 use tokio::sync::Mutex;
 
-use super::options::{Archive, Options};
+use super::options::{Archive, PostgresOptions};
 use super::programs::Programs;
 use crate::error::DiskError;
-use catalog::Catalog;
+use catalog::ArchiveCatalog;
 
-pub use backup::{Backup, Retention};
-pub use conformance::Breach;
-pub use keep::Listing;
+pub use backup::{ArchivedBackup, RetentionMode};
+pub use conformance::ContractViolation;
+pub use maintenance::BackupListing;
 
 /// Terabytes take hours; beyond this the program hangs.
-const LONG: Duration = Duration::from_secs(7 * 24 * 3600);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 /// A repository far away can take minutes for a list.
-const SHORT: Duration = Duration::from_secs(600);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// So many warnings of one call are passed on.
 const MAX_WARNINGS: usize = 8;
@@ -57,12 +57,12 @@ fn warnings(err: &str) -> Vec<String> {
 }
 
 /// A word for a shell command in a setting, where `%` has a meaning too.
-pub(super) fn word(text: &str) -> String {
+pub(super) fn shell_quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', "'\\''").replace('%', "%%"))
 }
 
 impl Archive {
-    fn environment(&self, options: &Options) -> [(&'static str, String); 4] {
+    fn environment(&self, options: &PostgresOptions) -> [(&'static str, String); 4] {
         let sockets = options.socket_dir.as_deref().unwrap_or(Path::new(""));
         [
             ("REGENT_SERVICE", self.service.clone()),
@@ -74,12 +74,12 @@ impl Archive {
 
     /// The program as a command of PostgreSQL's shell, without its verb. The server names its data directory
     /// itself, because a copy gets another name when it takes the place of the old data.
-    pub(super) fn command(&self, options: &Options) -> String {
+    pub(super) fn command(&self, options: &PostgresOptions) -> String {
         let env = self.environment(options).map(|(key, value)| match key {
             "REGENT_DATA_DIR" => format!("{key}=\"$PWD\""),
-            _ => format!("{key}={}", word(&value)),
+            _ => format!("{key}={}", shell_quote(&value)),
         });
-        let words = env.into_iter().chain(self.program.iter().map(|it| word(it)));
+        let words = env.into_iter().chain(self.program.iter().map(|it| shell_quote(it)));
         words.collect::<Vec<_>>().join(" ")
     }
 
@@ -87,7 +87,7 @@ impl Archive {
     /// gives up.
     async fn run(
         &self,
-        options: &Options,
+        options: &PostgresOptions,
         programs: &Programs,
         verb: &[&OsStr],
         within: Duration,
@@ -99,40 +99,43 @@ impl Archive {
     /// program that does not know it must still take the backup.
     async fn back_up(
         &self,
-        options: &Options,
+        options: &PostgresOptions,
         programs: &Programs,
-        retention: Retention,
+        retention: RetentionMode,
     ) -> Result<Vec<String>, DiskError> {
         let word = match retention {
-            Retention::Apply => "apply",
-            Retention::Skip => "skip",
+            RetentionMode::Apply => "apply",
+            RetentionMode::Skip => "skip",
         };
         let more = [("REGENT_RETENTION", OsStr::new(word))];
-        self.run_with(options, programs, &["backup".as_ref()], &more, LONG).await
+        self.run_with(options, programs, &["backup".as_ref()], &more, TRANSFER_TIMEOUT).await
     }
 
     async fn run_with(
         &self,
-        options: &Options,
+        options: &PostgresOptions,
         programs: &Programs,
         verb: &[&OsStr],
         more_env: &[(&'static str, &OsStr)],
         within: Duration,
     ) -> Result<Vec<String>, DiskError> {
-        let (program, args) = self.words(verb)?;
+        let (program, args) = self.command_line(verb)?;
         let env = self.environment(options);
         let env = env.iter().map(|(key, value)| (*key, OsStr::new(value)));
         let env: Vec<_> = env.chain(more_env.iter().copied()).collect();
         let turn = Arc::new(Mutex::new(())).lock_owned().await;
-        let ended = programs.run_alone(turn, program, &args, &env, within).await?;
+        let ended = programs.run_exclusive(turn, program, &args, &env, within).await?;
         if ended.ok {
-            Ok(warnings(&ended.err))
+            Ok(warnings(&ended.stderr))
         } else {
             Err(ended.failure(&format!("{program} {}", verb[0].display())))
         }
     }
 
-    fn words<'w>(&'w self, verb: &[&'w OsStr]) -> Result<(&'w str, Vec<&'w OsStr>), DiskError> {
+    fn command_line<'w>(
+        &'w self,
+        verb: &[&'w OsStr],
+    ) -> Result<(&'w str, Vec<&'w OsStr>), DiskError> {
         let empty = || DiskError::Setting("backup.program is empty".to_owned());
         let (program, first) = self.program.split_first().ok_or_else(empty)?;
         Ok((program, first.iter().map(OsStr::new).chain(verb.iter().copied()).collect()))
@@ -141,20 +144,20 @@ impl Archive {
     /// What the archive holds.
     pub(super) async fn list(
         &self,
-        options: &Options,
+        options: &PostgresOptions,
         programs: &Programs,
-    ) -> Result<Catalog, DiskError> {
-        let (program, args) = self.words(&["list".as_ref()])?;
+    ) -> Result<ArchiveCatalog, DiskError> {
+        let (program, args) = self.command_line(&["list".as_ref()])?;
         let env = self.environment(options);
         let env: Vec<_> = env.iter().map(|(key, value)| (*key, OsStr::new(value))).collect();
-        let (mut catalog, mut unread) = (Catalog::default(), None);
+        let (mut catalog, mut unread) = (ArchiveCatalog::default(), None);
         let take = |line: &str| {
-            if catalog.take(line).is_none() {
+            if catalog.parse_line(line).is_none() {
                 unread.get_or_insert(line.to_owned());
             }
         };
-        let ended = programs.run_lines(program, &args, &env, SHORT, take).await?;
-        catalog.warnings.extend(warnings(&ended.err));
+        let ended = programs.run_lines(program, &args, &env, COMMAND_TIMEOUT, take).await?;
+        catalog.warnings.extend(warnings(&ended.stderr));
         match unread {
             _ if !ended.ok => Err(ended.failure(&format!("{program} list"))),
             Some(line) => {
@@ -167,42 +170,47 @@ impl Archive {
     /// Fails if the program cannot back the cluster of `options` up.
     pub(super) async fn check(
         &self,
-        options: &Options,
+        options: &PostgresOptions,
         programs: &Programs,
     ) -> Result<(), DiskError> {
-        self.run(options, programs, &["check".as_ref()], SHORT).await.map(drop)
+        self.run(options, programs, &["check".as_ref()], COMMAND_TIMEOUT).await.map(drop)
     }
 
     /// Writes a backup into the empty data directory of `options`, and returns the warnings.
     pub(super) async fn restore(
         &self,
-        options: &Options,
+        options: &PostgresOptions,
         programs: &Programs,
         id: &str,
     ) -> Result<Vec<String>, DiskError> {
-        self.run(options, programs, &["restore".as_ref(), id.as_ref()], LONG).await
+        self.run(options, programs, &["restore".as_ref(), id.as_ref()], TRANSFER_TIMEOUT).await
     }
 
     /// The same into a directory with files, of which it fetches only those that differ.
     pub(super) async fn update(
         &self,
-        options: &Options,
+        options: &PostgresOptions,
         programs: &Programs,
         id: &str,
     ) -> Result<Vec<String>, DiskError> {
-        self.run(options, programs, &["update".as_ref(), id.as_ref()], LONG).await
+        self.run(options, programs, &["update".as_ref(), id.as_ref()], TRANSFER_TIMEOUT).await
     }
 
     /// Writes a file of the archive to `to`.
     pub(super) async fn fetch(
         &self,
-        options: &Options,
+        options: &PostgresOptions,
         programs: &Programs,
         name: &str,
         to: &Path,
     ) -> Result<(), DiskError> {
-        self.run(options, programs, &["fetch".as_ref(), name.as_ref(), to.as_ref()], SHORT)
-            .await
-            .map(drop)
+        self.run(
+            options,
+            programs,
+            &["fetch".as_ref(), name.as_ref(), to.as_ref()],
+            COMMAND_TIMEOUT,
+        )
+        .await
+        .map(drop)
     }
 }

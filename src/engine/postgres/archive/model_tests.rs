@@ -12,9 +12,9 @@ use proptest::test_runner::RngSeed;
 use regent_core::role::Lsn;
 use regent_core::time::WallMs;
 
-use super::catalog::{Catalog, Live};
-use super::histories::{Branch, Mark, Reader};
-use super::route::{Route, Wanted};
+use super::catalog::{ArchiveCatalog, LiveCluster};
+use super::histories::{TimelineBranch, WalEvent, WalEventReader};
+use super::route::{RestoreRoute, RestoreTargetSpec};
 use crate::postgres::wal::{pg_wal, timeline_history};
 
 const SEGMENT: u64 = 16 << 20;
@@ -99,15 +99,15 @@ impl Data {
         self.inherited.iter().copied().chain(own).collect()
     }
 
-    fn live(&self) -> Live {
-        Live {
+    fn live(&self) -> LiveCluster {
+        LiveCluster {
             system: self.system,
             timeline: self.timeline,
             segment_bytes: SEGMENT,
             version: 15,
             histories: [(self.timeline, self.history.clone())].into(),
             files: (self.due..self.end.div_ceil(SEGMENT)).map(|it| self.name(it)).collect(),
-            ..Live::default()
+            ..LiveCluster::default()
         }
     }
 
@@ -145,11 +145,17 @@ impl Files<'_> {
 }
 
 #[async_trait]
-impl Reader for Files<'_> {
-    async fn marks(&mut self, branch: &Branch, number: u64) -> Result<Vec<Mark>, String> {
-        let records = self.get(branch.system, &branch.line.file_of(number, SEGMENT), number);
-        let mark =
-            |it: Record| if it.is_commit { Mark::Commit(WallMs(it.at).into()) } else { Mark::Stop };
+impl WalEventReader for Files<'_> {
+    async fn read_events(
+        &mut self,
+        branch: &TimelineBranch,
+        number: u64,
+    ) -> Result<Vec<WalEvent>, String> {
+        let records =
+            self.get(branch.system, &branch.line.segment_file_name(number, SEGMENT), number);
+        let mark = |it: Record| {
+            if it.is_commit { WalEvent::Commit(WallMs(it.at).into()) } else { WalEvent::Stop }
+        };
         Ok(records.ok_or("no such segment")?.into_iter().map(mark).collect())
     }
 }
@@ -168,9 +174,9 @@ impl World {
         Data { system, timeline: 1, end: SEGMENT, due: 1, inherited, ..Data::default() }
     }
 
-    fn catalog(&self) -> Catalog {
-        let mut catalog = Catalog::default();
-        self.list.iter().for_each(|line| catalog.take(line).expect("a line of the contract"));
+    fn catalog(&self) -> ArchiveCatalog {
+        let mut catalog = ArchiveCatalog::default();
+        self.list.iter().for_each(|line| catalog.parse_line(line).expect("a line of the contract"));
         catalog
     }
 
@@ -239,15 +245,17 @@ impl World {
     }
 
     /// Replays as the feed and PostgreSQL do. `Err`: a refusal.
-    fn restore(&self, to: Option<u64>, has_live: bool) -> Result<(Data, Route), String> {
+    fn restore(&self, to: Option<u64>, has_live: bool) -> Result<(Data, RestoreRoute), String> {
         let (live, mut files) = (has_live.then(|| self.data.live()), Files(self, has_live));
-        let (catalog, wanted) =
-            (self.catalog(), Wanted { to: to.map(WallMs), ..Wanted::default() });
+        let (catalog, wanted) = (
+            self.catalog(),
+            RestoreTargetSpec { to: to.map(WallMs), ..RestoreTargetSpec::default() },
+        );
         let route = futures::executor::block_on(catalog.route(wanted, live.as_ref(), &mut files));
         let route = route.map_err(|why| why.join("; "))?;
         let mut copy = self.backups[&route.backup.id].clone();
         for number in route.segments.0 + 1.. {
-            let name = route.line.file_of(number, SEGMENT);
+            let name = route.line.segment_file_name(number, SEGMENT);
             let Some(records) = files.get(copy.system, &name, number) else { break };
             for record in records {
                 assert_eq!(
@@ -276,7 +284,7 @@ impl World {
         let history = listed.map(|(_, text)| text.replace(';', "\n")).unwrap_or_default();
         self.newest_timeline = self.newest_timeline.max(route.newest_timeline) + 1;
         copy.begin_timeline(self.newest_timeline, (route.line.timeline, &history), &mut self.now);
-        if let Some(text) = timeline_history::corrected(&copy.history).filter(|_| !is_old) {
+        if let Some(text) = timeline_history::corrected_text(&copy.history).filter(|_| !is_old) {
             copy.history = text;
         }
         // Clients go on while the copy is staged. Two histories have that moment.

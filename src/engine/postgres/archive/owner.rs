@@ -11,20 +11,20 @@ use postgres_protocol::escape::escape_literal;
 use tokio::time::Instant;
 
 use crate::error::SqlError;
-use crate::postgres::connection::link::{For, Link, get};
+use crate::postgres::connection::link::{SessionPurpose, SqlSession, get};
 use crate::postgres::instance::Postgres;
-use crate::postgres::names::AGENT;
+use crate::postgres::names::AGENT_ROLE;
 
-const QUESTION: Duration = Duration::from_secs(5);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The statements that record exactly these systems for a service.
-pub(in crate::postgres) fn record(service: &str, systems: &BTreeSet<u64>) -> String {
+pub(in crate::postgres) fn record_systems_sql(service: &str, systems: &BTreeSet<u64>) -> String {
     let (service, systems) = (escape_literal(service), systems.iter().map(u64::to_string));
     format!(
         "BEGIN; SET LOCAL synchronous_commit = local;
          DO $$ BEGIN IF to_regclass('regent.archive') IS NULL THEN
            CREATE TABLE regent.archive (service text, system numeric, PRIMARY KEY (service, system));
-           ALTER TABLE regent.archive OWNER TO {AGENT};
+           ALTER TABLE regent.archive OWNER TO {AGENT_ROLE};
          END IF; END $$;
          DELETE FROM regent.archive WHERE service = {service};
          INSERT INTO regent.archive SELECT {service}, unnest('{{{}}}'::numeric[]); COMMIT",
@@ -33,7 +33,7 @@ pub(in crate::postgres) fn record(service: &str, systems: &BTreeSet<u64>) -> Str
 }
 
 /// Fails unless the data of the system `own` may prepare an archive that has the systems `listed`.
-pub(super) fn may_prepare(
+pub(super) fn check_archive_ownership(
     own: u64,
     known: &BTreeSet<u64>,
     listed: &BTreeSet<u64>,
@@ -58,7 +58,7 @@ impl Postgres {
     /// The systems that the data has recorded as archived.
     pub(in crate::postgres) async fn archived_systems(&self) -> Result<BTreeSet<u64>, SqlError> {
         let Some(archive) = &self.options.archive else { return Ok(BTreeSet::new()) };
-        let by = Instant::now() + QUESTION;
+        let by = Instant::now() + QUERY_TIMEOUT;
         let (link, what) = (self.monitor(by).await?, "read which archive the service uses");
         let sql = "SELECT to_regclass('regent.archive') IS NOT NULL AS is_there";
         if !get::<bool>(&link.row(what, sql, by).await?, "is_there")? {
@@ -76,8 +76,15 @@ impl Postgres {
         service: &str,
         systems: &BTreeSet<u64>,
     ) -> Result<(), SqlError> {
-        let link = Link::open(&self.options, AGENT, For::Facts, Instant::now() + QUESTION).await?;
-        link.execute("record which archive the service uses", &record(service, systems)).await
+        let link = SqlSession::open(
+            &self.options,
+            AGENT_ROLE,
+            SessionPurpose::Facts,
+            Instant::now() + QUERY_TIMEOUT,
+        )
+        .await?;
+        link.execute("record which archive the service uses", &record_systems_sql(service, systems))
+            .await
     }
 }
 
@@ -88,8 +95,12 @@ mod tests {
     #[test]
     fn only_new_data_begins_an_archive_and_only_its_heirs_take_it_over() {
         let may = |known: &[u64], listed: &[u64]| {
-            may_prepare(2, &known.iter().copied().collect(), &listed.iter().copied().collect())
-                .is_ok()
+            check_archive_ownership(
+                2,
+                &known.iter().copied().collect(),
+                &listed.iter().copied().collect(),
+            )
+            .is_ok()
         };
         assert!(may(&[], &[]), "a new service");
         assert!(may(&[], &[2]), "data of a release without the record");

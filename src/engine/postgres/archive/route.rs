@@ -6,35 +6,35 @@
 use std::cmp::Reverse;
 use std::ops::RangeInclusive;
 
-use regent_core::calendar::utc;
-use regent_core::cutover::History;
+use regent_core::calendar::format_utc;
+use regent_core::cutover::ArchiveHistory;
 use regent_core::time::WallMs;
 
-use super::backup::{Backup, segment_of, timeline_of};
-use super::catalog::{Catalog, Live};
-use super::histories::{self, Branch, Reader};
-use crate::postgres::wal::timeline_history::Line;
+use super::backup::{ArchivedBackup, segment_of, timeline_of};
+use super::catalog::{ArchiveCatalog, LiveCluster};
+use super::histories::{self, TimelineBranch, WalEventReader};
+use crate::postgres::wal::timeline_history::TimelineHistory;
 
 /// A refusal names so many backups.
-const NAMED: usize = 5;
+const MAX_LISTED_BACKUPS: usize = 5;
 
 /// What a restore asks of the archive.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::postgres) struct Wanted<'w> {
+pub(in crate::postgres) struct RestoreTargetSpec<'w> {
     /// The moment; `None`: the end of the archive.
     pub to: Option<WallMs>,
     /// An operator's choices.
-    pub history: Option<History>,
+    pub history: Option<ArchiveHistory>,
     pub backup: Option<&'w str>,
 }
 
 /// The way to a moment.
 #[derive(Clone, Debug)]
-pub(in crate::postgres) struct Route {
-    pub backup: Backup,
+pub(in crate::postgres) struct RestoreRoute {
+    pub backup: ArchivedBackup,
     /// The clean backup to try if this one fails.
-    pub next: Option<String>,
-    pub line: Line,
+    pub fallback_backup: Option<String>,
+    pub line: TimelineHistory,
     pub segment_bytes: u64,
     /// The first segment to replay, and the last one of the archive that the moment can need.
     pub segments: (u64, u64),
@@ -45,35 +45,35 @@ pub(in crate::postgres) struct Route {
     /// takes all WAL that continues the backup.
     pub may_end_with_backup: bool,
     /// The refusal for a replay that needs the segment after `last_archived`, if another server wrote that.
-    pub foreign_after: Option<String>,
+    pub foreign_wal_error: Option<String>,
     /// The highest timeline that the archive has of this system.
     pub newest_timeline: u32,
     /// Why it follows this history, if there was a choice.
-    pub why: Option<String>,
+    pub history_reason: Option<String>,
     /// Damaged backups, and the warnings of the backup program.
     pub caveats: Vec<String>,
 }
 
-impl Route {
+impl RestoreRoute {
     /// The advice after a failure that the backup may have caused.
     pub fn advice(&self) -> String {
         let id = &self.backup.id;
-        match &self.next {
+        match &self.fallback_backup {
             Some(next) => format!("if backup {id} is damaged, try the next one: --backup {next}"),
             None => format!("no undamaged backup older than {id} can reach the target time"),
         }
     }
 }
 
-impl Backup {
+impl ArchivedBackup {
     /// The first and the last segment that the backup needs in order to become consistent.
     pub(super) fn segments(&self, segment_bytes: u64) -> (u64, u64) {
         (self.start.0 / segment_bytes, self.stop.0.saturating_sub(1) / segment_bytes)
     }
 
     /// Why no restore can use this backup, whatever WAL the archive has.
-    pub(super) fn obstacle(&self) -> Option<String> {
-        (self.space_count > 0).then(|| {
+    pub(super) fn restore_blocker(&self) -> Option<String> {
+        (self.tablespace_count > 0).then(|| {
             format!(
                 "backup {} has tablespaces, which Regent cannot restore: use the backup program directly",
                 self.id
@@ -82,12 +82,16 @@ impl Backup {
     }
 }
 
-impl Catalog {
+impl ArchiveCatalog {
     /// The last segment that the archive has of a line.
-    pub(super) fn last_archived(&self, (system, line, size): (u64, &Line, u64)) -> Option<u64> {
+    pub(super) fn last_archived(
+        &self,
+        (system, line, size): (u64, &TimelineHistory, u64),
+    ) -> Option<u64> {
         let names = self.segments.keys().filter(|(of, _)| *of == system).map(|(_, name)| name);
-        let on_line =
-            |name: &String| segment_of(name, size).filter(|it| line.file_of(*it, size) == *name);
+        let on_line = |name: &String| {
+            segment_of(name, size).filter(|it| line.segment_file_name(*it, size) == *name)
+        };
         names.filter_map(on_line).max()
     }
 
@@ -95,12 +99,13 @@ impl Catalog {
     /// segment. The segment may still end before `to`, so recovery has the last word.
     pub(super) fn first_archived_after(
         &self,
-        (system, line, size): (u64, &Line, u64),
+        (system, line, size): (u64, &TimelineHistory, u64),
         mut numbers: RangeInclusive<u64>,
         to: WallMs,
     ) -> Option<u64> {
-        numbers
-            .find(|it| self.archived_at(system, &line.file_of(*it, size)).is_some_and(|at| at > to))
+        numbers.find(|it| {
+            self.archived_at(system, &line.segment_file_name(*it, size)).is_some_and(|at| at > to)
+        })
     }
 
     /// The way from the newest clean backup to a primary on `line`, whose own WAL begins at the segment
@@ -110,35 +115,35 @@ impl Catalog {
     /// Why a base backup is the better clone.
     pub fn route_to_primary(
         &self,
-        (system, line): (u64, Line),
+        (system, line): (u64, TimelineHistory),
         segment_bytes: u64,
         oldest: u64,
         newer_than: Option<WallMs>,
-    ) -> Result<Route, String> {
+    ) -> Result<RestoreRoute, String> {
         let clean =
-            self.backups.iter().filter(|it| it.damage.is_none() && it.leads_to(system, &line));
+            self.backups.iter().filter(|it| it.damage.is_none() && it.is_on_history(system, &line));
         let backup = clean
             .max_by_key(|it| it.start)
             .ok_or("no undamaged backup is on the primary's timeline history")?;
-        if let Some(repair) = newer_than.filter(|repair| backup.ended <= *repair) {
+        if let Some(repair) = newer_than.filter(|repair| backup.finished_at <= *repair) {
             return Err(format!(
                 "backup {} may contain wrong data, because the instances' data differed and was \
                  repaired at some time before {}; take a new backup",
                 backup.id,
-                utc(repair)
+                format_utc(repair)
             ));
         }
         let first = backup.start.0 / segment_bytes;
         let count = (first..)
-            .take_while(|it| self.has(system, &line.file_of(*it, segment_bytes)))
+            .take_while(|it| self.has_segment(system, &line.segment_file_name(*it, segment_bytes)))
             .count() as u64;
-        if backup.space_count > 0 {
+        if backup.tablespace_count > 0 {
             return Err("the backup has tablespaces".to_owned());
         }
         if count == 0 || first + count < oldest {
             return Err(format!(
                 "the archive lacks WAL segment {}",
-                line.file_of(first + count, segment_bytes)
+                line.segment_file_name(first + count, segment_bytes)
             ));
         }
         // Replay is several times slower than a copy of files.
@@ -150,17 +155,17 @@ impl Catalog {
             ));
         }
         let last_archived = first + count - 1;
-        Ok(Route {
+        Ok(RestoreRoute {
             backup: backup.clone(),
-            next: None,
+            fallback_backup: None,
             newest_timeline: line.timeline,
             line,
             segment_bytes,
             segments: (first, last_archived),
             last_archived,
             may_end_with_backup: false,
-            foreign_after: None,
-            why: None,
+            foreign_wal_error: None,
+            history_reason: None,
             caveats: Vec::new(),
         })
     }
@@ -171,33 +176,42 @@ impl Catalog {
     /// Why there is none, for people.
     pub(super) async fn route(
         &self,
-        wanted: Wanted<'_>,
-        live: Option<&Live>,
-        reader: &mut dyn Reader,
-    ) -> Result<Route, Vec<String>> {
+        requested: RestoreTargetSpec<'_>,
+        live: Option<&LiveCluster>,
+        reader: &mut dyn WalEventReader,
+    ) -> Result<RestoreRoute, Vec<String>> {
         let all = self.timelines(live);
         let found = async {
-            self.has_backup(wanted.to).map_err(|why| vec![why])?;
-            let (branch, why) = match wanted.history {
-                Some(history) => (histories::named(&all, history).map_err(|why| vec![why])?, None),
-                None => match histories::choose(&all, &self.backups, wanted.to, reader).await {
+            self.ensure_backup_before(requested.to)
+                .map_err(|history_reason| vec![history_reason])?;
+            let (branch, history_reason) = match requested.history {
+                Some(history) => (
+                    histories::find_requested_branch(&all, history)
+                        .map_err(|history_reason| vec![history_reason])?,
+                    None,
+                ),
+                None => match histories::choose_branch(&all, &self.backups, requested.to, reader)
+                    .await
+                {
                     Ok(chosen) => chosen,
                     Err(question) => {
-                        (self.line_of_lone_backup(&all, wanted, live).ok_or(question)?, None)
+                        (self.branch_of_lone_backup(&all, requested, live).ok_or(question)?, None)
                     }
                 },
             };
-            Ok(Route { why, ..self.along(branch, wanted, live)? })
+            Ok(RestoreRoute { history_reason, ..self.route_along_branch(branch, requested, live)? })
         };
-        let mut route = found.await.map_err(|why: Vec<_>| [why, self.caveats()].concat())?;
+        let mut route = found
+            .await
+            .map_err(|history_reason: Vec<_>| [history_reason, self.caveats()].concat())?;
         // A replay to a moment proves that it has arrived. The end of a part proves nothing.
-        if !self.unreadable.is_empty() && wanted.to.is_none() && wanted.backup.is_none() {
-            let why = format!(
+        if !self.unreadable.is_empty() && requested.to.is_none() && requested.backup.is_none() {
+            let history_reason = format!(
                 "part of the archive is unreadable, so its end is unknown. Repair that part, or \
                  restore from the readable part with --backup {}",
                 route.backup.id
             );
-            return Err([self.caveats(), vec![why]].concat());
+            return Err([self.caveats(), vec![history_reason]].concat());
         }
         route.caveats.extend(self.caveats());
         Ok(route)
@@ -205,50 +219,51 @@ impl Catalog {
 
     /// The history of this host's data, if the target is the end of one of its backups and no WAL follows
     /// that backup. The WAL of such a backup may have no commit by which to choose a history.
-    fn line_of_lone_backup<'b>(
+    fn branch_of_lone_backup<'b>(
         &self,
-        all: &'b [Branch],
-        wanted: Wanted<'_>,
-        live: Option<&Live>,
-    ) -> Option<&'b Branch> {
+        all: &'b [TimelineBranch],
+        requested: RestoreTargetSpec<'_>,
+        live: Option<&LiveCluster>,
+    ) -> Option<&'b TimelineBranch> {
         let own = all.iter().find(|it| it.is_live)?;
-        let route = self.along(own, wanted, live).ok()?;
+        let route = self.route_along_branch(own, requested, live).ok()?;
         let (_, stop) = route.backup.segments(route.segment_bytes);
         (route.may_end_with_backup && route.last_archived == stop).then_some(own)
     }
 
     /// Fails if no backup is old enough for the moment.
-    fn has_backup(&self, to: Option<WallMs>) -> Result<(), String> {
-        let first = self.backups.iter().map(|it| it.ended).min();
+    fn ensure_backup_before(&self, to: Option<WallMs>) -> Result<(), String> {
+        let first = self.backups.iter().map(|it| it.finished_at).min();
         let first =
             first.ok_or("the archive has no backup: take one with `regent agent backup`")?;
         to.filter(|to| *to < first).map_or(Ok(()), |to| {
             Err(format!(
                 "the target time {} is before the end of the first backup, at {}",
-                utc(to),
-                utc(first)
+                format_utc(to),
+                format_utc(first)
             ))
         })
     }
 
     /// The way along one history: from the named backup, or else from the newest clean one.
-    fn along(
+    fn route_along_branch(
         &self,
-        branch: &Branch,
-        wanted: Wanted<'_>,
-        live: Option<&Live>,
-    ) -> Result<Route, Vec<String>> {
-        let is_usable = |it: &&Backup| {
-            wanted.to.is_none_or(|to| it.ended <= to) && it.leads_to(branch.system, &branch.line)
+        branch: &TimelineBranch,
+        requested: RestoreTargetSpec<'_>,
+        live: Option<&LiveCluster>,
+    ) -> Result<RestoreRoute, Vec<String>> {
+        let is_usable = |it: &&ArchivedBackup| {
+            requested.to.is_none_or(|to| it.finished_at <= to)
+                && it.is_on_history(branch.system, &branch.line)
         };
         let mut usable: Vec<_> = self.backups.iter().filter(is_usable).collect();
-        usable.sort_by_key(|it| Reverse((it.ended, it.start)));
+        usable.sort_by_key(|it| Reverse((it.finished_at, it.start)));
         let Some(newest) = usable.first() else {
             let why = "no backup can reach the target time: none was taken between the last \
                 upgrade or restore and that time";
             return Err(vec![why.to_owned()]);
         };
-        let way = |backup| self.way(backup, branch, wanted.to, live);
+        let way = |backup| self.route_from_backup(backup, branch, requested.to, live);
         let with_damage = |why: String| match newest.damage_text().filter(|_| way(newest).is_ok()) {
             Some(damage) => {
                 vec![why, damage, format!("to restore it anyway, add --backup {}", newest.id)]
@@ -256,11 +271,12 @@ impl Catalog {
             None => vec![why],
         };
         let at =
-            match wanted.backup {
+            match requested.backup {
                 Some(id) => usable.iter().position(|it| it.id == id).ok_or_else(|| {
-                    let ids: Vec<_> = usable.iter().take(NAMED).map(|it| it.id.as_str()).collect();
+                    let ids: Vec<_> =
+                        usable.iter().take(MAX_LISTED_BACKUPS).map(|it| it.id.as_str()).collect();
                     vec![
-                        self.unusable(id, wanted.to),
+                        self.unusable_backup_message(id, requested.to),
                         format!("these backups can reach the target: {}", ids.join(", ")),
                     ]
                 })?,
@@ -274,29 +290,33 @@ impl Catalog {
         let mut route = way(usable[at]).map_err(with_damage)?;
         // A copied repository has the same ids.
         let older = usable[at..].iter().find(|it| it.damage.is_none() && it.id != route.backup.id);
-        let mut caveats = match wanted.backup {
+        let mut caveats = match requested.backup {
             Some(_) => Vec::from_iter(
                 route.backup.damage_text().map(|it| it + "; the restored data will be damaged too"),
             ),
             None => {
-                let damaged = usable[..at].iter().take(NAMED).filter_map(|it| it.damage_text());
+                let damaged =
+                    usable[..at].iter().take(MAX_LISTED_BACKUPS).filter_map(|it| it.damage_text());
                 damaged.map(|it| it + "; an older backup is used instead").collect()
             }
         };
         caveats.append(&mut route.caveats);
-        Ok(Route {
-            next: older.filter(|it| way(it).is_ok()).map(|it| it.id.clone()),
+        Ok(RestoreRoute {
+            fallback_backup: older.filter(|it| way(it).is_ok()).map(|it| it.id.clone()),
             caveats,
             ..route
         })
     }
 
     /// Why the backup that an operator has named cannot be used.
-    fn unusable(&self, id: &str, to: Option<WallMs>) -> String {
+    fn unusable_backup_message(&self, id: &str, to: Option<WallMs>) -> String {
         match self.backups.iter().find(|it| it.id == id) {
             None => format!("the archive has no backup {id}"),
-            Some(it) if to.is_some_and(|to| it.ended > to) => {
-                format!("backup {id} ended at {}, which is after the target time", utc(it.ended))
+            Some(it) if to.is_some_and(|to| it.finished_at > to) => {
+                format!(
+                    "backup {id} ended at {}, which is after the target time",
+                    format_utc(it.finished_at)
+                )
             }
             Some(_) => format!(
                 "backup {id} belongs to a different timeline history; choose a timeline with \
@@ -306,14 +326,14 @@ impl Catalog {
     }
 
     /// The way from a backup to `to`, or to the end of the history's archived WAL.
-    fn way(
+    fn route_from_backup(
         &self,
-        backup: &Backup,
-        branch: &Branch,
+        backup: &ArchivedBackup,
+        branch: &TimelineBranch,
         to: Option<WallMs>,
-        live: Option<&Live>,
-    ) -> Result<Route, String> {
-        backup.obstacle().map_or(Ok(()), Err)?;
+        live: Option<&LiveCluster>,
+    ) -> Result<RestoreRoute, String> {
+        backup.restore_blocker().map_or(Ok(()), Err)?;
         let (system, line) = (branch.system, branch.line.clone());
         let live = live.filter(|live| live.system == system);
         let size = backup.segment_bytes(live.map(|live| live.segment_bytes));
@@ -322,7 +342,7 @@ impl Catalog {
              match its first WAL segment",
             backup.id
         ))?;
-        let archived = |number| self.archived_at(system, &line.file_of(number, size));
+        let archived = |number| self.archived_at(system, &line.segment_file_name(number, size));
         let ours = self.segments.keys().filter(|(of, _)| *of == system);
         let (start, stop) = backup.segments(size);
         let mut last_archived =
@@ -331,10 +351,12 @@ impl Catalog {
             self.first_archived_after((system, &line, size), stop..=last_archived, to)
         });
         let mut last = beyond.unwrap_or(last_archived);
-        let is_here =
-            |number| live.is_some_and(|live| live.files.contains(&line.file_of(number, size)));
+        let is_here = |number| {
+            live.is_some_and(|live| live.files.contains(&line.segment_file_name(number, size)))
+        };
         let gap = (start..=last_archived).find(|it| archived(*it).is_none() && !is_here(*it));
-        let may_end_with_backup = to == Some(backup.ended) && gap.is_none_or(|gap| gap > stop);
+        let may_end_with_backup =
+            to == Some(backup.finished_at) && gap.is_none_or(|gap| gap > stop);
         let mut caveats = Vec::new();
         match gap {
             Some(gap) if may_end_with_backup => {
@@ -348,31 +370,35 @@ impl Catalog {
                 (last, last_archived) = (last.min(gap - 1), gap - 1);
             }
             Some(gap) if gap <= last => {
-                return Err(lack(backup, &line.file_of(gap, size), gap > stop));
+                return Err(missing_segment_message(
+                    backup,
+                    &line.segment_file_name(gap, size),
+                    gap > stop,
+                ));
             }
             _ => {}
         }
         let timelines = ours.filter_map(|(_, name)| timeline_of(name));
         let histories = self.histories.keys().filter(|(of, _)| *of == system).map(|it| it.1);
-        Ok(Route {
+        Ok(RestoreRoute {
             backup: backup.clone(),
-            next: None,
+            fallback_backup: None,
             newest_timeline: timelines.chain(histories).fold(line.timeline, u32::max),
             line,
             segment_bytes: size,
             segments: (start, last),
             last_archived,
             may_end_with_backup,
-            foreign_after: None,
-            why: None,
+            foreign_wal_error: None,
+            history_reason: None,
             caveats,
         })
     }
 }
 
 /// The refusal for a missing segment. `is_later`: the backup itself does not need that segment.
-fn lack(backup: &Backup, segment: &str, is_later: bool) -> String {
-    let (id, ended) = (&backup.id, utc(backup.ended));
+fn missing_segment_message(backup: &ArchivedBackup, segment: &str, is_later: bool) -> String {
+    let (id, ended) = (&backup.id, format_utc(backup.finished_at));
     if is_later {
         format!(
             "the archive lacks the WAL segment {segment}, which is needed between backup {id} and \

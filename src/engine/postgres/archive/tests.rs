@@ -3,9 +3,9 @@
 use async_trait::async_trait;
 use regent_core::time::WallMs;
 
-use super::catalog::{Catalog, Live};
-use super::histories::{self, Branch, Mark, Reader};
-use super::route::{Route, Wanted};
+use super::catalog::{ArchiveCatalog, LiveCluster};
+use super::histories::{self, TimelineBranch, WalEvent, WalEventReader};
+use super::route::{RestoreRoute, RestoreTargetSpec};
 
 /// Segments 2 to 4 of timeline 1, a failover in segment 5, and segments 5 and 6 of timeline 3. After the time
 /// of archiving, a line has the seconds of the segment's commits, and its stops.
@@ -30,37 +30,53 @@ const BACK: &str = "wal 7 000000030000000000000007 900 stop 800 850";
 pub(super) struct Listed<'l>(pub &'l str);
 
 #[async_trait]
-impl Reader for Listed<'_> {
-    async fn marks(&mut self, branch: &Branch, number: u64) -> Result<Vec<Mark>, String> {
-        let start = format!("wal {} {} ", branch.system, branch.line.file_of(number, 16 << 20));
+impl WalEventReader for Listed<'_> {
+    async fn read_events(
+        &mut self,
+        branch: &TimelineBranch,
+        number: u64,
+    ) -> Result<Vec<WalEvent>, String> {
+        let start =
+            format!("wal {} {} ", branch.system, branch.line.segment_file_name(number, 16 << 20));
         let line = self.0.lines().find_map(|line| line.strip_prefix(&start)).unwrap_or_default();
         let mark = |word: &str| match word.parse::<u64>() {
-            Ok(second) => Ok(Mark::Commit(WallMs(second * 1_000).into())),
-            Err(_) if word == "stop" => Ok(Mark::Stop),
+            Ok(second) => Ok(WalEvent::Commit(WallMs(second * 1_000).into())),
+            Err(_) if word == "stop" => Ok(WalEvent::Stop),
             Err(_) => {
                 let (timeline, second) = word.split_once('@').ok_or(word)?;
                 let time = WallMs(second.parse::<u64>().expect("a second") * 1_000);
-                Ok(Mark::Promotion(timeline.parse().expect("a timeline"), time.into()))
+                Ok(WalEvent::Promotion(timeline.parse().expect("a timeline"), time.into()))
             }
         };
         line.split(' ').skip(1).map(mark).collect()
     }
 }
 
-pub(super) fn catalog(text: &str) -> Catalog {
-    let mut catalog = Catalog::default();
-    text.lines().for_each(|line| catalog.take(line).expect(line));
+pub(super) fn catalog(text: &str) -> ArchiveCatalog {
+    let mut catalog = ArchiveCatalog::default();
+    text.lines().for_each(|line| catalog.parse_line(line).expect(line));
     catalog
 }
 
-pub(super) fn find(text: &str, wanted: Wanted<'_>, live: Option<&Live>) -> Result<Route, String> {
+pub(super) fn find(
+    text: &str,
+    wanted: RestoreTargetSpec<'_>,
+    live: Option<&LiveCluster>,
+) -> Result<RestoreRoute, String> {
     let found = futures::executor::block_on(catalog(text).route(wanted, live, &mut Listed(text)));
     found.map_err(|lines| lines.join("\n"))
 }
 
-pub(super) fn route(text: &str, to_s: Option<u64>, live: Option<&Live>) -> Result<String, String> {
-    let it =
-        find(text, Wanted { to: to_s.map(|to| WallMs(to * 1_000)), ..Wanted::default() }, live)?;
+pub(super) fn route(
+    text: &str,
+    to_s: Option<u64>,
+    live: Option<&LiveCluster>,
+) -> Result<String, String> {
+    let it = find(
+        text,
+        RestoreTargetSpec { to: to_s.map(|to| WallMs(to * 1_000)), ..RestoreTargetSpec::default() },
+        live,
+    )?;
     Ok(format!("{} on {} over {:?}", it.backup.id, it.line.timeline, it.segments))
 }
 
@@ -125,12 +141,14 @@ fn an_operator_chooses_where_two_histories_had_the_moment() {
             "{question}"
         );
     }
-    let live = Live { system: 7, timeline: 3, segment_bytes: 16 << 20, ..Live::default() };
+    let live =
+        LiveCluster { system: 7, timeline: 3, segment_bytes: 16 << 20, ..LiveCluster::default() };
     let question = route(&both, Some(660), Some(&live)).expect_err("two");
     assert!(question.contains("it ran at that moment; this host's data is on it"), "{question}");
     let all = catalog(&both).timelines(None);
     let named = |name: &str| {
-        histories::named(&all, name.parse().expect("a name")).map(|it| it.line.timeline)
+        histories::find_requested_branch(&all, name.parse().expect("a name"))
+            .map(|it| it.line.timeline)
     };
     assert_eq!([named("4"), named("7/3")], [Ok(4), Ok(3)]);
     assert!(named("2").expect_err("no WAL").ends_with("1, 3, 4"));
@@ -170,7 +188,8 @@ fn a_staged_copy_is_recognised_across_a_segment_boundary() {
 
 #[test]
 fn a_host_with_outdated_data_does_not_choose_the_end() {
-    let live = Live { system: 7, timeline: 1, segment_bytes: 16 << 20, ..Live::default() };
+    let live =
+        LiveCluster { system: 7, timeline: 1, segment_bytes: 16 << 20, ..LiveCluster::default() };
     assert_eq!(route(FAILOVER, None, Some(&live)), Ok("one on 3 over (2, 6)".into()));
 }
 
@@ -182,7 +201,13 @@ fn a_gap_counts_only_before_the_moment_and_only_if_the_host_lacks_the_segment_to
     assert!(route(&gap, None, None).expect_err("a gap").contains(name));
     assert_eq!(route(&gap, Some(150), None), Ok("one on 3 over (2, 3)".into()));
     let files = [name.to_owned()].into();
-    let live = Live { system: 7, timeline: 3, segment_bytes: 16 << 20, files, ..Live::default() };
+    let live = LiveCluster {
+        system: 7,
+        timeline: 3,
+        segment_bytes: 16 << 20,
+        files,
+        ..LiveCluster::default()
+    };
     assert_eq!(route(&gap, None, Some(&live)), Ok("one on 3 over (2, 6)".into()));
 }
 
@@ -197,32 +222,35 @@ fn a_backup_from_before_an_upgrade_does_not_pass_for_the_newest_state() {
 
 #[test]
 fn a_malformed_line_is_refused() {
-    assert_eq!(Catalog::default().take("wal 7 000000010000000000000002 yesterday"), None);
-    assert_eq!(Catalog::default().take("backup one 7"), None);
+    assert_eq!(
+        ArchiveCatalog::default().parse_line("wal 7 000000010000000000000002 yesterday"),
+        None
+    );
+    assert_eq!(ArchiveCatalog::default().parse_line("backup one 7"), None);
 }
 
 #[test]
 fn a_gap_ends_the_window_and_the_next_backup_begins_another() {
     let history = [(3, "1\t0/5000100\tno recovery target specified".to_owned())].into();
-    let live = Live {
+    let live = LiveCluster {
         system: 7,
         timeline: 3,
         segment_bytes: 16 << 20,
         histories: history,
-        ..Live::default()
+        ..LiveCluster::default()
     };
     let coverage = |list: &str, due| {
-        let mut catalog = Catalog::default();
-        list.lines().for_each(|line| catalog.take(line).expect("a line of the contract"));
+        let mut catalog = ArchiveCatalog::default();
+        list.lines().for_each(|line| catalog.parse_line(line).expect("a line of the contract"));
         let (mut found, known) = (catalog.coverage(&live, due), &mut Default::default());
-        futures::executor::block_on(catalog.read_ends(
+        futures::executor::block_on(catalog.read_window_ends(
             &mut found,
             &live,
             (&mut Listed(list), known),
         ));
         let windows =
             found.restorable.windows.iter().map(|(from, to)| (from.0 / 1_000, to.0 / 1_000));
-        (windows.collect::<Vec<_>>(), found.gap, found.current.len())
+        (windows.collect::<Vec<_>>(), found.gap, found.usable_backups.len())
     };
     let gap = |name: &str| Some(name.to_owned());
     assert_eq!(coverage(FAILOVER, 7), (vec![(100, 500)], None, 1));
@@ -238,8 +266,12 @@ fn a_gap_ends_the_window_and_the_next_backup_begins_another() {
 /// A second backup of [`FAILOVER`].
 const LATER: &str = "backup two 7 15 450 9000 0 000000030000000000000006 0/6000028 0/6000100";
 
-fn from(text: &str, backup: Option<&str>, to_s: Option<u64>) -> Result<Route, String> {
-    find(text, Wanted { to: to_s.map(|to| WallMs(to * 1_000)), backup, history: None }, None)
+fn from(text: &str, backup: Option<&str>, to_s: Option<u64>) -> Result<RestoreRoute, String> {
+    find(
+        text,
+        RestoreTargetSpec { to: to_s.map(|to| WallMs(to * 1_000)), backup, history: None },
+        None,
+    )
 }
 
 #[test]
@@ -327,7 +359,13 @@ wal 8 000000010000000000000009 700 650 690";
 fn data_without_a_backup_of_its_own_lacks_one() {
     let lacks = |text: &str, system, timeline, history: &str| {
         let histories = [(timeline, history.to_owned())].into();
-        let live = Live { system, timeline, segment_bytes: 16 << 20, histories, ..Live::default() };
+        let live = LiveCluster {
+            system,
+            timeline,
+            segment_bytes: 16 << 20,
+            histories,
+            ..LiveCluster::default()
+        };
         catalog(text).coverage(&live, 0).lacks_backup
     };
     assert!(!lacks(FAILOVER, 7, 4, "1 0/4000100"), "a restore");

@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use regent_core::role::observe::{MAX_RESTORE_WINDOWS, Restorable};
+use regent_core::role::observe::{MAX_RESTORE_WINDOWS, RestorableRanges};
 use regent_core::time::WallMs;
 
-use super::backup::Backup;
-use super::catalog::{Catalog, Live};
-use super::histories::{Branch, Mark, Reader};
+use super::backup::ArchivedBackup;
+use super::catalog::{ArchiveCatalog, LiveCluster};
+use super::histories::{TimelineBranch, WalEvent, WalEventReader};
 use crate::postgres::times;
 
 /// The most segments before a gap that are searched for a commit. The agent commits every few seconds, so
@@ -24,24 +24,24 @@ pub(super) type LastCommits = BTreeMap<(u64, String), Option<WallMs>>;
 
 /// What an archive can restore of one history.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Coverage {
+pub(super) struct ArchiveCoverage {
     /// Until [`Catalog::read_ends`] has run, a window before a gap ends with its backup.
-    pub restorable: Restorable,
+    pub restorable: RestorableRanges,
     /// The first segment that the archive lacks after its newest backup.
     pub gap: Option<String>,
     /// The backups from which replay reaches the present data.
-    pub current: Vec<Backup>,
+    pub usable_backups: Vec<ArchivedBackup>,
     /// No backup leads to the present data, or the newest one of the archive is of another system. A host
     /// that cannot read both systems follows the one with the newest backup.
     pub lacks_backup: bool,
     /// A sentence about the newest backup that leads to the present data, if that is damaged.
     pub damage: Option<String>,
-    spans: Vec<Span>,
+    spans: Vec<BackupSpan>,
 }
 
 /// The moments that a restore reaches from one backup.
 #[derive(Debug, PartialEq, Eq)]
-struct Span {
+struct BackupSpan {
     from: WallMs,
     to: WallMs,
     /// The end of the next clean backup, which a restore chooses from then on.
@@ -54,7 +54,7 @@ fn just_before(at: WallMs) -> WallMs {
     WallMs(at.0.saturating_sub(1))
 }
 
-impl Coverage {
+impl ArchiveCoverage {
     /// Joins adjacent spans into windows.
     fn join_spans(&mut self) {
         let mut windows: Vec<(WallMs, WallMs)> = Vec::new();
@@ -71,16 +71,18 @@ impl Coverage {
     }
 }
 
-impl Catalog {
+impl ArchiveCatalog {
     /// `due` is the first segment that the archive may still lack, because the archiver has not come to it.
-    pub(super) fn coverage(&self, live: &Live, due: u64) -> Coverage {
-        let (line, size) = (live.line(), live.segment_bytes);
-        let archived = |number| self.archived_at(live.system, &line.file_of(number, size));
+    pub(super) fn coverage(&self, live: &LiveCluster, due: u64) -> ArchiveCoverage {
+        let (line, size) = (live.timeline_history(), live.segment_bytes);
+        let archived =
+            |number| self.archived_at(live.system, &line.segment_file_name(number, size));
         let mut backups: Vec<_> =
-            self.backups.iter().filter(|it| it.leads_to(live.system, &line)).collect();
+            self.backups.iter().filter(|it| it.is_on_history(live.system, &line)).collect();
         backups.sort_by_key(|it| it.start);
-        let (mut found, mut missing) = (Coverage::default(), 0);
-        let newest = self.backups.iter().max_by_key(|it| (it.ended, it.system == live.system));
+        let (mut found, mut missing) = (ArchiveCoverage::default(), 0);
+        let newest =
+            self.backups.iter().max_by_key(|it| (it.finished_at, it.system == live.system));
         found.lacks_backup =
             backups.is_empty() || newest.is_some_and(|it| it.system != live.system);
         found.damage = backups.last().and_then(|it| it.damage_text());
@@ -91,23 +93,25 @@ impl Catalog {
             while archived(missing).is_some() {
                 missing += 1;
             }
-            found.gap = (missing < due).then(|| line.file_of(missing, size));
+            found.gap = (missing < due).then(|| line.segment_file_name(missing, size));
             if missing <= stop {
                 continue;
             }
-            found.restorable.newest_backup = Some(backup.ended);
-            found.current.extend(found.gap.is_none().then(|| backup.clone()));
-            if backup.damage.is_some() || backup.obstacle().is_some() {
+            found.restorable.newest_backup = Some(backup.finished_at);
+            found.usable_backups.extend(found.gap.is_none().then(|| backup.clone()));
+            if backup.damage.is_some() || backup.restore_blocker().is_some() {
                 continue;
             }
-            let later = backups.iter().filter(|it| it.damage.is_none() && it.ended > backup.ended);
-            let next = later.min_by_key(|it| it.ended);
-            let (from, next_backup) = (backup.ended, next.map(|it| it.ended));
-            let mut span = Span { from, to: from, next_backup, before_gap: None };
+            let later = backups
+                .iter()
+                .filter(|it| it.damage.is_none() && it.finished_at > backup.finished_at);
+            let next = later.min_by_key(|it| it.finished_at);
+            let (from, next_backup) = (backup.finished_at, next.map(|it| it.finished_at));
+            let mut span = BackupSpan { from, to: from, next_backup, before_gap: None };
             // `due` is too low when the server has recycled all archived segments with their status files.
-            let is_lost =
-                Some(missing) < last_archived && !live.files.contains(&line.file_of(missing, size));
-            if next.is_some_and(|it| it.obstacle().is_some()) {
+            let is_lost = Some(missing) < last_archived
+                && !live.files.contains(&line.segment_file_name(missing, size));
+            if next.is_some_and(|it| it.restore_blocker().is_some()) {
                 // The WAL creates a tablespace at an unknown time, and no replay gets past that.
             } else if found.gap.is_some() || is_lost {
                 span.before_gap = (missing - 1 > stop).then(|| stop..=missing - 1);
@@ -125,11 +129,11 @@ impl Catalog {
     /// Extends each window before a gap to its last commit. A restore needs a commit after its target, and
     /// the time at which a segment was archived may be long after that. `known` avoids reading a segment
     /// twice.
-    pub(super) async fn read_ends(
+    pub(super) async fn read_window_ends(
         &self,
-        coverage: &mut Coverage,
-        live: &Live,
-        (reader, known): (&mut dyn Reader, &mut LastCommits),
+        coverage: &mut ArchiveCoverage,
+        live: &LiveCluster,
+        (reader, known): (&mut dyn WalEventReader, &mut LastCommits),
     ) {
         if coverage.spans.iter().all(|span| span.before_gap.is_none()) {
             return;
@@ -137,14 +141,14 @@ impl Catalog {
         let Some(branch) = self.timelines(Some(live)).into_iter().find(|it| it.is_live) else {
             return;
         };
-        known.retain(|(system, name), _| self.has(*system, name));
+        known.retain(|(system, name), _| self.has_segment(*system, name));
         let (system, line, size) = (branch.system, &branch.line, branch.segment_bytes);
         for span in &mut coverage.spans {
             let Some(numbers) = span.before_gap.clone() else { continue };
             let Some(commit) = last_commit(&branch, numbers.clone(), reader, known).await else {
                 continue;
             };
-            let archived = self.archived_at(system, &line.file_of(*numbers.end(), size));
+            let archived = self.archived_at(system, &line.segment_file_name(*numbers.end(), size));
             let is_accepted = |to: &WallMs| {
                 self.first_archived_after((system, line, size), numbers.clone(), *to).is_some()
             };
@@ -157,15 +161,15 @@ impl Catalog {
 
 /// The newest commit in these segments; `None`: it is unknown.
 async fn last_commit(
-    branch: &Branch,
+    branch: &TimelineBranch,
     numbers: RangeInclusive<u64>,
-    reader: &mut dyn Reader,
+    reader: &mut dyn WalEventReader,
     known: &mut LastCommits,
 ) -> Option<WallMs> {
     for number in numbers.rev().take(SEARCHED_SEGMENTS) {
-        let key = (branch.system, branch.line.file_of(number, branch.segment_bytes));
+        let key = (branch.system, branch.line.segment_file_name(number, branch.segment_bytes));
         if !known.contains_key(&key) {
-            let marks = match reader.marks(branch, number).await {
+            let marks = match reader.read_events(branch, number).await {
                 Ok(marks) => marks,
                 Err(why) => {
                     tracing::warn!(
@@ -177,8 +181,8 @@ async fn last_commit(
                 }
             };
             let commits = marks.iter().filter_map(|mark| match mark {
-                Mark::Commit(time) => times::from_rfc_3339(&time.0),
-                Mark::Stop | Mark::Promotion(..) | Mark::Hole => None,
+                WalEvent::Commit(time) => times::from_rfc_3339(&time.0),
+                WalEvent::Stop | WalEvent::Promotion(..) | WalEvent::Hole => None,
             });
             known.insert(key.clone(), commits.max());
         }

@@ -2,18 +2,24 @@
 
 use regent_core::time::WallMs;
 
-use super::catalog::Live;
-use super::foreign::{self, Conflicts};
-use super::route::{Route, Wanted};
+use super::catalog::LiveCluster;
+use super::foreign::{self, WalConflicts};
+use super::route::{RestoreRoute, RestoreTargetSpec};
 use super::tests::{FAILOVER, Listed, catalog, find};
 
 /// Backups in segments 3 and 6 of [`FAILOVER`].
 const SECOND: &str = "backup two 7 15 195 9000 0 000000010000000000000003 0/3000028 0/3000100";
 const THIRD: &str = "backup three 7 15 450 9000 0 000000030000000000000006 0/6000028 0/6000100";
 
-fn live() -> Live {
+fn live() -> LiveCluster {
     let histories = [(3, "1\t0/5000100\tno recovery target specified".to_owned())].into();
-    Live { system: 7, timeline: 3, segment_bytes: 16 << 20, histories, ..Live::default() }
+    LiveCluster {
+        system: 7,
+        timeline: 3,
+        segment_bytes: 16 << 20,
+        histories,
+        ..LiveCluster::default()
+    }
 }
 
 fn without(list: &str, segment: u32) -> String {
@@ -23,18 +29,27 @@ fn without(list: &str, segment: u32) -> String {
 
 /// In milliseconds.
 fn windows(list: &str) -> Vec<(u64, u64)> {
-    windows_without(list, &Conflicts::new())
+    windows_without(list, &WalConflicts::new())
 }
 
-fn windows_without(list: &str, conflicts: &Conflicts) -> Vec<(u64, u64)> {
-    let (catalog, known) = (catalog(list).without(7, conflicts, 16 << 20), &mut Default::default());
+fn windows_without(list: &str, conflicts: &WalConflicts) -> Vec<(u64, u64)> {
+    let (catalog, known) =
+        (catalog(list).without_conflicts(7, conflicts, 16 << 20), &mut Default::default());
     let mut found = catalog.coverage(&live(), 7);
-    futures::executor::block_on(catalog.read_ends(&mut found, &live(), (&mut Listed(list), known)));
+    futures::executor::block_on(catalog.read_window_ends(
+        &mut found,
+        &live(),
+        (&mut Listed(list), known),
+    ));
     found.restorable.windows.iter().map(|(from, to)| (from.0, to.0)).collect()
 }
 
-fn restore(list: &str, to_ms: u64) -> Result<Route, String> {
-    find(list, Wanted { to: Some(WallMs(to_ms)), ..Wanted::default() }, Some(&live()))
+fn restore(list: &str, to_ms: u64) -> Result<RestoreRoute, String> {
+    find(
+        list,
+        RestoreTargetSpec { to: Some(WallMs(to_ms)), ..RestoreTargetSpec::default() },
+        Some(&live()),
+    )
 }
 
 #[test]
@@ -69,11 +84,15 @@ fn a_restore_accepts_every_moment_before_conflicting_wal_and_ends_before_that_wa
         assert_eq!(windows.len(), 1);
         for moment in (windows[0].0..windows[0].1).step_by(5_000).chain([windows[0].1]) {
             let mut route = restore(FAILOVER, moment).expect("a route");
-            assert_eq!(foreign::refuse(&mut route, &conflicts), Ok(()), "{moment}, {first}");
-            assert!(route.last_archived < first && route.foreign_after.is_some(), "{route:?}");
+            assert_eq!(
+                foreign::reject_conflicts(&mut route, &conflicts),
+                Ok(()),
+                "{moment}, {first}"
+            );
+            assert!(route.last_archived < first && route.foreign_wal_error.is_some(), "{route:?}");
         }
         let mut route = restore(FAILOVER, 280_000).expect("a route");
-        assert!(foreign::refuse(&mut route, &conflicts).is_err());
+        assert!(foreign::reject_conflicts(&mut route, &conflicts).is_err());
     }
 }
 
@@ -115,8 +134,12 @@ fn a_backup_without_later_wal_is_restored_only_to_its_own_end() {
 fn a_clone_uses_no_backup_from_before_the_last_repair() {
     let catalog = catalog(&format!("{FAILOVER}\n{THIRD}"));
     let backup = |repair_ms: Option<u64>| {
-        let route =
-            catalog.route_to_primary((7, live().line()), 16 << 20, 0, repair_ms.map(WallMs));
+        let route = catalog.route_to_primary(
+            (7, live().timeline_history()),
+            16 << 20,
+            0,
+            repair_ms.map(WallMs),
+        );
         route.ok().map(|route| route.backup.id)
     };
     let three = Some("three".to_owned());

@@ -8,43 +8,45 @@
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
-use regent_core::cutover::{CutoverOrder, Depth, Goal};
+use regent_core::cutover::{CutoverGoal, CutoverMode, CutoverOrder};
 use regent_core::spec::Parameters;
 use regent_core::time::WallMs;
 use tokio::time::Instant;
 
-use super::catalog::{Catalog, Live};
-use crate::capability::{Progress, StageError};
+use super::catalog::{ArchiveCatalog, LiveCluster};
+use crate::capability::{ProgressCallback, StageError};
 use crate::error::DiskError;
 use crate::postgres::config::{alter_system, conf_files, overridden};
 use crate::postgres::instance::Postgres;
-use crate::postgres::names::FILE;
+use crate::postgres::names::REGENT_CONF_FILE;
 use crate::postgres::pgdata::durable;
 
 /// Regent's `archive_timeout`.
-const USUAL_INTERVAL: Duration = Duration::from_secs(60);
+const DEFAULT_ARCHIVE_INTERVAL: Duration = Duration::from_secs(60);
 /// A service may declare a longer `archive_timeout`. A recovery never waits for more than this one.
-const LONGEST_INTERVAL: Duration = Duration::from_secs(900);
+const MAX_ARCHIVE_INTERVAL: Duration = Duration::from_secs(900);
 /// Allows for the upload of a segment, and for a small difference between the clocks of host and storage.
 const MARGIN: Duration = Duration::from_secs(30);
 /// A service that is being deleted still archives its last segments for this long.
 const LAST_SEGMENTS_WITHIN: Duration = Duration::from_secs(30);
-const LOOK_AGAIN: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// The intervals of this long before the newest segment count as the writer's present habit.
 const RECENT_MS: u64 = 24 * 3_600_000;
 /// Fewer long intervals in a row may be outages, which must not delay a recovery.
-const IN_A_ROW: usize = 3;
+const MIN_CONSECUTIVE_INTERVALS: usize = 3;
 
 fn archive_timeout(settings: &Parameters) -> Option<Duration> {
-    let micros = overridden::amount(settings.get("archive_timeout")?, "s")?;
+    let micros = overridden::parse_quantity(settings.get("archive_timeout")?, "s")?;
     Duration::try_from_secs_f64(micros / 1e6).ok()
 }
 
 /// The `archive_timeout` of the server whose backup is in `dir`.
 pub(in crate::postgres) fn timeout_in_backup(dir: &Path) -> Result<Option<Duration>, DiskError> {
-    let texts =
-        [durable::read(&dir.join(FILE))?, durable::read(&dir.join("postgresql.auto.conf"))?];
-    Ok(archive_timeout(&conf_files::settings(texts.iter().flatten().map(String::as_str))))
+    let texts = [
+        durable::read(&dir.join(REGENT_CONF_FILE))?,
+        durable::read(&dir.join("postgresql.auto.conf"))?,
+    ];
+    Ok(archive_timeout(&conf_files::parse_settings(texts.iter().flatten().map(String::as_str))))
 }
 
 /// The longest interval that the writer has kept up recently, by the ascending times of its segments. The
@@ -53,12 +55,12 @@ fn sustained_interval(times_ms: &[u64]) -> Option<Duration> {
     let newest = times_ms.last()?;
     let recent = times_ms.windows(2).filter(|it| newest - it[1] <= RECENT_MS);
     let intervals: Vec<_> = recent.map(|it| it[1] - it[0]).collect();
-    let runs = intervals.windows(intervals.len().clamp(1, IN_A_ROW));
+    let runs = intervals.windows(intervals.len().clamp(1, MIN_CONSECUTIVE_INTERVALS));
     runs.filter_map(|run| run.iter().min()).max().map(|ms| Duration::from_millis(*ms))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum ArchiveActivity {
     InUse,
     Quiet,
     /// It is quiet if nothing arrives for this much longer.
@@ -67,38 +69,46 @@ enum Verdict {
 
 /// Successive lists of one archive.
 #[derive(Debug, Default)]
-struct Watch {
+struct ArchiveGrowthWatch {
     /// The writer's `archive_timeout`, if a setting reveals it.
     timeout: Option<Duration>,
-    previous: Option<Catalog>,
+    previous: Option<ArchiveCatalog>,
     /// When a new segment last appeared, since the first list.
     grew_after: Option<Duration>,
 }
 
-impl Watch {
+impl ArchiveGrowthWatch {
     /// Judges a list that was made `elapsed` after the first one.
-    fn judge(&mut self, catalog: Catalog, elapsed: Duration, now: WallMs) -> Verdict {
+    fn evaluate(
+        &mut self,
+        catalog: ArchiveCatalog,
+        elapsed: Duration,
+        now: WallMs,
+    ) -> ArchiveActivity {
         let has_grown = self.previous.as_ref().is_some_and(|previous| {
             catalog.segments.keys().any(|key| !previous.segments.contains_key(key))
         });
         if has_grown && elapsed > LAST_SEGMENTS_WITHIN {
-            return Verdict::InUse;
+            return ArchiveActivity::InUse;
         }
         self.grew_after = has_grown.then_some(elapsed).or(self.grew_after);
         let mut times: Vec<_> = catalog.segments.values().map(|at| at.0).collect();
         times.sort_unstable();
         self.previous = Some(catalog);
-        let Some(newest) = times.last() else { return Verdict::Quiet };
+        let Some(newest) = times.last() else { return ArchiveActivity::Quiet };
         // The storage's clock may be ahead, and a copied repository has new times, so the watch itself
         // counts too.
         let quiet_for = match self.grew_after {
             Some(grew_after) => elapsed - grew_after,
             None => Duration::from_millis(now.0.saturating_sub(*newest)).max(elapsed),
         };
-        let interval = sustained_interval(&times).max(self.timeout).unwrap_or(USUAL_INTERVAL);
-        match (interval.clamp(USUAL_INTERVAL, LONGEST_INTERVAL) + MARGIN).checked_sub(quiet_for) {
-            Some(left) => Verdict::Undecided(left),
-            None => Verdict::Quiet,
+        let interval =
+            sustained_interval(&times).max(self.timeout).unwrap_or(DEFAULT_ARCHIVE_INTERVAL);
+        match (interval.clamp(DEFAULT_ARCHIVE_INTERVAL, MAX_ARCHIVE_INTERVAL) + MARGIN)
+            .checked_sub(quiet_for)
+        {
+            Some(left) => ArchiveActivity::Undecided(left),
+            None => ArchiveActivity::Quiet,
         }
     }
 }
@@ -106,8 +116,11 @@ impl Watch {
 impl Postgres {
     /// The list of the archive, if this restore makes the service a new writer of it. An in-place restore
     /// does not. The source of the restore does not matter, because the service archives under its own name.
-    async fn archive_to_join(&self, order: &CutoverOrder) -> Result<Option<Catalog>, DiskError> {
-        let (Goal::Restore { of, delayed: None, .. }, Some(archive)) =
+    async fn archive_to_join(
+        &self,
+        order: &CutoverOrder,
+    ) -> Result<Option<ArchiveCatalog>, DiskError> {
+        let (CutoverGoal::Restore { of, delayed: None, .. }, Some(archive)) =
             (&order.goal, &self.options.archive)
         else {
             return Ok(None);
@@ -120,7 +133,7 @@ impl Postgres {
         if catalog.segments.is_empty() {
             return Ok(None);
         }
-        let is_in_place = match Live::read(&self.options, self.programs()).await? {
+        let is_in_place = match LiveCluster::read(&self.options, self.programs()).await? {
             // A new service may have started with an empty database.
             Some(live) if catalog.systems().contains(&live.system) => true,
             Some(_) => {
@@ -153,27 +166,30 @@ impl Postgres {
         &self,
         order: &CutoverOrder,
         in_backup: Option<Duration>,
-        progress: Progress<'_>,
+        progress: ProgressCallback<'_>,
     ) -> Result<Option<bool>, StageError> {
-        if order.depth != Depth::Whole {
+        if order.depth != CutoverMode::Whole {
             return Ok(None);
         }
         let Some(mut catalog) = self.archive_to_join(order).await? else { return Ok(None) };
         // The setting may have changed since the backup, and a namesake is often declared by the same file.
-        let declared = alter_system::asked(&self.options).ok().and_then(|it| archive_timeout(&it));
+        let declared = alter_system::requested_settings(&self.options)
+            .ok()
+            .and_then(|it| archive_timeout(&it));
         let timeout = in_backup.max(declared);
-        let (mut watch, begun) = (Watch { timeout, ..Watch::default() }, Instant::now());
+        let (mut watch, begun) =
+            (ArchiveGrowthWatch { timeout, ..ArchiveGrowthWatch::default() }, Instant::now());
         let is_in_use = loop {
             let now = WallMs(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64);
-            match watch.judge(catalog, begun.elapsed(), now) {
-                Verdict::InUse => break true,
-                Verdict::Quiet => break false,
-                Verdict::Undecided(left) => progress(format!(
+            match watch.evaluate(catalog, begun.elapsed(), now) {
+                ArchiveActivity::InUse => break true,
+                ArchiveActivity::Quiet => break false,
+                ArchiveActivity::Undecided(left) => progress(format!(
                     "checking that no other server is writing to the archive: {} s left",
                     left.as_secs()
                 )),
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             catalog = self.archive()?.list(&self.options, self.programs()).await?;
         };
         match order.had_primary {
@@ -194,18 +210,24 @@ mod tests {
 
     /// The verdict, and the seconds that it took, if the watch begins at second 10,000 and segments are
     /// archived at these seconds. The storage's clock is `ahead_s` seconds ahead.
-    fn watch(archived_at_s: &[u64], ahead_s: u64) -> (Verdict, u64) {
-        judge(Watch::default(), archived_at_s, ahead_s)
+    fn watch(archived_at_s: &[u64], ahead_s: u64) -> (ArchiveActivity, u64) {
+        judge(ArchiveGrowthWatch::default(), archived_at_s, ahead_s)
     }
 
-    fn judge(mut watch: Watch, archived_at_s: &[u64], ahead_s: u64) -> (Verdict, u64) {
+    fn judge(
+        mut watch: ArchiveGrowthWatch,
+        archived_at_s: &[u64],
+        ahead_s: u64,
+    ) -> (ArchiveActivity, u64) {
         for elapsed_s in 0.. {
-            let (mut catalog, now_s) = (Catalog::default(), 10_000 + elapsed_s);
+            let (mut catalog, now_s) = (ArchiveCatalog::default(), 10_000 + elapsed_s);
             for at_s in archived_at_s.iter().filter(|at_s| **at_s <= now_s) {
-                catalog.take(&format!("wal 7 {at_s:024X} {}", at_s + ahead_s)).expect("a line");
+                catalog
+                    .parse_line(&format!("wal 7 {at_s:024X} {}", at_s + ahead_s))
+                    .expect("a line");
             }
-            match watch.judge(catalog, Duration::from_secs(elapsed_s), WallMs(now_s * 1_000)) {
-                Verdict::Undecided(_) => {}
+            match watch.evaluate(catalog, Duration::from_secs(elapsed_s), WallMs(now_s * 1_000)) {
+                ArchiveActivity::Undecided(_) => {}
                 verdict => return (verdict, elapsed_s),
             }
         }
@@ -214,31 +236,42 @@ mod tests {
 
     #[test]
     fn an_archive_that_keeps_growing_is_in_use() {
-        assert_eq!(watch(&[9_930, 9_990, 10_050], 0), (Verdict::InUse, 50));
-        assert_eq!(watch(&[9_950, 10_010, 10_070], 0), (Verdict::InUse, 70));
-        assert_eq!(watch(&[9_200, 9_500, 9_800, 10_100], 0), (Verdict::InUse, 100), "every 5 min");
+        assert_eq!(watch(&[9_930, 9_990, 10_050], 0), (ArchiveActivity::InUse, 50));
+        assert_eq!(watch(&[9_950, 10_010, 10_070], 0), (ArchiveActivity::InUse, 70));
+        assert_eq!(
+            watch(&[9_200, 9_500, 9_800, 10_100], 0),
+            (ArchiveActivity::InUse, 100),
+            "every 5 min"
+        );
     }
 
     #[test]
     fn a_burst_does_not_hide_a_long_archive_timeout() {
         let burst = [9_800, 9_801, 9_802, 9_803, 10_103];
         let steady = [&[8_800, 9_100, 9_400, 9_700][..], &burst].concat();
-        assert_eq!(watch(&steady, 0), (Verdict::InUse, 103));
+        assert_eq!(watch(&steady, 0), (ArchiveActivity::InUse, 103));
 
-        let timeout = archive_timeout(&conf_files::settings(["archive_timeout = '5min'"]));
-        assert_eq!(judge(Watch { timeout, ..Watch::default() }, &burst, 0), (Verdict::InUse, 103));
+        let timeout = archive_timeout(&conf_files::parse_settings(["archive_timeout = '5min'"]));
+        assert_eq!(
+            judge(ArchiveGrowthWatch { timeout, ..ArchiveGrowthWatch::default() }, &burst, 0),
+            (ArchiveActivity::InUse, 103)
+        );
     }
 
     #[test]
     fn earlier_outages_do_not_delay_a_recovery() {
-        assert_eq!(watch(&[8_000, 8_060, 8_900, 9_740, 9_800], 0), (Verdict::Quiet, 0));
+        assert_eq!(watch(&[8_000, 8_060, 8_900, 9_740, 9_800], 0), (ArchiveActivity::Quiet, 0));
     }
 
     #[test]
     fn the_archive_of_a_lost_service_becomes_quiet() {
-        assert_eq!(watch(&[9_740, 9_800], 0), (Verdict::Quiet, 0));
-        assert_eq!(watch(&[9_930, 9_990], 0), (Verdict::Quiet, 81));
-        assert_eq!(watch(&[9_990, 10_005, 10_006], 0), (Verdict::Quiet, 97), "its last segments");
-        assert_eq!(watch(&[9_740, 9_800], 86_400), (Verdict::Quiet, 91), "a wrong clock");
+        assert_eq!(watch(&[9_740, 9_800], 0), (ArchiveActivity::Quiet, 0));
+        assert_eq!(watch(&[9_930, 9_990], 0), (ArchiveActivity::Quiet, 81));
+        assert_eq!(
+            watch(&[9_990, 10_005, 10_006], 0),
+            (ArchiveActivity::Quiet, 97),
+            "its last segments"
+        );
+        assert_eq!(watch(&[9_740, 9_800], 86_400), (ArchiveActivity::Quiet, 91), "a wrong clock");
     }
 }

@@ -13,14 +13,14 @@ use super::pg_hba;
 use crate::engine::ServerProcess;
 use crate::error::{ChangeError, DiskError, SqlError};
 use crate::postgres::config::reload_proof;
-use crate::postgres::connection::link::{self, For, Link, get};
+use crate::postgres::connection::link::{self, SessionPurpose, SqlSession, get};
 use crate::postgres::instance::Postgres;
-use crate::postgres::names::AGENT;
-use crate::postgres::options::Purpose;
+use crate::postgres::names::AGENT_ROLE;
+use crate::postgres::options::SuperuserAccessPurpose;
 
-const WITHIN: Duration = Duration::from_secs(5);
+const ADMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A database that nearly each cluster has, and in which Regent's roles have no settings of their own.
-const SPARE: &str = "template1";
+const FALLBACK_DATABASE: &str = "template1";
 
 impl Postgres {
     /// Lets the superuser `role` log in on this host, although the server is closed; `None` ends that.
@@ -32,35 +32,35 @@ impl Postgres {
         role: Option<&str>,
         postmaster: &dyn ServerProcess,
     ) -> Result<(), ChangeError> {
-        let by = Instant::now() + WITHIN;
+        let by = Instant::now() + ADMIT_TIMEOUT;
         if let Some(role) = role {
             self.check_superuser(role, postmaster, by).await?;
         }
-        self.put_rule(Purpose::Repair, role, postmaster, by).await
+        self.set_access_rule(SuperuserAccessPurpose::Repair, role, postmaster, by).await
     }
 
     /// Puts the access rule for `role` in force, or removes it.
-    async fn put_rule(
+    async fn set_access_rule(
         &self,
-        purpose: Purpose,
+        purpose: SuperuserAccessPurpose,
         role: Option<&str>,
         postmaster: &dyn ServerProcess,
         by: Instant,
     ) -> Result<(), ChangeError> {
         let user = role.map(str::to_owned);
-        let change = self.change(move |options, programs| {
+        let change = self.modify_files(move |options, programs| {
             pg_hba::admit(options, purpose, user.as_deref(), programs.owner)
         });
         if !change.await? {
             return Ok(());
         }
-        let told = postmaster.reload().await;
+        let reload_result = postmaster.reload().await;
         if role.is_none() {
             // A server that does not run reads the rules when it starts.
             return Ok(());
         }
-        told.map_err(ChangeError::Signal)?;
-        Ok(reload_proof::signals_are_done(&self.options, by).await?)
+        reload_result.map_err(ChangeError::Signal)?;
+        Ok(reload_proof::wait_for_signal_handling(&self.options, by).await?)
     }
 
     /// A session of `role` over the socket. The rule that allows it ends with the login. It lets in only root
@@ -70,17 +70,19 @@ impl Postgres {
         role: &str,
         postmaster: &dyn ServerProcess,
         by: Instant,
-    ) -> Result<Link, ChangeError> {
-        let mut config = self.over_socket(role)?;
+    ) -> Result<SqlSession, ChangeError> {
+        let mut config = self.socket_config(role)?;
         let login = async {
-            match Link::connect(config.dbname("postgres"), by).await {
-                Err(error) if error.answer().is_some() => {
-                    Link::connect(config.dbname(SPARE), by).await.map_err(|_| error)
+            match SqlSession::connect(config.dbname("postgres"), by).await {
+                Err(error) if error.login_rejection().is_some() => {
+                    SqlSession::connect(config.dbname(FALLBACK_DATABASE), by)
+                        .await
+                        .map_err(|_| error)
                 }
                 other => other,
             }
         };
-        self.under_rule(role, login, postmaster, by).await
+        self.with_temporary_rule(role, login, postmaster, by).await
     }
 
     /// The same in one database. A rule costs two reloads, so the site's own rules are tried first.
@@ -89,49 +91,57 @@ impl Postgres {
         (role, database): (&str, &str),
         postmaster: &dyn ServerProcess,
         by: Instant,
-    ) -> Result<Link, ChangeError> {
-        let mut config = self.over_socket(role)?;
+    ) -> Result<SqlSession, ChangeError> {
+        let mut config = self.socket_config(role)?;
         config.dbname(database);
-        match Link::connect(&config, by).await {
+        match SqlSession::connect(&config, by).await {
             Ok(link) => Ok(link),
-            Err(_) => self.under_rule(role, Link::connect(&config, by), postmaster, by).await,
+            Err(_) => {
+                self.with_temporary_rule(role, SqlSession::connect(&config, by), postmaster, by)
+                    .await
+            }
         }
     }
 
-    fn over_socket(&self, role: &str) -> Result<Config, ChangeError> {
+    fn socket_config(&self, role: &str) -> Result<Config, ChangeError> {
         let Some(socket_dir) = &self.options.socket_dir else {
             return Err(DiskError::Setting("PostgreSQL has no Unix socket".to_owned()).into());
         };
         // The site's libraries may be the fault. PostgreSQL refuses this option to other roles.
-        let settings = link::settings(self.programs().version) + "-c session_preload_libraries=";
+        let settings =
+            link::session_options(self.programs().version) + "-c session_preload_libraries=";
         let mut config = Config::new();
         config.host_path(socket_dir).port(self.options.port);
         config.user(role).application_name("regent").options(settings);
         Ok(config)
     }
 
-    async fn under_rule(
+    async fn with_temporary_rule(
         &self,
         role: &str,
-        login: impl Future<Output = Result<Link, SqlError>>,
+        login: impl Future<Output = Result<SqlSession, SqlError>>,
         postmaster: &dyn ServerProcess,
         by: Instant,
-    ) -> Result<Link, ChangeError> {
+    ) -> Result<SqlSession, ChangeError> {
         let login = async {
-            self.put_rule(Purpose::Agent, Some(role), postmaster, by).await?;
+            self.set_access_rule(SuperuserAccessPurpose::Agent, Some(role), postmaster, by).await?;
             Ok(login.await?)
         };
         let link = login.await;
-        self.put_rule(Purpose::Agent, None, postmaster, by).await?;
+        self.set_access_rule(SuperuserAccessPurpose::Agent, None, postmaster, by).await?;
         link
     }
 
     /// A session of the agent that reads the shared catalogs, also if its own database refuses it.
-    pub(super) async fn any_session(&self, by: Instant) -> Result<Arc<Link>, SqlError> {
+    pub(super) async fn catalog_session(&self, by: Instant) -> Result<Arc<SqlSession>, SqlError> {
         match self.monitor(by).await {
-            Err(error) if error.answer().is_some() => {
-                let mut config = link::config(&self.options, AGENT, For::Facts)?;
-                let link = Link::connect_own(config.dbname(SPARE), &self.options.data_dir, by);
+            Err(error) if error.login_rejection().is_some() => {
+                let mut config = link::config(&self.options, AGENT_ROLE, SessionPurpose::Facts)?;
+                let link = SqlSession::connect_to_own_server(
+                    config.dbname(FALLBACK_DATABASE),
+                    &self.options.data_dir,
+                    by,
+                );
                 link.await.map(Arc::new).map_err(|_| error)
             }
             other => other,
@@ -149,21 +159,24 @@ impl Postgres {
         if role.is_empty() || role.starts_with(['/', '+', '@']) || role.contains(char::is_control) {
             return refused("cannot be used as a role name in pg_hba.conf");
         }
-        let link = match self.any_session(by).await {
+        let link = match self.catalog_session(by).await {
             Ok(link) => link,
-            Err(error) if error.answer().is_none() => return Err(error.into()),
+            Err(error) if error.login_rejection().is_none() => return Err(error.into()),
             Err(error) if self.options.socket_dir.is_none() => {
                 return refused(&format!(
                     "cannot be checked, because the agent cannot log in: {}. Set postgres.socket_dir, \
                      and restart the agent and PostgreSQL",
-                    error.words()
+                    error.server_message()
                 ));
             }
             // The repair may be that of the agent's own login.
             Err(_) => match self.log_in_as(role, postmaster, by).await {
                 Ok(link) => Arc::new(link),
                 Err(ChangeError::Sql(error)) => {
-                    return refused(&format!("cannot log in as a superuser: {}", error.words()));
+                    return refused(&format!(
+                        "cannot log in as a superuser: {}",
+                        error.server_message()
+                    ));
                 }
                 Err(error) => return Err(error),
             },

@@ -13,33 +13,34 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::engine::ServerProcess;
 use crate::error::{ChangeError, DiskError, SqlError};
-use crate::facts::Discovery;
+use crate::facts::DataDirInspection;
 use crate::postgres::auth::{passfile, pg_hba};
-use crate::postgres::connection::link::{For, Link, get};
+use crate::postgres::connection::link::{SessionPurpose, SqlSession, get};
 use crate::postgres::connection::observe::has_taken_over;
 use crate::postgres::instance::{self, Postgres};
-use crate::postgres::names::AGENT;
-use crate::postgres::options::{Borrowed, Options, Purpose};
-use crate::postgres::pgdata::durable::{self, Owner};
+use crate::postgres::names::AGENT_ROLE;
+use crate::postgres::options::{BorrowedLogin, PostgresOptions, SuperuserAccessPurpose};
+use crate::postgres::pgdata::durable::{self, FileOwner};
 use crate::postgres::pgdata::{initdb, marker, pg_control};
 
-const WITHIN: Duration = Duration::from_secs(5);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Logins that have begun as the superuser end within this time.
-const LOGINS_END: Duration = Duration::from_millis(500);
+const LOGIN_DRAIN_TIME: Duration = Duration::from_millis(500);
 
 /// The name of the superuser, and then one tag in each line.
-fn file(options: &Options) -> PathBuf {
+fn state_file_path(options: &PostgresOptions) -> PathBuf {
     options.state_dir.join("outside")
 }
 
-impl Options {
+impl PostgresOptions {
     /// Reads the record, at a start of the agent.
-    pub(in crate::postgres) fn load_borrowed(&self) -> Result<(), DiskError> {
-        let text = durable::read(&file(self))?.unwrap_or_default();
+    pub(in crate::postgres) fn load_borrowed_login(&self) -> Result<(), DiskError> {
+        let text = durable::read(&state_file_path(self))?.unwrap_or_default();
         let mut lines = text.lines().map(str::to_owned);
-        let found = lines.next().map(|superuser| Borrowed { superuser, tags: lines.collect() });
+        let found =
+            lines.next().map(|superuser| BorrowedLogin { superuser, tags: lines.collect() });
         if let Some(found) = &found {
-            pg_hba::remember(self, Purpose::Copy, &found.superuser);
+            pg_hba::remember_admission(self, SuperuserAccessPurpose::Copy, &found.superuser);
         }
         *self.shared.borrowed.lock() = found;
         Ok(())
@@ -47,13 +48,16 @@ impl Options {
 }
 
 /// Lets the agent in, if the data is such a copy.
-pub(crate) fn admit(options: &Options, owner: Owner) -> Result<(), DiskError> {
+pub(crate) fn admit_borrowed_superuser(
+    options: &PostgresOptions,
+    owner: FileOwner,
+) -> Result<(), DiskError> {
     let Some(it) = options.borrowed() else { return Ok(()) };
-    pg_hba::admit(options, Purpose::Copy, Some(&it.superuser), owner).map(drop)
+    pg_hba::admit(options, SuperuserAccessPurpose::Copy, Some(&it.superuser), owner).map(drop)
 }
 
 /// Makes Regent's roles on a promoted copy, unless it has them.
-pub(crate) async fn make(pg: &Postgres, by: Instant) -> Result<(), ChangeError> {
+pub(crate) async fn create_regent_roles(pg: &Postgres, by: Instant) -> Result<(), ChangeError> {
     let Some(borrowed) = pg.options.borrowed() else { return Ok(()) };
     let monitor = pg.monitor(by).await?;
     let state =
@@ -61,19 +65,21 @@ pub(crate) async fn make(pg: &Postgres, by: Instant) -> Result<(), ChangeError> 
     if get(&state, "is")? || has_taken_over(&monitor, &borrowed, by).await? {
         return Ok(());
     }
-    let secrets = pg.disk(|options, _| passfile::read(&options.passfile)).await?;
+    let secrets = pg.run_file_io(|options, _| passfile::read(&options.passfile)).await?;
     let tag = escape_literal(borrowed.tags.last().map_or("", String::as_str));
     // No standby can log in before this commit. The commit of the epoch follows, and waits for them.
     // The log must not show the passwords, and no event trigger of the source must refuse a statement.
     let sql = "SET log_statement = 'none'; SET log_min_duration_statement = -1;
         SET log_min_error_statement = 'panic'; SET synchronous_commit = 'local';
         SET session_replication_role = 'replica'";
-    let roles = initdb::roles(&secrets, pg.programs().version);
+    let roles = initdb::create_roles_sql(&secrets, pg.programs().version);
     let epochs =
         if leaves_out(Mutant::ForeignEpochsRemoved) { "" } else { "DELETE FROM regent.epoch;" };
     let roles = format!("BEGIN; {roles} {epochs} COMMENT ON SCHEMA regent IS {tag}; COMMIT");
-    let (link, what) =
-        (Link::open(&pg.options, AGENT, For::Commits, by).await?, "create Regent's roles");
+    let (link, what) = (
+        SqlSession::open(&pg.options, AGENT_ROLE, SessionPurpose::Commits, by).await?,
+        "create Regent's roles",
+    );
     for statements in [sql, &roles] {
         timeout_at(by, link.execute(what, statements))
             .await
@@ -105,7 +111,7 @@ impl Postgres {
             Ok::<_, DiskError>(
                 is_clone
                     || pg_control::discover(&self.options, self.programs()).await?
-                        == Discovery::Empty,
+                        == DataDirInspection::Empty,
             )
         };
         if was.is_none() && !is_free().await? {
@@ -117,7 +123,7 @@ impl Postgres {
         }
         let user = source.user.clone();
         let secrets = self
-            .disk(move |it, _| {
+            .run_file_io(move |it, _| {
                 passfile::password(&it.passfile, &user).and(passfile::read(&it.passfile))
             })
             .await;
@@ -133,14 +139,14 @@ impl Postgres {
         );
         tags.retain(|it| *it != tag);
         tags.push(tag);
-        let now = Borrowed { superuser: source.superuser, tags };
+        let now = BorrowedLogin { superuser: source.superuser, tags };
         if was.as_ref() != Some(&now) {
-            self.change(move |options, programs| {
+            self.modify_files(move |options, programs| {
                 durable::make_dir(&options.state_dir, programs.owner)?;
                 let text = format!("{}\n{}\n", now.superuser, now.tags.join("\n"));
-                durable::write(&file(options), &text, programs.owner)?;
+                durable::write(&state_file_path(options), &text, programs.owner)?;
                 *options.shared.borrowed.lock() = Some(now);
-                admit(options, programs.owner)
+                admit_borrowed_superuser(options, programs.owner)
             })
             .await?;
         }
@@ -154,22 +160,23 @@ impl Postgres {
     /// See [`crate::Followers::end_copy`].
     pub async fn end_copy(&self, server: &dyn ServerProcess) -> Result<(), ChangeError> {
         let Some(borrowed) = self.options.borrowed() else { return Ok(()) };
-        let by = Instant::now() + WITHIN;
+        let by = Instant::now() + QUERY_TIMEOUT;
         if !has_taken_over(&*self.monitor(by).await?, &borrowed, by).await? {
             return Ok(());
         }
-        self.change(|options, _| {
-            durable::remove(&file(options)).and_then(|()| durable::sync_dir(&options.state_dir))
+        self.modify_files(|options, _| {
+            durable::remove(&state_file_path(options))
+                .and_then(|()| durable::sync_dir(&options.state_dir))
         })
         .await?;
         *self.options.shared.borrowed.lock() = None;
         // A session that is in use stays at the first call.
         for _ in 0..3 {
             instance::close_all(self);
-            sleep(LOGINS_END).await;
+            sleep(LOGIN_DRAIN_TIME).await;
         }
-        self.change(|options, programs| {
-            pg_hba::admit(options, Purpose::Copy, None, programs.owner)
+        self.modify_files(|options, programs| {
+            pg_hba::admit(options, SuperuserAccessPurpose::Copy, None, programs.owner)
         })
         .await?;
         tracing::info!(

@@ -13,29 +13,29 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use regent_core::spec::Setting;
+use regent_core::spec::SettingContext;
 
 use super::pg_hba;
 use crate::error::DiskError;
-use crate::postgres::config::trial_start::{self, Judgement};
-use crate::postgres::options::{Options, Rules, Settled};
+use crate::postgres::config::trial_start::{self, TrialFindings};
+use crate::postgres::options::{HbaRuleSet, PostgresOptions, ValidatedAccessRules};
 use crate::postgres::pgdata::durable;
 use crate::postgres::programs::Programs;
 
-const FILE: &str = "access.valid";
+const LAST_VALID_FILE: &str = "access.valid";
 const HEADER: &str = "# The access rules that PostgreSQL took last. Written by Regent.";
 
-impl Rules {
+impl HbaRuleSet {
     /// Those of the declaration or of the agent's file, also if the server refuses them.
-    pub(crate) fn configured(options: &Options) -> Self {
-        let declared = options.declared.now().access;
+    pub(crate) fn configured(options: &PostgresOptions) -> Self {
+        let declared = options.declared.current().access;
         let clients = declared.unwrap_or_else(|| options.client_hba.clone());
         Self { peers: options.peers.clone(), clients }
     }
 
     /// Those in force.
-    pub(crate) fn of(options: &Options) -> Self {
-        let instead = options.access.settled().and_then(|settled| settled.instead.clone());
+    pub(crate) fn effective(options: &PostgresOptions) -> Self {
+        let instead = options.access.validation().and_then(|settled| settled.replacement.clone());
         instead.unwrap_or_else(|| Self::configured(options))
     }
 
@@ -62,18 +62,18 @@ impl Rules {
 
 /// A refused rule: whose it is, by its place in the agent's file from 0, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Fault {
+enum HbaRuleFault {
     Peer(usize, String),
     Client(usize, String),
     Unknown(String),
 }
 
-impl Fault {
-    fn said(&self, rules: &Rules) -> String {
+impl HbaRuleFault {
+    fn describe(&self, rules: &HbaRuleSet) -> String {
         match self {
             Self::Peer(at, why) => format!("postgres.peers, {:?}: {why}", rules.peers[*at]),
             Self::Client(at, why) => {
-                let rule = Setting::Rule.hide(&rules.clients[*at]);
+                let rule = SettingContext::Rule.hide(&rules.clients[*at]);
                 format!("postgres.client_hba, line {}: {why} in {rule:?}", at + 1)
             }
             Self::Unknown(why) => format!("postgres.client_hba: {why}"),
@@ -83,47 +83,47 @@ impl Fault {
 
 /// What the server says of the configured rules.
 #[derive(Debug, Default)]
-pub(crate) struct Verdict {
-    rules: Rules,
-    refused: Vec<Fault>,
-    idle: Vec<Fault>,
+pub(crate) struct AccessRuleVerdict {
+    rules: HbaRuleSet,
+    refused: Vec<HbaRuleFault>,
+    unmatched: Vec<HbaRuleFault>,
     /// Faults of the maps of user names, and of certificate and key.
     pub maps: Vec<String>,
     pub tls: Option<String>,
 }
 
-impl Verdict {
+impl AccessRuleVerdict {
     /// Why the configured rules are not valid; a sentence each.
-    pub(crate) fn refused(&self) -> Vec<String> {
-        self.refused.iter().map(|fault| fault.said(&self.rules)).collect()
+    pub(crate) fn rejection_messages(&self) -> Vec<String> {
+        self.refused.iter().map(|fault| fault.describe(&self.rules)).collect()
     }
 
     /// Rules that are valid, but match no login.
-    pub(crate) fn idle(&self) -> Vec<String> {
-        self.idle.iter().map(|fault| fault.said(&self.rules)).collect()
+    pub(crate) fn unmatched_rule_messages(&self) -> Vec<String> {
+        self.unmatched.iter().map(|fault| fault.describe(&self.rules)).collect()
     }
 
     /// The refused rules of clients, by their places from 0, and why.
-    pub(crate) fn clients_refused(&self) -> impl Iterator<Item = (usize, String)> + '_ {
+    pub(crate) fn rejected_client_rules(&self) -> impl Iterator<Item = (usize, String)> + '_ {
         self.refused.iter().filter_map(|fault| match fault {
-            Fault::Client(at, why) => Some((*at, why.clone())),
-            Fault::Peer(..) | Fault::Unknown(_) => None,
+            HbaRuleFault::Client(at, why) => Some((*at, why.clone())),
+            HbaRuleFault::Peer(..) | HbaRuleFault::Unknown(_) => None,
         })
     }
 
     /// What is left of the configured rules where there are no valid ones of before.
-    fn remainder(&self) -> Rules {
+    fn usable_rules(&self) -> HbaRuleSet {
         let bad_peer = |at: usize| {
-            self.refused.iter().any(|fault| matches!(fault, Fault::Peer(of, _) if *of == at))
+            self.refused.iter().any(|fault| matches!(fault, HbaRuleFault::Peer(of, _) if *of == at))
         };
         let first = self.refused.iter().filter_map(|fault| match fault {
-            Fault::Peer(..) => None,
-            Fault::Client(at, _) => Some(*at),
-            Fault::Unknown(_) => Some(0),
+            HbaRuleFault::Peer(..) => None,
+            HbaRuleFault::Client(at, _) => Some(*at),
+            HbaRuleFault::Unknown(_) => Some(0),
         });
         let peers = self.rules.peers.iter().enumerate().filter(|(at, _)| !bad_peer(*at));
         let until = first.min().unwrap_or(self.rules.clients.len());
-        Rules {
+        HbaRuleSet {
             peers: peers.map(|(_, peer)| peer.clone()).collect(),
             clients: self.rules.clients[..until].to_vec(),
         }
@@ -134,57 +134,66 @@ impl Verdict {
 ///
 /// # Errors
 /// When it could not be asked.
-pub(crate) async fn judge(options: &Options, programs: &Programs) -> Result<Verdict, DiskError> {
-    let rules = Rules::configured(options);
-    let mut verdict = Verdict::default();
+pub(crate) async fn validate_rules(
+    options: &PostgresOptions,
+    programs: &Programs,
+) -> Result<AccessRuleVerdict, DiskError> {
+    let rules = HbaRuleSet::configured(options);
+    let mut verdict = AccessRuleVerdict::default();
     let has_break = |line: &String| line.contains(['\n', '\r']);
     let why = "the rule contains a line break".to_owned();
     for (at, _) in rules.peers.iter().enumerate().filter(|(_, it)| has_break(it)) {
-        verdict.refused.push(Fault::Peer(at, why.clone()));
+        verdict.refused.push(HbaRuleFault::Peer(at, why.clone()));
     }
     for (at, _) in rules.clients.iter().enumerate().filter(|(_, it)| has_break(it)) {
-        verdict.refused.push(Fault::Client(at, why.clone()));
+        verdict.refused.push(HbaRuleFault::Client(at, why.clone()));
     }
     verdict.rules = rules;
     if !verdict.refused.is_empty() {
         return Ok(verdict);
     }
-    let text = pg_hba::text_of(options, &verdict.rules);
-    let Judgement { refused, idle, maps, tls } =
-        trial_start::judge(options, programs, &text, None).await?;
+    let text = pg_hba::render_with_rules(options, &verdict.rules);
+    let TrialFindings { rejected_rules, unmatchable_rules, map_errors, tls_error } =
+        trial_start::validate_access_rules(options, programs, &text, None).await?;
     let place = |faults: Vec<(usize, String)>| {
-        let of = |(line, why)| place(&text, &verdict.rules, line, why);
+        let of = |(line, why)| fault_at_line(&text, &verdict.rules, line, why);
         faults.into_iter().map(of).collect::<Vec<_>>()
     };
-    let (refused, idle) = (place(refused), place(idle));
-    Ok(Verdict { refused, idle, maps, tls, ..verdict })
+    let (rejected_rules, unmatchable_rules) = (place(rejected_rules), place(unmatchable_rules));
+    Ok(AccessRuleVerdict {
+        refused: rejected_rules,
+        unmatched: unmatchable_rules,
+        maps: map_errors,
+        tls: tls_error,
+        ..verdict
+    })
 }
 
 /// Whose a line of the whole list is, counted from 1. Clients' lines are its last ones.
-fn place(text: &str, rules: &Rules, line: usize, why: String) -> Fault {
+fn fault_at_line(text: &str, rules: &HbaRuleSet, line: usize, why: String) -> HbaRuleFault {
     let before = text.lines().count() - rules.clients.len();
     if line > before {
-        return Fault::Client(line - before - 1, why);
+        return HbaRuleFault::Client(line - before - 1, why);
     }
     let text = line.checked_sub(1).and_then(|at| text.lines().nth(at)).unwrap_or_default();
     let is_of = |peer: &String| text.contains(&format!(" {peer} "));
     match rules.peers.iter().position(is_of) {
-        Some(at) => Fault::Peer(at, why),
-        None => Fault::Unknown(why),
+        Some(at) => HbaRuleFault::Peer(at, why),
+        None => HbaRuleFault::Unknown(why),
     }
 }
 
-fn file(options: &Options) -> PathBuf {
-    options.state_dir.join(FILE)
+fn last_valid_path(options: &PostgresOptions) -> PathBuf {
+    options.state_dir.join(LAST_VALID_FILE)
 }
 
 /// Decides which rules are in force, if that is not decided yet. A server that cannot be asked changes
 /// nothing: the configured ones are.
-pub(crate) async fn settle(options: &Options, programs: &Programs) {
-    if options.access.settled().is_some() {
+pub(crate) async fn resolve_effective_rules(options: &PostgresOptions, programs: &Programs) {
+    if options.access.validation().is_some() {
         return;
     }
-    match decide(options, programs).await {
+    match choose_rules(options, programs).await {
         Ok(settled) => *options.access.0.write() = Some(Arc::new(settled)),
         Err(error) => {
             tracing::warn!(%error, "cannot validate the access rules; using them as configured");
@@ -192,54 +201,60 @@ pub(crate) async fn settle(options: &Options, programs: &Programs) {
     }
 }
 
-async fn decide(options: &Options, programs: &Programs) -> Result<Settled, DiskError> {
-    let configured = Rules::configured(options);
-    let path = file(options);
-    let text = crate::postgres::task::beside({
+async fn choose_rules(
+    options: &PostgresOptions,
+    programs: &Programs,
+) -> Result<ValidatedAccessRules, DiskError> {
+    let configured = HbaRuleSet::configured(options);
+    let path = last_valid_path(options);
+    let text = crate::postgres::task::run_blocking({
         let path = path.clone();
         move || durable::read(&path)
     });
-    let known = text.await?.and_then(|text| Rules::parse(&text));
+    let known = text.await?.and_then(|text| HbaRuleSet::parse(&text));
     if known.as_ref() == Some(&configured) {
-        return Ok(Settled { instead: None, shuts_out: false });
+        return Ok(ValidatedAccessRules { replacement: None, may_reject_clients: false });
     }
-    let verdict = judge(options, programs).await?;
+    let verdict = validate_rules(options, programs).await?;
     if verdict.refused.is_empty() {
         let owner = programs.owner;
-        crate::postgres::task::beside(move || {
+        crate::postgres::task::run_blocking(move || {
             durable::make_dir(durable::parent(&path), owner)?;
             durable::write(&path, &configured.text(), owner)
         })
         .await?;
-        return Ok(Settled { instead: None, shuts_out: false });
+        return Ok(ValidatedAccessRules { replacement: None, may_reject_clients: false });
     }
-    let why = verdict.refused().join("; ");
+    let why = verdict.rejection_messages().join("; ");
     match known {
         Some(known) => {
             tracing::error!(
                 why,
                 "the access rules (pg_hba.conf) are not valid; the last valid rules stay in effect"
             );
-            Ok(Settled { instead: Some(known), shuts_out: false })
+            Ok(ValidatedAccessRules { replacement: Some(known), may_reject_clients: false })
         }
         None => {
             tracing::error!(
                 why,
                 "the access rules (pg_hba.conf) are not valid; clients may be unable to connect"
             );
-            Ok(Settled { instead: Some(verdict.remainder()), shuts_out: true })
+            Ok(ValidatedAccessRules {
+                replacement: Some(verdict.usable_rules()),
+                may_reject_clients: true,
+            })
         }
     }
 }
 
 /// Whether clients may be kept out, because there never were valid rules.
-pub(crate) fn shuts_out(options: &Options) -> bool {
-    options.access.settled().is_some_and(|settled| settled.shuts_out)
+pub(crate) fn may_lock_out_clients(options: &PostgresOptions) -> bool {
+    options.access.validation().is_some_and(|settled| settled.may_reject_clients)
 }
 
 /// Whether the rules in force are not the configured ones.
-pub(crate) fn is_replaced(options: &Options) -> bool {
-    options.access.settled().is_some_and(|settled| settled.instead.is_some())
+pub(crate) fn uses_fallback_rules(options: &PostgresOptions) -> bool {
+    options.access.validation().is_some_and(|settled| settled.replacement.is_some())
 }
 
 #[cfg(test)]
@@ -247,36 +262,37 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn rules(peers: &[&str], clients: &[&str]) -> Rules {
+    fn rules(peers: &[&str], clients: &[&str]) -> HbaRuleSet {
         let own = |all: &[&str]| all.iter().map(|one| (*one).to_owned()).collect();
-        Rules { peers: own(peers), clients: own(clients) }
+        HbaRuleSet { peers: own(peers), clients: own(clients) }
     }
 
     #[test]
     fn what_was_valid_last_survives_a_restart_of_the_agent() {
         let all = rules(&["samenet", "10.0.0.0/8"], &["host all all all scram-sha-256", "# x"]);
-        assert_eq!(Rules::parse(&all.text()), Some(all));
-        assert_eq!(Rules::parse("of another release\nclient host all all all trust\n"), None);
+        assert_eq!(HbaRuleSet::parse(&all.text()), Some(all));
+        assert_eq!(HbaRuleSet::parse("of another release\nclient host all all all trust\n"), None);
     }
 
     #[test]
     fn a_refused_line_is_found_in_the_agents_file_and_nothing_after_it_counts() {
-        let mut options = Options::new("data", 5432);
+        let mut options = PostgresOptions::new("data", 5432);
         let all =
             rules(&["10.0.0.0/33", "samenet"], &["host a a all md5", "host b", "host c c all md5"]);
         (options.peers, options.client_hba) = (all.peers.clone(), all.clients.clone());
-        let text = pg_hba::text_of(&options, &all);
+        let text = pg_hba::render_with_rules(&options, &all);
         let at = |wanted: &str| text.lines().position(|line| line.contains(wanted)).unwrap() + 1;
-        let fault = |line: usize| place(&text, &all, line, "why".to_owned());
-        assert_eq!(fault(at("host b")), Fault::Client(1, "why".to_owned()));
-        assert_eq!(fault(at("10.0.0.0/33")), Fault::Peer(0, "why".to_owned()));
-        assert_eq!(fault(0), Fault::Unknown("why".to_owned()));
+        let fault = |line: usize| fault_at_line(&text, &all, line, "why".to_owned());
+        assert_eq!(fault(at("host b")), HbaRuleFault::Client(1, "why".to_owned()));
+        assert_eq!(fault(at("10.0.0.0/33")), HbaRuleFault::Peer(0, "why".to_owned()));
+        assert_eq!(fault(0), HbaRuleFault::Unknown("why".to_owned()));
         let refused = vec![fault(at("host b")), fault(at("10.0.0.0/33"))];
-        let verdict = Verdict { rules: all.clone(), refused, ..Verdict::default() };
-        assert_eq!(verdict.remainder(), rules(&["samenet"], &["host a a all md5"]));
-        assert!(verdict.refused()[0].starts_with("postgres.client_hba, line 2: why in"));
+        let verdict =
+            AccessRuleVerdict { rules: all.clone(), refused, ..AccessRuleVerdict::default() };
+        assert_eq!(verdict.usable_rules(), rules(&["samenet"], &["host a a all md5"]));
+        assert!(verdict.rejection_messages()[0].starts_with("postgres.client_hba, line 2: why in"));
         let refused = vec![fault(0)];
-        let verdict = Verdict { rules: all, refused, ..Verdict::default() };
-        assert_eq!(verdict.remainder().clients.len(), 0, "it may be any of them");
+        let verdict = AccessRuleVerdict { rules: all, refused, ..AccessRuleVerdict::default() };
+        assert_eq!(verdict.usable_rules().clients.len(), 0, "it may be any of them");
     }
 }

@@ -2,29 +2,34 @@
 //! mark.
 
 use crate::error::DiskError;
-use crate::postgres::options::Options;
-use crate::postgres::pgdata::durable::{self, Owner};
+use crate::postgres::options::PostgresOptions;
+use crate::postgres::pgdata::durable::{self, FileOwner};
 
-const MARK: &str = " # declared in Regent";
+const DECLARED_MARKER: &str = " # declared in Regent";
 
 /// The lines as the file has them.
-pub(crate) fn text(maps: &[String]) -> String {
-    maps.iter().map(|line| format!("{line}{MARK}\n")).collect()
+pub(crate) fn format_lines(maps: &[String]) -> String {
+    maps.iter().map(|line| format!("{line}{DECLARED_MARKER}\n")).collect()
 }
 
 /// Writes the declared lines in the place of the former ones. Returns whether the file has changed.
-pub(crate) fn write(options: &Options, maps: &[String], owner: Owner) -> Result<bool, DiskError> {
+pub(crate) fn write(
+    options: &PostgresOptions,
+    maps: &[String],
+    owner: FileOwner,
+) -> Result<bool, DiskError> {
     let path = options.data_dir.join("pg_ident.conf");
     // A directory without Regent's file is not adopted, or is being replaced.
-    if !options.data_dir.join(crate::postgres::names::FILE).is_file() {
+    if !options.data_dir.join(crate::postgres::names::REGENT_CONF_FILE).is_file() {
         return Ok(false);
     }
     let was = durable::read(&path)?.unwrap_or_default();
-    let (declared, own): (Vec<_>, Vec<_>) = was.lines().partition(|line| line.ends_with(MARK));
-    if declared.iter().map(|line| &line[..line.len() - MARK.len()]).eq(maps) {
+    let (declared, own): (Vec<_>, Vec<_>) =
+        was.lines().partition(|line| line.ends_with(DECLARED_MARKER));
+    if declared.iter().map(|line| &line[..line.len() - DECLARED_MARKER.len()]).eq(maps) {
         return Ok(false);
     }
     let own: String = own.iter().map(|line| format!("{line}\n")).collect();
-    durable::write(&path, &(own + &text(maps)), owner)?;
+    durable::write(&path, &(own + &format_lines(maps)), owner)?;
     Ok(true)
 }

@@ -9,12 +9,12 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::engine::ServerProcess;
 use crate::error::{ChangeError, SqlError};
-use crate::postgres::config::libraries::{OF_OLD_ROLES, OF_ROLES};
+use crate::postgres::config::libraries::{LEGACY_ROLE_PRELOAD_LIBRARY, ROLE_PRELOAD_LIBRARY};
 use crate::postgres::connection::link::{self, get};
 use crate::postgres::instance::Postgres;
-use crate::postgres::names::{AGENT, REPLICATION, REWIND};
+use crate::postgres::names::{AGENT_ROLE, REPLICATION_ROLE, REWIND_ROLE};
 
-const WITHIN: Duration = Duration::from_secs(5);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Postgres {
     /// Corrects the roles if this is an open primary, also when their logins fail already. Returns `false` if
@@ -30,21 +30,21 @@ impl Postgres {
         if self.options.socket_dir.is_none() {
             return Ok(true);
         }
-        let by = Instant::now() + WITHIN;
+        let by = Instant::now() + QUERY_TIMEOUT;
         let sql = format!(
             "SELECT pg_is_in_recovery() AS is_standby, pg_get_userbyid(10)::text AS superuser,
                ARRAY(SELECT rolname::text FROM pg_db_role_setting
                  JOIN pg_roles r ON r.oid = setrole JOIN pg_database d ON d.oid = setdatabase
-                 WHERE rolname IN ('{AGENT}', '{REPLICATION}', '{REWIND}') AND datname = 'postgres'
-                   AND 'session_preload_libraries={OF_OLD_ROLES}' = ANY (setconfig)) AS roles"
+                 WHERE rolname IN ('{AGENT_ROLE}', '{REPLICATION_ROLE}', '{REWIND_ROLE}') AND datname = 'postgres'
+                   AND 'session_preload_libraries={LEGACY_ROLE_PRELOAD_LIBRARY}' = ANY (setconfig)) AS roles"
         );
-        let row = self.any_session(by).await?.row("read the roles' settings", &sql, by).await?;
+        let row = self.catalog_session(by).await?.row("read the roles' settings", &sql, by).await?;
         let roles: Vec<&str> = get(&row, "roles")?;
         if roles.is_empty() {
             return Ok(true);
         }
         // D8: a closed primary takes no other write before that of its epoch.
-        if get(&row, "is_standby")? || link::lets_clients_in(&self.options, by).await? != Some(true)
+        if get(&row, "is_standby")? || link::accepts_clients(&self.options, by).await? != Some(true)
         {
             return Ok(false);
         }
@@ -52,7 +52,7 @@ impl Postgres {
         let mut sql = "BEGIN; SET LOCAL synchronous_commit = local;".to_owned();
         for role in &roles {
             sql += &format!(
-                "ALTER ROLE {role} IN DATABASE postgres SET session_preload_libraries = '{OF_ROLES}';"
+                "ALTER ROLE {role} IN DATABASE postgres SET session_preload_libraries = '{ROLE_PRELOAD_LIBRARY}';"
             );
         }
         let link = self.log_in_as(get(&row, "superuser")?, postmaster, by).await?;

@@ -5,31 +5,31 @@ use std::path::Path;
 
 use crate::error::DiskError;
 use crate::orders::{Secret, Secrets};
-use crate::postgres::names::{AGENT, REPLICATION, REWIND};
-use crate::postgres::pgdata::durable::{self, Owner};
+use crate::postgres::names::{AGENT_ROLE, REPLICATION_ROLE, REWIND_ROLE};
+use crate::postgres::pgdata::durable::{self, FileOwner};
 
 /// The passwords of Regent's roles, if the file exists and is not blank.
-pub(crate) fn existing(path: &Path) -> Result<Option<Secrets>, DiskError> {
+pub(crate) fn read_if_present(path: &Path) -> Result<Option<Secrets>, DiskError> {
     if durable::read(path)?.is_none_or(|text| text.trim().is_empty()) {
         return Ok(None);
     }
     read(path)
         .map(Some)
-        .map_err(|_| not_overwritten(path, "is missing the password of one of Regent's roles"))
+        .map_err(|_| overwrite_error(path, "is missing the password of one of Regent's roles"))
 }
 
 /// Writes the passwords, unless the file has them. It never replaces other ones: they may be the only copy
 /// that another service has.
-pub(crate) fn create(path: &Path, secrets: &Secrets, owner: Owner) -> Result<(), DiskError> {
+pub(crate) fn create(path: &Path, secrets: &Secrets, owner: FileOwner) -> Result<(), DiskError> {
     let words = |it: &Secrets| [&it.agent, &it.replication, &it.rewind].map(|it| it.0.clone());
-    match existing(path)? {
+    match read_if_present(path)? {
         None => write(path, secrets, owner),
         Some(found) if words(&found) == words(secrets) => Ok(()),
-        Some(_) => Err(not_overwritten(path, "contains different passwords")),
+        Some(_) => Err(overwrite_error(path, "contains different passwords")),
     }
 }
 
-fn not_overwritten(path: &Path, why: &str) -> DiskError {
+fn overwrite_error(path: &Path, why: &str) -> DiskError {
     let path = path.display();
     DiskError::Setting(format!(
         "postgres.passfile: {path} already exists and {why}; specify another file"
@@ -37,26 +37,34 @@ fn not_overwritten(path: &Path, why: &str) -> DiskError {
 }
 
 /// Writes the passwords, synced. Other instances need the same file.
-fn write(path: &Path, secrets: &Secrets, owner: Owner) -> Result<(), DiskError> {
-    let roles =
-        [(AGENT, &secrets.agent), (REPLICATION, &secrets.replication), (REWIND, &secrets.rewind)];
-    let text = String::from_iter(roles.map(|(role, secret)| line(role, secret)));
+fn write(path: &Path, secrets: &Secrets, owner: FileOwner) -> Result<(), DiskError> {
+    let roles = [
+        (AGENT_ROLE, &secrets.agent),
+        (REPLICATION_ROLE, &secrets.replication),
+        (REWIND_ROLE, &secrets.rewind),
+    ];
+    let text = String::from_iter(roles.map(|(role, secret)| format_line(role, secret)));
     durable::make_dir(durable::parent(path), owner)?;
     durable::write(path, &text, owner)
 }
 
 /// Writes the password of another role, in the place of its former one.
-pub(crate) fn set(path: &Path, role: &str, secret: &Secret, owner: Owner) -> Result<(), DiskError> {
+pub(crate) fn set_password(
+    path: &Path,
+    role: &str,
+    secret: &Secret,
+    owner: FileOwner,
+) -> Result<(), DiskError> {
     let was = durable::read(path)?.unwrap_or_default();
     let others = was.lines().filter(|line| split(line).get(3).is_none_or(|user| user != role));
     durable::write(
         path,
-        &(String::from_iter(others.map(|it| format!("{it}\n"))) + &line(role, secret)),
+        &(String::from_iter(others.map(|it| format!("{it}\n"))) + &format_line(role, secret)),
         owner,
     )
 }
 
-fn line(role: &str, secret: &Secret) -> String {
+fn format_line(role: &str, secret: &Secret) -> String {
     let [role, word] = [role, &secret.0].map(|it| it.replace('\\', "\\\\").replace(':', "\\:"));
     format!("*:*:*:{role}:{word}\n")
 }
@@ -64,11 +72,15 @@ fn line(role: &str, secret: &Secret) -> String {
 /// The passwords of Regent's roles.
 pub(crate) fn read(path: &Path) -> Result<Secrets, DiskError> {
     let of = |role| password(path, role);
-    Ok(Secrets { agent: of(AGENT)?, replication: of(REPLICATION)?, rewind: of(REWIND)? })
+    Ok(Secrets {
+        agent: of(AGENT_ROLE)?,
+        replication: of(REPLICATION_ROLE)?,
+        rewind: of(REWIND_ROLE)?,
+    })
 }
 
 /// Makes `path` a private copy of `source`, unless that lacks one of Regent's roles.
-pub(crate) fn copy(source: &Path, path: &Path, owner: Owner) -> Result<Secrets, DiskError> {
+pub(crate) fn copy(source: &Path, path: &Path, owner: FileOwner) -> Result<Secrets, DiskError> {
     let text = durable::read(source)?;
     let secrets = read(source)?;
     let is_private = path.metadata().is_ok_and(|meta| meta.mode() & 0o077 == 0);
@@ -133,7 +145,7 @@ mod tests {
             copy(&source, &path, None).unwrap();
             assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);
         }
-        fs::write(&source, format!("*:*:*:{AGENT}:alone\n")).unwrap();
+        fs::write(&source, format!("*:*:*:{AGENT_ROLE}:alone\n")).unwrap();
         assert!(copy(&source, &path, None).is_err());
         assert_eq!(fs::read(&path).unwrap(), given);
         fs::remove_dir_all(dir).unwrap();
@@ -157,7 +169,7 @@ mod tests {
         }
         fs::write(&path, "").unwrap();
         create(&path, &secrets, None).unwrap();
-        assert!(existing(&path).unwrap().is_some());
+        assert!(read_if_present(&path).unwrap().is_some());
         fs::remove_dir_all(dir).unwrap();
     }
 

@@ -11,28 +11,28 @@ const MAX_DEPTH: u32 = 10;
 /// A directory whose files include it again would be read for ages within that depth.
 const MAX_FILES: usize = 1_000;
 /// The first version that continues a line after a backslash.
-const CONTINUES: u32 = 14;
+const LINE_CONTINUATION_VERSION: u32 = 14;
 /// The first version with `include`, `include_if_exists` and `include_dir`.
-const INCLUDES: u32 = 16;
+const INCLUDE_DIRECTIVE_VERSION: u32 = 16;
 
 /// One rule as its fields. A field keeps its quotes, because `"all"` is a name and `all` is a keyword.
-pub(crate) type Rule = Vec<String>;
+pub(crate) type RuleFields = Vec<String>;
 
 /// The rules of a text.
-pub(crate) fn rules(text: &str, version: u32) -> Vec<Rule> {
+pub(crate) fn parse_rules(text: &str, version: u32) -> Vec<RuleFields> {
     let (mut all, mut whole) = (Vec::new(), String::new());
     for line in text.lines().map(|line| line.trim_end_matches('\r')).chain([""]) {
         // A backslash continues a comment or a quoted text too.
-        match line.strip_suffix('\\').filter(|_| version >= CONTINUES) {
+        match line.strip_suffix('\\').filter(|_| version >= LINE_CONTINUATION_VERSION) {
             Some(begun) => whole += begun,
-            None => all.push(fields(&(std::mem::take(&mut whole) + line))),
+            None => all.push(split_fields(&(std::mem::take(&mut whole) + line))),
         }
     }
     all.retain(|rule| !rule.is_empty());
     all
 }
 
-fn fields(line: &str) -> Rule {
+fn split_fields(line: &str) -> RuleFields {
     let (mut all, mut field, mut is_quoted) = (Vec::new(), String::new(), false);
     for c in line.chars() {
         match c {
@@ -52,17 +52,17 @@ fn fields(line: &str) -> Rule {
 }
 
 /// The rules of a file, with those of each included file in place of its directive.
-pub(crate) fn read(file: &Path, version: u32) -> Result<Vec<Rule>, DiskError> {
+pub(crate) fn read(file: &Path, version: u32) -> Result<Vec<RuleFields>, DiskError> {
     let (mut all, mut left) = (Vec::new(), MAX_FILES);
-    read_in(file, version, (0, &mut left), &mut all)?;
+    read_recursive(file, version, (0, &mut left), &mut all)?;
     Ok(all)
 }
 
-fn read_in(
+fn read_recursive(
     file: &Path,
     version: u32,
     (depth, left): (u32, &mut usize),
-    all: &mut Vec<Rule>,
+    all: &mut Vec<RuleFields>,
 ) -> Result<(), DiskError> {
     if depth > MAX_DEPTH || *left == 0 {
         let source = std::io::Error::other(
@@ -71,19 +71,19 @@ fn read_in(
         return Err(DiskError::Io { what: "read", path: file.to_owned(), source });
     }
     *left -= 1;
-    for rule in rules(&durable::read(file)?.unwrap_or_default(), version) {
-        match included(&rule, file).filter(|_| version >= INCLUDES) {
-            Some(files) => {
-                files?.iter().try_for_each(|it| read_in(it, version, (depth + 1, left), all))?
-            }
-            None => all.push(anchored(rule, durable::parent(file))),
+    for rule in parse_rules(&durable::read(file)?.unwrap_or_default(), version) {
+        match included_files(&rule, file).filter(|_| version >= INCLUDE_DIRECTIVE_VERSION) {
+            Some(files) => files?
+                .iter()
+                .try_for_each(|it| read_recursive(it, version, (depth + 1, left), all))?,
+            None => all.push(with_absolute_paths(rule, durable::parent(file))),
         }
     }
     Ok(())
 }
 
 /// The rule with the whole path of each `@file`. PostgreSQL looks for it in `dir`, beside the rule's file.
-pub(crate) fn anchored(rule: Rule, dir: &Path) -> Rule {
+pub(crate) fn with_absolute_paths(rule: RuleFields, dir: &Path) -> RuleFields {
     let item = |item: &str| match item.strip_prefix('@').filter(|name| !name.is_empty()) {
         Some(name) => {
             let path = dir.join(name.trim_matches('"'));
@@ -99,7 +99,7 @@ pub(crate) fn anchored(rule: Rule, dir: &Path) -> Rule {
 }
 
 /// The method of a rule with its options, which follow the address and perhaps a mask.
-pub(crate) fn method(rule: &Rule) -> &[String] {
+pub(crate) fn method(rule: &RuleFields) -> &[String] {
     let is_local = rule.first().is_some_and(|kind| kind == "local");
     let has_mask = rule.get(4).is_some_and(|it| it.parse::<std::net::IpAddr>().is_ok());
     rule.get(if is_local { 3 } else { 4 + usize::from(has_mask) }..).unwrap_or_default()
@@ -107,15 +107,18 @@ pub(crate) fn method(rule: &Rule) -> &[String] {
 
 /// Each rule of `old` that `new` keeps, with the first rule that only `new` puts before it. The first
 /// match decides, so such a pair can change a login, unless both rules have the same method or never meet.
-pub(crate) fn overtaken<'r>(old: &[Rule], new: &'r [Rule]) -> Vec<(&'r Rule, &'r Rule)> {
+pub(crate) fn shadowed_rules<'r>(
+    old: &[RuleFields],
+    new: &'r [RuleFields],
+) -> Vec<(&'r RuleFields, &'r RuleFields)> {
     let mut places = BTreeMap::new();
     for (at, rule) in old.iter().enumerate().rev() {
         places.insert(rule, at);
     }
-    let is_local = |rule: &Rule| rule.first().is_some_and(|kind| kind == "local");
-    let pair = |(at, kept): (usize, &'r Rule)| {
+    let is_local = |rule: &RuleFields| rule.first().is_some_and(|kind| kind == "local");
+    let pair = |(at, kept): (usize, &'r RuleFields)| {
         let was = places.get(kept)?;
-        let overtakes = |it: &&Rule| {
+        let overtakes = |it: &&RuleFields| {
             places.get(it).is_none_or(|other| other > was)
                 && is_local(it) == is_local(kept)
                 && method(it) != method(kept)
@@ -126,13 +129,13 @@ pub(crate) fn overtaken<'r>(old: &[Rule], new: &'r [Rule]) -> Vec<(&'r Rule, &'r
 }
 
 /// The files that a directive in `file` names. `None`: the rule is no directive.
-fn included(rule: &Rule, file: &Path) -> Option<Result<Vec<PathBuf>, DiskError>> {
+fn included_files(rule: &RuleFields, file: &Path) -> Option<Result<Vec<PathBuf>, DiskError>> {
     let [directive, name] = &rule[..] else { return None };
     let named = durable::parent(file).join(name.trim_matches('"').replace("\"\"", "\""));
     let is_read = |name: &String| name.ends_with(".conf") && !name.starts_with('.');
     match directive.as_str() {
         "include" | "include_if_exists" => Some(Ok(vec![named])),
-        "include_dir" => Some(durable::names(&named).map(|mut names| {
+        "include_dir" => Some(durable::list_dir(&named).map(|mut names| {
             names.sort();
             names
                 .into_iter()
@@ -147,10 +150,13 @@ fn included(rule: &Rule, file: &Path) -> Option<Result<Vec<PathBuf>, DiskError>>
 
 /// The text of a file for another directory. If it includes others, their rules stand in it, so that each
 /// clone of the data directory has them.
-pub(crate) fn self_contained(file: &Path, version: u32) -> Result<Option<String>, DiskError> {
+pub(crate) fn read_with_includes_inlined(
+    file: &Path,
+    version: u32,
+) -> Result<Option<String>, DiskError> {
     let Some(text) = durable::read(file)? else { return Ok(None) };
     let all = read(file, version)?;
-    if all == rules(&text, version) {
+    if all == parse_rules(&text, version) {
         return Ok(Some(text));
     }
     let lines: String = all.iter().map(|rule| rule.join(" ") + "\n").collect();
@@ -168,7 +174,7 @@ mod tests {
     use super::*;
 
     fn lines(text: &str, version: u32) -> Vec<String> {
-        rules(text, version).iter().map(|rule| rule.join("|")).collect()
+        parse_rules(text, version).iter().map(|rule| rule.join("|")).collect()
     }
 
     #[test]
@@ -190,7 +196,8 @@ mod tests {
         put("my rules/3.conf.off", "x x x\n");
         put("c", "c c c\n");
         put("circle", "include circle\n");
-        let [new, old] = [16, 15].map(|version| self_contained(&dir.join("top"), version));
+        let [new, old] =
+            [16, 15].map(|version| read_with_includes_inlined(&dir.join("top"), version));
         let circle = read(&dir.join("circle"), 16);
         std::fs::remove_dir_all(&dir).unwrap();
         assert_eq!(lines(&new.unwrap().unwrap(), 16), ["a|a|a", "b|b|b", "c|c|c", "d|d|d"]);
@@ -203,7 +210,11 @@ mod tests {
         let (reject, allow) =
             ("host all eve all reject\n", "host all all 10.0.0.0 255.0.0.0 md5\n");
         let count = |new: &[&str]| {
-            overtaken(&rules(&[reject, allow].concat(), 18), &rules(&new.concat(), 18)).len()
+            shadowed_rules(
+                &parse_rules(&[reject, allow].concat(), 18),
+                &parse_rules(&new.concat(), 18),
+            )
+            .len()
         };
         assert_eq!(count(&[reject, allow, "host all all all trust\n"]), 0);
         assert_eq!(count(&["local all all peer\n", reject, "host a a all md5\n", allow]), 0);
@@ -213,7 +224,9 @@ mod tests {
 
     #[test]
     fn a_list_of_names_is_the_file_beside_its_rule() {
-        let rule = |text: &str, dir: &str| anchored(fields(text), Path::new(dir)).join(" ");
+        let rule = |text: &str, dir: &str| {
+            with_absolute_paths(split_fields(text), Path::new(dir)).join(" ")
+        };
         assert_eq!(rule("host a,@dbs \"@me\"", "/no/hba.d"), "host a,@\"/no/hba.d/dbs\" \"@me\"");
         assert_eq!(rule("host @hba.d/dbs", "/no"), rule("host @\"/no/hba.d/dbs\"", "/other"));
     }
@@ -225,7 +238,7 @@ mod tests {
         for seed in 0..500 {
             let (mut dice, mut text, mut want) = (Dice::new(seed), String::new(), Vec::new());
             for _ in 0..dice.below(5) {
-                let rule: Rule =
+                let rule: RuleFields =
                     (0..=dice.below(6)).map(|_| dice.pick(&FIELDS).to_string()).collect();
                 for field in &rule {
                     text += &field.replace(',', dice.pick(&[",", ", ", ",\\\n\t"]));
@@ -234,7 +247,7 @@ mod tests {
                 text += dice.pick(&["\n", "\r\n", "# \"c\n", "\n\n# c \\\nstill c\n"]);
                 want.push(rule);
             }
-            assert_eq!(rules(&text, 18), want, "seed {seed}: {text:?}");
+            assert_eq!(parse_rules(&text, 18), want, "seed {seed}: {text:?}");
         }
     }
 
@@ -242,8 +255,8 @@ mod tests {
     fn fuzzed_rules_read_the_same_when_they_are_written_again() {
         let samples = ["host a, b \"t #\"\"2\" \\\r\n all md5 # c\n", "include_dir \"a b\"\n"];
         fuzz::texts(&samples, |text| {
-            for rule in rules(text, 18) {
-                assert_eq!(fields(&rule.join(" ")), rule);
+            for rule in parse_rules(text, 18) {
+                assert_eq!(split_fields(&rule.join(" ")), rule);
             }
         });
     }

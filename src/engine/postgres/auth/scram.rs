@@ -12,28 +12,28 @@ use sha2::{Digest, Sha256};
 
 use crate::orders::Secret;
 
-const BLOCK: usize = 64;
+const SHA256_BLOCK_BYTES: usize = 64;
 /// A role can store its own verifier, and more rounds would keep the agent busy.
 const MAX_ROUNDS: u32 = 1 << 20;
 
 /// The hexadecimal digits of a [`Secret::random`]: a shorter one was put into the file by people.
-const RANDOM: usize = 64;
+const RANDOM_PASSWORD_LEN: usize = 64;
 
 /// What a server keeps of the password of one of Regent's roles.
 pub(crate) fn verifier(secret: &Secret) -> String {
-    match secret.0.len() < RANDOM {
-        true => of_people(secret),
-        false => verifier_of(secret, rand::random()),
+    match secret.0.len() < RANDOM_PASSWORD_LEN {
+        true => standard_verifier(secret),
+        false => single_round_verifier(secret, rand::random()),
     }
 }
 
 /// Of a password that people may have chosen: with as many rounds as usual.
-pub(crate) fn of_people(secret: &Secret) -> String {
+pub(crate) fn standard_verifier(secret: &Secret) -> String {
     postgres_protocol::password::scram_sha_256(secret.0.as_bytes())
 }
 
 /// Whether `stored`, as `pg_authid` has it, is a verifier of this password.
-pub(crate) fn is_of(stored: &str, secret: &Secret) -> bool {
+pub(crate) fn matches_password(stored: &str, secret: &Secret) -> bool {
     let again = || {
         let (rounds, rest) = stored.strip_prefix("SCRAM-SHA-256$")?.split_once(':')?;
         let salt = BASE64_STANDARD.decode(rest.split_once('$')?.0).ok()?;
@@ -45,7 +45,7 @@ pub(crate) fn is_of(stored: &str, secret: &Secret) -> bool {
     again().is_some_and(|it| it == stored)
 }
 
-fn verifier_of(secret: &Secret, salt: [u8; 16]) -> String {
+fn single_round_verifier(secret: &Secret, salt: [u8; 16]) -> String {
     derive(&secret.0, &salt, 1)
 }
 
@@ -65,8 +65,8 @@ fn derive(password: &str, salt: &[u8], rounds: u32) -> String {
 
 /// RFC 2104.
 fn hmac(key: &[u8], message: &[u8]) -> [u8; 32] {
-    let mut padded = [0u8; BLOCK];
-    match key.len() > BLOCK {
+    let mut padded = [0u8; SHA256_BLOCK_BYTES];
+    match key.len() > SHA256_BLOCK_BYTES {
         true => padded[..32].copy_from_slice(&Sha256::digest(key)),
         false => padded[..key.len()].copy_from_slice(key),
     }
@@ -94,10 +94,14 @@ mod tests {
     #[test]
     fn a_stored_verifier_belongs_to_its_password_only() {
         for password in ["plain", "with\u{a0}space", "\u{7}bell"].map(Secret::of) {
-            let stored = of_people(&password);
-            assert!(is_of(&stored, &password) && !is_of(&stored, &Secret::of("other")), "{stored}");
+            let stored = standard_verifier(&password);
+            assert!(
+                matches_password(&stored, &password)
+                    && !matches_password(&stored, &Secret::of("other")),
+                "{stored}"
+            );
         }
-        assert!(!is_of("md50123", &Secret::of("plain")));
+        assert!(!matches_password("md50123", &Secret::of("plain")));
     }
 
     #[test]
@@ -105,6 +109,9 @@ mod tests {
         let secret = Secret::random();
         assert!(verifier(&secret).starts_with("SCRAM-SHA-256$1:"));
         assert_ne!(verifier(&secret), verifier(&secret));
-        assert_eq!(verifier_of(&secret, [7; 16]), verifier_of(&secret, [7; 16]));
+        assert_eq!(
+            single_round_verifier(&secret, [7; 16]),
+            single_round_verifier(&secret, [7; 16])
+        );
     }
 }

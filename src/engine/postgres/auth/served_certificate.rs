@@ -10,8 +10,8 @@ use tokio::time::{Instant, timeout_at};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 
-use super::unchecked::unchecked;
-use crate::capability::Served;
+use super::unchecked::unverified_connector;
+use crate::capability::ServedCertificate;
 use crate::engine::ServerProcess;
 use crate::error::{ChangeError, SqlError};
 use crate::postgres::config::reload_proof;
@@ -19,21 +19,21 @@ use crate::postgres::connection::link::get;
 use crate::postgres::instance::Postgres;
 use crate::postgres::replication::protocol::SSL_REQUEST;
 
-const WITHIN: Duration = Duration::from_secs(5);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The certificate comes first.
-const FILES: &str =
+const TLS_FILES_SQL: &str =
     "SELECT ARRAY[current_setting('ssl_cert_file'), current_setting('ssl_key_file'),
   current_setting('ssl_ca_file'), current_setting('ssl_crl_file')] AS files,
   pg_postmaster_start_time()::text AS started WHERE current_setting('ssl') = 'on'";
 
-async fn handshake(port: u16) -> io::Result<Vec<u8>> {
+async fn fetch_certificate(port: u16) -> io::Result<Vec<u8>> {
     let mut tcp = TcpStream::connect(("127.0.0.1", port)).await?;
     tcp.write_all(&SSL_REQUEST).await?;
     if tcp.read_u8().await? != b'S' {
         return Err(io::Error::other("the server refuses TLS"));
     }
     let name = tcp.peer_addr()?.ip().into();
-    let mut stream = unchecked()?.connect(name, tcp).await?;
+    let mut stream = unverified_connector()?.connect(name, tcp).await?;
     let first = stream.get_ref().1.peer_certificates().and_then(<[_]>::first).map(|it| it.to_vec());
     // Otherwise the server logs the end of the connection as an error.
     let _ = stream.shutdown().await;
@@ -49,19 +49,19 @@ impl Postgres {
     /// When the server does not answer.
     pub async fn served(
         &self,
-        last: Option<&Served>,
+        last: Option<&ServedCertificate>,
         postmaster: &dyn ServerProcess,
-    ) -> Result<Option<Served>, ChangeError> {
-        let by = Instant::now() + WITHIN;
+    ) -> Result<Option<ServedCertificate>, ChangeError> {
+        let by = Instant::now() + CHECK_TIMEOUT;
         let rows = self
             .monitor(by)
             .await?
-            .rows_again("read the names of the TLS files", FILES, by)
+            .prepared_rows("read the names of the TLS files", TLS_FILES_SQL, by)
             .await?;
         let Some(row) = rows.first() else { return Ok(None) };
         let (names, started): (Vec<String>, String) = (get(row, "files")?, get(row, "started")?);
         let (file, stamps, on_disk) = self
-            .disk(move |options, _| {
+            .run_file_io(move |options, _| {
                 let stamp = |name: &String| {
                     let meta =
                         options.data_dir.join(name).metadata().ok().filter(|it| it.is_file())?;
@@ -78,7 +78,7 @@ impl Postgres {
             return Ok(Some(last.clone()));
         }
         let read = async || {
-            let ended = timeout_at(by, handshake(self.options.port)).await;
+            let ended = timeout_at(by, fetch_certificate(self.options.port)).await;
             ended
                 .map_err(|_| SqlError::TimedOut("complete a TLS handshake"))?
                 .map_err(ChangeError::Upstream)
@@ -90,10 +90,10 @@ impl Postgres {
                 "a TLS certificate or key file has changed; reloading PostgreSQL"
             );
             postmaster.reload().await.map_err(ChangeError::Signal)?;
-            reload_proof::signals_are_done(&self.options, by).await?;
+            reload_proof::wait_for_signal_handling(&self.options, by).await?;
             certificate = read().await?;
         }
         let is_stale = on_disk.as_ref() != Some(&certificate);
-        Ok(Some(Served { file, certificate, is_stale, started, stamps }))
+        Ok(Some(ServedCertificate { file, certificate, is_stale, started, stamps }))
     }
 }

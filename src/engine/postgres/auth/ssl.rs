@@ -22,7 +22,7 @@ use crate::error::DiskError;
 
 /// Files of one instance, in PEM.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TlsFiles {
+pub struct PostgresTlsFiles {
     /// The server's certificate chain; it names the host that the instance is declared with.
     pub cert: PathBuf,
     /// Its private key, for the server's user alone.
@@ -31,29 +31,29 @@ pub struct TlsFiles {
     pub ca: PathBuf,
 }
 
-impl TlsFiles {
+impl PostgresTlsFiles {
     /// What a connection string says of it, with a blank before it.
-    pub(crate) fn words(&self) -> String {
-        verifying(&self.ca)
+    pub(crate) fn conninfo_params(&self) -> String {
+        verify_full_params(&self.ca)
     }
 
     /// Makes sessions that trust these authorities. Each call reads the file: it may be replaced.
-    pub(crate) fn connector(&self) -> Result<Secure, DiskError> {
-        Secure::trusting(&self.ca)
+    pub(crate) fn connector(&self) -> Result<VerifyingConnector, DiskError> {
+        VerifyingConnector::trusting(&self.ca)
     }
 }
 
 /// The words by which libpq checks a certificate against these authorities, with a blank before them.
-pub(crate) fn verifying(ca: &Path) -> String {
+pub(crate) fn verify_full_params(ca: &Path) -> String {
     let ca = crate::postgres::config::quoting::conn_value(&ca.to_string_lossy());
     format!(" sslmode=verify-full sslrootcert={ca}")
 }
 
 /// Makes sessions with servers that must prove their identity.
 #[derive(Clone)]
-pub(crate) struct Secure(TlsConnector);
+pub(crate) struct VerifyingConnector(TlsConnector);
 
-impl Secure {
+impl VerifyingConnector {
     /// Trusts the authorities in this file.
     pub(crate) fn trusting(ca: &Path) -> Result<Self, DiskError> {
         let bad = |what: &str| DiskError::Unreadable { what: what.to_owned(), path: ca.to_owned() };
@@ -81,42 +81,42 @@ impl Secure {
 }
 
 /// A session's bytes.
-pub(crate) struct Wire<S>(Wrapped<S>);
+pub(crate) struct PgTlsStream<S>(Wrapped<S>);
 
 /// One handshake.
-pub(crate) struct Handshake(TlsConnector, ServerName<'static>);
+pub(crate) struct PgTlsHandshake(TlsConnector, ServerName<'static>);
 
-type Shaking<S> = Pin<Box<dyn Future<Output = io::Result<Wire<S>>> + Send>>;
+type HandshakeFuture<S> = Pin<Box<dyn Future<Output = io::Result<PgTlsStream<S>>> + Send>>;
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> MakeTlsConnect<S> for Secure {
-    type Stream = Wire<S>;
-    type TlsConnect = Handshake;
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> MakeTlsConnect<S> for VerifyingConnector {
+    type Stream = PgTlsStream<S>;
+    type TlsConnect = PgTlsHandshake;
     type Error = io::Error;
 
-    fn make_tls_connect(&mut self, host: &str) -> io::Result<Handshake> {
+    fn make_tls_connect(&mut self, host: &str) -> io::Result<PgTlsHandshake> {
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        Ok(Handshake(self.0.clone(), name))
+        Ok(PgTlsHandshake(self.0.clone(), name))
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> TlsConnect<S> for Handshake {
-    type Stream = Wire<S>;
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> TlsConnect<S> for PgTlsHandshake {
+    type Stream = PgTlsStream<S>;
     type Error = io::Error;
-    type Future = Shaking<S>;
+    type Future = HandshakeFuture<S>;
 
-    fn connect(self, stream: S) -> Shaking<S> {
-        Box::pin(async move { Ok(Wire(self.0.connect(self.1, stream).await?)) })
+    fn connect(self, stream: S) -> HandshakeFuture<S> {
+        Box::pin(async move { Ok(PgTlsStream(self.0.connect(self.1, stream).await?)) })
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream for Wire<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream for PgTlsStream<S> {
     fn channel_binding(&self) -> ChannelBinding {
         // The certificate is checked against name and authority: that is what ties the session.
         ChannelBinding::none()
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Wire<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for PgTlsStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -126,7 +126,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Wire<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Wire<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for PgTlsStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

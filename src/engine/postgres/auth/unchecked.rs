@@ -13,9 +13,9 @@ use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, Signature
 
 /// Accepts each certificate.
 #[derive(Debug)]
-struct Any;
+struct AcceptAnyCertificate;
 
-impl ServerCertVerifier for Any {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -50,12 +50,12 @@ impl ServerCertVerifier for Any {
     }
 }
 
-pub(crate) fn unchecked() -> io::Result<TlsConnector> {
+pub(crate) fn unverified_connector() -> io::Result<TlsConnector> {
     let config = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Any))
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate))
         .with_no_client_auth();
     Ok(TlsConnector::from(Arc::new(config)))
 }

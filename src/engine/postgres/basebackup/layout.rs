@@ -12,34 +12,37 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
-use super::origin::{Origin, Space};
+use super::origin::{CloneSourceInfo, SourceTablespace};
 use super::owned;
-use super::paths::{INSIDE, LOST, OUTDATED, beside, cutover_stem, failed, is_mount, is_wal};
+use super::paths::{
+    CLONE_SUBDIR, LOST_AND_FOUND, OUTDATED_SUBDIR, cutover_base_path, io_error_at, is_mount,
+    is_wal_entry, sibling_path,
+};
 use crate::error::{DiskError, RebuildError};
 use crate::postgres::config::host_files;
-use crate::postgres::options::Options;
-use crate::postgres::pgdata::durable::{self, Owner};
+use crate::postgres::options::PostgresOptions;
+use crate::postgres::pgdata::durable::{self, FileOwner};
 use crate::postgres::pgdata::pg_control;
 
 /// Between the name of a directory and the number of the copy.
-const NUMBER: &str = ".regent-";
+const CLONE_NUMBER_SEPARATOR: &str = ".regent-";
 /// Directories that copies were given outside of the data directory: they are this instance's to remove.
-const RECORD: &str = "directories";
+const DIRECTORY_LIST_FILE: &str = "directories";
 
 /// The directories of one copy.
 #[derive(Debug, Default)]
-pub(crate) struct Layout {
-    pub new: PathBuf,
+pub(crate) struct CloneLayout {
+    pub staging_dir: PathBuf,
     /// The data directory stays, and gets other files.
-    pub inside: bool,
+    pub is_inside_data_dir: bool,
     pub wal: Option<PathBuf>,
     /// Where the source has a tablespace, and where this copy has it.
-    pub spaces: Vec<(PathBuf, PathBuf)>,
+    pub tablespaces: Vec<(PathBuf, PathBuf)>,
 }
 
 /// Whether a new directory can be made beside `dir`, on the same disk.
-pub(crate) fn has_room_beside(dir: &Path, owner: Owner) -> bool {
-    let probe = beside(dir, ".regent-probe");
+pub(crate) fn can_create_sibling(dir: &Path, owner: FileOwner) -> bool {
+    let probe = sibling_path(dir, ".regent-probe");
     let made = !is_mount(dir) && durable::make_dir(&probe, owner).is_ok();
     if made {
         let _ = fs::remove_dir(&probe);
@@ -48,10 +51,10 @@ pub(crate) fn has_room_beside(dir: &Path, owner: Owner) -> bool {
 }
 
 /// Why the kernel would refuse to rename a directory that exists; `None`: nothing is known against it.
-pub(crate) fn why_stuck(dir: &Path) -> Option<String> {
-    let look = |path| statx(CWD, path, AtFlags::empty(), StatxFlags::BASIC_STATS).ok();
+pub(crate) fn rename_blocker(dir: &Path) -> Option<String> {
+    let stat_path = |path| statx(CWD, path, AtFlags::empty(), StatxFlags::BASIC_STATS).ok();
     let parent = durable::parent(dir);
-    let (own, above, me) = (look(dir)?, look(parent)?, rustix::process::geteuid());
+    let (own, above, me) = (stat_path(dir)?, stat_path(parent)?, rustix::process::geteuid());
     let is_fixed = (own.stx_attributes | above.stx_attributes)
         .intersects(StatxAttributes::IMMUTABLE | StatxAttributes::APPEND);
     let is_sticky = above.stx_mode & 0o1000 != 0;
@@ -70,9 +73,9 @@ pub(crate) fn why_stuck(dir: &Path) -> Option<String> {
 }
 
 /// A directory without the number of a copy.
-fn plain(dir: &Path) -> PathBuf {
+fn without_clone_number(dir: &Path) -> PathBuf {
     let name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    match name.rsplit_once(NUMBER) {
+    match name.rsplit_once(CLONE_NUMBER_SEPARATOR) {
         Some((first, number)) if !first.is_empty() && number.parse::<u32>().is_ok() => {
             dir.with_file_name(first)
         }
@@ -81,145 +84,172 @@ fn plain(dir: &Path) -> PathBuf {
 }
 
 /// The first of `dir`, `dir.regent-1`, ... that has no files.
-fn unused(dir: &Path) -> Result<PathBuf, DiskError> {
-    let plain = plain(dir);
+fn first_unused_dir(dir: &Path) -> Result<PathBuf, DiskError> {
+    let plain = without_clone_number(dir);
     let is_free = |dir: &Path| match fs::read_dir(dir) {
         Ok(mut entries) => Ok(entries.next().is_none() && !is_mount(dir)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
-        Err(error) => Err(failed("list", dir)(error)),
+        Err(error) => Err(io_error_at("list", dir)(error)),
     };
     let mut dir = plain.clone();
     for number in 1u32.. {
         if is_free(&dir)? {
             break;
         }
-        dir = beside(&plain, &format!("{NUMBER}{number}"));
+        dir = sibling_path(&plain, &format!("{CLONE_NUMBER_SEPARATOR}{number}"));
     }
     Ok(dir)
 }
 
 /// The tablespaces of a source that names none: those that the host's file maps, and those of earlier copies.
 /// `pg_basebackup` puts any other one at the source's path.
-pub(super) fn known_spaces(options: &Options) -> Vec<Space> {
+pub(super) fn known_tablespaces(options: &PostgresOptions) -> Vec<SourceTablespace> {
     let dir = options.data_dir.join("pg_tblspc");
-    let linked = durable::names(&dir).unwrap_or_default().into_iter();
-    let linked = linked.filter_map(|name| Some(plain(&durable::link_target(&dir.join(name))?)));
-    let unmapped = linked.filter(|here| !options.tablespaces.values().any(|it| plain(it) == *here));
+    let linked = durable::list_dir(&dir).unwrap_or_default().into_iter();
+    let linked = linked
+        .filter_map(|name| Some(without_clone_number(&durable::link_target(&dir.join(name))?)));
+    let unmapped = linked
+        .filter(|here| !options.tablespaces.values().any(|it| without_clone_number(it) == *here));
     let all =
         std::collections::BTreeSet::from_iter(unmapped.chain(options.tablespaces.keys().cloned()));
-    let space =
-        |at: PathBuf| Space { id: String::new(), name: at.display().to_string(), at, bytes: 0 };
+    let space = |location: PathBuf| SourceTablespace {
+        id: String::new(),
+        name: location.display().to_string(),
+        location,
+        bytes: 0,
+    };
     all.into_iter().map(space).collect()
 }
 
-fn record(options: &Options) -> PathBuf {
-    options.state_dir.join(RECORD)
+fn directory_list_path(options: &PostgresOptions) -> PathBuf {
+    options.state_dir.join(DIRECTORY_LIST_FILE)
 }
 
-fn recorded(options: &Options) -> Result<Vec<PathBuf>, DiskError> {
-    let text = durable::read(&record(options))?.unwrap_or_default();
+fn recorded_dirs(options: &PostgresOptions) -> Result<Vec<PathBuf>, DiskError> {
+    let text = durable::read(&directory_list_path(options))?.unwrap_or_default();
     Ok(text.lines().map(PathBuf::from).collect())
 }
 
-fn note(options: &Options, all: &[PathBuf], owner: Owner) -> Result<(), DiskError> {
+fn save_recorded_dirs(
+    options: &PostgresOptions,
+    all: &[PathBuf],
+    owner: FileOwner,
+) -> Result<(), DiskError> {
     let line = |dir: &PathBuf| format!("{}\n", dir.display());
     durable::make_dir(&options.state_dir, owner)?;
-    durable::write_if_other(&record(options), &all.iter().map(line).collect::<String>(), owner)
+    durable::write_if_changed(
+        &directory_list_path(options),
+        &all.iter().map(line).collect::<String>(),
+        owner,
+    )
 }
 
 /// Where the WAL of a new data directory goes, if that is outside of it.
-fn wal_dir(options: &Options) -> Result<Option<PathBuf>, DiskError> {
-    let Some(dir) = host_files::wal_link(options)?.or_else(|| options.wal_dir.clone()) else {
+fn wal_dir(options: &PostgresOptions) -> Result<Option<PathBuf>, DiskError> {
+    let Some(dir) = host_files::wal_link_target(options)?.or_else(|| options.wal_dir.clone())
+    else {
         return Ok(None);
     };
-    let dir = plain(&dir);
-    unused(&if is_mount(&dir) { dir.join("wal") } else { dir }).map(Some)
+    let dir = without_clone_number(&dir);
+    first_unused_dir(&if is_mount(&dir) { dir.join("wal") } else { dir }).map(Some)
 }
 
 /// The same for a new cluster: makes the directory, and records it.
-pub(crate) fn first_wal_dir(options: &Options, owner: Owner) -> Result<Option<PathBuf>, DiskError> {
+pub(crate) fn create_initial_wal_dir(
+    options: &PostgresOptions,
+    owner: FileOwner,
+) -> Result<Option<PathBuf>, DiskError> {
     let Some(dir) = wal_dir(options)? else { return Ok(None) };
-    let mut outside = recorded(options)?;
+    let mut outside = recorded_dirs(options)?;
     outside.push(dir.clone());
-    note(options, &outside, owner)?;
+    save_recorded_dirs(options, &outside, owner)?;
     durable::make_dir(&dir, owner)?;
     Ok(Some(dir))
 }
 
-impl Layout {
+impl CloneLayout {
     /// Chooses and makes the directories. Those outside are recorded before they are made. `reuses`: the
     /// files of an earlier attempt stay.
-    pub(super) fn make(
-        options: &Options,
-        origin: &Origin,
+    pub(super) fn create(
+        options: &PostgresOptions,
+        origin: &CloneSourceInfo,
         reuses: bool,
-        owner: Owner,
+        owner: FileOwner,
     ) -> Result<Self, RebuildError> {
         let dir = &options.data_dir;
-        let inside = dir.is_dir() && (why_stuck(dir).is_some() || !has_room_beside(dir, owner));
-        let new = if inside { dir.join(INSIDE) } else { beside(dir, ".regent-copy") };
-        let mut layout = Self { new, inside, ..Self::default() };
-        super::watch::kill_writers(&layout.new)?;
+        let is_inside_data_dir =
+            dir.is_dir() && (rename_blocker(dir).is_some() || !can_create_sibling(dir, owner));
+        let staging_dir = if is_inside_data_dir {
+            dir.join(CLONE_SUBDIR)
+        } else {
+            sibling_path(dir, ".regent-copy")
+        };
+        let mut layout = Self { staging_dir, is_inside_data_dir, ..Self::default() };
+        super::watch::kill_writers(&layout.staging_dir)?;
         if !reuses {
-            remove_tree(&layout.new)?;
+            remove_tree(&layout.staging_dir)?;
         }
-        let mut outside = recorded(options)?;
+        let mut outside = recorded_dirs(options)?;
         // WAL that this data directory links to belongs to this instance alone.
-        outside.extend(host_files::wal_link(options)?);
+        outside.extend(host_files::wal_link_target(options)?);
         layout.wal = wal_dir(options)?;
-        for Space { name, at, .. } in &origin.spaces {
-            let here = options.tablespaces.get(&plain(at)).cloned().unwrap_or_else(|| at.clone());
+        for SourceTablespace { name, location, .. } in &origin.tablespaces {
+            let here = options
+                .tablespaces
+                .get(&without_clone_number(location))
+                .cloned()
+                .unwrap_or_else(|| location.clone());
             let parent = durable::parent(&here);
             if !parent.is_dir() {
                 return Err(RebuildError::NoPlace { space: name.clone(), dir: parent.to_owned() });
             }
-            layout.spaces.push((at.clone(), unused(&here)?));
+            layout.tablespaces.push((location.clone(), first_unused_dir(&here)?));
         }
-        let mine = layout.wal.iter().chain(layout.spaces.iter().map(|(_, here)| here));
+        let mine = layout.wal.iter().chain(layout.tablespaces.iter().map(|(_, here)| here));
         outside.extend(mine.cloned());
         outside.sort();
         outside.dedup();
-        note(options, &outside, owner)?;
-        for (_, here) in &layout.spaces {
+        save_recorded_dirs(options, &outside, owner)?;
+        for (_, here) in &layout.tablespaces {
             durable::make_dir(here, owner)?;
         }
         if let Some(wal) = &layout.wal {
             durable::make_dir(wal, owner)?;
         }
-        if inside {
-            fit_mount(dir, owner)?;
+        if is_inside_data_dir {
+            fix_mount_permissions(dir, owner)?;
         }
-        durable::make_dir(&layout.new, owner)?;
+        durable::make_dir(&layout.staging_dir, owner)?;
         Ok(layout)
     }
 
     /// The directories that the copy fills, without that of the WAL.
     pub(super) fn dirs(&self) -> Vec<PathBuf> {
-        let spaces = self.spaces.iter().map(|(_, here)| here.clone());
-        [self.new.clone()].into_iter().chain(spaces).collect()
+        let spaces = self.tablespaces.iter().map(|(_, here)| here.clone());
+        [self.staging_dir.clone()].into_iter().chain(spaces).collect()
     }
 }
 
 /// PostgreSQL wants its directory for itself. A new file system belongs to root, and all may read it.
-pub(crate) fn fit_mount(dir: &Path, owner: Owner) -> Result<(), DiskError> {
+pub(crate) fn fix_mount_permissions(dir: &Path, owner: FileOwner) -> Result<(), DiskError> {
     use std::os::unix::fs::PermissionsExt;
-    let meta = fs::metadata(dir).map_err(failed("inspect", dir))?;
+    let meta = fs::metadata(dir).map_err(io_error_at("inspect", dir))?;
     if meta.permissions().mode() & 0o027 != 0 {
         let private = fs::Permissions::from_mode(0o700);
-        fs::set_permissions(dir, private).map_err(failed("change the mode of", dir))?;
+        fs::set_permissions(dir, private).map_err(io_error_at("change the mode of", dir))?;
     }
-    open_lost(dir, owner);
+    fix_lost_and_found(dir, owner);
     match owner {
         Some((uid, gid)) => std::os::unix::fs::chown(dir, Some(uid), Some(gid))
-            .map_err(failed("change the owner of", dir)),
+            .map_err(io_error_at("change the owner of", dir)),
         None => Ok(()),
     }
 }
 
 /// `mkfs` gives `lost+found` to root alone, and each base backup fails at a directory that it cannot read.
 /// An agent that may not change the owner removes the empty directory, which `fsck` makes again.
-pub(crate) fn open_lost(dir: &Path, owner: Owner) {
-    let lost = dir.join(LOST);
+pub(crate) fn fix_lost_and_found(dir: &Path, owner: FileOwner) {
+    let lost = dir.join(LOST_AND_FOUND);
     let uid = owner.map_or(rustix::process::geteuid().as_raw(), |(uid, _)| uid);
     if !fs::symlink_metadata(&lost).is_ok_and(|it| it.is_dir() && it.uid() != uid) {
         return;
@@ -237,55 +267,65 @@ pub(crate) fn open_lost(dir: &Path, owner: Owner) {
 
 pub(crate) fn remove_tree(dir: &Path) -> Result<(), DiskError> {
     match super::removal::remove_dir(dir) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(failed("remove", dir)(error)),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(io_error_at("remove", dir)(error)),
         _ => Ok(()),
     }
 }
 
 /// Where the links of a data directory lead: its WAL and its tablespaces.
-fn links(dir: &Path) -> Vec<PathBuf> {
+fn link_targets(dir: &Path) -> Vec<PathBuf> {
     let spaces = dir.join("pg_tblspc");
-    let names = durable::names(&spaces).unwrap_or_default();
+    let names = durable::list_dir(&spaces).unwrap_or_default();
     let links = names.into_iter().map(|name| spaces.join(name)).chain([dir.join("pg_wal")]);
-    links.filter_map(|link| durable::link_target(&link)).map(|target| real(&target)).collect()
+    links
+        .filter_map(|link| durable::link_target(&link))
+        .map(|target| canonical_path(&target))
+        .collect()
 }
 
-fn real(path: &Path) -> PathBuf {
+fn canonical_path(path: &Path) -> PathBuf {
     path.canonicalize().unwrap_or_else(|_| path.to_owned())
 }
 
 /// The links of all clusters in and beside the data directory, also of those that operators have put there.
-fn linked(options: &Options, except: Option<&Path>) -> Vec<PathBuf> {
+fn all_link_targets(options: &PostgresOptions, except: Option<&Path>) -> Vec<PathBuf> {
     let (dir, parent) = (&options.data_dir, durable::parent(&options.data_dir));
-    let mut homes = vec![dir.clone(), dir.join(OUTDATED), dir.join(INSIDE)];
-    for parent in [parent, durable::parent(&cutover_stem(dir))] {
+    let mut homes = vec![dir.clone(), dir.join(OUTDATED_SUBDIR), dir.join(CLONE_SUBDIR)];
+    for parent in [parent, durable::parent(&cutover_base_path(dir))] {
         homes.extend(
-            durable::names(parent).unwrap_or_default().into_iter().map(|name| parent.join(name)),
+            durable::list_dir(parent).unwrap_or_default().into_iter().map(|name| parent.join(name)),
         );
     }
     homes
         .iter()
         .filter(|home| Some(home.as_path()) != except)
-        .flat_map(|home| links(home))
+        .flat_map(|home| link_targets(home))
         .collect()
 }
 
 /// Clears the directories outside that copies were given and no copy here links to any more. A tablespace
 /// that PostgreSQL made is left: on a host with several instances it may be another one's.
-pub(crate) fn tidy(options: &Options, owner: Owner) -> Result<(), DiskError> {
-    let live = linked(options, None);
+pub(crate) fn remove_unlinked_dirs(
+    options: &PostgresOptions,
+    owner: FileOwner,
+) -> Result<(), DiskError> {
+    let live = all_link_targets(options, None);
     let (stay, go): (Vec<_>, Vec<_>) =
-        recorded(options)?.into_iter().partition(|dir| live.contains(&real(dir)));
+        recorded_dirs(options)?.into_iter().partition(|dir| live.contains(&canonical_path(dir)));
     let version = pg_control::data_version(&options.data_dir).ok().flatten();
     go.iter().try_for_each(|dir| clear(dir, version))?;
-    note(options, &stay, owner)
+    save_recorded_dirs(options, &stay, owner)
 }
 
 /// Removes a recorded cluster that lies beside the data directory, and the WAL that it alone links to.
-pub(crate) fn remove_beside(options: &Options, dir: &Path, owner: Owner) -> Result<(), DiskError> {
-    let live = linked(options, Some(dir));
+pub(crate) fn remove_sibling_cluster(
+    options: &PostgresOptions,
+    dir: &Path,
+    owner: FileOwner,
+) -> Result<(), DiskError> {
+    let live = all_link_targets(options, Some(dir));
     if let Some(wal) =
-        durable::link_target(&dir.join("pg_wal")).filter(|it| !live.contains(&real(it)))
+        durable::link_target(&dir.join("pg_wal")).filter(|it| !live.contains(&canonical_path(it)))
     {
         clear(&wal, None)?;
     }
@@ -297,8 +337,8 @@ pub(crate) fn remove_beside(options: &Options, dir: &Path, owner: Owner) -> Resu
 fn clear(dir: &Path, version: Option<u32>) -> Result<(), DiskError> {
     let space = version.map(|version| format!("PG_{version}_"));
     let is_ours =
-        |name: &String| is_wal(name) || space.as_ref().is_some_and(|it| name.starts_with(it));
-    for name in durable::names(dir)?.into_iter().filter(is_ours) {
+        |name: &String| is_wal_entry(name) || space.as_ref().is_some_and(|it| name.starts_with(it));
+    for name in durable::list_dir(dir)?.into_iter().filter(is_ours) {
         owned::remove_entry(&dir.join(name))?;
     }
     // A mount point stays, and so does a directory with other files.
@@ -308,7 +348,7 @@ fn clear(dir: &Path, version: Option<u32>) -> Result<(), DiskError> {
 
 /// Removes what an interrupted copy left inside of a data directory: other instances would copy it.
 pub(crate) fn remove_unfinished(dir: &Path) -> Result<(), DiskError> {
-    [INSIDE, OUTDATED].iter().try_for_each(|name| remove_tree(&dir.join(name)))
+    [CLONE_SUBDIR, OUTDATED_SUBDIR].iter().try_for_each(|name| remove_tree(&dir.join(name)))
 }
 
 #[cfg(test)]
@@ -317,7 +357,7 @@ mod tests {
 
     #[test]
     fn a_directory_of_a_copy_has_a_number_and_the_next_copy_does_not_add_another() {
-        let of = |path: &str| plain(Path::new(path)).display().to_string();
+        let of = |path: &str| without_clone_number(Path::new(path)).display().to_string();
         assert_eq!(of("/disk2/ts.regent-3"), "/disk2/ts");
         assert_eq!(of("/disk2/ts"), "/disk2/ts");
         assert_eq!(of("/disk2/ts.regent-x"), "/disk2/ts.regent-x");
@@ -326,7 +366,7 @@ mod tests {
     #[test]
     fn a_directory_of_outdated_wal_keeps_what_is_no_wal_and_a_relative_link_counts() {
         let dir = std::env::temp_dir().join(format!("regent-layout-{}", rand::random::<u64>()));
-        let options = Options::new(dir.join("data"), 5432);
+        let options = PostgresOptions::new(dir.join("data"), 5432);
         let (old, live, segment) = (dir.join("old"), dir.join("live"), "000000010000000000000002");
         for made in [&old.join("archive"), &live, &options.data_dir] {
             fs::create_dir_all(made).expect("a directory");
@@ -334,8 +374,8 @@ mod tests {
         let files = [old.join(segment), old.join("archive").join(segment), live.join(segment)];
         files.iter().for_each(|file| fs::write(file, "").expect("a file"));
         std::os::unix::fs::symlink("../live/", options.data_dir.join("pg_wal")).expect("a link");
-        note(&options, &[old, live], None).expect("a record");
-        tidy(&options, None).expect("tidy");
+        save_recorded_dirs(&options, &[old, live], None).expect("a record");
+        remove_unlinked_dirs(&options, None).expect("tidy");
         let left = files.map(|file| file.exists());
         fs::remove_dir_all(&dir).expect("it is there");
         assert_eq!(left, [false, true, true]);
@@ -344,16 +384,16 @@ mod tests {
     #[test]
     fn what_no_copy_links_to_is_removed_and_nothing_else() {
         let dir = std::env::temp_dir().join(format!("regent-layout-{}", rand::random::<u64>()));
-        let options = Options::new(dir.join("data"), 5432);
+        let options = PostgresOptions::new(dir.join("data"), 5432);
         let (old, new, own) = (dir.join("ts.regent-1"), dir.join("ts.regent-2"), dir.join("ts"));
         for made in [&old, &new, &own, &options.state_dir, &options.data_dir.join("pg_tblspc")] {
             fs::create_dir_all(made).expect("a directory");
         }
         std::os::unix::fs::symlink(&new, options.data_dir.join("pg_tblspc/1")).expect("a link");
-        note(&options, &[old.clone(), new.clone()], None).expect("a record");
-        tidy(&options, None).expect("tidy");
+        save_recorded_dirs(&options, &[old.clone(), new.clone()], None).expect("a record");
+        remove_unlinked_dirs(&options, None).expect("tidy");
         let left = [old.exists(), new.exists(), own.exists()];
-        let known = recorded(&options);
+        let known = recorded_dirs(&options);
         fs::remove_dir_all(&dir).expect("it is there");
         assert_eq!((left, known.expect("a record")), ([false, true, true], vec![new]));
     }

@@ -15,8 +15,8 @@
 //! if it may have data that the source lacks. [`regent_core::agent::room`] says when it has to go first,
 //! because the disk has no room for both.
 
+pub(super) mod freshness;
 pub(super) mod layout;
-pub(super) mod mark;
 pub(super) mod origin;
 pub(super) mod owned;
 pub(super) mod paths;
@@ -31,96 +31,104 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use regent_core::agent::room::{Disk, Room, judge};
+use regent_core::agent::clone_space::{CloneDiskUsage, CloneFit, check_clone_fit};
 use regent_core::role::Lsn;
 use tokio::time::Instant;
 
 use super::config::primary_files::PrimaryFiles;
 use super::config::{host_files, managed, quoting};
-use super::connection::link::Link;
+use super::connection::link::SqlSession;
 use super::instance::Postgres;
-use super::options::{Compression, Options};
+use super::options::{Compression, PostgresOptions};
 use super::pgdata::{durable, marker, pg_control, pg_rewind};
-use crate::capability::CloneOrder;
+use crate::capability::CloneRequest;
 use crate::error::{DiskError, RebuildError, SqlError};
-use crate::facts::{Copied, GenerationId, HistoryFile, SourceLine};
-use crate::orders::Source;
-use layout::Layout;
-use mark::Mark;
-use origin::{Origin, spaces};
-use paths::{bytes_below, failed, is_nothing};
+use crate::facts::{CopiedBytes, GenerationId, HistoryFile, SourceTimeline};
+use crate::orders::SourceServer;
+use freshness::CloneCheckpoint;
+use layout::CloneLayout;
+use origin::{CloneSourceInfo, list_tablespaces};
+use paths::{bytes_below, io_error_at, is_non_data_entry};
 
 /// Terabytes take hours; beyond this it hangs.
-const COPY_LIMIT: Duration = Duration::from_secs(7 * 24 * 3600);
+const CLONE_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Room that a copy needs beside its files: WAL that is written meanwhile, and the file system's own.
 const SPARE_BYTES: u64 = 64 << 20;
-const QUESTION: Duration = Duration::from_secs(5);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The room on the disk of `path`, or of its nearest directory that exists.
-pub(super) fn free(path: &Path) -> Result<(u64, u64), DiskError> {
+pub(super) fn device_and_free_bytes(path: &Path) -> Result<(u64, u64), DiskError> {
     let there = path.ancestors().find(|it| it.is_dir()).unwrap_or(Path::new("/"));
-    let meta = fs::metadata(there).map_err(failed("inspect", there))?;
+    let meta = fs::metadata(there).map_err(io_error_at("inspect", there))?;
     let stat = rustix::fs::statvfs(there)
-        .map_err(|error| failed("inspect the file system of", there)(error.into()))?;
+        .map_err(|error| io_error_at("inspect the file system of", there)(error.into()))?;
     Ok((meta.dev(), stat.f_bavail.saturating_mul(stat.f_frsize)))
 }
 
 /// Makes sure that each disk has room for its parts of the copy. Removes outdated data where that is needed
 /// and allowed.
-fn make_room(
-    options: &Options,
-    layout: &Layout,
-    origin: &Origin,
+fn ensure_free_space(
+    options: &PostgresOptions,
+    layout: &CloneLayout,
+    origin: &CloneSourceInfo,
     (discard, reuses): (bool, bool),
-    owner: durable::Owner,
+    owner: durable::FileOwner,
 ) -> Result<(), RebuildError> {
-    let spaces = layout.spaces.iter().zip(&origin.spaces);
-    let mut parts = vec![(&layout.new, 0)];
-    parts.push((layout.wal.as_ref().unwrap_or(&layout.new), 0));
+    let spaces = layout.tablespaces.iter().zip(&origin.tablespaces);
+    let mut parts = vec![(&layout.staging_dir, 0)];
+    parts.push((layout.wal.as_ref().unwrap_or(&layout.staging_dir), 0));
     parts.extend(spaces.map(|((_, here), space)| (here, space.bytes)));
     for removed in [false, true] {
         // The source's WAL grows while this standby is away. Once the old data is gone, that estimate must
         // not refuse a clone whose files fit.
         let is_bare = marker::interrupted(options)?.is_some_and(|it| it == "clone");
-        let (spare, wal) = if is_bare { (0, 0) } else { (SPARE_BYTES, origin.wal) };
-        parts[0].1 = origin.base.saturating_sub(bytes_below(&layout.new)) + spare;
+        let (spare, wal) = if is_bare { (0, 0) } else { (SPARE_BYTES, origin.wal_bytes) };
+        parts[0].1 = origin.base_bytes.saturating_sub(bytes_below(&layout.staging_dir)) + spare;
         parts[1].1 = wal;
-        let mut disks: Vec<(u64, Disk, &PathBuf)> = Vec::new();
+        let mut disks: Vec<(u64, CloneDiskUsage, &PathBuf)> = Vec::new();
         for (path, needs) in &parts {
-            let (device, free) = free(path)?;
+            let (device, free_bytes) = device_and_free_bytes(path)?;
             match disks.iter_mut().find(|(of, ..)| *of == device) {
-                Some((_, disk, _)) => disk.needs += needs,
-                None => disks.push((device, Disk { needs: *needs, free, old: 0 }, path)),
+                Some((_, disk, _)) => disk.needed_bytes += needs,
+                None => disks.push((
+                    device,
+                    CloneDiskUsage { needed_bytes: *needs, free_bytes, old_copy_bytes: 0 },
+                    path,
+                )),
             }
         }
-        let (home, _) = free(&options.data_dir)?;
-        if !removed && disks.iter().any(|(_, disk, _)| disk.needs > disk.free) {
-            let kept =
-                owned::recorded(options, owned::OLD)?.into_iter().map(|dir| bytes_below(&dir));
-            let stays = [paths::CUTOVERS, paths::INSIDE]
+        let (home, _) = device_and_free_bytes(&options.data_dir)?;
+        if !removed && disks.iter().any(|(_, disk, _)| disk.needed_bytes > disk.free_bytes) {
+            let kept = owned::recorded_dirs(options, owned::OLD_DATA_INFIX)?
+                .into_iter()
+                .map(|dir| bytes_below(&dir));
+            let stays = [paths::CUTOVERS_SUBDIR, paths::CLONE_SUBDIR]
                 .map(|it| bytes_below(&options.data_dir.join(it)))
                 .iter()
                 .sum();
             let old = bytes_below(&options.data_dir).saturating_sub(stays) + kept.sum::<u64>();
-            disks.iter_mut().filter(|(of, ..)| *of == home).for_each(|(_, disk, _)| disk.old = old);
+            disks
+                .iter_mut()
+                .filter(|(of, ..)| *of == home)
+                .for_each(|(_, disk, _)| disk.old_copy_bytes = old);
         }
         let mut must_go = false;
         for (_, disk, path) in disks {
-            let lack = |bytes: u64| RebuildError::NoRoom {
+            let lack = |bytes: u64| RebuildError::InsufficientSpace {
                 dir: path.clone(),
-                needs_mib: disk.needs >> 20,
-                free_mib: disk.free >> 20,
+                needs_mib: disk.needed_bytes >> 20,
+                free_mib: disk.free_bytes >> 20,
                 lacks_mib: (bytes >> 20) + 1,
             };
-            match judge(disk, origin.copies, discard) {
-                Room::ForBoth => {}
-                Room::ForOne => must_go = true,
-                Room::Short(bytes) => return Err(lack(bytes)),
-                Room::Ask => {
+            match check_clone_fit(disk, origin.copies, discard) {
+                CloneFit::ForBoth => {}
+                CloneFit::ForOne => must_go = true,
+                CloneFit::Short(bytes) => return Err(lack(bytes)),
+                CloneFit::Ask => {
                     return Err(RebuildError::LastCopy {
                         dir: options.data_dir.clone(),
-                        needs_mib: disk.needs >> 20,
-                        free_mib: disk.free >> 20,
+                        needs_mib: disk.needed_bytes >> 20,
+                        free_mib: disk.free_bytes >> 20,
                     });
                 }
             }
@@ -133,19 +141,22 @@ fn make_room(
             "the disk has no room for both this instance's existing data and the new clone; \
              deleting the existing data before cloning"
         );
-        for dir in owned::recorded(options, owned::OLD)? {
+        for dir in owned::recorded_dirs(options, owned::OLD_DATA_INFIX)? {
             owned::remove_cluster(options, &dir, owner)?;
         }
         if reuses {
-            swap::give_up_databases(options, &layout.new, owner)?;
+            swap::move_databases_to_clone(options, &layout.staging_dir, owner)?;
         }
-        swap::discard(options, owner)?;
+        swap::discard_old_data(options, owner)?;
     }
     Ok(())
 }
 
 /// Whether the directory here may have data that the source lacks. Its WAL from there on is kept aside.
-async fn has_more(pg: &Postgres, line: Option<&SourceLine>) -> Result<bool, RebuildError> {
+async fn may_have_unique_data(
+    pg: &Postgres,
+    line: Option<&SourceTimeline>,
+) -> Result<bool, RebuildError> {
     let (options, programs) = (&pg.options, pg.programs());
     if !matches!(pg_control::data_version(&options.data_dir), Ok(Some(_))) {
         // Nobody can tell what a damaged cluster holds.
@@ -155,21 +166,29 @@ async fn has_more(pg: &Postgres, line: Option<&SourceLine>) -> Result<bool, Rebu
         return Ok(true);
     };
     let HistoryFile { timeline, text } = &line.history;
-    let Ok(parting) = pg_rewind::parting(options, programs, *timeline, text).await else {
+    let Ok(parting) = pg_rewind::find_divergence(options, programs, *timeline, text).await else {
         return Ok(true);
     };
-    let from = parting.from.unwrap_or(Lsn(0));
-    if parting.from.is_some_and(|from| from >= parting.end) {
+    let from = parting.fork_lsn.unwrap_or(Lsn(0));
+    if parting.fork_lsn.is_some_and(|from| from >= parting.wal_end) {
         return Ok(false);
     }
-    pg.change(move |options, programs| pg_rewind::keep(options, programs, &parting, from)).await?;
+    pg.modify_files(move |options, programs| {
+        pg_rewind::save_orphaned_wal(options, programs, &parting, from)
+    })
+    .await?;
     Ok(true)
 }
 
 /// The arguments of `pg_basebackup`.
-fn arguments(options: &Options, version: u32, source: &Source, layout: &Layout) -> Vec<OsString> {
-    let (user, tls) = managed::login(options, &source.host, source.port);
-    let outside = options.outside(&source.host, source.port);
+fn arguments(
+    options: &PostgresOptions,
+    version: u32,
+    source: &SourceServer,
+    layout: &CloneLayout,
+) -> Vec<OsString> {
+    let (user, tls) = managed::replication_login(options, &source.host, source.port);
+    let outside = options.external_source_at(&source.host, source.port);
     let name = outside.map(|it| format!(" application_name={}", quoting::conn_value(&it.stream)));
     // No password in it: that comes from the passfile. A connection that was cut ends within a minute.
     let server = format!(
@@ -178,18 +197,18 @@ fn arguments(options: &Options, version: u32, source: &Source, layout: &Layout) 
         quoting::conn_value(&source.host),
         source.port,
         name.unwrap_or_default(),
-        managed::addresses(&source.host),
+        managed::hostaddr_params(&source.host),
     );
     let mut args: Vec<OsString> =
         ["-X", "stream", "-c", "fast", "--no-sync", "--no-password", "-d"].map(Into::into).into();
-    args.extend([server.into(), "-D".into(), layout.new.clone().into()]);
+    args.extend([server.into(), "-D".into(), layout.staging_dir.clone().into()]);
     if let Some(wal) = &layout.wal {
         let mut word = OsString::from("--waldir=");
         word.push(wal);
         args.push(word);
     }
     let escaped = |path: &Path| path.display().to_string().replace('=', "\\=");
-    for (there, here) in &layout.spaces {
+    for (there, here) in &layout.tablespaces {
         args.extend(["-T".into(), format!("{}={}", escaped(there), escaped(here)).into()]);
     }
     if let Some(mib) = options.copy_max_mib_s {
@@ -216,17 +235,25 @@ fn arguments(options: &Options, version: u32, source: &Source, layout: &Layout) 
 /// Runs `pg_basebackup`.
 async fn run(
     pg: &Postgres,
-    source: &Source,
-    Begun { layout, total, .. }: &Begun,
-    progress: &(dyn Fn(Copied) + Sync),
+    source: &SourceServer,
+    PreparedClone { layout, total_bytes, .. }: &PreparedClone,
+    progress: &(dyn Fn(CopiedBytes) + Sync),
 ) -> Result<(), RebuildError> {
     let (options, programs) = (&pg.options, pg.programs());
     let args = arguments(options, programs.version, source, layout);
     let args: Vec<&OsStr> = args.iter().map(OsString::as_os_str).collect();
-    let env =
-        [("PGPASSFILE", options.passfile.as_os_str()), (watch::WRITES_TO, layout.new.as_os_str())];
-    let run = programs.run_alone(pg.turn().await, "pg_basebackup", &args, &env, COPY_LIMIT);
-    let (dirs, new) = (layout.dirs(), layout.new.clone());
+    let env = [
+        ("PGPASSFILE", options.passfile.as_os_str()),
+        (watch::CLONE_DIR_ENV, layout.staging_dir.as_os_str()),
+    ];
+    let run = programs.run_exclusive(
+        pg.lock_data_dir().await,
+        "pg_basebackup",
+        &args,
+        &env,
+        CLONE_TIMEOUT,
+    );
+    let (dirs, new) = (layout.dirs(), layout.staging_dir.clone());
     let measure = move || {
         let entries = dirs.iter().filter_map(|dir| fs::read_dir(dir).ok()).flatten().flatten();
         let bytes =
@@ -235,98 +262,109 @@ async fn run(
         let is_last = new.join("global/pg_control").exists();
         (bytes, bytes + if is_last { bytes_below(&new.join("pg_wal")) } else { 0 })
     };
-    let tell = |bytes| progress(Copied { bytes, total: *total });
-    let ended =
-        writeback::during(layout.dirs(), watch::watched(pg, run, measure, &tell)).await???;
+    let tell = |bytes| progress(CopiedBytes { bytes, total: *total_bytes });
+    let ended = writeback::with_periodic_sync(
+        layout.dirs(),
+        watch::run_with_stall_detection(pg, run, measure, &tell),
+    )
+    .await???;
     if ended.ok { Ok(()) } else { Err(ended.failure("pg_basebackup").into()) }
 }
 
 /// A clone that has its directories.
-pub(super) struct Begun {
-    pub layout: Layout,
+pub(super) struct PreparedClone {
+    pub layout: CloneLayout,
     /// The bytes of the source, without its WAL.
-    total: u64,
+    total_bytes: u64,
     /// The old directory may have data that the source lacks.
-    keep: bool,
+    keep_old_data: bool,
     has_files: bool,
     /// The files that replace those of the source; `None`: the source is the primary.
     primary_files: Option<PrimaryFiles>,
 }
 
 /// A standby as the source of a base backup.
-pub(super) struct Standby<'s> {
-    source: &'s Source,
+pub(super) struct StandbySource<'s> {
+    source: &'s SourceServer,
     /// The checkpoint that the clone must reach; `None`: a declared source need not prove that (D21).
-    mark: Option<Mark>,
+    mark: Option<CloneCheckpoint>,
     primary_files: PrimaryFiles,
 }
 
 /// Checks the data directory, and makes room beside it. `reuses`: the method can use files that are there.
-pub(super) async fn begin(
+pub(super) async fn prepare_clone(
     pg: &Postgres,
-    order: &CloneOrder,
-    origin: Origin,
+    order: &CloneRequest,
+    origin: CloneSourceInfo,
     primary_files: Option<PrimaryFiles>,
     reuses: bool,
-) -> Result<Begun, RebuildError> {
+) -> Result<PreparedClone, RebuildError> {
     let options = &pg.options;
     if let Some(version) = origin.version {
         pg.use_version(version)?;
     }
-    let has_files = durable::names(&options.data_dir)?.iter().any(|name| !is_nothing(name));
-    let line = if has_files { pg.source_line(&order.primary, QUESTION).await.ok() } else { None };
+    let has_files =
+        durable::list_dir(&options.data_dir)?.iter().any(|name| !is_non_data_entry(name));
+    let line =
+        if has_files { pg.source_line(&order.primary, QUERY_TIMEOUT).await.ok() } else { None };
     let system = line.as_ref().map(|line| line.system_identifier);
-    owned::is_replaceable(options, pg.programs(), system, false).await?;
-    host_files::keep_valid(pg).await?;
-    let keep = has_more(pg, line.as_ref()).await?;
-    let (total, may) = (origin.bytes(), (order.discard, reuses));
-    let lay_out = move |options: &Options, owner| {
-        let layout = Layout::make(options, &origin, reuses, owner)?;
-        make_room(options, &layout, &origin, may, owner).map(|()| layout)
+    owned::ensure_replaceable(options, pg.programs(), system, false).await?;
+    host_files::save_if_valid(pg).await?;
+    let keep_old_data = may_have_unique_data(pg, line.as_ref()).await?;
+    let (total_bytes, may) = (origin.bytes(), (order.discard, reuses));
+    let lay_out = move |options: &PostgresOptions, owner| {
+        let layout = CloneLayout::create(options, &origin, reuses, owner)?;
+        ensure_free_space(options, &layout, &origin, may, owner).map(|()| layout)
     };
-    let layout = pg.change(move |options, programs| Ok(lay_out(options, programs.owner))).await??;
-    Ok(Begun { layout, total, keep, has_files, primary_files })
+    let layout =
+        pg.modify_files(move |options, programs| Ok(lay_out(options, programs.owner))).await??;
+    Ok(PreparedClone { layout, total_bytes, keep_old_data, has_files, primary_files })
 }
 
 /// A base backup of a standby; `None`: that standby does not keep up with the primary.
-pub(super) async fn of_standby(
+pub(super) async fn clone_from_standby(
     pg: &Postgres,
-    order: &CloneOrder,
-    standby: &Source,
-    progress: &(dyn Fn(Copied) + Sync),
+    order: &CloneRequest,
+    standby: &SourceServer,
+    progress: &(dyn Fn(CopiedBytes) + Sync),
 ) -> Result<Option<GenerationId>, RebuildError> {
-    match mark::replayed_by(&pg.options, &order.primary, standby).await {
-        Ok(mark) => with_primary_files(pg, order, (standby, Some(mark)), progress).await,
-        Err(error) => Ok(skip(standby, &error)),
+    match freshness::checkpoint_and_await_replay(&pg.options, &order.primary, standby).await {
+        Ok(mark) => clone_with_primary_files(pg, order, (standby, Some(mark)), progress).await,
+        Err(error) => Ok(skip_source(standby, &error)),
     }
 }
 
 /// A base backup of a standby with `clone_source = true`; `None`: the primary's files cannot be read.
-pub(super) async fn of_declared(
+pub(super) async fn clone_from_declared_source(
     pg: &Postgres,
-    order: &CloneOrder,
-    standby: &Source,
-    progress: &(dyn Fn(Copied) + Sync),
+    order: &CloneRequest,
+    standby: &SourceServer,
+    progress: &(dyn Fn(CopiedBytes) + Sync),
 ) -> Result<Option<GenerationId>, RebuildError> {
     pg.leave_fork(&order.primary).await?;
-    with_primary_files(pg, order, (standby, None), progress).await
+    clone_with_primary_files(pg, order, (standby, None), progress).await
 }
 
-async fn with_primary_files(
+async fn clone_with_primary_files(
     pg: &Postgres,
-    order: &CloneOrder,
-    (source, mark): (&Source, Option<Mark>),
-    progress: &(dyn Fn(Copied) + Sync),
+    order: &CloneRequest,
+    (source, mark): (&SourceServer, Option<CloneCheckpoint>),
+    progress: &(dyn Fn(CopiedBytes) + Sync),
 ) -> Result<Option<GenerationId>, RebuildError> {
     match PrimaryFiles::read(&pg.options, &order.primary).await {
         Ok(primary_files) => {
-            copy(pg, order, Some(Standby { source, mark, primary_files }), progress).await.map(Some)
+            copy(pg, order, Some(StandbySource { source, mark, primary_files }), progress)
+                .await
+                .map(Some)
         }
-        Err(error) => Ok(skip(source, &error.into())),
+        Err(error) => Ok(skip_source(source, &error.into())),
     }
 }
 
-fn skip(Source { host, port }: &Source, error: &RebuildError) -> Option<GenerationId> {
+fn skip_source(
+    SourceServer { host, port }: &SourceServer,
+    error: &RebuildError,
+) -> Option<GenerationId> {
     tracing::info!(
         %error,
         host,
@@ -339,70 +377,81 @@ fn skip(Source { host, port }: &Source, error: &RebuildError) -> Option<Generati
 /// A base backup of the primary, or of a standby.
 pub(super) async fn copy(
     pg: &Postgres,
-    order: &CloneOrder,
-    standby: Option<Standby<'_>>,
-    progress: &(dyn Fn(Copied) + Sync),
+    order: &CloneRequest,
+    standby: Option<StandbySource<'_>>,
+    progress: &(dyn Fn(CopiedBytes) + Sync),
 ) -> Result<GenerationId, RebuildError> {
     let (options, source) = (&pg.options, standby.as_ref().map_or(&order.primary, |it| it.source));
-    let is_outside = options.outside(&source.host, source.port).is_some();
-    let origin = match origin::ask(options, source).await {
-        Ok(origin) if is_outside => Origin { spaces: layout::known_spaces(options), ..origin },
-        Ok(origin) => Origin { copies: origin.copies + usize::from(standby.is_some()), ..origin },
+    let is_outside = options.external_source_at(&source.host, source.port).is_some();
+    let origin = match origin::inspect_source(options, source).await {
+        Ok(origin) if is_outside => {
+            CloneSourceInfo { tablespaces: layout::known_tablespaces(options), ..origin }
+        }
+        Ok(origin) => {
+            CloneSourceInfo { copies: origin.copies + usize::from(standby.is_some()), ..origin }
+        }
         Err(error) => {
             tracing::warn!(
                 %error,
                 "cannot read the size of the source server's data, so the clone starts without \
                  knowing whether it fits on this disk"
             );
-            Origin::default()
+            CloneSourceInfo::default()
         }
     };
     let (mark, primary_files) = standby.map(|it| (it.mark, it.primary_files)).unzip();
-    let (begun, since) = (begin(pg, order, origin, primary_files, false).await?, Instant::now());
+    let (begun, since) =
+        (prepare_clone(pg, order, origin, primary_files, false).await?, Instant::now());
     tracing::info!(
-        mib = begun.total >> 20,
+        mib = begun.total_bytes >> 20,
         from = source.host,
         port = source.port,
         "starting the base backup"
     );
     run(pg, source, &begun, progress).await?;
-    let dir = begun.layout.new.clone();
+    let dir = begun.layout.staging_dir.clone();
     if let Some(mark) = mark.flatten() {
-        mark.demand(&dir, pg.programs()).await?;
+        mark.ensure_reached(&dir, pg.programs()).await?;
     }
-    mark::reserve_wal(options, order, since).await;
+    freshness::reserve_wal(options, order, since).await;
     pg.programs().sync(&dir).await?;
     if is_outside {
-        pg.change(move |options, programs| {
-            super::config::foreign::fit(options, &dir, programs.owner)
+        pg.modify_files(move |options, programs| {
+            super::config::foreign::adapt_clone_config(options, &dir, programs.owner)
         })
         .await?;
     }
-    finish(pg, begun).await
+    install_clone(pg, begun).await
 }
 
 /// Puts a complete and durable clone in the place of the data directory.
-pub(super) async fn finish(pg: &Postgres, begun: Begun) -> Result<GenerationId, RebuildError> {
-    let (options, Begun { layout, keep, has_files, primary_files, .. }) = (&pg.options, begun);
-    *pg.setbacks.lock() = Default::default();
+pub(super) async fn install_clone(
+    pg: &Postgres,
+    begun: PreparedClone,
+) -> Result<GenerationId, RebuildError> {
+    let (options, PreparedClone { layout, keep_old_data, has_files, primary_files, .. }) =
+        (&pg.options, begun);
+    *pg.clone_failures.lock() = Default::default();
     if let Some(files) = primary_files {
-        let dir = layout.new.clone();
-        pg.change(move |options, programs| files.install(options, &dir, programs.owner)).await?;
+        let dir = layout.staging_dir.clone();
+        pg.modify_files(move |options, programs| files.install(options, &dir, programs.owner))
+            .await?;
     }
-    host_files::put_back(options, pg.programs(), &layout.new).await?;
+    host_files::restore_saved(options, pg.programs(), &layout.staging_dir).await?;
     // A copy takes hours, and the directory may have got other content meanwhile.
-    let system = pg_control::read(&layout.new, pg.programs()).await?.system_identifier;
-    owned::is_replaceable(options, pg.programs(), Some(system), false).await?;
-    let keep = keep || !has_files && options.data_dir.join("base").exists();
+    let system = pg_control::read(&layout.staging_dir, pg.programs()).await?.system_identifier;
+    owned::ensure_replaceable(options, pg.programs(), Some(system), false).await?;
+    let keep_old_data = keep_old_data || !has_files && options.data_dir.join("base").exists();
     let generation = pg
-        .change(move |options, programs| {
+        .modify_files(move |options, programs| {
             // The copy is closed before it gets its name. If a rewind of the old directory was
             // interrupted, the mark of that ends only after the swap.
-            let copied = Options { data_dir: layout.new.clone(), ..options.clone() };
-            let generation = pg_rewind::close_copy(&copied, programs)?;
-            swap::swap(options, &layout, keep, programs.owner)?;
+            let copied =
+                PostgresOptions { data_dir: layout.staging_dir.clone(), ..options.clone() };
+            let generation = pg_rewind::finalize_copy(&copied, programs)?;
+            swap::swap(options, &layout, keep_old_data, programs.owner)?;
             marker::end(options)?;
-            layout::tidy(options, programs.owner)?;
+            layout::remove_unlinked_dirs(options, programs.owner)?;
             Ok(generation)
         })
         .await?;
@@ -417,15 +466,15 @@ pub(super) async fn finish(pg: &Postgres, begun: Begun) -> Result<GenerationId, 
 
 /// Makes the directories of tablespaces that the source has and this host has not, where the source has
 /// them: the WAL names these. Returns those that cannot be made.
-pub(super) async fn make_spaces(
+pub(super) async fn create_tablespace_dirs(
     pg: &Postgres,
-    source: &Source,
+    source: &SourceServer,
     by: Instant,
 ) -> Result<Vec<PathBuf>, SqlError> {
-    let link = Link::reach(&pg.options, source, QUESTION, by).await?;
-    let spaces = spaces(&link, by).await?;
-    let made = pg.change(move |_, programs| {
-        let absent = spaces.into_iter().map(|space| space.at).filter(|at| !at.exists());
+    let link = SqlSession::connect_remote(&pg.options, source, QUERY_TIMEOUT, by).await?;
+    let spaces = list_tablespaces(&link, by).await?;
+    let made = pg.modify_files(move |_, programs| {
+        let absent = spaces.into_iter().map(|space| space.location).filter(|at| !at.exists());
         let can_be = |at: &PathBuf| {
             durable::parent(at).is_dir() && durable::make_dir(at, programs.owner).is_ok()
         };
@@ -442,11 +491,11 @@ mod tests {
     #[test]
     fn the_wal_of_the_source_refuses_a_clone_only_while_the_old_data_is_there() {
         let home = std::env::temp_dir().join(format!("regent-room-{}", rand::random::<u64>()));
-        let options = Options::new(home.join("data"), 5432);
-        let layout = Layout { new: home.join("copy"), ..Layout::default() };
-        let fits = |base, wal| {
-            let origin = Origin { base, wal, ..Origin::default() };
-            make_room(&options, &layout, &origin, (false, true), None).is_ok()
+        let options = PostgresOptions::new(home.join("data"), 5432);
+        let layout = CloneLayout { staging_dir: home.join("copy"), ..CloneLayout::default() };
+        let fits = |base_bytes, wal_bytes| {
+            let origin = CloneSourceInfo { base_bytes, wal_bytes, ..CloneSourceInfo::default() };
+            ensure_free_space(&options, &layout, &origin, (false, true), None).is_ok()
         };
         fs::create_dir_all(&options.data_dir).unwrap();
         assert!(!fits(1, 1 << 60));

@@ -7,18 +7,18 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::error::SqlError;
-use crate::orders::Source;
-use crate::postgres::connection::link::{Link, get};
-use crate::postgres::options::Options;
-use crate::postgres::replication::outside;
+use crate::orders::SourceServer;
+use crate::postgres::connection::link::{SqlSession, get};
+use crate::postgres::options::PostgresOptions;
+use crate::postgres::replication::external_primary;
 
 /// A million files take some seconds to list.
-const WITHIN: Duration = Duration::from_secs(120);
-const PATIENCE: Duration = Duration::from_secs(3);
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(120);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// All files that a copy takes, by part: '' is the data directory, 'pg_wal' the WAL, a number the tablespace
 /// with that id. The role of rewinds may list files; it may not ask for the size of a database.
-const SIZES: &str = "WITH RECURSIVE file (path, size, isdir) AS (
+const SIZES_SQL: &str = "WITH RECURSIVE file (path, size, isdir) AS (
     SELECT name, stat.size, stat.isdir
       FROM pg_ls_dir('.', true, false) AS name, pg_stat_file(name, true) AS stat
       WHERE name <> 'lost+found'
@@ -30,77 +30,91 @@ const SIZES: &str = "WITH RECURSIVE file (path, size, isdir) AS (
   SELECT CASE WHEN path ~ '^pg_wal/' THEN 'pg_wal' WHEN path ~ '^pg_tblspc/'
       THEN split_part(path, '/', 2) ELSE '' END AS part, sum(size)::bigint AS bytes
     FROM file WHERE NOT isdir GROUP BY 1";
-const SPACES: &str =
+const TABLESPACES_SQL: &str =
     "SELECT oid::text AS id, spcname::text AS name, pg_tablespace_location(oid) AS at
   FROM pg_tablespace WHERE pg_tablespace_location(oid) LIKE '/%'";
 /// Slots say which standbys stream, to each role.
-const STANDBYS: &str = "SELECT count(*) AS count FROM pg_replication_slots
+const STANDBY_COUNT_SQL: &str = "SELECT count(*) AS count FROM pg_replication_slots
   WHERE slot_type = 'physical' AND active AND slot_name LIKE 'regent\\_%'";
 
 /// A tablespace of the source.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Space {
+pub(crate) struct SourceTablespace {
     pub id: String,
     pub name: String,
-    pub at: PathBuf,
+    pub location: PathBuf,
     pub bytes: u64,
 }
 
 /// What a copy of the source takes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Origin {
+pub(crate) struct CloneSourceInfo {
     /// Without WAL and tablespaces.
-    pub base: u64,
-    pub wal: u64,
-    pub spaces: Vec<Space>,
+    pub base_bytes: u64,
+    pub wal_bytes: u64,
+    pub tablespaces: Vec<SourceTablespace>,
     /// Healthy copies: the source, and the standbys that stream from it.
     pub copies: usize,
     /// Its major version.
     pub version: Option<u32>,
 }
 
-impl Origin {
+impl CloneSourceInfo {
     pub(super) fn bytes(&self) -> u64 {
-        self.base + self.spaces.iter().map(|space| space.bytes).sum::<u64>()
+        self.base_bytes + self.tablespaces.iter().map(|space| space.bytes).sum::<u64>()
     }
 }
 
 /// The tablespaces of a source that lie outside of its data directory; their sizes are not looked at.
-pub(crate) async fn spaces(link: &Link, by: Instant) -> Result<Vec<Space>, SqlError> {
-    let rows = link.rows("list the source's tablespaces", SPACES, by).await?;
+pub(crate) async fn list_tablespaces(
+    link: &SqlSession,
+    by: Instant,
+) -> Result<Vec<SourceTablespace>, SqlError> {
+    let rows = link.rows("list the source's tablespaces", TABLESPACES_SQL, by).await?;
     let space = |row: &tokio_postgres::Row| {
-        let at = PathBuf::from(get::<String>(row, "at")?);
-        Ok(Space { id: get(row, "id")?, name: get(row, "name")?, at, bytes: 0 })
+        let location = PathBuf::from(get::<String>(row, "at")?);
+        Ok(SourceTablespace { id: get(row, "id")?, name: get(row, "name")?, location, bytes: 0 })
     };
     rows.iter().map(space).collect()
 }
 
 /// Asks the source.
-pub(crate) async fn ask(options: &Options, source: &Source) -> Result<Origin, SqlError> {
-    if let Some(it) = options.outside(&source.host, source.port) {
+pub(crate) async fn inspect_source(
+    options: &PostgresOptions,
+    source: &SourceServer,
+) -> Result<CloneSourceInfo, SqlError> {
+    if let Some(it) = options.external_source_at(&source.host, source.port) {
         // The replication login tells neither sizes nor tablespaces.
-        let (_, version) = outside::line(options, (source, &it), PATIENCE).await?;
-        return Ok(Origin { version, ..Origin::default() });
+        let (_, version) =
+            external_primary::fetch_external_history(options, (source, &it), CONNECT_TIMEOUT)
+                .await?;
+        return Ok(CloneSourceInfo { version, ..CloneSourceInfo::default() });
     }
-    let link = Link::reach(options, source, PATIENCE, Instant::now() + PATIENCE).await?;
-    let by = Instant::now() + WITHIN;
+    let link = SqlSession::connect_remote(
+        options,
+        source,
+        CONNECT_TIMEOUT,
+        Instant::now() + CONNECT_TIMEOUT,
+    )
+    .await?;
+    let by = Instant::now() + MEASURE_TIMEOUT;
     let sql = "SELECT current_setting('server_version_num')::int / 10000 AS version";
     let version = link.row("ask for the source's version", sql, by).await?;
     let version = u32::try_from(get::<i32>(&version, "version")?).ok();
-    let spaces = spaces(&link, by).await?;
-    let mut origin = Origin { version, spaces, ..Origin::default() };
-    for row in link.rows("measure the source's files", SIZES, by).await? {
+    let tablespaces = list_tablespaces(&link, by).await?;
+    let mut origin = CloneSourceInfo { version, tablespaces, ..CloneSourceInfo::default() };
+    for row in link.rows("measure the source's files", SIZES_SQL, by).await? {
         let bytes = get::<i64>(&row, "bytes")?.unsigned_abs();
         match get::<&str>(&row, "part")? {
-            "" => origin.base = bytes,
-            "pg_wal" => origin.wal = bytes,
-            id => match origin.spaces.iter_mut().find(|space| space.id == id) {
+            "" => origin.base_bytes = bytes,
+            "pg_wal" => origin.wal_bytes = bytes,
+            id => match origin.tablespaces.iter_mut().find(|space| space.id == id) {
                 Some(space) => space.bytes = bytes,
-                None => origin.base += bytes,
+                None => origin.base_bytes += bytes,
             },
         }
     }
-    let standbys = link.row("count the source's standbys", STANDBYS, by).await?;
+    let standbys = link.row("count the source's standbys", STANDBY_COUNT_SQL, by).await?;
     origin.copies = 1 + usize::try_from(get::<i64>(&standbys, "count")?).unwrap_or(0);
     Ok(origin)
 }

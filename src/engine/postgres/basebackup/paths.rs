@@ -10,19 +10,19 @@ use crate::error::DiskError;
 use crate::postgres::wal::disk_probe;
 
 /// In a data directory that is a mount point: the copy while it is made, and what was there before.
-pub(crate) const INSIDE: &str = "regent.copy";
+pub(crate) const CLONE_SUBDIR: &str = "regent.copy";
 
-pub(crate) const OUTDATED: &str = "regent.outdated";
+pub(crate) const OUTDATED_SUBDIR: &str = "regent.outdated";
 
 /// In a data directory that is a mount point: the directories of cutovers.
-pub(crate) const CUTOVERS: &str = "regent.cutovers";
+pub(crate) const CUTOVERS_SUBDIR: &str = "regent.cutovers";
 
 /// What a file system has of itself in its first directory.
-pub(crate) const LOST: &str = "lost+found";
+pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
 /// Names in a data directory that are no data.
-pub(crate) fn is_nothing(name: &str) -> bool {
-    [INSIDE, OUTDATED, CUTOVERS, LOST].contains(&name)
+pub(crate) fn is_non_data_entry(name: &str) -> bool {
+    [CLONE_SUBDIR, OUTDATED_SUBDIR, CUTOVERS_SUBDIR, LOST_AND_FOUND].contains(&name)
 }
 
 /// Whether a directory cannot be renamed, because a file system is mounted there.
@@ -35,30 +35,39 @@ pub(crate) fn is_mount(dir: &Path) -> bool {
 ///
 /// Inside a mount point that is below `pgsql_tmp`. Base backups, pgBackRest, Barman and the source of a
 /// rewind leave out each directory of that name, and PostgreSQL empties only those of its tablespaces.
-pub(crate) fn cutover_stem(data_dir: &Path) -> PathBuf {
+pub(crate) fn cutover_base_path(data_dir: &Path) -> PathBuf {
     match is_mount(data_dir) {
-        true => data_dir.join(CUTOVERS).join("pgsql_tmp/data"),
+        true => data_dir.join(CUTOVERS_SUBDIR).join("pgsql_tmp/data"),
         false => data_dir.to_owned(),
     }
 }
 
-pub(crate) fn is_wal(name: &str) -> bool {
+pub(crate) fn is_wal_entry(name: &str) -> bool {
     let digits = name.bytes().take_while(|it| matches!(it, b'0'..=b'9' | b'A'..=b'F')).count();
-    let ending = name[digits..].trim_end_matches(regent_files::TEMPORARY);
+    let ending = name[digits..].trim_end_matches(regent_files::TEMP_SUFFIX);
     digits == 24 && (["", ".partial"].contains(&ending) || ending.ends_with(".backup"))
         || digits == 8 && ending == ".history"
-        || ["archive_status", "summaries", "RECOVERYXLOG", "RECOVERYHISTORY", disk_probe::FILE]
-            .contains(&name)
+        || [
+            "archive_status",
+            "summaries",
+            "RECOVERYXLOG",
+            "RECOVERYHISTORY",
+            disk_probe::PROBE_FILE,
+        ]
+        .contains(&name)
         || name.starts_with("xlogtemp.")
 }
 
-pub(crate) fn beside(dir: &Path, ending: &str) -> PathBuf {
+pub(crate) fn sibling_path(dir: &Path, ending: &str) -> PathBuf {
     let mut name = dir.file_name().unwrap_or_default().to_owned();
     name.push(ending);
     dir.with_file_name(name)
 }
 
-pub(crate) fn failed(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> DiskError {
+pub(crate) fn io_error_at(
+    what: &'static str,
+    path: &Path,
+) -> impl FnOnce(std::io::Error) -> DiskError {
     let path = path.to_owned();
     move |source| DiskError::Io { what, path, source }
 }

@@ -12,13 +12,13 @@ use rustix::fs::{
 };
 
 /// So many bytes are freed in one commit.
-const STEP: u64 = 64 << 20;
+const TRUNCATE_STEP_BYTES: u64 = 64 << 20;
 /// The server's user may have put a link or a pipe in the place of a name.
-const PLAIN: OFlags = OFlags::NOFOLLOW.union(OFlags::NONBLOCK).union(OFlags::CLOEXEC);
+const SAFE_OPEN_FLAGS: OFlags = OFlags::NOFOLLOW.union(OFlags::NONBLOCK).union(OFlags::CLOEXEC);
 
 /// As [`std::fs::remove_dir_all`].
 pub(super) fn remove_dir(dir: &Path) -> io::Result<()> {
-    if let Ok(top) = openat(CWD, dir, PLAIN | OFlags::DIRECTORY, Mode::empty()) {
+    if let Ok(top) = openat(CWD, dir, SAFE_OPEN_FLAGS | OFlags::DIRECTORY, Mode::empty()) {
         // The second removal meets the same obstacle, and reports it.
         let _ = remove_large_files(&top);
     }
@@ -32,10 +32,15 @@ fn remove_large_files(dir: &OwnedFd) -> io::Result<()> {
         let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
         match FileType::from_raw_mode(stat.st_mode) {
             FileType::Directory if name != c"." && name != c".." => {
-                remove_large_files(&openat(dir, name, PLAIN | OFlags::DIRECTORY, Mode::empty())?)?;
+                remove_large_files(&openat(
+                    dir,
+                    name,
+                    SAFE_OPEN_FLAGS | OFlags::DIRECTORY,
+                    Mode::empty(),
+                )?)?;
             }
-            FileType::RegularFile if stat.st_size.unsigned_abs() > STEP => {
-                let file = openat(dir, name, PLAIN | OFlags::WRONLY, Mode::empty())?;
+            FileType::RegularFile if stat.st_size.unsigned_abs() > TRUNCATE_STEP_BYTES => {
+                let file = openat(dir, name, SAFE_OPEN_FLAGS | OFlags::WRONLY, Mode::empty())?;
                 unlinkat(dir, name, AtFlags::empty())?;
                 shrink(&file)?;
             }
@@ -50,7 +55,7 @@ fn shrink(file: &OwnedFd) -> io::Result<()> {
     let stat = fstat(file)?;
     let mut bytes = if stat.st_nlink == 0 { stat.st_size.unsigned_abs() } else { 0 };
     while bytes > 0 {
-        bytes = bytes.saturating_sub(STEP);
+        bytes = bytes.saturating_sub(TRUNCATE_STEP_BYTES);
         ftruncate(file, bytes)?;
         fsync(file)?;
     }
@@ -72,14 +77,17 @@ mod tests {
         let files = [old.join("own"), new.join("shared"), new.join("linked")].map(|path| {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             let file = File::create(path).unwrap();
-            file.set_len(2 * STEP + 1).unwrap();
+            file.set_len(2 * TRUNCATE_STEP_BYTES + 1).unwrap();
             file
         });
         fs::hard_link(new.join("shared"), old.join("shared")).unwrap();
         symlink(new.join("linked"), old.join("file")).unwrap();
         symlink(&new, old.join("directory")).unwrap();
         remove_dir(&home.join("old")).unwrap();
-        assert_eq!(files.map(|it| it.metadata().unwrap().len()), [0, 2 * STEP + 1, 2 * STEP + 1]);
+        assert_eq!(
+            files.map(|it| it.metadata().unwrap().len()),
+            [0, 2 * TRUNCATE_STEP_BYTES + 1, 2 * TRUNCATE_STEP_BYTES + 1]
+        );
         assert!(!old.exists() && new.join("shared").exists() && new.join("linked").exists());
         fs::remove_dir_all(home).unwrap();
     }

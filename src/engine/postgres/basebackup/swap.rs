@@ -6,38 +6,38 @@ use std::path::Path;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
-use super::layout::{Layout, remove_tree};
+use super::layout::{CloneLayout, remove_tree};
 use super::owned;
-use super::paths::{INSIDE, OUTDATED, failed, is_nothing};
+use super::paths::{CLONE_SUBDIR, OUTDATED_SUBDIR, io_error_at, is_non_data_entry};
 use crate::error::DiskError;
-use crate::postgres::options::Options;
-use crate::postgres::pgdata::durable::{self, Owner};
+use crate::postgres::options::PostgresOptions;
+use crate::postgres::pgdata::durable::{self, FileOwner};
 use crate::postgres::pgdata::marker;
 
 /// `keep`: the old directory has data that the source lacks.
 pub(super) fn swap(
-    options: &Options,
-    layout: &Layout,
+    options: &PostgresOptions,
+    layout: &CloneLayout,
     keep: bool,
-    owner: Owner,
+    owner: FileOwner,
 ) -> Result<(), DiskError> {
-    if layout.inside {
-        return exchange(options, owner);
+    if layout.is_inside_data_dir {
+        return swap_contents(options, owner);
     }
     let dir = &options.data_dir;
     let parent = durable::parent(dir);
-    if durable::names(dir)?.is_empty() {
+    if durable::list_dir(dir)?.is_empty() {
         // An empty directory is replaced by the rename itself.
-        fs::rename(&layout.new, dir).map_err(failed("replace", dir))?;
+        fs::rename(&layout.staging_dir, dir).map_err(io_error_at("replace", dir))?;
         return durable::sync_dir(parent);
     }
-    let old = owned::recorded(options, owned::OLD)?;
-    let kept = owned::next_old(options)?;
+    let old = owned::recorded_dirs(options, owned::OLD_DATA_INFIX)?;
+    let kept = owned::next_old_data_path(options)?;
     owned::claim(options, &kept, owner)?;
-    let exchanged = renameat_with(CWD, &layout.new, CWD, dir, RenameFlags::EXCHANGE);
-    let outdated = or_rename(exchanged, &layout.new, dir, &kept)?;
+    let exchanged = renameat_with(CWD, &layout.staging_dir, CWD, dir, RenameFlags::EXCHANGE);
+    let outdated = fall_back_to_renames(exchanged, &layout.staging_dir, dir, &kept)?;
     // A rename onto itself does nothing.
-    fs::rename(outdated, &kept).map_err(failed("keep", &kept))?;
+    fs::rename(outdated, &kept).map_err(io_error_at("keep", &kept))?;
     durable::sync_dir(parent)?;
     let gone = if keep { old.into_iter().filter(|it| *it != kept).collect() } else { vec![kept] };
     gone.iter().try_for_each(|dir| owned::remove_cluster(options, dir, owner))
@@ -47,7 +47,7 @@ pub(super) fn swap(
 /// systems cannot. Returns where the old directory is.
 ///
 /// After an interruption between the two renames the data directory is missing, and is copied again.
-fn or_rename<'p>(
+fn fall_back_to_renames<'p>(
     exchanged: Result<(), Errno>,
     new: &'p Path,
     dir: &Path,
@@ -56,11 +56,11 @@ fn or_rename<'p>(
     match exchanged {
         Ok(()) => Ok(new),
         Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
-            fs::rename(dir, aside).map_err(failed("move", dir))?;
-            fs::rename(new, dir).map_err(failed("replace", dir))?;
+            fs::rename(dir, aside).map_err(io_error_at("move", dir))?;
+            fs::rename(new, dir).map_err(io_error_at("replace", dir))?;
             Ok(aside)
         }
-        Err(error) => Err(failed("replace", dir)(error.into())),
+        Err(error) => Err(io_error_at("replace", dir)(error.into())),
     }
 }
 
@@ -68,18 +68,18 @@ fn or_rename<'p>(
 ///
 /// `PG_VERSION` is in neither directory meanwhile, so neither half passes for a cluster.
 pub(crate) fn move_all(from: &Path, to: &Path, stay: &[String]) -> Result<(), DiskError> {
-    let moves = |name: &String| !is_nothing(name) && !stay.contains(name);
+    let moves = |name: &String| !is_non_data_entry(name) && !stay.contains(name);
     let rename = |path: &Path, target: &Path| match fs::rename(path, target) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(failed("move", path)(error))
+            Err(io_error_at("move", path)(error))
         }
         _ => Ok(()),
     };
-    let hidden = format!("PG_VERSION{}", regent_files::TEMPORARY);
+    let hidden = format!("PG_VERSION{}", regent_files::TEMP_SUFFIX);
     let sync = || durable::sync_dir(to).and_then(|()| durable::sync_dir(from));
     rename(&from.join("PG_VERSION"), &to.join(&hidden))?;
     sync()?;
-    for name in durable::names(from)?.into_iter().filter(moves) {
+    for name in durable::list_dir(from)?.into_iter().filter(moves) {
         rename(&from.join(&name), &to.join(&name))?;
     }
     sync()?;
@@ -88,7 +88,7 @@ pub(crate) fn move_all(from: &Path, to: &Path, stay: &[String]) -> Result<(), Di
 }
 
 /// Moves the data out of a mount point into `to`, which lies deeper. A relative link to the WAL would break.
-pub(crate) fn move_down(dir: &Path, to: &Path, owner: Owner) -> Result<(), DiskError> {
+pub(crate) fn move_into_subdir(dir: &Path, to: &Path, owner: FileOwner) -> Result<(), DiskError> {
     let link = dir.join("pg_wal");
     if fs::read_link(&link).is_ok_and(|it| it.is_relative())
         && let Ok(target) = link.canonicalize()
@@ -97,7 +97,7 @@ pub(crate) fn move_down(dir: &Path, to: &Path, owner: Owner) -> Result<(), DiskE
         durable::remove(&new)?;
         let linked =
             std::os::unix::fs::symlink(target, &new).and_then(|()| fs::rename(&new, &link));
-        linked.map_err(failed("link", &link))?;
+        linked.map_err(io_error_at("link", &link))?;
     }
     durable::make_dir(to, owner)?;
     move_all(dir, to, &[])
@@ -105,28 +105,28 @@ pub(crate) fn move_down(dir: &Path, to: &Path, owner: Owner) -> Result<(), DiskE
 
 /// The swap where the directory itself cannot be renamed. Another instance would copy what lies in the
 /// data directory, so the old files are removed at once. After an interruption the mark demands a new copy.
-fn exchange(options: &Options, owner: Owner) -> Result<(), DiskError> {
+fn swap_contents(options: &PostgresOptions, owner: FileOwner) -> Result<(), DiskError> {
     let dir = &options.data_dir;
-    let old = dir.join(OUTDATED);
+    let old = dir.join(OUTDATED_SUBDIR);
     marker::begin(options, "clone", owner)?;
     durable::make_dir(&old, owner)?;
-    let stay = owned::strangers(options, dir, Some(&dir.join(INSIDE)))?;
+    let stay = owned::unrecognized_entries(options, dir, Some(&dir.join(CLONE_SUBDIR)))?;
     move_all(dir, &old, &stay)?;
-    move_all(&dir.join(INSIDE), dir, &stay)?;
-    remove_tree(&dir.join(INSIDE))?;
+    move_all(&dir.join(CLONE_SUBDIR), dir, &stay)?;
+    remove_tree(&dir.join(CLONE_SUBDIR))?;
     remove_tree(&old)
 }
 
 /// Gives the databases of the outdated data to the new copy, which then fetches only what differs.
-pub(super) fn give_up_databases(
-    options: &Options,
+pub(super) fn move_databases_to_clone(
+    options: &PostgresOptions,
     new: &Path,
-    owner: Owner,
+    owner: FileOwner,
 ) -> Result<(), DiskError> {
     let (from, to) = (options.data_dir.join("base"), new.join("base"));
     marker::begin(options, "clone", owner)?;
     durable::make_dir(&to, owner)?;
-    for name in durable::names(&from)?.into_iter().filter(|it| it.parse::<u32>().is_ok()) {
+    for name in durable::list_dir(&from)?.into_iter().filter(|it| it.parse::<u32>().is_ok()) {
         // A database that cannot move is restored as a whole.
         let _ = fs::rename(from.join(&name), to.join(&name));
     }
@@ -134,16 +134,20 @@ pub(super) fn give_up_databases(
 }
 
 /// Removes the outdated data, so that the new copy has room. From here on the directory is no database.
-pub(super) fn discard(options: &Options, owner: Owner) -> Result<(), DiskError> {
+pub(super) fn discard_old_data(
+    options: &PostgresOptions,
+    owner: FileOwner,
+) -> Result<(), DiskError> {
     let dir = &options.data_dir;
     marker::begin(options, "clone", owner)?;
-    let mut stay = owned::strangers(options, dir, None)?;
+    let mut stay = owned::unrecognized_entries(options, dir, None)?;
     // Without the mark, the next try would take a directory of strangers for somebody else's.
-    if stay.iter().any(|name| !is_nothing(name)) {
-        stay.push(marker::GENERATION.to_owned());
+    if stay.iter().any(|name| !is_non_data_entry(name)) {
+        stay.push(marker::GENERATION_FILE.to_owned());
     }
-    for name in
-        durable::names(dir)?.into_iter().filter(|name| !stay.contains(name) && name != INSIDE)
+    for name in durable::list_dir(dir)?
+        .into_iter()
+        .filter(|name| !stay.contains(name) && name != CLONE_SUBDIR)
     {
         owned::remove_known(dir, &name)?;
     }
@@ -161,8 +165,8 @@ mod tests {
         let [new, dir, aside] = ["new", "data", "aside"].map(|name| base.join(name));
         fs::create_dir_all(new.join("copied")).unwrap();
         fs::create_dir_all(dir.join("outdated")).unwrap();
-        assert!(or_rename(Err(Errno::IO), &new, &dir, &aside).is_err());
-        assert_eq!(or_rename(Err(Errno::INVAL), &new, &dir, &aside).unwrap(), aside);
+        assert!(fall_back_to_renames(Err(Errno::IO), &new, &dir, &aside).is_err());
+        assert_eq!(fall_back_to_renames(Err(Errno::INVAL), &new, &dir, &aside).unwrap(), aside);
         assert!(dir.join("copied").is_dir() && aside.join("outdated").is_dir());
         fs::remove_dir_all(base).unwrap();
     }

@@ -14,22 +14,22 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::time::{Instant, sleep};
 
-use super::paths::failed;
+use super::paths::io_error_at;
 use crate::error::{DiskError, RebuildError};
 use crate::postgres::instance::Postgres;
 
 /// The variable that names the directory.
-pub(crate) const WRITES_TO: &str = "REGENT_DATA_DIR";
+pub(crate) const CLONE_DIR_ENV: &str = "REGENT_DATA_DIR";
 /// How often progress is told.
-const TELL: Duration = Duration::from_millis(500);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// A checkpoint or a sync can look like a stall. So each stall doubles the next limit, this often.
-const DOUBLINGS: u32 = 5;
+const MAX_TIMEOUT_DOUBLINGS: u32 = 5;
 /// A program under a rate limit runs for so long between two pauses.
 const BURST: Duration = Duration::from_millis(25);
-const KILLED_WITHIN: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn writers(dir: &Path) -> Vec<Pid> {
-    let word = [WRITES_TO.as_bytes(), b"=", dir.as_os_str().as_bytes()].concat();
+fn writer_pids(dir: &Path) -> Vec<Pid> {
+    let word = [CLONE_DIR_ENV.as_bytes(), b"=", dir.as_os_str().as_bytes()].concat();
     let inode = |path: &Path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
     let Some(ours) = inode(dir) else { return Vec::new() };
     let writer = |entry: fs::DirEntry| {
@@ -51,11 +51,11 @@ fn signal(all: &[Pid], signal: Signal) {
 /// # Errors
 /// A program hangs in the kernel, as on a dead NFS server, and may still write.
 pub(crate) fn kill_writers(dir: &Path) -> Result<(), DiskError> {
-    let deadline = std::time::Instant::now() + KILLED_WITHIN;
-    while let all @ [first, ..] = &writers(dir)[..] {
+    let deadline = std::time::Instant::now() + KILL_TIMEOUT;
+    while let all @ [first, ..] = &writer_pids(dir)[..] {
         if std::time::Instant::now() > deadline {
             let why = format!("process {first} of an earlier clone is still running after SIGKILL");
-            return Err(failed("clone into", dir)(std::io::Error::other(why)));
+            return Err(io_error_at("clone into", dir)(std::io::Error::other(why)));
         }
         signal(all, Signal::SIGKILL);
         std::thread::sleep(BURST);
@@ -63,7 +63,7 @@ pub(crate) fn kill_writers(dir: &Path) -> Result<(), DiskError> {
     Ok(())
 }
 
-fn counted(all: &[Pid], counter: &str) -> u64 {
+fn sum_io_counter(all: &[Pid], counter: &str) -> u64 {
     let one = |pid: &Pid| {
         let text = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
         text.lines().find_map(|line| line.strip_prefix(counter)?.parse::<u64>().ok())
@@ -73,7 +73,7 @@ fn counted(all: &[Pid], counter: &str) -> u64 {
 
 /// The bytes that the programs have read so far, from files and from pipes.
 pub(crate) fn bytes_read(dir: &Path) -> u64 {
-    counted(&writers(dir), "rchar: ")
+    sum_io_counter(&writer_pids(dir), "rchar: ")
 }
 
 /// Keeps the programs' writes to `copy_max_mib_s`, by pauses. It never returns, and the programs must be
@@ -84,8 +84,8 @@ pub(crate) async fn throttle<T>(pg: &Postgres, dir: &Path) -> T {
     loop {
         sleep(BURST).await;
         let dir = dir.to_owned();
-        let all = pg.disk(move |_, _| Ok(writers(&dir))).await.unwrap_or_default();
-        let bytes = counted(&all, "wchar: ").saturating_sub(before);
+        let all = pg.run_file_io(move |_, _| Ok(writer_pids(&dir))).await.unwrap_or_default();
+        let bytes = sum_io_counter(&all, "wchar: ").saturating_sub(before);
         let due =
             since + Duration::from_micros(((bytes * 1_000_000) >> 20) / u64::from(mib_s.max(1)));
         if due > Instant::now() {
@@ -99,28 +99,30 @@ pub(crate) async fn throttle<T>(pg: &Postgres, dir: &Path) -> T {
 
 /// Does `work`, and aborts it when it stands still. `measure` returns the bytes that are done, and a number
 /// that changes while the work goes on.
-pub(crate) async fn watched<T>(
+pub(crate) async fn run_with_stall_detection<T>(
     pg: &Postgres,
     work: impl Future<Output = T>,
     measure: impl Fn() -> (u64, u64) + Clone + Send + 'static,
     progress: &(dyn Fn(u64) + Sync),
 ) -> Result<T, RebuildError> {
-    let after =
-        pg.options.copy_stall.saturating_mul(1 << pg.setbacks.lock().stall_count.min(DOUBLINGS));
+    let after = pg
+        .options
+        .copy_stall_timeout
+        .saturating_mul(1 << pg.clone_failures.lock().stall_count.min(MAX_TIMEOUT_DOUBLINGS));
     let watch = async {
-        let (mut last, mut since, mut pause) = (0, Instant::now(), TELL);
+        let (mut last, mut since, mut pause) = (0, Instant::now(), PROGRESS_INTERVAL);
         loop {
             sleep(pause).await;
             let (measure, begun) = (measure.clone(), Instant::now());
-            let (bytes, sign) = pg.disk(move |_, _| Ok(measure())).await?;
+            let (bytes, sign) = pg.run_file_io(move |_, _| Ok(measure())).await?;
             // A directory with a million files is looked at less often.
-            pause = TELL.max(begun.elapsed() * 10);
+            pause = PROGRESS_INTERVAL.max(begun.elapsed() * 10);
             if sign != last {
                 (last, since) = (sign, Instant::now());
             }
             progress(bytes);
             if since.elapsed() > after {
-                pg.setbacks.lock().stall_count += 1;
+                pg.clone_failures.lock().stall_count += 1;
                 return Err(RebuildError::Stalled { bytes, after });
             }
         }

@@ -9,26 +9,26 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::paths::failed;
+use super::paths::io_error_at;
 use crate::error::DiskError;
 use crate::postgres::task;
 
 /// A fast copy writes some tens of megabytes in this time.
-const EVERY: Duration = Duration::from_millis(100);
+const SYNC_INTERVAL: Duration = Duration::from_millis(100);
 /// A sync of each small file would cost more than their bytes.
-const LEAST_BYTES: u64 = 1 << 20;
+const MIN_FILE_BYTES: u64 = 1 << 20;
 /// The kernel stamps files with a clock that may be a tick behind.
-const TICK: Duration = Duration::from_millis(20);
+const CLOCK_TICK: Duration = Duration::from_millis(20);
 
 /// The large files below `dir` that have changed since `since`. Links are not followed.
-fn changed(dir: &Path, since: SystemTime, found: &mut Vec<PathBuf>) {
+fn collect_changed_files(dir: &Path, since: SystemTime, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let Ok(meta) = entry.metadata() else { continue };
         // A backup program sets the time of modification back.
         let at = Duration::new(meta.ctime().unsigned_abs(), meta.ctime_nsec() as u32);
         if meta.is_dir() {
-            changed(&entry.path(), since, found);
-        } else if meta.is_file() && meta.len() >= LEAST_BYTES && UNIX_EPOCH + at >= since {
+            collect_changed_files(&entry.path(), since, found);
+        } else if meta.is_file() && meta.len() >= MIN_FILE_BYTES && UNIX_EPOCH + at >= since {
             found.push(entry.path());
         }
     }
@@ -37,12 +37,12 @@ fn changed(dir: &Path, since: SystemTime, found: &mut Vec<PathBuf>) {
 /// Syncs the files that have changed. Returns how long their search took.
 fn sync_changed(dirs: &[PathBuf], since: SystemTime) -> Result<Duration, DiskError> {
     let (begun, mut files) = (Instant::now(), Vec::new());
-    dirs.iter().for_each(|dir| changed(dir, since, &mut files));
+    dirs.iter().for_each(|dir| collect_changed_files(dir, since, &mut files));
     let searched = begun.elapsed();
     for path in &files {
         // The program may have renamed the file.
         let Ok(file) = File::open(path) else { continue };
-        file.sync_data().map_err(failed("sync", path))?;
+        file.sync_data().map_err(io_error_at("sync", path))?;
     }
     Ok(searched)
 }
@@ -51,20 +51,22 @@ fn sync_changed(dirs: &[PathBuf], since: SystemTime) -> Result<Duration, DiskErr
 ///
 /// # Errors
 /// A sync has failed. The kernel may report that only once, so the result of each sync is awaited.
-pub(crate) async fn during<T>(
+pub(crate) async fn with_periodic_sync<T>(
     dirs: Vec<PathBuf>,
     work: impl Future<Output = T>,
 ) -> Result<T, DiskError> {
-    let (mut work, mut since, mut pause) = (Box::pin(work), SystemTime::now() - TICK, EVERY);
+    let (mut work, mut since, mut pause) =
+        (Box::pin(work), SystemTime::now() - CLOCK_TICK, SYNC_INTERVAL);
     loop {
         if let Ok(done) = tokio::time::timeout(pause, &mut work).await {
             return Ok(done);
         }
-        let (dirs, from) = (dirs.clone(), std::mem::replace(&mut since, SystemTime::now() - TICK));
-        let mut pass = std::pin::pin!(task::beside(move || sync_changed(&dirs, from)));
+        let (dirs, from) =
+            (dirs.clone(), std::mem::replace(&mut since, SystemTime::now() - CLOCK_TICK));
+        let mut pass = std::pin::pin!(task::run_blocking(move || sync_changed(&dirs, from)));
         tokio::select! {
             // A directory with a million files is searched less often.
-            searched = &mut pass => pause = EVERY.max(searched? * 10),
+            searched = &mut pass => pause = SYNC_INTERVAL.max(searched? * 10),
             done = &mut work => return pass.await.map(|_| done),
         }
     }
@@ -79,16 +81,18 @@ mod tests {
     fn a_large_file_counts_by_its_last_change_even_with_the_time_of_its_backup() {
         let home = std::env::temp_dir().join(format!("regent-back-{}", rand::random::<u64>()));
         fs::create_dir_all(home.join("base/5")).unwrap();
-        let before = SystemTime::now() - TICK;
-        for (name, bytes) in [("base/5/large", LEAST_BYTES), ("base/5/small", LEAST_BYTES - 1)] {
+        let before = SystemTime::now() - CLOCK_TICK;
+        for (name, bytes) in
+            [("base/5/large", MIN_FILE_BYTES), ("base/5/small", MIN_FILE_BYTES - 1)]
+        {
             let file = File::create(home.join(name)).unwrap();
             file.set_len(bytes).unwrap();
             file.set_modified(UNIX_EPOCH).unwrap();
         }
         std::os::unix::fs::symlink("base", home.join("link")).unwrap();
         let (mut found, mut later) = (Vec::new(), Vec::new());
-        changed(&home, before, &mut found);
-        changed(&home, SystemTime::now() + TICK, &mut later);
+        collect_changed_files(&home, before, &mut found);
+        collect_changed_files(&home, SystemTime::now() + CLOCK_TICK, &mut later);
         fs::remove_dir_all(&home).unwrap();
         assert_eq!((found, later), (vec![home.join("base/5/large")], vec![]));
     }

@@ -9,34 +9,36 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-pub use self::plan::Catalog;
-use self::plan::{Change, Database, Found, FoundRole, Membership};
-use super::connection::link::{self, Link, get};
+pub use self::plan::DeclaredCatalog;
+use self::plan::{CatalogChange, DeclaredDatabase, ExistingObjects, ExistingRole, RoleMembership};
+use super::connection::link::{self, SqlSession, get};
 use super::instance::Postgres;
 use super::task;
 use crate::engine::ServerProcess;
 use crate::error::{ChangeError, SqlError};
 
-const WITHIN: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// A new database copies its template, and an extension may load much data.
-const STATEMENT_WITHIN: Duration = Duration::from_secs(600);
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(600);
 /// No verifier may reach a log or a statistic, and no client may queue behind a lock that the agent awaits.
-const SESSION: &str = "SET log_statement = 'none'; SET log_min_duration_statement = -1;
+const SESSION_SETTINGS_SQL: &str =
+    "SET log_statement = 'none'; SET log_min_duration_statement = -1;
   SET log_min_duration_sample = -1; SET log_transaction_sample_rate = 0;
   SET log_min_error_statement = 'panic'; SET pg_stat_statements.track_utility = off;
   SET pgaudit.log = 'none'; SET statement_timeout = '10min'; SET lock_timeout = '2s'";
-const ROLES: &str = "SELECT rolname::text AS name, rolpassword, rolconnlimit, oid = 10 AS is_first,
+const ROLES_SQL: &str =
+    "SELECT rolname::text AS name, rolpassword, rolconnlimit, oid = 10 AS is_first,
     ARRAY[rolcanlogin, rolsuper, rolcreatedb, rolcreaterole, rolreplication, rolbypassrls] AS flags
   FROM pg_authid";
 /// Before version 16 a membership has one row, whose grantor may be a role that was dropped.
-const MEMBERSHIPS: &str = "SELECT pg_get_userbyid(member)::text AS member,
+const MEMBERSHIPS_SQL: &str = "SELECT pg_get_userbyid(member)::text AS member,
     pg_get_userbyid(roleid)::text AS role,
     CASE WHEN current_setting('server_version_num')::int >= 160000
       THEN pg_get_userbyid(grantor)::text END AS grantor
   FROM pg_auth_members ORDER BY 1, 2, 3";
-const DATABASES: &str =
+const DATABASES_SQL: &str =
     "SELECT datname::text AS name, pg_get_userbyid(datdba)::text AS value FROM pg_database";
-const EXTENSIONS: &str = "SELECT extname::text AS name, extversion AS value FROM pg_extension";
+const EXTENSIONS_SQL: &str = "SELECT extname::text AS name, extversion AS value FROM pg_extension";
 
 impl Postgres {
     /// Puts the catalog in force, and returns a sentence for each part that differs afterwards.
@@ -44,39 +46,45 @@ impl Postgres {
     ///
     /// # Errors
     /// When the server does not answer, or refuses its first superuser.
-    pub async fn keep_catalog(
+    pub async fn reconcile_catalog(
         &self,
-        catalog: &Catalog,
+        catalog: &DeclaredCatalog,
         postmaster: &dyn ServerProcess,
     ) -> Result<Option<Vec<String>>, ChangeError> {
-        let by = Instant::now() + WITHIN;
+        let by = Instant::now() + QUERY_TIMEOUT;
         let ask =
             "SELECT pg_is_in_recovery() AS is_standby, pg_get_userbyid(10)::text AS superuser";
         let row = self.monitor(by).await?.row("look up the bootstrap superuser", ask, by).await?;
         // D8: a closed primary takes no other write before that of its epoch.
-        if get(&row, "is_standby")? || link::lets_clients_in(&self.options, by).await? != Some(true)
+        if get(&row, "is_standby")? || link::accepts_clients(&self.options, by).await? != Some(true)
         {
             return Ok(None);
         }
         let superuser: &str = get(&row, "superuser")?;
         let session = async |database: &str| {
-            let by = Instant::now() + WITHIN;
+            let by = Instant::now() + QUERY_TIMEOUT;
             let link = self.log_in_to((superuser, database), postmaster, by).await?;
-            run(&link, SESSION).await?;
+            run(&link, SESSION_SETTINGS_SQL).await?;
             Ok::<_, ChangeError>(link)
         };
         let link = session("postgres").await?;
-        let mut refusals = put_in_force(&link, Part::Cluster(catalog)).await?;
-        let present = read(&link, DATABASES).await?;
-        let is_due = |it: &&Database| !it.extensions.is_empty() && present.contains_key(&it.name);
+        let mut refusals = reconcile_part(&link, CatalogPart::Cluster(catalog)).await?;
+        let present = read(&link, DATABASES_SQL).await?;
+        let is_due =
+            |it: &&DeclaredDatabase| !it.extensions.is_empty() && present.contains_key(&it.name);
         for database in catalog.databases.iter().filter(|it| !it.absent).filter(is_due) {
             match session(&database.name).await {
                 Ok(link) => {
-                    let part = Part::Extensions { database, owner: &present[&database.name] };
-                    refusals.extend(put_in_force(&link, part).await?);
+                    let part =
+                        CatalogPart::Extensions { database, owner: &present[&database.name] };
+                    refusals.extend(reconcile_part(&link, part).await?);
                 }
-                Err(ChangeError::Sql(error)) if error.answer().is_some() => {
-                    refusals.push(format!("database {}: {}", database.name, error.words()));
+                Err(ChangeError::Sql(error)) if error.login_rejection().is_some() => {
+                    refusals.push(format!(
+                        "database {}: {}",
+                        database.name,
+                        error.server_message()
+                    ));
                 }
                 Err(error) => return Err(error),
             }
@@ -87,38 +95,38 @@ impl Postgres {
 
 /// The part of a catalog that one session can change.
 #[derive(Clone, Copy)]
-enum Part<'c> {
+enum CatalogPart<'c> {
     /// Roles and databases.
-    Cluster(&'c Catalog),
+    Cluster(&'c DeclaredCatalog),
     Extensions {
-        database: &'c Database,
+        database: &'c DeclaredDatabase,
         owner: &'c str,
     },
 }
 
 /// Reads the server's catalog, and returns the changes that this part needs.
-async fn compare(link: &Link, part: Part<'_>) -> Result<Vec<Change>, SqlError> {
+async fn compare(link: &SqlSession, part: CatalogPart<'_>) -> Result<Vec<CatalogChange>, SqlError> {
     match part {
-        Part::Cluster(catalog) => {
-            let (roles, databases) = (read_roles(link).await?, read(link, DATABASES).await?);
+        CatalogPart::Cluster(catalog) => {
+            let (roles, databases) = (read_roles(link).await?, read(link, DATABASES_SQL).await?);
             let declared = catalog.clone();
-            Ok(task::beside(move || declared.changes(&roles, &databases)).await)
+            Ok(task::run_blocking(move || declared.changes(&roles, &databases)).await)
         }
-        Part::Extensions { database, owner } => {
-            Ok(database.extension_changes(owner, &read(link, EXTENSIONS).await?))
+        CatalogPart::Extensions { database, owner } => {
+            Ok(database.extension_changes(owner, &read(link, EXTENSIONS_SQL).await?))
         }
     }
 }
 
 /// Runs the needed statements and compares again. Returns a sentence for each refused statement, and for
 /// each other object that still differs.
-async fn put_in_force(link: &Link, part: Part<'_>) -> Result<Vec<String>, SqlError> {
+async fn reconcile_part(link: &SqlSession, part: CatalogPart<'_>) -> Result<Vec<String>, SqlError> {
     let changes = compare(link, part).await?;
     if changes.is_empty() {
         return Ok(Vec::new());
     }
-    let mut problems = carry_out(link, changes).await?;
-    for Change { object, action, .. } in compare(link, part).await? {
+    let mut problems = execute_changes(link, changes).await?;
+    for CatalogChange { object, action, .. } in compare(link, part).await? {
         if problems.iter().all(|(reported, _)| *reported != object) {
             let why = format!(
                 "the SQL statements succeeded, but it still differs from the declaration \
@@ -131,16 +139,19 @@ async fn put_in_force(link: &Link, part: Part<'_>) -> Result<Vec<String>, SqlErr
     Ok(problems.into_iter().map(|(object, why)| format!("{object}: {why}")).collect())
 }
 
-async fn run(link: &Link, sql: &str) -> Result<(), SqlError> {
+async fn run(link: &SqlSession, sql: &str) -> Result<(), SqlError> {
     let what = "change a declared role, database or extension";
-    let done = timeout_at(Instant::now() + STATEMENT_WITHIN, link.execute(what, sql)).await;
+    let done = timeout_at(Instant::now() + STATEMENT_TIMEOUT, link.execute(what, sql)).await;
     done.map_err(|_| SqlError::TimedOut(what))?
 }
 
 /// Returns the object and the cause of each refused change. A refusal does not stop the other changes.
-async fn carry_out(link: &Link, changes: Vec<Change>) -> Result<Vec<(String, String)>, SqlError> {
+async fn execute_changes(
+    link: &SqlSession,
+    changes: Vec<CatalogChange>,
+) -> Result<Vec<(String, String)>, SqlError> {
     let mut refusals = Vec::new();
-    for Change { object, action, sql } in changes {
+    for CatalogChange { object, action, sql } in changes {
         let why = match sql {
             Err(why) => why.to_owned(),
             Ok(sql) => match run(link, &sql).await {
@@ -154,8 +165,8 @@ async fn carry_out(link: &Link, changes: Vec<Change>) -> Result<Vec<(String, Str
                     continue;
                 }
                 Err(SqlError::Statement { source, .. }) if source.as_db_error().is_some() => {
-                    let said = source.as_db_error().map(|it| (it.message(), it.detail()));
-                    let (message, detail) = said.unwrap_or_default();
+                    let db_error = source.as_db_error().map(|it| (it.message(), it.detail()));
+                    let (message, detail) = db_error.unwrap_or_default();
                     [message].into_iter().chain(detail).collect::<Vec<_>>().join(": ")
                 }
                 Err(error) => return Err(error),
@@ -166,28 +177,30 @@ async fn carry_out(link: &Link, changes: Vec<Change>) -> Result<Vec<(String, Str
     Ok(refusals)
 }
 
-async fn read(link: &Link, sql: &str) -> Result<Found<String>, SqlError> {
-    let rows = link.rows("read the catalog", sql, Instant::now() + WITHIN).await?;
+async fn read(link: &SqlSession, sql: &str) -> Result<ExistingObjects<String>, SqlError> {
+    let rows = link.rows("read the catalog", sql, Instant::now() + QUERY_TIMEOUT).await?;
     rows.iter().map(|row| Ok((get(row, "name")?, get(row, "value")?))).collect()
 }
 
-async fn read_roles(link: &Link) -> Result<Found<FoundRole>, SqlError> {
-    let rows = link.rows("read the roles", ROLES, Instant::now() + WITHIN).await?;
+async fn read_roles(link: &SqlSession) -> Result<ExistingObjects<ExistingRole>, SqlError> {
+    let rows = link.rows("read the roles", ROLES_SQL, Instant::now() + QUERY_TIMEOUT).await?;
     let role = |row| {
-        let found = FoundRole {
+        let found = ExistingRole {
             verifier: get(row, "rolpassword")?,
             connection_limit: get(row, "rolconnlimit")?,
-            is_first: get(row, "is_first")?,
+            is_bootstrap_superuser: get(row, "is_first")?,
             flags: get(row, "flags")?,
             memberships: Vec::new(),
         };
         Ok((get(row, "name")?, found))
     };
-    let mut roles = rows.iter().map(role).collect::<Result<Found<_>, SqlError>>()?;
-    for row in link.rows("read the memberships", MEMBERSHIPS, Instant::now() + WITHIN).await? {
+    let mut roles = rows.iter().map(role).collect::<Result<ExistingObjects<_>, SqlError>>()?;
+    for row in
+        link.rows("read the memberships", MEMBERSHIPS_SQL, Instant::now() + QUERY_TIMEOUT).await?
+    {
         if let Some(member) = roles.get_mut(get::<&str>(&row, "member")?) {
             let (role, grantor) = (get(&row, "role")?, get(&row, "grantor")?);
-            member.memberships.push(Membership { role, grantor });
+            member.memberships.push(RoleMembership { role, grantor });
         }
     }
     Ok(roles)

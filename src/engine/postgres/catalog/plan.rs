@@ -9,25 +9,25 @@ use serde::Deserialize;
 
 use crate::orders::Secret;
 use crate::postgres::auth::scram;
-use crate::postgres::names::{AGENT, REPLICATION, REWIND};
+use crate::postgres::names::{AGENT_ROLE, REPLICATION_ROLE, REWIND_ROLE};
 
 /// In the order of [`FoundRole::flags`].
-const FLAGS: [&str; 6] =
+const ROLE_ATTRIBUTES: [&str; 6] =
     ["login", "superuser", "createdb", "createrole", "replication", "bypassrls"];
 
 /// The file `catalog.json`. It has passwords, so it has no `Debug`.
 #[derive(Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Catalog {
+pub struct DeclaredCatalog {
     /// The writer's name for this content. The agent shows it when the catalog is in force.
     pub id: String,
-    roles: Vec<Role>,
-    pub(super) databases: Vec<Database>,
+    roles: Vec<DeclaredRole>,
+    pub(super) databases: Vec<DeclaredDatabase>,
 }
 
 #[derive(Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct Role {
+struct DeclaredRole {
     name: String,
     absent: bool,
     /// The role has these of [`FLAGS`], and no others. `None`: its flags stay, and no role is created.
@@ -40,19 +40,19 @@ struct Role {
 
 #[derive(Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct Database {
+pub(super) struct DeclaredDatabase {
     pub name: String,
     pub absent: bool,
     owner: Option<String>,
     /// These two count only at the creation.
     encoding: Option<String>,
     locale: Option<String>,
-    pub extensions: Vec<Extension>,
+    pub extensions: Vec<DeclaredExtension>,
 }
 
 #[derive(Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct Extension {
+pub(super) struct DeclaredExtension {
     name: String,
     absent: bool,
     version: Option<String>,
@@ -61,86 +61,91 @@ pub(super) struct Extension {
 }
 
 /// The server's objects of one kind, by name.
-pub(super) type Found<T> = BTreeMap<String, T>;
+pub(super) type ExistingObjects<T> = BTreeMap<String, T>;
 
 #[derive(Clone, Default)]
-pub(super) struct FoundRole {
+pub(super) struct ExistingRole {
     pub verifier: Option<String>,
     pub connection_limit: i32,
     /// The superuser that `initdb` has made.
-    pub is_first: bool,
+    pub is_bootstrap_superuser: bool,
     pub flags: Vec<bool>,
-    pub memberships: Vec<Membership>,
+    pub memberships: Vec<RoleMembership>,
 }
 
 /// One grant of a role to a member.
 #[derive(Clone)]
-pub(super) struct Membership {
+pub(super) struct RoleMembership {
     pub role: String,
     /// From version 16 on, several grantors can grant the same role, and a `REVOKE` without `GRANTED BY`
     /// removes only the grant of the bootstrap superuser. `None`: the server is older.
     pub grantor: Option<String>,
 }
 
-pub(super) struct Change {
+pub(super) struct CatalogChange {
     pub object: String,
     pub action: &'static str,
     /// The statement, or why there is none.
     pub sql: Result<String, &'static str>,
 }
 
-fn change(object: &str, action: &'static str, sql: String) -> Change {
-    Change { object: object.to_owned(), action, sql: Ok(sql) }
+fn change(object: &str, action: &'static str, sql: String) -> CatalogChange {
+    CatalogChange { object: object.to_owned(), action, sql: Ok(sql) }
 }
 
 fn clause(word: &str, value: Option<&String>, quote: fn(&str) -> String) -> String {
     value.map(|it| format!(" {word} {}", quote(it))).unwrap_or_default()
 }
 
-impl Catalog {
+impl DeclaredCatalog {
     /// Roles come before their members and databases, and go after them. `owners` has the databases.
-    pub(super) fn changes(&self, roles: &Found<FoundRole>, owners: &Found<String>) -> Vec<Change> {
+    pub(super) fn changes(
+        &self,
+        roles: &ExistingObjects<ExistingRole>,
+        owners: &ExistingObjects<String>,
+    ) -> Vec<CatalogChange> {
         let (absent, present): (Vec<_>, Vec<_>) = self.roles.iter().partition(|it| it.absent);
-        let own = |it: &&Role| it.change(roles.get(&it.name));
+        let own = |it: &&DeclaredRole| it.required_change(roles.get(&it.name));
         let mut all = Vec::from_iter(present.iter().filter_map(own));
-        all.extend(present.iter().flat_map(|it| it.memberships(roles.get(&it.name))));
-        all.extend(self.databases.iter().filter_map(|it| it.change(owners.get(&it.name))));
+        all.extend(present.iter().flat_map(|it| it.membership_changes(roles.get(&it.name))));
+        all.extend(self.databases.iter().filter_map(|it| it.required_change(owners.get(&it.name))));
         all.extend(absent.iter().filter_map(own));
         all
     }
 }
 
-impl Role {
-    fn is_reserved(&self, found: Option<&FoundRole>) -> bool {
-        found.is_some_and(|it| it.is_first) || [AGENT, REPLICATION, REWIND].contains(&&*self.name)
+impl DeclaredRole {
+    fn is_reserved(&self, found: Option<&ExistingRole>) -> bool {
+        found.is_some_and(|it| it.is_bootstrap_superuser)
+            || [AGENT_ROLE, REPLICATION_ROLE, REWIND_ROLE].contains(&&*self.name)
     }
 
-    fn change(&self, found: Option<&FoundRole>) -> Option<Change> {
+    fn required_change(&self, found: Option<&ExistingRole>) -> Option<CatalogChange> {
         let (object, role) = (format!("role {}", self.name), name(&self.name));
         if self.is_reserved(found) {
             let sql = Err("Regent's own roles and the bootstrap superuser cannot be declared; \
                 declare a different role");
-            return Some(Change { object, action: "keep", sql });
+            return Some(CatalogChange { object, action: "keep", sql });
         }
         if self.absent {
             return found.map(|_| change(&object, "drop", format!("DROP ROLE {role}")));
         }
         let mut words = String::new();
-        for (at, flag) in FLAGS.iter().enumerate() {
-            let wanted = self.flags.as_ref().map(|all| all.iter().any(|it| it == flag));
+        for (at, flag) in ROLE_ATTRIBUTES.iter().enumerate() {
+            let desired = self.flags.as_ref().map(|all| all.iter().any(|it| it == flag));
             let has = found.is_some_and(|it| it.flags.get(at) == Some(&true));
-            if wanted.is_some_and(|wanted| wanted != has) {
+            if desired.is_some_and(|desired| desired != has) {
                 words += &format!(" {}{flag}", if has { "no" } else { "" });
             }
         }
         let limit = found.map_or(-1, |it| it.connection_limit);
-        if let Some(wanted) = self.connection_limit.filter(|it| *it != limit) {
-            words += &format!(" CONNECTION LIMIT {wanted}");
+        if let Some(desired) = self.connection_limit.filter(|it| *it != limit) {
+            words += &format!(" CONNECTION LIMIT {desired}");
         }
         let stored = found.and_then(|it| it.verifier.as_deref()).unwrap_or_default();
         let password = self.password.as_deref().map(Secret::of);
-        if let Some(new) = password.filter(|it| !scram::is_of(stored, it)) {
-            words += &format!(" PASSWORD {}", literal(&scram::of_people(&new)));
+        if let Some(new) = password.filter(|it| !scram::matches_password(stored, it)) {
+            words += &format!(" PASSWORD {}", literal(&scram::standard_verifier(&new)));
         }
         match found {
             None if self.flags.is_none() => None,
@@ -150,31 +155,31 @@ impl Role {
         }
     }
 
-    fn memberships(&self, found: Option<&FoundRole>) -> Vec<Change> {
-        let Some(wanted) = self.in_roles.as_ref().filter(|_| !self.is_reserved(found)) else {
+    fn membership_changes(&self, found: Option<&ExistingRole>) -> Vec<CatalogChange> {
+        let Some(desired) = self.in_roles.as_ref().filter(|_| !self.is_reserved(found)) else {
             return Vec::new();
         };
         let (object, role) = (format!("role {}", self.name), name(&self.name));
         let has = found.map_or(&[][..], |it| &it.memberships);
         let grant = |it: &String| change(&object, "grant", format!("GRANT {} TO {role}", name(it)));
-        let revoke = |it: &Membership| {
+        let revoke = |it: &RoleMembership| {
             let grantor = clause("GRANTED BY", it.grantor.as_ref(), name);
             change(&object, "revoke", format!("REVOKE {} FROM {role}{grantor}", name(&it.role)))
         };
-        let missing = wanted.iter().filter(|group| has.iter().all(|it| it.role != **group));
-        let undeclared = has.iter().filter(|it| !wanted.contains(&it.role));
+        let missing = desired.iter().filter(|group| has.iter().all(|it| it.role != **group));
+        let undeclared = has.iter().filter(|it| !desired.contains(&it.role));
         missing.map(grant).chain(undeclared.map(revoke)).collect()
     }
 }
 
-impl Database {
-    fn change(&self, owner: Option<&String>) -> Option<Change> {
+impl DeclaredDatabase {
+    fn required_change(&self, owner: Option<&String>) -> Option<CatalogChange> {
         let (object, database) = (format!("database {}", self.name), name(&self.name));
         let (action, sql) = match owner {
             _ if self.absent => owner.map(|_| ("drop", format!("DROP DATABASE {database}")))?,
             Some(owner) => {
-                let wanted = self.owner.as_ref().filter(|it| *it != owner)?;
-                ("alter", format!("ALTER DATABASE {database} OWNER TO {}", name(wanted)))
+                let desired = self.owner.as_ref().filter(|it| *it != owner)?;
+                ("alter", format!("ALTER DATABASE {database} OWNER TO {}", name(desired)))
             }
             None => {
                 let own = clause("ENCODING", self.encoding.as_ref(), literal)
@@ -188,14 +193,18 @@ impl Database {
         Some(change(&object, action, sql))
     }
 
-    pub fn extension_changes(&self, owner: &str, versions: &Found<String>) -> Vec<Change> {
-        let one = |it: &Extension| {
+    pub fn extension_changes(
+        &self,
+        owner: &str,
+        versions: &ExistingObjects<String>,
+    ) -> Vec<CatalogChange> {
+        let one = |it: &DeclaredExtension| {
             let (extension, found) = (name(&it.name), versions.get(&it.name));
             let (action, sql) = match found {
                 _ if it.absent => found.map(|_| ("drop", format!("DROP EXTENSION {extension}")))?,
                 Some(found) => {
-                    let wanted = literal(it.version.as_ref().filter(|it| *it != found)?);
-                    ("update", format!("ALTER EXTENSION {extension} UPDATE TO {wanted}"))
+                    let desired = literal(it.version.as_ref().filter(|it| *it != found)?);
+                    ("update", format!("ALTER EXTENSION {extension} UPDATE TO {desired}"))
                 }
                 None => {
                     let more = clause("SCHEMA", it.schema.as_ref(), name)
@@ -231,17 +240,17 @@ mod tests {
 
     /// Beside the first superuser, the server has the role `app` with its database.
     fn statements(file: Value) -> Vec<String> {
-        let app = FoundRole {
-            verifier: Some(scram::of_people(&Secret::of("old"))),
+        let app = ExistingRole {
+            verifier: Some(scram::standard_verifier(&Secret::of("old"))),
             connection_limit: -1,
             flags: vec![true, false, true, false, false, false],
-            memberships: vec![Membership { role: "staff".to_owned(), grantor: None }],
-            is_first: false,
+            memberships: vec![RoleMembership { role: "staff".to_owned(), grantor: None }],
+            is_bootstrap_superuser: false,
         };
-        let first = FoundRole { is_first: true, ..app.clone() };
-        let roles = Found::from([("app".to_owned(), app), ("boss".to_owned(), first)]);
-        let owners = Found::from([("app".to_owned(), "app".to_owned())]);
-        let catalog: Catalog = serde_json::from_value(file).expect("a catalog");
+        let first = ExistingRole { is_bootstrap_superuser: true, ..app.clone() };
+        let roles = ExistingObjects::from([("app".to_owned(), app), ("boss".to_owned(), first)]);
+        let owners = ExistingObjects::from([("app".to_owned(), "app".to_owned())]);
+        let catalog: DeclaredCatalog = serde_json::from_value(file).expect("a catalog");
         let all = catalog.changes(&roles, &owners).into_iter();
         all.map(|it| it.sql.unwrap_or_else(|_| format!("refused: {}", it.object))).collect()
     }
@@ -288,7 +297,8 @@ mod tests {
 
     #[test]
     fn the_roles_that_regent_needs_stay() {
-        let roles = json!([{ "name": "boss", "in_roles": [] }, { "name": AGENT, "absent": true }]);
+        let roles =
+            json!([{ "name": "boss", "in_roles": [] }, { "name": AGENT_ROLE, "absent": true }]);
         assert_eq!(
             statements(json!({ "roles": roles })),
             ["refused: role boss", "refused: role regent_agent"]

@@ -14,53 +14,56 @@ use tokio::time::Instant;
 
 use crate::engine::ServerProcess;
 use crate::error::ChangeError;
-use crate::facts::Override;
+use crate::facts::SyncCommitOverride;
 use crate::postgres::Programs;
 use crate::postgres::auth::pg_hba;
 use crate::postgres::config::managed;
-use crate::postgres::connection::link::{self, Link, get, pause};
+use crate::postgres::connection::link::{self, SqlSession, get, wait_for_next_poll};
 use crate::postgres::instance::Postgres;
 
 /// Sessions that are not Regent's, and those of a verification: a reader can hold up the replay of a standby.
-const CLIENTS: &str = "FROM pg_stat_activity a LEFT JOIN pg_roles r ON r.oid = a.usesysid
+const CLIENT_SESSIONS_SQL: &str =
+    "FROM pg_stat_activity a LEFT JOIN pg_roles r ON r.oid = a.usesysid
   WHERE a.backend_type = 'client backend'
     AND (a.application_name = 'regent verify'
       OR coalesce(a.usename, '') NOT IN ('regent_agent', 'regent_replication', 'regent_rewind'))";
 /// A session of a superuser is not this role's to end; the process is ended through the fencer.
-const END: &str = "SELECT a.pid, coalesce(r.rolsuper, true) AS by_signal,
+const TERMINATE_SQL: &str = "SELECT a.pid, coalesce(r.rolsuper, true) AS by_signal,
   CASE WHEN coalesce(r.rolsuper, true) THEN false ELSE pg_terminate_backend(a.pid) END AS told";
 
 /// Streams of others, on a standby on which they leave few places. The other instances come to it when it is
 /// promoted, and its first commit waits for them.
-const CROWD: &str = "FROM pg_stat_activity a LEFT JOIN pg_roles r ON r.oid = a.usesysid
+const EXCESS_WAL_SENDERS_SQL: &str =
+    "FROM pg_stat_activity a LEFT JOIN pg_roles r ON r.oid = a.usesysid
   WHERE a.backend_type = 'walsender' AND a.usename <> 'regent_replication' AND pg_is_in_recovery()
     AND (SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'walsender')
       > current_setting('max_wal_senders')::int - 8";
 
 /// Ends all sessions that are not Regent's; how many there were.
-pub(crate) async fn end_sessions(
+pub(crate) async fn terminate_client_sessions(
     pg: &Postgres,
-    link: &Link,
+    link: &SqlSession,
     postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<usize, ChangeError> {
-    end(link, &clients(pg), postmaster, by).await
+    terminate_matching(link, &client_sessions_sql(pg), postmaster, by).await
 }
 
 /// On a copy of an outside primary the agent's sessions are those of a superuser.
-fn clients(pg: &Postgres) -> String {
+fn client_sessions_sql(pg: &Postgres) -> String {
     let own = " AND NOT (a.usename = current_user AND a.application_name = 'regent'
         AND a.client_addr IS NULL)";
-    format!("{CLIENTS}{}", if pg.options.borrowed().is_some() { own } else { "" })
+    format!("{CLIENT_SESSIONS_SQL}{}", if pg.options.borrowed().is_some() { own } else { "" })
 }
 
-async fn end(
-    link: &Link,
+async fn terminate_matching(
+    link: &SqlSession,
     whose: &str,
     postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<usize, ChangeError> {
-    let rows = link.rows("terminate client sessions", &format!("{END} {whose}"), by).await?;
+    let rows =
+        link.rows("terminate client sessions", &format!("{TERMINATE_SQL} {whose}"), by).await?;
     for row in &rows {
         if get::<bool>(row, "by_signal")? {
             let pid = get::<i32>(row, "pid")?;
@@ -72,74 +75,77 @@ async fn end(
 
 /// Which clients get in.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Doors<'a> {
+pub(crate) enum ClientAdmission<'a> {
     /// None.
     Closed,
     /// All that the access rules name, to a standby that refuses their queries.
     Greeting,
     /// All that the access rules name, but for these.
-    Open(&'a [Override]),
+    Open(&'a [SyncCommitOverride]),
 }
 
 /// Puts the access list and the settings for `doors` on disk. The server reads both at its next reload.
-pub(crate) async fn put(pg: &Postgres, doors: Doors<'_>) -> Result<(), ChangeError> {
+pub(crate) async fn write_admission_files(
+    pg: &Postgres,
+    doors: ClientAdmission<'_>,
+) -> Result<(), ChangeError> {
     let (open, greets) = match doors {
-        Doors::Closed => (None, false),
-        Doors::Greeting => (Some(Vec::new()), true),
-        Doors::Open(refused) => (Some(refused.to_vec()), false),
+        ClientAdmission::Closed => (None, false),
+        ClientAdmission::Greeting => (Some(Vec::new()), true),
+        ClientAdmission::Open(refused) => (Some(refused.to_vec()), false),
     };
     let work = move |options: &_, programs: &Programs| {
         managed::refuse_queries(options, greets, programs.owner)?;
-        pg_hba::put(options, open.as_deref(), programs.owner)
+        pg_hba::install(options, open.as_deref(), programs.owner)
     };
-    Ok(pg.change(work).await?)
+    Ok(pg.modify_files(work).await?)
 }
 
 /// Puts an open list in use, and waits until a stranger is asked for a password.
-pub(crate) async fn open(
+pub(crate) async fn admit_clients(
     pg: &Postgres,
-    doors: Doors<'_>,
+    doors: ClientAdmission<'_>,
     postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<(), ChangeError> {
-    put(pg, doors).await?;
+    write_admission_files(pg, doors).await?;
     postmaster.reload().await.map_err(ChangeError::Signal)?;
     loop {
-        match link::lets_clients_in(&pg.options, by).await? {
+        match link::accepts_clients(&pg.options, by).await? {
             Some(true) => return Ok(()),
             // Full, and of clients: they got in.
             None if has_clients(pg, by).await? => return Ok(()),
-            _ => pause(by, "PostgreSQL to accept client connections").await?,
+            _ => wait_for_next_poll(by, "PostgreSQL to accept client connections").await?,
         }
     }
 }
 
 async fn has_clients(pg: &Postgres, by: Instant) -> Result<bool, ChangeError> {
-    let sql = format!("SELECT EXISTS (SELECT {}) AS are_there", clients(pg));
+    let sql = format!("SELECT EXISTS (SELECT {}) AS are_there", client_sessions_sql(pg));
     let row = pg.monitor(by).await?.row("look for clients", &sql, by).await?;
     Ok(get(&row, "are_there")?)
 }
 
 /// Puts the closed list in use, waits until a stranger is turned away, and ends all sessions, also
 /// those that are only logging in.
-pub(crate) async fn close(
+pub(crate) async fn lock_out_clients(
     pg: &Postgres,
     postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<(), ChangeError> {
-    put(pg, Doors::Closed).await?;
+    write_admission_files(pg, ClientAdmission::Closed).await?;
     postmaster.reload().await.map_err(ChangeError::Signal)?;
     let link = pg.monitor(by).await?;
     loop {
-        match link::lets_clients_in(&pg.options, by).await? {
+        match link::accepts_clients(&pg.options, by).await? {
             Some(false) => break,
             Some(true) => {}
             // The server is full. Ending the sessions of clients makes room for the question.
-            None => drop(end_sessions(pg, &link, postmaster, by).await?),
+            None => drop(terminate_client_sessions(pg, &link, postmaster, by).await?),
         }
-        pause(by, "PostgreSQL to reject client connections").await?;
+        wait_for_next_poll(by, "PostgreSQL to reject client connections").await?;
     }
-    let mut entering = unlisted(&link, postmaster, by).await?;
+    let mut entering = authenticating_backends(&link, postmaster, by).await?;
     for pid in &entering {
         postmaster.terminate(*pid).await.map_err(ChangeError::Signal)?;
     }
@@ -148,20 +154,20 @@ pub(crate) async fn close(
         // process from before was in `entering`, or is in every view until it ends. So one empty
         // view is enough.
         if !entering.is_empty() {
-            let now = unlisted(&link, postmaster, by).await?;
+            let now = authenticating_backends(&link, postmaster, by).await?;
             entering.retain(|pid| now.contains(pid));
         }
-        if end_sessions(pg, &link, postmaster, by).await? == 0 && entering.is_empty() {
-            end(&link, CROWD, postmaster, by).await?;
+        if terminate_client_sessions(pg, &link, postmaster, by).await? == 0 && entering.is_empty() {
+            terminate_matching(&link, EXCESS_WAL_SENDERS_SQL, postmaster, by).await?;
             return Ok(());
         }
-        pause(by, "client sessions to end").await?;
+        wait_for_next_poll(by, "client sessions to end").await?;
     }
 }
 
 /// Processes of the server that are in no view: they log in, or start, or never are.
-async fn unlisted(
-    link: &Link,
+async fn authenticating_backends(
+    link: &SqlSession,
     postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<BTreeSet<i32>, ChangeError> {
@@ -175,13 +181,13 @@ async fn unlisted(
         cluster = get(row, "cluster")?;
     }
     let unlisted = children.into_iter().filter(|child| !listed.contains(&child.pid));
-    Ok(unlisted.filter(|it| may_log_in(&it.title, &cluster)).map(|it| it.pid).collect())
+    Ok(unlisted.filter(|it| may_be_authenticating(&it.title, &cluster)).map(|it| it.pid).collect())
 }
 
 /// Whether a process that stands in no view may be one that logs in. Others stand in none either: the
 /// server's own in some versions, and workers of extensions that use no database (`pg_prewarm`'s leader).
 /// A login is told by where it comes from, which its title has: `[local]`, or an address and a port.
-fn may_log_in(title: &str, cluster: &str) -> bool {
+fn may_be_authenticating(title: &str, cluster: &str) -> bool {
     // A process has its parent's title until it has read which role logs in.
     let Some(title) = title.strip_prefix("postgres: ") else { return true };
     let own = format!("{cluster}: ");
@@ -195,7 +201,7 @@ fn may_log_in(title: &str, cluster: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::may_log_in;
+    use super::may_be_authenticating;
 
     #[test]
     fn who_logs_in_is_told_from_what_has_no_session() {
@@ -211,7 +217,7 @@ mod tests {
             ("postgres: app app db-2.example.org(40112) initializing", true),
             ("/usr/lib/postgresql/15/bin/postgres -D /data", true),
         ] {
-            assert_eq!(may_log_in(title, "main"), may, "{title}");
+            assert_eq!(may_be_authenticating(title, "main"), may, "{title}");
         }
     }
 }

@@ -16,57 +16,58 @@ use crate::procfs;
 
 const SYMBOL: &[u8] = b"synchronous_commit";
 /// Sizes and numbers of ELF, 64 bit, little endian (the gABI).
-const IDENT: &[u8] = b"\x7fELF\x02\x01";
+const ELF_MAGIC: &[u8] = b"\x7fELF\x02\x01";
 const SECTION_BYTES: usize = 64;
 const SYMBOL_BYTES: usize = 24;
 const DYNSYM: u32 = 11;
-const FIXED: u16 = 2;
+const ET_EXEC: u16 = 2;
 
 /// Where the variable is, in which server.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct VariableAddress {
     postmaster: i32,
     /// When that process began, in ticks since boot: pids come again.
-    began: u64,
+    start_ticks: u64,
     address: u64,
 }
 
 /// One process of the server.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Process {
+pub(crate) struct BackendProcess {
     /// Its pid on this host.
-    pub(crate) outside: i32,
+    pub(crate) host_pid: i32,
     /// What the server itself calls it.
-    pub(crate) inside: i32,
+    pub(crate) namespace_pid: i32,
 }
 
 impl VariableAddress {
     /// Looks it up in the program that the process runs.
     pub(crate) fn find(postmaster: i32) -> Result<Self, String> {
-        let began = began(postmaster).ok_or("the postmaster process has exited")?;
+        let start_ticks =
+            process_start_ticks(postmaster).ok_or("the postmaster process has exited")?;
         let exe = procfs::path(postmaster, "exe");
         let image =
             fs::read(&exe).map_err(|e| format!("cannot read the postgres executable: {e}"))?;
-        let (value, is_fixed) =
-            symbol(&image).ok_or("the postgres executable has no symbol for synchronous_commit")?;
-        let base = if is_fixed { 0 } else { base(postmaster)? };
-        Ok(Self { postmaster, began, address: base.wrapping_add(value) })
+        let (value, is_fixed) = find_symbol(&image)
+            .ok_or("the postgres executable has no symbol for synchronous_commit")?;
+        let base = if is_fixed { 0 } else { load_address(postmaster)? };
+        Ok(Self { postmaster, start_ticks, address: base.wrapping_add(value) })
     }
 
     /// Whether it is still that server.
-    pub(crate) fn is_of(&self, postmaster: i32) -> bool {
-        self.postmaster == postmaster && began(postmaster) == Some(self.began)
+    pub(crate) fn belongs_to(&self, postmaster: i32) -> bool {
+        self.postmaster == postmaster && process_start_ticks(postmaster) == Some(self.start_ticks)
     }
 }
 
-fn began(pid: i32) -> Option<u64> {
+fn process_start_ticks(pid: i32) -> Option<u64> {
     let stat = fs::read_to_string(procfs::path(pid, "stat")).ok()?;
     // The name, in brackets, may have anything in it; the start is field 22 of all.
     stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
 }
 
 /// Where the program begins in the process.
-fn base(pid: i32) -> Result<u64, String> {
+fn load_address(pid: i32) -> Result<u64, String> {
     let exe = fs::read_link(procfs::path(pid, "exe")).map_err(|e| e.to_string())?;
     let exe = exe.to_string_lossy();
     let maps = fs::read_to_string(procfs::path(pid, "maps"))
@@ -84,7 +85,7 @@ fn base(pid: i32) -> Result<u64, String> {
 /// The processes that the first one has made. A process that comes or goes meanwhile may hide
 /// another one. The next look, a moment later, sees both. A caller that must not miss any process
 /// asks [`crate::ServerProcess::children`] instead.
-pub(crate) fn processes(postmaster: i32) -> Result<Vec<Process>, String> {
+pub(crate) fn processes(postmaster: i32) -> Result<Vec<BackendProcess>, String> {
     // One that has ended meanwhile has no session.
     Ok(children(postmaster)?.into_iter().filter_map(process).collect())
 }
@@ -98,14 +99,17 @@ pub(crate) fn children(postmaster: i32) -> Result<Vec<i32>, String> {
 }
 
 /// The process with this pid on the host; `None`: it is gone.
-pub(crate) fn process(pid: i32) -> Option<Process> {
+pub(crate) fn process(pid: i32) -> Option<BackendProcess> {
     let status = fs::read_to_string(procfs::path(pid, "status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
-    Some(Process { outside: pid, inside: line.split_whitespace().last()?.parse().ok()? })
+    Some(BackendProcess {
+        host_pid: pid,
+        namespace_pid: line.split_whitespace().last()?.parse().ok()?,
+    })
 }
 
 /// What the process has; `None`: it is gone.
-pub(crate) fn level_of(known: &VariableAddress, pid: i32) -> Result<Option<i32>, String> {
+pub(crate) fn read_commit_level(known: &VariableAddress, pid: i32) -> Result<Option<i32>, String> {
     let mut bytes = [0; 4];
     let read = File::open(procfs::path(pid, "mem"))
         .and_then(|memory| memory.read_exact_at(&mut bytes, known.address));
@@ -119,28 +123,28 @@ pub(crate) fn level_of(known: &VariableAddress, pid: i32) -> Result<Option<i32>,
     }
 }
 
-fn at<const N: usize>(image: &[u8], from: usize) -> Option<[u8; N]> {
+fn bytes_at<const N: usize>(image: &[u8], from: usize) -> Option<[u8; N]> {
     image.get(from..from.checked_add(N)?)?.try_into().ok()
 }
 
 fn u16_at(image: &[u8], from: usize) -> Option<u16> {
-    at(image, from).map(u16::from_le_bytes)
+    bytes_at(image, from).map(u16::from_le_bytes)
 }
 
 fn u32_at(image: &[u8], from: usize) -> Option<u32> {
-    at(image, from).map(u32::from_le_bytes)
+    bytes_at(image, from).map(u32::from_le_bytes)
 }
 
 fn usize_at(image: &[u8], from: usize) -> Option<usize> {
-    at(image, from).map(u64::from_le_bytes)?.try_into().ok()
+    bytes_at(image, from).map(u64::from_le_bytes)?.try_into().ok()
 }
 
 /// Value of the exported variable, and whether the program lies where it was linked for.
-fn symbol(image: &[u8]) -> Option<(u64, bool)> {
-    if !image.starts_with(IDENT) {
+fn find_symbol(image: &[u8]) -> Option<(u64, bool)> {
+    if !image.starts_with(ELF_MAGIC) {
         return None;
     }
-    let is_fixed = u16_at(image, 16)? == FIXED;
+    let is_fixed = u16_at(image, 16)? == ET_EXEC;
     let (table, count) = (usize_at(image, 40)?, usize::from(u16_at(image, 60)?));
     let section = |number: usize| {
         let from = table.checked_add(number.checked_mul(SECTION_BYTES)?)?;
@@ -158,7 +162,7 @@ fn symbol(image: &[u8]) -> Option<(u64, bool)> {
         let is_it = name.strip_prefix(SYMBOL)?.first() == Some(&0);
         // Defined here, and an `int`.
         let (section, value, bytes) =
-            (u16_at(entry, 6)?, at(entry, 8).map(u64::from_le_bytes)?, usize_at(entry, 16)?);
+            (u16_at(entry, 6)?, bytes_at(entry, 8).map(u64::from_le_bytes)?, usize_at(entry, 16)?);
         (is_it && section != 0 && bytes == 4).then_some((value, is_fixed))
     })
 }
@@ -169,15 +173,15 @@ mod tests {
 
     #[test]
     fn what_is_no_program_names_no_variable() {
-        assert_eq!(symbol(b""), None);
-        assert_eq!(symbol(IDENT), None);
-        let mut broken = IDENT.to_vec();
+        assert_eq!(find_symbol(b""), None);
+        assert_eq!(find_symbol(ELF_MAGIC), None);
+        let mut broken = ELF_MAGIC.to_vec();
         // A table of sections beyond the end.
         broken.resize(64, 0xff);
-        assert_eq!(symbol(&broken), None);
+        assert_eq!(find_symbol(&broken), None);
         // This test is a program, and has no such variable.
         let own = fs::read("/proc/self/exe").unwrap_or_default();
-        assert!(own.starts_with(IDENT));
-        assert_eq!(symbol(&own), None);
+        assert!(own.starts_with(ELF_MAGIC));
+        assert_eq!(find_symbol(&own), None);
     }
 }

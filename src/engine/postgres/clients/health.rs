@@ -6,48 +6,49 @@
 use std::io::ErrorKind::{HostUnreachable, InvalidData, NetworkUnreachable, TimedOut};
 use std::time::Duration;
 
-use regent_core::spec::{Check, Parameters};
+use regent_core::spec::{HealthCheckQuery, Parameters};
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Config, SimpleQueryMessage};
 
-use crate::Answer;
-use crate::checks::{Health, PeerFault};
+use crate::LoginRejection;
+use crate::checks::{DatabaseHealth, PeerFault};
 use crate::error::SqlError;
-use crate::orders::Source;
+use crate::orders::SourceServer;
 use crate::postgres::auth::{passfile, rule_files};
 use crate::postgres::config::{alter_system, libraries, named_files, trial_start};
-use crate::postgres::connection::link::{self, For, Link, get};
+use crate::postgres::connection::link::{self, SessionPurpose, SqlSession, get};
 use crate::postgres::instance::Postgres;
-use crate::postgres::names::{AGENT, REPLICATION, REWIND};
-use crate::postgres::options::Rules;
+use crate::postgres::names::{AGENT_ROLE, REPLICATION_ROLE, REWIND_ROLE};
+use crate::postgres::options::HbaRuleSet;
 
 /// The bound on one database.
-const WITHIN: Duration = Duration::from_secs(10);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first version that records the version of a database's collation.
-const RECORDS_COLLATION: u32 = 15;
+const COLLATION_VERSION_SINCE: u32 = 15;
 /// Classes of SQLSTATE that speak of the host: a bad value, a file, the configuration, an internal error. A
 /// missing right, a full server or a database that was just dropped say nothing of the application's login.
-const OF_THE_HOST: [&str; 4] = ["22", "58", "F0", "XX"];
+const HOST_ERROR_CLASSES: [&str; 4] = ["22", "58", "F0", "XX"];
 /// PostgreSQL refuses writes at 2.14 billion, and an emergency vacuum begins at 1.6 billion.
-const OLDEST_AGE: i32 = 1_800_000_000;
+const WRAPAROUND_WARNING_AGE: i32 = 1_800_000_000;
 
-const INPUTS: &str = "SELECT concat(pg_postmaster_start_time(),
+const HEALTH_INPUTS_SQL: &str = "SELECT concat(pg_postmaster_start_time(),
   (SELECT hashtext(string_agg(concat(oid, datname, datallowconn), ',' ORDER BY oid)) FROM pg_database),
   (SELECT hashtext(string_agg(concat(setconfig, rolcanlogin), ',' ORDER BY setdatabase, setrole))
      FROM pg_db_role_setting LEFT JOIN pg_roles r ON r.oid = setrole)) AS inputs";
-const DATABASES: &str =
+const DATABASES_SQL: &str =
     "SELECT datname::text AS name, datallowconn AND NOT datistemplate AS is_used,
   EXISTS (SELECT FROM pg_db_role_setting, unnest(setconfig) it WHERE setdatabase = pg_database.oid
     AND setrole = 0 AND it ~* '^default_transaction_read_only=(on|t|y|1)') AS is_read_only,
   greatest(age(datfrozenxid), mxid_age(datminmxid)) AS age FROM pg_database ORDER BY 1";
-const OF_ROLES: &str = "SELECT split_part(it, '=', 1) AS key, split_part(it, '=', 2) AS list,
+const ROLE_LIBRARIES_SQL: &str =
+    "SELECT split_part(it, '=', 1) AS key, split_part(it, '=', 2) AS list,
     min(concat('role ' || r.rolname || ': ', 'database ' || d.datname || ': ')) AS whose
   FROM pg_db_role_setting s LEFT JOIN pg_roles r ON r.oid = s.setrole
     LEFT JOIN pg_database d ON d.oid = s.setdatabase, unnest(setconfig) it
   WHERE it ~ '^(session|local)_preload_libraries=' AND r.rolcanlogin IS NOT FALSE
     AND d.datallowconn IS NOT FALSE GROUP BY 1, 2";
-const DIFFERENCES: &str = "WITH used AS MATERIALIZED (SELECT oid, collname, collversion FROM pg_collation
+const HOST_DIFFERENCES_SQL: &str = "WITH used AS MATERIALIZED (SELECT oid, collname, collversion FROM pg_collation
     WHERE collversion IS NOT NULL
       AND oid IN (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass))
   SELECT format('this host lacks the extension %s', extname) AS what FROM pg_extension
@@ -57,22 +58,22 @@ const DIFFERENCES: &str = "WITH used AS MATERIALIZED (SELECT oid, collname, coll
     WHERE collversion <> pg_collation_actual_version(oid)";
 
 /// The libraries of the functions in C. PostgreSQL loads one only at the first call.
-const LIBRARIES: &str =
+const FUNCTION_LIBRARIES_SQL: &str =
     "SELECT DISTINCT probin AS name FROM pg_proc WHERE probin IS NOT NULL AND oid >= 16384";
 /// A dictionary reads its files only at its first use. Those of `initdb` come with the server.
-const DICTIONARIES: &str = "SELECT count(ts_lexize(oid::regdictionary, 'a')) FROM pg_ts_dict
+const DICTIONARY_TEST_SQL: &str = "SELECT count(ts_lexize(oid::regdictionary, 'a')) FROM pg_ts_dict
     WHERE oid >= 16384 AND dicttemplate NOT IN (SELECT oid FROM pg_ts_template WHERE tmplname = 'thesaurus')";
 /// The time for a trial login to another instance.
-const PEER_WITHIN: Duration = Duration::from_secs(5);
+const PEER_LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The server's words, if the error is the host's.
-fn fault_of_host(error: &SqlError) -> Option<String> {
+fn host_error_message(error: &SqlError) -> Option<String> {
     let (SqlError::Connect(source) | SqlError::Statement { source, .. }) = error else {
         return None;
     };
     let error = source.as_db_error()?;
     let detail = error.detail().map(|it| format!(": {it}")).unwrap_or_default();
-    let counts = OF_THE_HOST.iter().any(|class| error.code().code().starts_with(class));
+    let counts = HOST_ERROR_CLASSES.iter().any(|class| error.code().code().starts_with(class));
     counts.then(|| format!("{}{detail}", error.message()))
 }
 
@@ -82,24 +83,30 @@ impl Postgres {
     /// # Errors
     /// When the server does not answer.
     pub async fn health_inputs(&self) -> Result<String, SqlError> {
-        let by = Instant::now() + WITHIN;
-        let row = self.monitor(by).await?.row_again("list the databases", INPUTS, by).await?;
-        let asked = self.disk(|options, _| alter_system::asked(options)).await?;
-        let lists = libraries::AT_LOGIN.map(|key| asked.get(key));
-        let lacking = self.lacking_named_files(asked.clone()).await?;
+        let by = Instant::now() + CHECK_TIMEOUT;
+        let row = self
+            .monitor(by)
+            .await?
+            .prepared_row("list the databases", HEALTH_INPUTS_SQL, by)
+            .await?;
+        let asked =
+            self.run_file_io(|options, _| alter_system::requested_settings(options)).await?;
+        let lists = libraries::LOGIN_LIBRARY_SETTINGS.map(|key| asked.get(key));
+        let lacking = self.missing_referenced_files(asked.clone()).await?;
         Ok(format!("{} {lists:?} {lacking:?}", get::<&str>(&row, "inputs")?))
     }
 
     /// The files and maps that a setting or an access rule names, and this host lacks.
-    async fn lacking_named_files(&self, asked: Parameters) -> Result<Vec<String>, SqlError> {
-        let found = self.disk(move |options, _| {
-            let (settings, rules) = ((&asked, options.tls.is_some()), Rules::configured(options));
-            let mut found = named_files::lacking(&options.data_dir, settings, &rules.clients);
+    async fn missing_referenced_files(&self, asked: Parameters) -> Result<Vec<String>, SqlError> {
+        let found = self.run_file_io(move |options, _| {
+            let (settings, rules) =
+                ((&asked, options.tls.is_some()), HbaRuleSet::configured(options));
+            let mut found = named_files::missing_files(&options.data_dir, settings, &rules.clients);
             let maps = rule_files::read(&options.data_dir.join("pg_ident.conf"), u32::MAX)
                 .unwrap_or_default();
-            found.extend(named_files::lacking_maps(
+            found.extend(named_files::missing_maps(
                 &maps,
-                &options.declared.now().ident,
+                &options.declared.current().ident,
                 &rules.clients,
             ));
             Ok(found)
@@ -111,16 +118,16 @@ impl Postgres {
     ///
     /// # Errors
     /// When the server does not answer the agent.
-    pub async fn health(&self) -> Result<Health, SqlError> {
-        let by = Instant::now() + WITHIN;
+    pub async fn health(&self) -> Result<DatabaseHealth, SqlError> {
+        let by = Instant::now() + CHECK_TIMEOUT;
         // A new session, because a process remembers that a locale was missing.
-        let link = Link::open(&self.options, AGENT, For::Facts, by).await?;
-        let databases = link.rows("list the databases", DATABASES, by).await?;
-        let of_roles = link.rows("list the libraries of roles", OF_ROLES, by).await?;
-        let mut health = Health::default();
+        let link = SqlSession::open(&self.options, AGENT_ROLE, SessionPurpose::Facts, by).await?;
+        let databases = link.rows("list the databases", DATABASES_SQL, by).await?;
+        let of_roles = link.rows("list the libraries of roles", ROLE_LIBRARIES_SQL, by).await?;
+        let mut health = DatabaseHealth::default();
         for row in &databases {
             let (name, age): (&str, i32) = (get(row, "name")?, get(row, "age")?);
-            if age > OLDEST_AGE {
+            if age > WRAPAROUND_WARNING_AGE {
                 health.wraparound.push(format!(
                     "database {name} must be vacuumed within {} million transactions to prevent \
                      transaction ID wraparound",
@@ -133,39 +140,41 @@ impl Postgres {
                     let what = "default_transaction_read_only is on, so its clients cannot write";
                     health.read_only.push(named(what.to_owned()));
                 }
-                match self.differences(&link, name).await {
-                    Ok(all) => health.differs.extend(all.into_iter().map(named)),
-                    Err(why) => health.refuses.extend(why.map(named)),
+                match self.host_differences(&link, name).await {
+                    Ok(all) => health.mismatches.extend(all.into_iter().map(named)),
+                    Err(why) => health.login_failures.extend(why.map(named)),
                 }
             }
         }
-        health.differs.extend(self.md5_roles(&link, by).await?);
-        let mut asked = self.disk(|options, _| alter_system::asked(options)).await?;
+        health.mismatches.extend(self.md5_roles(&link, by).await?);
+        let mut asked =
+            self.run_file_io(|options, _| alter_system::requested_settings(options)).await?;
         // The keytab has a default that differs from package to package.
-        if named_files::need_keytab(&Rules::configured(&self.options).clients) {
-            let (dir, key) = (&self.options.data_dir, named_files::KEYTAB);
-            let keytab = trial_start::setting(self.programs(), dir, None, key).await?;
+        if named_files::need_keytab(&HbaRuleSet::configured(&self.options).clients) {
+            let (dir, key) = (&self.options.data_dir, named_files::KEYTAB_SETTING);
+            let keytab = trial_start::configured_value(self.programs(), dir, None, key).await?;
             asked.extend(keytab.map(|it| (key.to_owned(), it)));
         }
-        health.differs.extend(self.lacking_named_files(asked.clone()).await?);
-        let of_files =
-            libraries::AT_LOGIN.into_iter().filter_map(|key| Some(("", key, &**asked.get(key)?)));
+        health.mismatches.extend(self.missing_referenced_files(asked.clone()).await?);
+        let of_files = libraries::LOGIN_LIBRARY_SETTINGS
+            .into_iter()
+            .filter_map(|key| Some(("", key, &**asked.get(key)?)));
         let mut lists: Vec<(&str, &str, &str)> = of_files.collect();
         for row in &of_roles {
             lists.push((get(row, "whose")?, get(row, "key")?, get(row, "list")?));
         }
         for (whose, key, list) in lists {
-            let why =
-                libraries::fault((&self.options, self.programs()), &asked, (key, list)).await?;
-            health.refuses.extend(why.map(|why| format!("{whose}{why}")));
+            let why = libraries::load_error((&self.options, self.programs()), &asked, (key, list))
+                .await?;
+            health.login_failures.extend(why.map(|why| format!("{whose}{why}")));
         }
         Ok(health)
     }
 
     /// The roles of an outside primary that its copy's rules would lock out. Only a superuser sees them.
-    async fn md5_roles(&self, link: &Link, by: Instant) -> Result<Option<String>, SqlError> {
+    async fn md5_roles(&self, link: &SqlSession, by: Instant) -> Result<Option<String>, SqlError> {
         let takes_md5 =
-            Rules::configured(&self.options).clients.iter().any(|it| it.contains("md5"));
+            HbaRuleSet::configured(&self.options).clients.iter().any(|it| it.contains("md5"));
         if self.options.borrowed().is_none() || takes_md5 {
             return Ok(None);
         }
@@ -180,18 +189,26 @@ impl Postgres {
 
     /// What this host has otherwise than the database expects. The error has the words with which the server
     /// would refuse the application; `None`: the check has found out nothing.
-    async fn differences(&self, own: &Link, name: &str) -> Result<Vec<String>, Option<String>> {
-        let (by, judged) = (Instant::now() + WITHIN, |error: SqlError| fault_of_host(&error));
+    async fn host_differences(
+        &self,
+        own: &SqlSession,
+        name: &str,
+    ) -> Result<Vec<String>, Option<String>> {
+        let (by, judged) =
+            (Instant::now() + CHECK_TIMEOUT, |error: SqlError| host_error_message(&error));
         let of_database = |what: &str| {
             let name = postgres_protocol::escape::escape_literal(name);
             format!("SELECT {what} AS what FROM pg_database WHERE datname = {name}")
         };
-        let mut config = link::config(&self.options, AGENT, For::Facts).map_err(judged)?;
+        let mut config =
+            link::config(&self.options, AGENT_ROLE, SessionPurpose::Facts).map_err(judged)?;
         let mut lacking = Vec::new();
-        let mut rows = match Link::connect(config.dbname(name), by).await.map_err(judged) {
+        let mut rows = match SqlSession::connect(config.dbname(name), by).await.map_err(judged) {
             Ok(link) => {
-                lacking = self.lacking_files(&link, by).await;
-                link.rows("compare the collations", DIFFERENCES, by).await.map_err(judged)?
+                lacking = self.missing_database_files(&link, by).await;
+                link.rows("compare the collations", HOST_DIFFERENCES_SQL, by)
+                    .await
+                    .map_err(judged)?
             }
             Err(Some(why)) => return Err(Some(why)),
             // The site may have revoked CONNECT. Any session can still try the locale.
@@ -207,7 +224,7 @@ impl Postgres {
                 tried.map(|_| Vec::new()).map_err(|error| judged(error).map(lacks))?
             }
         };
-        if self.programs().version >= RECORDS_COLLATION {
+        if self.programs().version >= COLLATION_VERSION_SINCE {
             let actual = "pg_database_collation_actual_version(oid)";
             let what = format!(
                 "CASE WHEN datcollversion <> {actual} THEN format('its collation has version %s, and this \
@@ -222,11 +239,12 @@ impl Postgres {
     }
 
     /// The files that the database names, and this host lacks.
-    async fn lacking_files(&self, link: &Link, by: Instant) -> Vec<String> {
-        let rows = link.rows("list the libraries", LIBRARIES, by).await.unwrap_or_default();
+    async fn missing_database_files(&self, link: &SqlSession, by: Instant) -> Vec<String> {
+        let rows =
+            link.rows("list the libraries", FUNCTION_LIBRARIES_SQL, by).await.unwrap_or_default();
         let names = rows.iter().filter_map(|row| get::<String>(row, "name").ok());
         let mut found = Vec::new();
-        let dir = libraries::directory(self.programs());
+        let dir = libraries::find_libdir(self.programs());
         for name in names {
             // Another name is searched along `dynamic_library_path`, which the agent's role cannot read.
             let path = match (name.strip_prefix("$libdir/"), &dir) {
@@ -240,20 +258,26 @@ impl Postgres {
                 found.push(format!("this host is missing the library {name}"));
             }
         }
-        let tried = link.rows("try the dictionaries", DICTIONARIES, by).await;
-        found.extend(tried.err().as_ref().and_then(fault_of_host));
+        let tried = link.rows("try the dictionaries", DICTIONARY_TEST_SQL, by).await;
+        found.extend(tried.err().as_ref().and_then(host_error_message));
         found
     }
 
     /// Logs in to another instance with both roles that following it needs. A server that is
     /// down, starts or is full says nothing about that way.
-    pub async fn try_peer(&self, peer: &Source) -> Option<PeerFault> {
-        let by = Instant::now() + PEER_WITHIN;
+    pub async fn try_peer(&self, peer: &SourceServer) -> Option<PeerFault> {
+        let by = Instant::now() + PEER_LOGIN_TIMEOUT;
         let logins = async {
-            for role in [REWIND, REPLICATION] {
+            for role in [REWIND_ROLE, REPLICATION_ROLE] {
                 let password = passfile::password(&self.options.passfile, role)?;
-                Link::reach_as(&self.options, peer, (role, &password, "postgres"), PEER_WITHIN, by)
-                    .await?;
+                SqlSession::connect_remote_as(
+                    &self.options,
+                    peer,
+                    (role, &password, "postgres"),
+                    PEER_LOGIN_TIMEOUT,
+                    by,
+                )
+                .await?;
             }
             Ok::<_, SqlError>(())
         };
@@ -275,10 +299,10 @@ impl Postgres {
             (_, Some(TimedOut | HostUnreachable | NetworkUnreachable)) => true,
             // The TLS library reports a certificate that it refuses so.
             (_, Some(InvalidData)) => false,
-            _ if error.answer() == Some(Answer::Refused) => false,
+            _ if error.login_rejection() == Some(LoginRejection::Refused) => false,
             _ => return None,
         };
-        let why = match error.words() {
+        let why = match error.server_message() {
             words if words.contains("UnknownIssuer") => {
                 "postgres.tls.ca does not include the CA that signed the server's certificate: \
                  copy the new CA bundle to this host"
@@ -291,7 +315,7 @@ impl Postgres {
 
     /// Runs the service's check as a client that connects to `own`, the declared address. Returns why it
     /// fails.
-    pub async fn fails(&self, check: &Check, own: &Source) -> Option<String> {
+    pub async fn fails(&self, check: &HealthCheckQuery, own: &SourceServer) -> Option<String> {
         let by = Instant::now() + Duration::from_millis(check.timeout_ms);
         let mut config = Config::new();
         let options = format!(
@@ -305,12 +329,13 @@ impl Postgres {
             .options(options);
         let user = check.user.clone();
         // The site's rules may let the role in without a password.
-        if let Ok(password) = self.disk(move |it, _| passfile::password(&it.passfile, &user)).await
+        if let Ok(password) =
+            self.run_file_io(move |it, _| passfile::password(&it.passfile, &user)).await
         {
             config.password(password.reveal());
         }
         let run = async {
-            let link = Link::reach_with(&self.options, own, config, by).await?;
+            let link = SqlSession::connect_remote_with(&self.options, own, config, by).await?;
             let answer = timeout_at(by, link.client().simple_query(&check.query)).await;
             let answer = answer.map_err(|_| SqlError::TimedOut("run the health check query"))?;
             answer.map_err(|source| SqlError::Statement {
@@ -326,7 +351,7 @@ impl Postgres {
             Ok(answer) => {
                 answer.iter().any(is_false).then(|| "the check's query returned false".to_owned())
             }
-            Err(error) => Some(error.words()),
+            Err(error) => Some(error.server_message()),
         }
     }
 }

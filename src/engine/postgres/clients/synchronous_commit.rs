@@ -16,20 +16,20 @@ use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
 use super::admission;
-use super::backend_memory::{VariableAddress, children, level_of, process, processes};
+use super::backend_memory::{VariableAddress, children, process, processes, read_commit_level};
 use crate::engine::ServerProcess;
 use crate::error::{ChangeError, SqlError};
-use crate::facts::{Lowered, LoweredSession, Override};
-use crate::postgres::connection::link::{For, Link, get};
+use crate::facts::{LoweredSession, LoweredSessionScan, SyncCommitOverride};
+use crate::postgres::connection::link::{SessionPurpose, SqlSession, get};
 use crate::postgres::instance::Postgres;
-use crate::postgres::names::AGENT;
+use crate::postgres::names::AGENT_ROLE;
 
 /// The sessions of clients, and whether the last statement of each says that it lowers its own
 /// commits. A statement that lowers them for a role or a database does not count here. It changes
 /// nothing in its own session, and is reported as an [`Override`].
 ///
 /// The names of role and database cost joins, so [`OWNERS`] has them.
-const SESSIONS: &str = r#"SELECT a.pid, CASE WHEN a.state = 'idle' THEN a.state_change END AS idle_since,
+const SESSIONS_SQL: &str = r#"SELECT a.pid, CASE WHEN a.state = 'idle' THEN a.state_change END AS idle_since,
   (a.state <> 'idle' OR a.state_change > clock_timestamp() - interval '3 s')
     AND strpos(lower(a.query COLLATE "C"), 'synchronous_commit') > 0
     AND a.query ~* 'synchronous_commit["'']?\s*(=|to\s|,)\s*[''"]?(off|local|remote_write|false|no|0)\M'
@@ -38,31 +38,33 @@ const SESSIONS: &str = r#"SELECT a.pid, CASE WHEN a.state = 'idle' THEN a.state_
   FROM pg_stat_get_activity(NULL) a
   WHERE a.backend_type = 'client backend' AND NOT starts_with(pg_get_userbyid(a.usesysid), 'regent_')"#;
 /// The sessions of an upgrade lower their own commits, and acknowledge nothing to a client.
-const OWNERS: &str = r"SELECT a.pid, a.usename::text AS role, coalesce(a.datname::text, '') AS db,
+const SESSION_OWNERS_SQL: &str = r"SELECT a.pid, a.usename::text AS role, coalesce(a.datname::text, '') AS db,
   coalesce(r.rolsuper, true) AS by_signal
   FROM pg_stat_activity a LEFT JOIN pg_roles r ON r.oid = a.usesysid
   WHERE a.backend_type = 'client backend' AND a.usename NOT LIKE 'regent\_%'
     AND (a.application_name = 'regent cutover' AND r.rolsuper AND a.client_addr IS NULL) IS NOT TRUE";
 
 /// The sessions of clients if all are idle, each with the end of its last statement.
-type Idle = Option<Vec<(i32, SystemTime)>>;
+type IdleSessions = Option<Vec<(i32, SystemTime)>>;
 
 /// How the processes of a server are looked into.
-pub(crate) struct Eyes {
+pub(crate) struct CommitLevelProbe {
     address: VariableAddress,
     /// The sessions before the last look, if that found no lowered one. Only a statement changes the
     /// variable: an idle session does not even reload.
-    clean: Idle,
+    last_clean_sessions: IdleSessions,
 }
 
 /// How long it may take to find and try the variable, once for each start of the server.
-const LEARN: Duration = Duration::from_secs(2);
+const LOCATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Finds the variable, and checks on a session of our own that it follows the setting.
-async fn learn(pg: &Postgres, postmaster: i32) -> Result<VariableAddress, String> {
-    let by = Instant::now() + LEARN;
+async fn locate_variable(pg: &Postgres, postmaster: i32) -> Result<VariableAddress, String> {
+    let by = Instant::now() + LOCATE_TIMEOUT;
     let found = blocking(move || VariableAddress::find(postmaster)).await?;
-    let link = Link::open(&pg.options, AGENT, For::Facts, by).await.map_err(|e| e.to_string())?;
+    let link = SqlSession::open(&pg.options, AGENT_ROLE, SessionPurpose::Facts, by)
+        .await
+        .map_err(|e| e.to_string())?;
     for (value, level) in [("remote_apply", 4), ("off", 0), ("on", 3)] {
         let sql = format!(
             "SELECT set_config('synchronous_commit', '{value}', false), pg_backend_pid() AS pid"
@@ -74,12 +76,12 @@ async fn learn(pg: &Postgres, postmaster: i32) -> Result<VariableAddress, String
         let inside: i32 = get(&row, "pid").map_err(|e| e.to_string())?;
         let read = blocking(move || {
             let all = processes(postmaster)?;
-            let process = all.into_iter().find(|one| one.inside == inside);
-            level_of(
+            let process = all.into_iter().find(|one| one.namespace_pid == inside);
+            read_commit_level(
                 &found,
                 process
                     .ok_or("the agent's own session is not among PostgreSQL's processes")?
-                    .outside,
+                    .host_pid,
             )
         });
         let read = read.await?;
@@ -99,37 +101,42 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// The processes of the server with a level below `on`, by their own pids.
-async fn levels(pg: &Postgres, postmaster: i32, idle: Idle) -> Result<Vec<(i32, i32)>, String> {
-    let mut held = pg.eyes.lock().await;
-    if held.as_ref().is_some_and(|eyes| idle.is_some() && eyes.clean == idle) {
+async fn lowered_levels(
+    pg: &Postgres,
+    postmaster: i32,
+    idle: IdleSessions,
+) -> Result<Vec<(i32, i32)>, String> {
+    let mut held = pg.process_inspector.lock().await;
+    if held.as_ref().is_some_and(|eyes| idle.is_some() && eyes.last_clean_sessions == idle) {
         return Ok(Vec::new());
     }
     let known = match held.take() {
-        Some(eyes) if eyes.address.is_of(postmaster) => eyes.address,
-        _ => learn(pg, postmaster).await?,
+        Some(eyes) if eyes.address.belongs_to(postmaster) => eyes.address,
+        _ => locate_variable(pg, postmaster).await?,
     };
-    let eyes = held.insert(Eyes { address: known, clean: None });
+    let eyes = held.insert(CommitLevelProbe { address: known, last_clean_sessions: None });
     let (levels, is_whole) = blocking(move || {
         let all = children(postmaster)?;
         let mut levels = Vec::new();
         for &pid in &all {
             // The inner pid costs more to read than the level, and is seldom needed.
-            if let Some(level) = level_of(&known, pid)?.filter(|it| lowered_word(*it).is_some())
+            if let Some(level) =
+                read_commit_level(&known, pid)?.filter(|it| lowered_level_name(*it).is_some())
                 && let Some(process) = process(pid)
             {
-                levels.push((process.inside, level));
+                levels.push((process.namespace_pid, level));
             }
         }
         // A process that ends while the kernel makes the list may hide another one.
         Ok((levels, children(postmaster)? == all))
     })
     .await?;
-    eyes.clean = idle.filter(|_| is_whole && levels.is_empty());
+    eyes.last_clean_sessions = idle.filter(|_| is_whole && levels.is_empty());
     Ok(levels)
 }
 
 /// The word of a level below `on`.
-fn lowered_word(level: i32) -> Option<&'static str> {
+fn lowered_level_name(level: i32) -> Option<&'static str> {
     match level {
         0 => Some("off"),
         1 => Some("local"),
@@ -139,14 +146,14 @@ fn lowered_word(level: i32) -> Option<&'static str> {
 }
 
 /// Looks once.
-pub(crate) async fn look(
+pub(crate) async fn find_lowered_sessions(
     pg: &Postgres,
     postmaster: Option<i32>,
     by: Instant,
-) -> Result<Lowered, SqlError> {
+) -> Result<LoweredSessionScan, SqlError> {
     let link = pg.monitor(by).await?;
     let (mut idle, mut saying) = (Vec::new(), Vec::new());
-    for row in &link.rows_again("read the sessions", SESSIONS, by).await? {
+    for row in &link.prepared_rows("read the sessions", SESSIONS_SQL, by).await? {
         let pid: i32 = get(row, "pid")?;
         idle.push(get::<Option<SystemTime>>(row, "idle_since")?.map(|since| (pid, since)));
         if get::<Option<bool>>(row, "says")? == Some(true) {
@@ -154,23 +161,23 @@ pub(crate) async fn look(
         }
     }
     let levels = match postmaster {
-        Some(pid) => levels(pg, pid, idle.into_iter().collect()).await,
+        Some(pid) => lowered_levels(pg, pid, idle.into_iter().collect()).await,
         None => Err("the postmaster's pid is unknown".to_owned()),
     };
-    let (levels, unseen) = match levels {
+    let (levels, inspection_error) = match levels {
         Ok(levels) => (levels, None),
         Err(why) => (Vec::new(), Some(why)),
     };
     let mut sessions = Vec::new();
     if levels.is_empty() && saying.is_empty() {
-        return Ok(Lowered { sessions, unseen });
+        return Ok(LoweredSessionScan { sessions, inspection_error });
     }
     // Read after the levels: a process that has ended meanwhile has no session any more.
-    for row in &link.rows_again("read the owners of sessions", OWNERS, by).await? {
+    for row in &link.prepared_rows("read the owners of sessions", SESSION_OWNERS_SQL, by).await? {
         let pid: i32 = get(row, "pid")?;
         let level = levels.iter().find(|(inside, _)| *inside == pid).map(|(_, level)| *level);
         let says = saying.contains(&pid);
-        let lowered = level.and_then(lowered_word);
+        let lowered = level.and_then(lowered_level_name);
         let Some(value) = lowered.or(says.then_some("lower, as its statement says")) else {
             continue;
         };
@@ -179,26 +186,26 @@ pub(crate) async fn look(
             role: get(row, "role")?,
             database: get(row, "db")?,
             value: value.to_owned(),
-            by_signal: get(row, "by_signal")?,
+            needs_signal: get(row, "by_signal")?,
         });
     }
-    Ok(Lowered { sessions, unseen })
+    Ok(LoweredSessionScan { sessions, inspection_error })
 }
 
 /// From here on refuses the given roles and databases. Ends their sessions, and those that lower
 /// their own commits. A waiting backend is ended as well: its client gets no answer, and so no
 /// promise.
-pub(crate) async fn shut_out(
+pub(crate) async fn lock_out_lowered_sessions(
     pg: &Postgres,
-    refused: &[Override],
+    refused: &[SyncCommitOverride],
     sessions: &[LoweredSession],
     postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<(), ChangeError> {
-    admission::put(pg, admission::Doors::Open(refused)).await?;
+    admission::write_admission_files(pg, admission::ClientAdmission::Open(refused)).await?;
     postmaster.reload().await.map_err(ChangeError::Signal)?;
     let link = pg.monitor(by).await?;
-    let all = link.rows_again("read the owners of sessions", OWNERS, by).await?;
+    let all = link.prepared_rows("read the owners of sessions", SESSION_OWNERS_SQL, by).await?;
     for row in &all {
         let (role, database) = (get::<String>(row, "role")?, get::<String>(row, "db")?);
         let pid: i32 = get(row, "pid")?;

@@ -4,16 +4,16 @@
 //! server whose TOAST table is damaged, and any server may be the primary by then. So TOAST tables and their
 //! indexes are checked as relations of their own, and an ordinary read follows the pointers into them.
 
-use regent_core::verify::Aspect;
+use regent_core::verify::DatabaseAspect;
 
 use super::reader;
-use super::{Comparison, Likeness};
+use super::{ComparedCopyKind, Comparison};
 use crate::error::SqlError;
 use crate::postgres::connection::link::get;
-use crate::postgres::names::REWIND;
+use crate::postgres::names::REWIND_ROLE;
 
-const PAGE: usize = 500;
-const FUNCTIONS: &str = "SELECT extnamespace::regnamespace::text AS schema,
+const BATCH_SIZE: usize = 500;
+const AMCHECK_FUNCTIONS_SQL: &str = "SELECT extnamespace::regnamespace::text AS schema,
     coalesce(bool_or(has_function_privilege(p.oid, 'EXECUTE')) FILTER (WHERE proname = 'bt_index_check'
       AND pronargs = 2), false) AS checks_indexes,
     coalesce(bool_or(has_function_privilege(p.oid, 'EXECUTE')) FILTER (WHERE proname = \
@@ -21,54 +21,59 @@ const FUNCTIONS: &str = "SELECT extnamespace::regnamespace::text AS schema,
       AS checks_tables
   FROM pg_extension e JOIN pg_depend ON (refclassid, refobjid) = (e.tableoid, e.oid)
   JOIN pg_proc p ON (classid, objid) = (p.tableoid, p.oid) WHERE extname = 'amcheck' GROUP BY 1";
-const RELATIONS: &str = "FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+const CHECKED_RELATIONS_SQL: &str = "FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
   LEFT JOIN pg_index ON indexrelid = c.oid WHERE relpersistence = 'p'
     AND (relkind IN ('r', 'm', 't') OR relkind = 'i' AND relam = 403 AND indisvalid AND indisready)";
 /// The schemas of the application.
-pub(super) const OWN: &str =
+pub(super) const APPLICATION_SCHEMAS_SQL: &str =
     "nspname !~ '^(pg_catalog|pg_toast|information_schema|regent|regent_upgrade)$'";
 
 impl Comparison<'_> {
     /// Checks the present database on each server.
     pub async fn amcheck(&mut self) {
-        for at in self.taking_part() {
+        for at in self.active_servers() {
             for done in [self.amcheck_on(at).await, self.scan_indexes(at).await] {
                 if let Err(error) = done {
-                    self.omit(at, self.named(""), format!("amcheck: {}", error.words()));
+                    self.record_omission(
+                        at,
+                        self.qualified_name(""),
+                        format!("amcheck: {}", error.server_message()),
+                    );
                 }
             }
         }
     }
 
     async fn amcheck_on(&mut self, at: usize) -> Result<(), SqlError> {
-        let found = self.readers[at].ask(FUNCTIONS).await?.pop();
+        let found = self.readers[at].query(AMCHECK_FUNCTIONS_SQL).await?.pop();
         let may = |column| found.as_ref().is_some_and(|row| get(row, column).unwrap_or(false));
         let Some(row) = found.as_ref().filter(|_| may("checks_indexes")) else {
             // A database without tables of its own, such as `template1`, needs no extension.
-            let any = format!("SELECT {RELATIONS} AND {OWN} LIMIT 1");
-            if self.readers[at].ask(&any).await?.is_empty() {
+            let any =
+                format!("SELECT {CHECKED_RELATIONS_SQL} AND {APPLICATION_SCHEMAS_SQL} LIMIT 1");
+            if self.readers[at].query(&any).await?.is_empty() {
                 return Ok(());
             }
-            let why = match self.likeness {
-                Likeness::Site { .. } => {
+            let why = match self.copy_kind {
+                ComparedCopyKind::Site { .. } => {
                     "amcheck: run `regent verify --deep` for each site, with that site's service \
                      name"
                         .to_owned()
                 }
                 _ => format!(
                     "amcheck: run CREATE EXTENSION amcheck; \
-                     GRANT EXECUTE ON FUNCTION bt_index_check(regclass, boolean), verify_heapam TO {REWIND}"
+                     GRANT EXECUTE ON FUNCTION bt_index_check(regclass, boolean), verify_heapam TO {REWIND_ROLE}"
                 ),
             };
-            self.omit(at, self.named(""), why);
+            self.record_omission(at, self.qualified_name(""), why);
             return Ok(());
         };
         let (schema, checks_tables) = (get::<String>(row, "schema")?, may("checks_tables"));
         if !checks_tables && self.version >= 14 {
             let why = format!(
-                "amcheck of tables: run GRANT EXECUTE ON FUNCTION verify_heapam TO {REWIND}"
+                "amcheck of tables: run GRANT EXECUTE ON FUNCTION verify_heapam TO {REWIND_ROLE}"
             );
-            self.omit(at, self.named(""), why);
+            self.record_omission(at, self.qualified_name(""), why);
         }
         self.check_relations(at, &schema, checks_tables).await
     }
@@ -84,12 +89,12 @@ impl Comparison<'_> {
         loop {
             let sql = format!(
                 "SELECT c.oid, format('%I.%I', nspname, relname) AS name, relkind = 'i' AS is_index,
-                   reltoastrelid <> 0 AND relispopulated AND {OWN} AS has_toast,
+                   reltoastrelid <> 0 AND relispopulated AND {APPLICATION_SCHEMAS_SQL} AS has_toast,
                    8192::int8 * (relpages + coalesce((SELECT relpages FROM pg_class WHERE oid = \
                      indrelid), 0)) AS bytes
-                 {RELATIONS} AND c.oid > {after} ORDER BY c.oid LIMIT {PAGE}"
+                 {CHECKED_RELATIONS_SQL} AND c.oid > {after} ORDER BY c.oid LIMIT {BATCH_SIZE}"
             );
-            let page = self.readers[at].ask(&sql).await?;
+            let page = self.readers[at].query(&sql).await?;
             for row in &page {
                 let (name, is_index): (String, bool) = (get(row, "name")?, get(row, "is_index")?);
                 after = get::<u32>(row, "oid")?;
@@ -114,23 +119,23 @@ impl Comparison<'_> {
                 for sql in checks.into_iter().flatten() {
                     (self.progress)(format!(
                         "checking {} on {}",
-                        self.named(&name),
+                        self.qualified_name(&name),
                         self.names[at]
                     ));
-                    let found = self.readers[at].ask(&sql).await;
+                    let found = self.readers[at].query(&sql).await;
                     let found = found.map(|rows| rows.first().and_then(|row| row.try_get(0).ok()));
-                    self.note_damage(at, (after, &name), found).await?;
-                    self.pace(get(row, "bytes")?).await;
+                    self.record_check_result(at, (after, &name), found).await?;
+                    self.apply_rate_limit(get(row, "bytes")?).await;
                 }
             }
-            if page.len() < PAGE {
+            if page.len() < BATCH_SIZE {
                 return Ok(());
             }
         }
     }
 
     /// Records the result of one check of a relation. Only a relation that is gone may fail without a word.
-    pub(super) async fn note_damage(
+    pub(super) async fn record_check_result(
         &mut self,
         at: usize,
         (oid, name): (u32, &str),
@@ -138,16 +143,30 @@ impl Comparison<'_> {
     ) -> Result<(), SqlError> {
         match found {
             Ok(None) => {}
-            Ok(Some(damage)) => {
-                self.differ(at, Aspect::Damage, self.named(name), damage, Vec::new())
-            }
-            Err(error) if reader::is_damage(&error) => {
-                self.differ(at, Aspect::Damage, self.named(name), error.words(), Vec::new());
+            Ok(Some(damage)) => self.record_difference(
+                at,
+                DatabaseAspect::Damage,
+                self.qualified_name(name),
+                damage,
+                Vec::new(),
+            ),
+            Err(error) if reader::is_corruption(&error) => {
+                self.record_difference(
+                    at,
+                    DatabaseAspect::Damage,
+                    self.qualified_name(name),
+                    error.server_message(),
+                    Vec::new(),
+                );
             }
             Err(error) => {
                 let there = format!("SELECT FROM pg_class WHERE oid = {oid}");
-                if !self.readers[at].ask(&there).await?.is_empty() {
-                    self.omit(at, self.named(name), format!("amcheck: {}", error.words()));
+                if !self.readers[at].query(&there).await?.is_empty() {
+                    self.record_omission(
+                        at,
+                        self.qualified_name(name),
+                        format!("amcheck: {}", error.server_message()),
+                    );
                 }
             }
         }

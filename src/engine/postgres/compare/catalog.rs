@@ -5,29 +5,29 @@
 
 use futures::future::join_all;
 use postgres_protocol::escape::escape_literal;
-use regent_core::verify::Aspect;
+use regent_core::verify::DatabaseAspect;
 
-use super::listing::{Listing, Split};
-use super::{Comparison, Likeness, SOURCE};
+use super::listing::{RowListing, RowSplit};
+use super::{ComparedCopyKind, Comparison, SOURCE};
 use crate::postgres::connection::link::get;
 
-const OWN_ROLES: &str = "'^regent_(agent|replication|rewind|link|refill)$'";
+const REGENT_ROLES_PATTERN: &str = "'^regent_(agent|replication|rewind|link|refill)$'";
 /// A dump and its restore move the cast of `ARRAY[..]::text[]` to the elements, as in each `IN` on a
 /// `varchar`. This matches both kinds of casts. The first group keeps a literal whole.
-const ARRAY_CASTS: &str = r#"$re$(?x) ('[^']*')
+const ARRAY_CASTS_PATTERN: &str = r#"$re$(?x) ('[^']*')
   | (\]) ::(?:[a-z0-9_ .]|"[^"]*"|\([0-9,]+\))+ \[\]
   | (?: ::(?:[a-z0-9_ .]|"[^"]*"|\([0-9,]+\))+ )+ (?= (?:,[^][]*)? \])$re$"#;
 /// Makes the statement for one sum of all catalogs. A row of PostgreSQL's own objects counts by its writer
 /// alone.
-const CATALOG_SUM: &str = "SELECT 'SELECT sum(hash)::text AS sum FROM (' || string_agg(format(
+const CATALOG_CHECKSUM_SQL: &str = "SELECT 'SELECT sum(hash)::text AS sum FROM (' || string_agg(format(
     'SELECT hashtextextended(CASE WHEN %I >= 16384 THEN x::text ELSE %L END, xmin::text::int8) FROM %I x',
     attname, '', relname), ' UNION ALL ') || ') every (hash)' AS sql
   FROM pg_class c JOIN pg_attribute ON (attrelid, attnum, atttypid) = (c.oid, 1, 26)
   WHERE relnamespace = 11 AND relkind = 'r' AND relname !~ '^pg_(statistic|statistic_ext_data|largeobject)$'";
 
 /// The statements for the entries of one comparison.
-pub(super) struct Entries<'e> {
-    pub likeness: &'e Likeness,
+pub(super) struct CatalogQueries<'e> {
+    pub copy_kind: &'e ComparedCopyKind,
     /// The oldest major version among the servers.
     pub version: i32,
     /// Roles, databases and tablespaces belong to no database, so only one database has their entries.
@@ -35,32 +35,32 @@ pub(super) struct Entries<'e> {
     pub sees_passwords: bool,
 }
 
-pub(super) fn sorted(array: &str) -> String {
+pub(super) fn sorted_array_sql(array: &str) -> String {
     format!("(SELECT string_agg(it, ',' ORDER BY it COLLATE \"C\") FROM unnest({array}) it)")
 }
 
-impl Entries<'_> {
+impl CatalogQueries<'_> {
     pub fn is_physical(&self) -> bool {
-        *self.likeness == Likeness::Physical
+        *self.copy_kind == ComparedCopyKind::Physical
     }
 
     /// `raw` on a physical copy; nothing elsewhere.
-    pub fn raw(&self, raw: &str) -> String {
+    pub fn physical_only_sql(&self, raw: &str) -> String {
         if self.is_physical() { format!("({raw})::text") } else { "NULL".to_owned() }
     }
 
     /// A definition: as it is stored on a physical copy, and as PostgreSQL prints it in a site.
-    pub fn definition(&self, raw: &str, printed: &str) -> String {
-        match self.likeness {
-            Likeness::Site { .. } => {
-                format!("regexp_replace(({printed})::text, {ARRAY_CASTS}, '\\1\\2', 'g')")
+    pub fn definition_sql(&self, raw: &str, printed: &str) -> String {
+        match self.copy_kind {
+            ComparedCopyKind::Site { .. } => {
+                format!("regexp_replace(({printed})::text, {ARRAY_CASTS_PATTERN}, '\\1\\2', 'g')")
             }
-            _ => self.raw(raw),
+            _ => self.physical_only_sql(raw),
         }
     }
 
     /// The condition that a schema is the application's.
-    pub fn is_visible(&self, space: &str) -> String {
+    pub fn schema_condition(&self, space: &str) -> String {
         let system = if self.is_physical() { "" } else { "pg_catalog|information_schema|" };
         format!(
             "{space} NOT IN (SELECT oid FROM pg_namespace
@@ -69,14 +69,14 @@ impl Entries<'_> {
     }
 
     /// The rows of `pg_class c` that are compared. A drill makes its probe table in one site only.
-    pub fn relations(&self) -> String {
-        let visible = self.is_visible("c.relnamespace");
+    pub fn relation_condition(&self) -> String {
+        let visible = self.schema_condition("c.relnamespace");
         format!("c.oid >= 16384 AND c.relname !~ '^regent_drill_probe' AND {visible}")
     }
 
     /// The privileges of an ACL, without grantors. Version 17 adds MAINTAIN to each `GRANT ALL`.
     fn privileges(&self, acl: &str) -> String {
-        let newer = if *self.likeness == Likeness::Upgraded { "MAINTAIN" } else { "" };
+        let newer = if *self.copy_kind == ComparedCopyKind::Upgraded { "MAINTAIN" } else { "" };
         format!(
             "(SELECT string_agg(role || '=' || rights, ' ' ORDER BY role) FROM (
                 SELECT CASE grantee WHEN 0 THEN 'public' ELSE grantee::regrole::text END COLLATE \"C\" \
@@ -84,13 +84,13 @@ impl Entries<'_> {
                   string_agg(DISTINCT (lower(privilege_type) || CASE WHEN is_grantable THEN '*' ELSE '' END)
                     COLLATE \"C\", ',') AS rights
                 FROM aclexplode(nullif({acl}, '{{}}')) WHERE privilege_type <> '{newer}' GROUP BY 1) one
-              WHERE role !~ {OWN_ROLES})"
+              WHERE role !~ {REGENT_ROLES_PATTERN})"
         )
     }
 
     /// In a site the objects of an extension share one name, so they do not crowd out other differences.
-    fn of_objects(&self, value: &str, condition: &str) -> String {
-        let is_site = matches!(self.likeness, Likeness::Site { .. });
+    fn object_entries_sql(&self, value: &str, condition: &str) -> String {
+        let is_site = matches!(self.copy_kind, ComparedCopyKind::Site { .. });
         format!(
             "SELECT coalesce('the objects of extension ' || extname, name),
                CASE WHEN extname IS NULL THEN shown END,
@@ -100,27 +100,27 @@ impl Entries<'_> {
                named (class, id, name, shown, hidden, version)
              LEFT JOIN (pg_depend JOIN pg_extension e ON e.oid = refobjid)
                ON {is_site} AND (classid, objid, deptype) = (class, id, 'e')",
-            self.objects().join(" UNION ALL ")
+            self.object_queries().join(" UNION ALL ")
         )
     }
 
-    fn of_columns(&self, value: &str, condition: &str) -> String {
+    fn column_entries_sql(&self, value: &str, condition: &str) -> String {
         format!(
             "SELECT format('column %s.%I', attrelid::regclass, attname), {value}, a.xmin::text::int8
              FROM pg_attribute a JOIN pg_class c ON c.oid = attrelid
              LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
              WHERE attnum > 0 AND NOT attisdropped AND {condition} AND {}",
-            self.relations()
+            self.relation_condition()
         )
     }
 
     fn schema(&self) -> Vec<String> {
-        let default = self.definition(
+        let default = self.definition_sql(
             "adbin, attnum, attstorage, attoptions",
             "concat(attidentity, pg_get_expr(adbin, adrelid, true))",
         );
-        let own = match self.likeness {
-            Likeness::Site { column } => escape_literal(column),
+        let own = match self.copy_kind {
+            ComparedCopyKind::Site { column } => escape_literal(column),
             _ => "''".to_owned(),
         };
         let column = format!(
@@ -131,8 +131,8 @@ impl Entries<'_> {
              CASE WHEN quote_ident(attname) <> {own} THEN {default} END"
         );
         let mut all = vec![
-            self.of_objects("shown, hidden", "true"),
-            self.of_columns(&column, "relkind IN ('r', 'p', 'm', 'f', 'c')"),
+            self.object_entries_sql("shown, hidden", "true"),
+            self.column_entries_sql(&column, "relkind IN ('r', 'p', 'm', 'f', 'c')"),
         ];
         let comments = |catalog: &str, part: &str| {
             format!(
@@ -150,7 +150,7 @@ impl Entries<'_> {
         all
     }
 
-    fn rights(&self) -> Vec<String> {
+    fn privilege_queries(&self) -> Vec<String> {
         let owned = |owner: &str, acl: &str| {
             format!(
                 "concat_ws(', ', 'owner ' || {owner}::regrole, {}), NULL::text",
@@ -158,8 +158,11 @@ impl Entries<'_> {
             )
         };
         let mut all = vec![
-            self.of_objects(&owned("owner", "acl"), "owner <> 0"),
-            self.of_columns(&format!("{}, NULL", self.privileges("attacl")), "attacl <> '{}'"),
+            self.object_entries_sql(&owned("owner", "acl"), "owner <> 0"),
+            self.column_entries_sql(
+                &format!("{}, NULL", self.privileges("attacl")),
+                "attacl <> '{}'",
+            ),
         ];
         if self.with_shared && self.version >= 15 {
             all.push(format!(
@@ -186,13 +189,13 @@ impl Entries<'_> {
             format!(
                 "SELECT format('role %I', rolname), concat_ws(' ', {flags}, 'limit', rolconnlimit,
                    'until ' || rolvaliduntil), {password}, 0
-                 FROM {catalog} WHERE rolname !~ '^pg_' AND rolname !~ {OWN_ROLES}"
+                 FROM {catalog} WHERE rolname !~ '^pg_' AND rolname !~ {REGENT_ROLES_PATTERN}"
             ),
             format!(
                 "SELECT format('membership of %s in %s', member::regrole, roleid::regrole),
                    CASE WHEN bool_or(admin_option) THEN 'admin' ELSE 'member' END, {options},
                    sum(xmin::text::int8)::int8 FROM pg_auth_members
-                 WHERE member::regrole::text !~ '^pg_' AND member::regrole::text !~ {OWN_ROLES}
+                 WHERE member::regrole::text !~ '^pg_' AND member::regrole::text !~ {REGENT_ROLES_PATTERN}
                  GROUP BY member, roleid"
             ),
         ]
@@ -200,8 +203,8 @@ impl Entries<'_> {
 
     /// Values may be secrets of the application. A dump changes the quotes and the blanks of a list.
     fn settings(&self) -> Vec<String> {
-        let here = match self.likeness {
-            Likeness::Site { .. } => "(setdatabase = 0 OR datname = current_database())",
+        let here = match self.copy_kind {
+            ComparedCopyKind::Site { .. } => "(setdatabase = 0 OR datname = current_database())",
             _ => "true",
         };
         vec![format!(
@@ -210,41 +213,41 @@ impl Entries<'_> {
                ' in database ' || datname), NULL, translate(substr(it, strpos(it, '=')), '\" ', ''),
                s.xmin::text::int8
              FROM pg_db_role_setting s LEFT JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) it
-             WHERE {here} AND setrole::regrole::text !~ {OWN_ROLES}"
+             WHERE {here} AND setrole::regrole::text !~ {REGENT_ROLES_PATTERN}"
         )]
     }
 
     /// The listings of all aspects that the catalogs have.
-    pub fn listings(&self) -> Vec<Listing> {
+    pub fn listings(&self) -> Vec<RowListing> {
         let sequences = format!(
             "SELECT format('sequence %s', seqrelid::regclass), concat_ws(' ', seqtypid::regtype, 'by', \
               seqincrement,
                'from', seqmin, 'to', seqmax, CASE WHEN seqcycle THEN 'cycle' END), concat(seqstart, \
                  ' ', seqcache),
                s.xmin::text::int8 FROM pg_sequence s JOIN pg_class c ON c.oid = seqrelid WHERE {}",
-            self.relations()
+            self.relation_condition()
         );
         let large = format!(
             "SELECT 'large object ' || oid, concat_ws(', ', 'owner ' || lomowner::regrole, {}), NULL,
                xmin::text::int8 FROM pg_largeobject_metadata",
             self.privileges("coalesce(lomacl, acldefault('L', lomowner))")
         );
-        let listing = |aspect, statements: &[String]| match self.likeness {
-            Likeness::Upgraded if aspect != Aspect::LargeObjects => {
-                listing(aspect, &Vec::from_iter(statements.iter().map(|it| without_keywords(it))))
+        let listing = |aspect, statements: &[String]| match self.copy_kind {
+            ComparedCopyKind::Upgraded if aspect != DatabaseAspect::LargeObjects => {
+                listing(aspect, &Vec::from_iter(statements.iter().map(|it| normalize_keywords(it))))
             }
             _ => listing(aspect, statements),
         };
         let mut all = vec![
-            listing(Aspect::Schema, &self.schema()),
-            listing(Aspect::Rights, &self.rights()),
-            listing(Aspect::Sequences, &[sequences]),
-            listing(Aspect::LargeObjects, &[large]),
+            listing(DatabaseAspect::Schema, &self.schema()),
+            listing(DatabaseAspect::Rights, &self.privilege_queries()),
+            listing(DatabaseAspect::Sequences, &[sequences]),
+            listing(DatabaseAspect::LargeObjects, &[large]),
         ];
         if self.with_shared {
             all.extend([
-                listing(Aspect::Roles, &self.roles()),
-                listing(Aspect::Settings, &self.settings()),
+                listing(DatabaseAspect::Roles, &self.roles()),
+                listing(DatabaseAspect::Settings, &self.settings()),
             ]);
         }
         all
@@ -253,7 +256,7 @@ impl Entries<'_> {
 
 /// The same entries as each version prints them. A new keyword gets quotes as a name, and from version 17 on
 /// the type `json` is a keyword, and has no schema.
-fn without_keywords(sql: &str) -> String {
+fn normalize_keywords(sql: &str) -> String {
     let plain = ["name", "shown", "hidden"].map(|column| {
         format!(
             r#"replace(regexp_replace({column}::text COLLATE "C", '"([a-z_][a-z0-9_]*)"', '\1', 'g'),
@@ -267,7 +270,7 @@ fn without_keywords(sql: &str) -> String {
 }
 
 /// The entries of these statements, each with the columns `name, shown, hidden, version`.
-fn listing(aspect: Aspect, statements: &[String]) -> Listing {
+fn listing(aspect: DatabaseAspect, statements: &[String]) -> RowListing {
     let typed = statements.iter().map(|sql| {
         format!(
             "SELECT name::text COLLATE \"C\" AS name, shown::text COLLATE \"C\" AS shown,
@@ -276,13 +279,13 @@ fn listing(aspect: Aspect, statements: &[String]) -> Listing {
         )
     });
     let all = typed.collect::<Vec<_>>().join(" UNION ALL ");
-    Listing {
+    RowListing {
         aspect,
         object: String::new(),
         // An object that is dropped meanwhile has no name.
         from: format!("(SELECT * FROM ({all} OFFSET 0) named WHERE name IS NOT NULL) entries"),
-        split: Split::Buckets("hashtextextended(name, 0)".to_owned()),
-        do_rows_move: false,
+        split: RowSplit::Buckets("hashtextextended(name, 0)".to_owned()),
+        updates_change_key: false,
         hash: "hashtextextended(concat(name, '|', shown, '|', hidden), 0)".to_owned(),
         version: "version".to_owned(),
         label: "name".to_owned(),
@@ -292,44 +295,54 @@ fn listing(aspect: Aspect, statements: &[String]) -> Listing {
 }
 
 impl Comparison<'_> {
-    pub(super) async fn catalog_listings(&mut self) -> Vec<Listing> {
-        let is_site = matches!(self.likeness, Likeness::Site { .. });
+    pub(super) async fn catalog_listings(&mut self) -> Vec<RowListing> {
+        let is_site = matches!(self.copy_kind, ComparedCopyKind::Site { .. });
         let with_shared = is_site || self.database == "postgres";
         let sql = "SELECT has_table_privilege('pg_authid', 'SELECT') AS may";
-        let asked = self.readers[SOURCE].one(sql).await.and_then(|row| get(&row, "may"));
+        let asked = self.readers[SOURCE].query_one(sql).await.and_then(|row| get(&row, "may"));
         // The same password has another salt in each site.
         let sees_passwords = !is_site && asked.unwrap_or(false);
         if with_shared && !is_site && !sees_passwords {
-            let why =
-                format!("passwords: {} needs pg_read_all_data", crate::postgres::names::REWIND);
+            let why = format!(
+                "passwords: {} needs pg_read_all_data",
+                crate::postgres::names::REWIND_ROLE
+            );
             for at in self.copies.clone() {
-                self.omit(at, self.named("role"), why.clone());
+                self.record_omission(at, self.qualified_name("role"), why.clone());
             }
         }
-        Entries { likeness: &self.likeness, version: self.version, with_shared, sees_passwords }
-            .listings()
+        CatalogQueries {
+            copy_kind: &self.copy_kind,
+            version: self.version,
+            with_shared,
+            sees_passwords,
+        }
+        .listings()
     }
 
     /// Compares the catalogs of the present database.
-    pub async fn catalogs(&mut self) {
+    pub async fn compare_catalogs(&mut self) {
         (self.progress)(format!("comparing the catalogs: database {}", self.database));
-        if self.likeness == Likeness::Physical && self.has_same_catalog_rows().await == Some(true) {
+        if self.copy_kind == ComparedCopyKind::Physical
+            && self.has_same_catalog_rows().await == Some(true)
+        {
             return;
         }
         for listing in self.catalog_listings().await {
             let scan = self.scan(&listing, self.copies.clone()).await;
-            self.report(scan);
+            self.report_scan(scan);
         }
     }
 
     /// Whether each server has the same rows in its catalogs. That takes a sixth of the time of the entries,
     /// which then only have to name a difference.
     async fn has_same_catalog_rows(&mut self) -> Option<bool> {
-        let sql: String = get(&self.readers[SOURCE].one(CATALOG_SUM).await.ok()?, "sql").ok()?;
-        let taking_part = self.taking_part();
+        let sql: String =
+            get(&self.readers[SOURCE].query_one(CATALOG_CHECKSUM_SQL).await.ok()?, "sql").ok()?;
+        let taking_part = self.active_servers();
         let mut asked = Vec::new();
         for (at, reader) in self.readers.iter_mut().enumerate() {
-            asked.extend(taking_part.contains(&at).then(|| reader.one(&sql)));
+            asked.extend(taking_part.contains(&at).then(|| reader.query_one(&sql)));
         }
         let rows = join_all(asked).await.into_iter();
         let sums: Vec<Option<String>> = rows.map(|row| get(&row.ok()?, "sum").ok()).collect();
@@ -338,7 +351,7 @@ impl Comparison<'_> {
 
     /// Compares the servers' defaults for sessions, which a failover would change under the application.
     /// Settings of the host's size, paths and logs are no such defaults. `own` may differ on purpose.
-    pub async fn server_settings(&mut self, own: &[String]) {
+    pub async fn compare_server_settings(&mut self, own: &[String]) {
         let ours = [
             "application_name",
             "synchronous_commit",
@@ -355,8 +368,8 @@ impl Comparison<'_> {
              AND lower(name) NOT IN ({})",
             own.collect::<Vec<_>>().join(", ")
         );
-        let listing = listing(Aspect::Settings, &[sql]);
+        let listing = listing(DatabaseAspect::Settings, &[sql]);
         let scan = self.scan(&listing, self.copies.clone()).await;
-        self.report(scan);
+        self.report_scan(scan);
     }
 }

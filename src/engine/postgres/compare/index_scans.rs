@@ -9,19 +9,19 @@
 use tokio_postgres::Row;
 
 use super::Comparison;
-use super::amcheck::OWN;
-use super::listing::Column;
-use super::reader::Reader;
+use super::amcheck::APPLICATION_SCHEMAS_SQL;
+use super::listing::KeyColumn;
+use super::reader::ComparisonReader;
 use crate::error::SqlError;
 use crate::postgres::connection::link::get;
 
-const PAGE: usize = 500;
+const BATCH_SIZE: usize = 500;
 /// On a standby, the replay of a vacuum can overtake an index-only scan. So only a repeated result is damage.
 const ATTEMPTS: usize = 3;
 
 /// The indexes that can list all their rows, with the `ORDER BY` that a B-tree answers. The planner may
 /// refuse an index with `indcheckxmin`, and each lookup of a hash would then read the whole table.
-fn describe(after: u32) -> String {
+fn list_indexes_sql(after: u32) -> String {
     format!(
         "SELECT c.oid, format('%I.%I', nspname, c.relname) AS name, amname::text AS kind,
            indrelid::regclass::text AS table, k.*, 8192::int8 * (c.relpages + t.relpages) AS bytes
@@ -41,15 +41,15 @@ fn describe(after: u32) -> String {
                  ORDER BY n) AS order
            FROM generate_series(0, indnkeyatts - 1) n JOIN pg_opclass o ON o.oid = indclass[n]
            JOIN pg_attribute ON (attrelid, attnum) = (indrelid, indkey[n])) k
-         WHERE c.relkind = 'i' AND c.relpersistence = 'p' AND t.relispopulated AND indisvalid AND {OWN}
+         WHERE c.relkind = 'i' AND c.relpersistence = 'p' AND t.relispopulated AND indisvalid AND {APPLICATION_SCHEMAS_SQL}
            AND indexprs IS NULL AND indpred IS NULL AND c.oid > {after}
            AND (amname IN ('btree', 'gist', 'spgist') OR amname = 'hash' AND is_usual AND NOT indcheckxmin)
-         ORDER BY c.oid LIMIT {PAGE}"
+         ORDER BY c.oid LIMIT {BATCH_SIZE}"
     )
 }
 
 /// The statement for the columns `indexed` and `stored`. No index has `ctid`, so that count reads the table.
-fn counts(index: &Row) -> Result<String, SqlError> {
+fn row_counts_sql(index: &Row) -> Result<String, SqlError> {
     let (table, first): (&str, &str) = (get(index, "table")?, get(index, "first")?);
     let (from, has_value) =
         (format!("FROM ONLY {table} t"), format!("num_nonnulls(t.{first}) = 1"));
@@ -59,11 +59,12 @@ fn counts(index: &Row) -> Result<String, SqlError> {
             (format!("count(*) FROM (SELECT {from} ORDER BY {order}) sorted"), "true")
         }
         "hash" => {
-            let column = Column { name: format!("t.{first}"), foreign: get(index, "space")? };
+            let column =
+                KeyColumn { name: format!("t.{first}"), operator_schema: get(index, "space")? };
             let sql = format!(
                 "coalesce(sum((SELECT count(*) {from} WHERE {})), 0)::int8
                  FROM (SELECT DISTINCT CASE WHEN true THEN t.{first} END {from}) every (value)",
-                column.is("=", "every.value")
+                column.compare_to_expression("=", "every.value")
             );
             (sql, &*has_value)
         }
@@ -76,10 +77,13 @@ fn counts(index: &Row) -> Result<String, SqlError> {
 }
 
 /// The damage that each attempt has shown.
-async fn damage(reader: &mut Reader<'_>, sql: &str) -> Result<Option<String>, SqlError> {
+async fn find_count_mismatch(
+    reader: &mut ComparisonReader<'_>,
+    sql: &str,
+) -> Result<Option<String>, SqlError> {
     let mut found = None;
     for _ in 0..ATTEMPTS {
-        let row = reader.one(sql).await?;
+        let row = reader.query_one(sql).await?;
         let (indexed, stored): (i64, i64) = (get(&row, "indexed")?, get(&row, "stored")?);
         if indexed == stored {
             return Ok(None);
@@ -95,14 +99,14 @@ async fn damage(reader: &mut Reader<'_>, sql: &str) -> Result<Option<String>, Sq
 impl Comparison<'_> {
     /// Scans the indexes of the present database on one server.
     pub(super) async fn scan_indexes(&mut self, at: usize) -> Result<(), SqlError> {
-        let (mut reader, mut after) = (self.readers[at].by_index(), 0);
+        let (mut reader, mut after) = (self.readers[at].with_index_scans(), 0);
         loop {
-            let page = self.readers[at].ask(&describe(after)).await?;
+            let page = self.readers[at].query(&list_indexes_sql(after)).await?;
             for index in &page {
                 let name: &str = get(index, "name")?;
                 after = get(index, "oid")?;
                 // `amcheck` may have named this index already.
-                let object = self.named(name);
+                let object = self.qualified_name(name);
                 if self
                     .differences
                     .iter()
@@ -111,11 +115,11 @@ impl Comparison<'_> {
                     continue;
                 }
                 (self.progress)(format!("scanning {object} on {}", self.names[at]));
-                let found = damage(&mut reader, &counts(index)?).await;
-                self.note_damage(at, (after, name), found).await?;
-                self.pace(get(index, "bytes")?).await;
+                let found = find_count_mismatch(&mut reader, &row_counts_sql(index)?).await;
+                self.record_check_result(at, (after, name), found).await?;
+                self.apply_rate_limit(get(index, "bytes")?).await;
             }
-            if page.len() < PAGE {
+            if page.len() < BATCH_SIZE {
                 return Ok(());
             }
         }

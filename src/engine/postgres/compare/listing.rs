@@ -2,57 +2,57 @@
 //!
 //! The servers hash the rows. Only sums cross the network, and the keys of parts whose sums differ.
 
-use regent_core::verify::Aspect;
+use regent_core::verify::DatabaseAspect;
 
 /// The key of a row: the text of each of its columns, as ASCII with the escapes of an `E''` literal. A
 /// database can hold bytes that UTF-8 does not have.
-pub(super) type Key = Vec<String>;
+pub(super) type RowKey = Vec<String>;
 
 /// The parts into which [`Split::Buckets`] divides rows.
 pub(super) const BUCKETS: i64 = 4_096;
 /// So many columns are hashed in one nested expression. A deeper one could exhaust the server's stack.
-const CHAIN: usize = 50;
+const MAX_HASH_NESTING: usize = 50;
 /// The key that all rows of a table share.
-const WHOLE: &str = "0";
-const INTEGERS: [u32; 3] = [20, 21, 23];
+const WHOLE_TABLE_KEY: &str = "0";
+const INTEGER_TYPE_OIDS: [u32; 3] = [20, 21, 23];
 /// `text` and `varchar`. The cast of a `bpchar` to `text` would drop its trailing blanks.
-const TEXTS: [u32; 2] = [25, 1043];
+const TEXT_TYPE_OIDS: [u32; 2] = [25, 1043];
 /// Dates, timestamps and UUIDs: their own hashes are cheaper than their texts, and see each bit. That of
 /// `numeric` ignores the sign and the scale. Hash partitions rest on these functions, so no version changes
 /// them.
-const HASHED: [u32; 4] = [1082, 1114, 1184, 2950];
+const NATIVE_HASH_TYPE_OIDS: [u32; 4] = [1082, 1114, 1184, 2950];
 
 /// A column of a key.
 #[derive(Clone, Debug)]
-pub(super) struct Column {
+pub(super) struct KeyColumn {
     /// Quoted.
     pub name: String,
     /// For a type of an extension: the schema of its operators.
-    pub foreign: Option<String>,
+    pub operator_schema: Option<String>,
 }
 
 /// How the rows are divided into parts.
 #[derive(Clone, Debug)]
-pub(super) enum Split {
+pub(super) enum RowSplit {
     /// By ranges of pages, which only a physical copy shares. It reads no index. The key is `ctid`, or the
     /// number of a page if all its rows count as one.
     Pages { table: String, is_whole: bool },
     /// By ranges of a unique key.
-    Keys(Vec<Column>),
+    Keys(Vec<KeyColumn>),
     /// By this 64-bit expression, which several rows may share. Each statement reads all rows.
     Buckets(String),
 }
 
 /// The rows of a table, or the entries of catalogs.
 #[derive(Clone, Debug)]
-pub(super) struct Listing {
-    pub aspect: Aspect,
+pub(super) struct RowListing {
+    pub aspect: DatabaseAspect,
     /// The table, for people; empty: each entry is an object of its own, and its label names it.
     pub object: String,
     pub from: String,
-    pub split: Split,
+    pub split: RowSplit,
     /// Each update gives a row another key: its place, or its hash. See [`Listing::homes`].
-    pub do_rows_move: bool,
+    pub updates_change_key: bool,
     /// The expression of a row's hash.
     pub hash: String,
     /// An expression that changes with each write of the row.
@@ -68,17 +68,17 @@ pub(super) struct Listing {
 ///
 /// Only output functions are called, because the owner of a type can define its casts. An integer goes into
 /// the seed: PostgreSQL's own hash of a `bigint` folds it to 32 bits first.
-pub(super) fn hash_of(columns: &[(String, u32)]) -> String {
+pub(super) fn row_hash_sql(columns: &[(String, u32)]) -> String {
     let link = |seed: String, (name, kind): &(String, u32)| match kind {
-        _ if INTEGERS.contains(kind) => {
+        _ if INTEGER_TYPE_OIDS.contains(kind) => {
             format!("hashint4extended(num_nulls({name}), {seed} # coalesce({name}, 0))")
         }
-        _ if HASHED.contains(kind) => {
+        _ if NATIVE_HASH_TYPE_OIDS.contains(kind) => {
             format!(
                 "hashint4extended(num_nulls({name}), {seed} # hash_array_extended(ARRAY[{name}], 0))"
             )
         }
-        _ if TEXTS.contains(kind) => format!(
+        _ if TEXT_TYPE_OIDS.contains(kind) => format!(
             "hashtextextended(coalesce({name}::text, '') COLLATE \"C\", {seed} # num_nulls({name}))"
         ),
         _ => format!("hashtextextended(concat({name}) COLLATE \"C\", {seed} # num_nulls({name}))"),
@@ -86,31 +86,31 @@ pub(super) fn hash_of(columns: &[(String, u32)]) -> String {
     let chain = |(at, chunk): (usize, &[(String, u32)])| {
         chunk.iter().fold(format!("{}", 6_620_516_959_819_538_809 + at as i64), link)
     };
-    let chains: Vec<_> = columns.chunks(CHAIN).enumerate().map(chain).collect();
+    let chains: Vec<_> = columns.chunks(MAX_HASH_NESTING).enumerate().map(chain).collect();
     if chains.is_empty() { "1::int8".to_owned() } else { format!("({})", chains.join(" # ")) }
 }
 
-impl Column {
+impl KeyColumn {
     /// The column as its base type. PostgreSQL has no operators for a domain over an enum. The planner
     /// removes the `CASE`, so the index still serves.
-    fn plain(&self) -> String {
+    fn base_type_sql(&self) -> String {
         format!("CASE WHEN true THEN {} END", self.name)
     }
 
     /// A literal of that type. A cast would run the checks of a domain, and need a right on the type's
     /// schema.
-    fn value(&self, text: &str) -> String {
+    fn literal_sql(&self, text: &str) -> String {
         format!("CASE WHEN false THEN {} ELSE {} END", self.name, literal(text))
     }
 
     /// The condition that the column has this relation to an expression.
-    pub fn is(&self, operator: &str, other: &str) -> String {
-        let schema = self.foreign.as_deref().unwrap_or("pg_catalog");
-        format!("{} OPERATOR({schema}.{operator}) {other}", self.plain())
+    pub fn compare_to_expression(&self, operator: &str, other: &str) -> String {
+        let schema = self.operator_schema.as_deref().unwrap_or("pg_catalog");
+        format!("{} OPERATOR({schema}.{operator}) {other}", self.base_type_sql())
     }
 
-    fn test(&self, operator: &str, text: &str) -> String {
-        self.is(operator, &self.value(text))
+    fn compare_to_literal(&self, operator: &str, text: &str) -> String {
+        self.compare_to_expression(operator, &self.literal_sql(text))
     }
 }
 
@@ -131,43 +131,52 @@ fn readable(text: &str) -> String {
     )
 }
 
-pub(super) fn names(columns: &[Column]) -> String {
+pub(super) fn column_list(columns: &[KeyColumn]) -> String {
     columns.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
 /// The expression of a row's [`Key`].
-pub(super) fn texts(columns: &[Column]) -> String {
+pub(super) fn key_sql(columns: &[KeyColumn]) -> String {
     let all: Vec<_> = columns.iter().map(|it| escaped(&format!("concat({})", it.name))).collect();
     format!("ARRAY[{}]", all.join(", "))
 }
 
 /// The condition that a row's key is after `key`. A comparison of rows has one operator for all columns, so a
 /// key with the type of an extension is spelled out.
-pub(super) fn after(columns: &[Column], key: &Key) -> String {
-    if columns.iter().all(|it| it.foreign.is_none()) {
-        let both = columns.iter().zip(key).map(|(it, text)| (it.plain(), it.value(text)));
+pub(super) fn key_after_sql(columns: &[KeyColumn], key: &RowKey) -> String {
+    if columns.iter().all(|it| it.operator_schema.is_none()) {
+        let both =
+            columns.iter().zip(key).map(|(it, text)| (it.base_type_sql(), it.literal_sql(text)));
         let (plain, values): (Vec<_>, Vec<_>) = both.unzip();
         return format!("({}) > ({})", plain.join(", "), values.join(", "));
     }
-    let step = |rest: String, (column, value): (&Column, &String)| {
-        format!("{} AND ({} OR {rest})", column.test(">=", value), column.test(">", value))
+    let step = |rest: String, (column, value): (&KeyColumn, &String)| {
+        format!(
+            "{} AND ({} OR {rest})",
+            column.compare_to_literal(">=", value),
+            column.compare_to_literal(">", value)
+        )
     };
     columns.iter().zip(key).rev().fold("false".to_owned(), step)
 }
 
 /// The condition that a row's key is not after `key`. The first term lets the index scan end.
-pub(super) fn up_to(columns: &[Column], key: &Key) -> String {
-    format!("{} AND NOT ({})", columns[0].test("<=", &key[0]), after(columns, key))
+pub(super) fn key_up_to_sql(columns: &[KeyColumn], key: &RowKey) -> String {
+    format!(
+        "{} AND NOT ({})",
+        columns[0].compare_to_literal("<=", &key[0]),
+        key_after_sql(columns, key)
+    )
 }
 
-impl Listing {
+impl RowListing {
     /// Whether each statement reads all rows.
     pub fn reads_all(&self) -> bool {
-        matches!(self.split, Split::Buckets(_))
+        matches!(self.split, RowSplit::Buckets(_))
     }
 
     /// The columns `count`, `sum` and `bytes` of a part. Sums do not depend on the order of the rows.
-    pub fn sums(&self) -> String {
+    pub fn checksum_columns(&self) -> String {
         let Self { hash, bytes, .. } = self;
         format!(
             "count(*) AS count, coalesce(sum({hash}), 0)::text AS sum, coalesce(sum({bytes}), \
@@ -176,7 +185,7 @@ impl Listing {
     }
 
     /// The columns `key`, `hash`, `version`, `label` and `shown` of the rows that meet a condition.
-    pub fn rows(&self, condition: &str) -> String {
+    pub fn rows_sql(&self, condition: &str) -> String {
         let Self { from, hash, version, label, shown, .. } = self;
         let one = |key: String| {
             format!(
@@ -185,9 +194,9 @@ impl Listing {
             )
         };
         let all = match &self.split {
-            Split::Pages { .. } => one("ARRAY[ctid::text]".to_owned()),
-            Split::Keys(columns) => one(texts(columns)),
-            Split::Buckets(key) => format!(
+            RowSplit::Pages { .. } => one("ARRAY[ctid::text]".to_owned()),
+            RowSplit::Keys(columns) => one(key_sql(columns)),
+            RowSplit::Buckets(key) => format!(
                 "SELECT ARRAY[key::text] AS key, (sum(hash) % {})::int8 AS hash, \
                   sum(version)::int8 AS version,
                    min(label) AS label, min(shown) AS shown FROM ({}) alike GROUP BY alike.key",
@@ -200,15 +209,18 @@ impl Listing {
     }
 
     /// The same columns of the rows with these keys.
-    pub fn rows_with(&self, keys: &[&Key]) -> String {
+    pub fn rows_by_key_sql(&self, keys: &[&RowKey]) -> String {
         let first = || keys.iter().map(|key| literal(&key[0])).collect::<Vec<_>>().join(", ");
-        self.rows(&match &self.split {
-            Split::Pages { is_whole: true, .. } => return self.pages(&first()),
-            Split::Pages { .. } => format!("ctid = ANY (ARRAY[{}]::tid[])", first()),
-            Split::Buckets(key) => format!("{key} = ANY (ARRAY[{}]::int8[])", first()),
-            Split::Keys(columns) => {
-                let one = |key: &&Key| {
-                    let tests = columns.iter().zip(*key).map(|(it, value)| it.test("=", value));
+        self.rows_sql(&match &self.split {
+            RowSplit::Pages { is_whole: true, .. } => return self.page_hashes_sql(&first()),
+            RowSplit::Pages { .. } => format!("ctid = ANY (ARRAY[{}]::tid[])", first()),
+            RowSplit::Buckets(key) => format!("{key} = ANY (ARRAY[{}]::int8[])", first()),
+            RowSplit::Keys(columns) => {
+                let one = |key: &&RowKey| {
+                    let tests = columns
+                        .iter()
+                        .zip(*key)
+                        .map(|(it, value)| it.compare_to_literal("=", value));
                     tests.collect::<Vec<_>>().join(" AND ")
                 };
                 keys.iter().map(one).collect::<Vec<_>>().join(" OR ")
@@ -217,7 +229,7 @@ impl Listing {
     }
 
     /// One scan for each page, because an `OR` of ranges would read the whole table.
-    fn pages(&self, numbers: &str) -> String {
+    fn page_hashes_sql(&self, numbers: &str) -> String {
         let Self { from, hash, version, .. } = self;
         format!(
             "SELECT ARRAY[number::text] AS key, hash, version, concat('page ', number) AS label,
@@ -234,19 +246,21 @@ impl Listing {
     ///
     /// On a standby that part is the page. Replay takes the unchanged bytes from the old version only there,
     /// and a row on another page comes whole from the WAL. Without pages and without a key, it is the table.
-    pub fn homes(&self) -> Option<Self> {
+    pub fn grouped_listing(&self) -> Option<Self> {
         let split = match &self.split {
-            _ if !self.do_rows_move => return None,
-            Split::Pages { table, .. } => Split::Pages { table: table.clone(), is_whole: true },
-            _ => Split::Buckets(WHOLE.to_owned()),
+            _ if !self.updates_change_key => return None,
+            RowSplit::Pages { table, .. } => {
+                RowSplit::Pages { table: table.clone(), is_whole: true }
+            }
+            _ => RowSplit::Buckets(WHOLE_TABLE_KEY.to_owned()),
         };
-        Some(Self { split, do_rows_move: false, ..self.clone() })
+        Some(Self { split, updates_change_key: false, ..self.clone() })
     }
 
     /// The key of a row's part in [`Self::homes`].
-    pub fn home_of(key: &Key) -> Key {
+    pub fn group_key(key: &RowKey) -> RowKey {
         let page = key[0].strip_prefix('(').and_then(|it| it.split_once(','));
-        vec![page.map_or(WHOLE, |(page, _)| page).to_owned()]
+        vec![page.map_or(WHOLE_TABLE_KEY, |(page, _)| page).to_owned()]
     }
 }
 
@@ -256,12 +270,13 @@ mod tests {
 
     #[test]
     fn a_key_with_the_type_of_an_extension_names_each_operator_with_its_schema() {
-        let plain = Column { name: "tenant".to_owned(), foreign: None };
-        let email = Column { name: "email".to_owned(), foreign: Some("public".to_owned()) };
+        let plain = KeyColumn { name: "tenant".to_owned(), operator_schema: None };
+        let email =
+            KeyColumn { name: "email".to_owned(), operator_schema: Some("public".to_owned()) };
         let key = vec!["7".to_owned(), r"o'h\344ra".to_owned()];
-        let sql = after(&[plain.clone(), plain.clone()], &key);
+        let sql = key_after_sql(&[plain.clone(), plain.clone()], &key);
         assert!(sql.contains(") > (") && sql.contains(r"E'o''h\344ra'"), "{sql}");
-        let sql = after(&[plain, email], &key);
+        let sql = key_after_sql(&[plain, email], &key);
         for operator in ["pg_catalog.>=", "pg_catalog.>", "public.>=", "public.>"] {
             assert!(sql.contains(&format!("OPERATOR({operator})")), "{sql}");
         }

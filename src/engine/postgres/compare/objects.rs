@@ -3,12 +3,12 @@
 //! The `pg_get_*` functions print in their pretty form. It has only the parentheses that change the meaning,
 //! so a site that `pg_dump` has made prints as its source does.
 
-use super::Likeness;
-use super::catalog::{Entries, sorted};
+use super::ComparedCopyKind;
+use super::catalog::{CatalogQueries, sorted_array_sql};
 
 /// Catalogs whose objects are compared by their rows. Each has the columns of its schema and its owner, if it
 /// has any.
-const PLAIN: [(&str, &str, &str); 11] = [
+const ROW_COMPARED_CATALOGS: [(&str, &str, &str); 11] = [
     ("pg_am", "0", "0"),
     ("pg_collation", "collnamespace", "collowner"),
     ("pg_conversion", "connamespace", "conowner"),
@@ -26,27 +26,28 @@ const NOT_IMPLICIT: &str = "NOT EXISTS (SELECT FROM pg_depend
   WHERE (classid, objid, deptype) = (x.tableoid, x.oid, 'i'))";
 /// The row `x` without the columns that number other objects, and the names of the objects that it needs.
 /// The version of a collation belongs to the host.
-const FIELDS: &str = "concat(to_jsonb(x) - 'collversion' - ARRAY(SELECT attname::text FROM pg_attribute
+const ROW_FIELDS_SQL: &str = "concat(to_jsonb(x) - 'collversion' - ARRAY(SELECT attname::text FROM pg_attribute
       WHERE attrelid = x.tableoid AND atttypid::regtype::text ~ '^(oid|int2vector|pg_node_tree|aclitem)'),
     ARRAY(SELECT pg_describe_object(refclassid, refobjid, refobjsubid) COLLATE \"C\" FROM pg_depend
       WHERE (classid, objid) = (x.tableoid, x.oid) ORDER BY 1))";
 /// The definition of the function or the aggregate `x`. A body in standard SQL has no pretty form, and a dump
 /// moves the parentheses of its `IN` and `BETWEEN`.
-const ROUTINE: &str = r"CASE WHEN prokind <> 'a' THEN (SELECT
+const ROUTINE_DEFINITION_SQL: &str = r"CASE WHEN prokind <> 'a' THEN (SELECT
       CASE WHEN it ~ 'ARRAY\[| [<>]=? ' THEN translate(it, '()', '') ELSE it END
       FROM pg_get_functiondef(x.oid) it)
     ELSE (SELECT concat(to_jsonb(a) - '{aggfnoid,aggsortop,aggtranstype,aggmtranstype}'::text[],
       aggsortop::regoperator, aggtranstype::regtype, aggmtranstype::regtype)
       FROM pg_aggregate a WHERE aggfnoid = x.oid) END";
 /// The definition of the type `x`: a domain's default, a base type's functions, a range's subtype.
-const TYPE: &str = "concat(typtype, pg_get_expr(typdefaultbin, 0, true), typcollation::regcollation, typinput,
+const TYPE_DEFINITION_SQL: &str = "concat(typtype, pg_get_expr(typdefaultbin, 0, true), typcollation::regcollation, typinput,
     typoutput, (SELECT (rngsubtype::regtype, rngcollation::regcollation, opcname, rngcanonical, rngsubdiff)
       FROM pg_range JOIN pg_opclass o ON o.oid = rngsubopc WHERE rngtypid = x.oid))";
 /// The dictionaries of the text search configuration `x`.
-const MAPPING: &str = "ARRAY(SELECT (maptokentype, mapdict::regdictionary) FROM pg_ts_config_map
+const TEXT_SEARCH_MAPPING_SQL: &str =
+    "ARRAY(SELECT (maptokentype, mapdict::regdictionary) FROM pg_ts_config_map
     WHERE mapcfg = x.oid ORDER BY maptokentype, mapseqno)";
 
-fn columns_of(table: &str, numbers: &str) -> String {
+fn column_names_sql(table: &str, numbers: &str) -> String {
     format!(
         "(SELECT string_agg(coalesce(quote_ident(attname), '?'), ', ' ORDER BY n)
           FROM unnest({numbers}) WITH ORDINALITY u (num, n)
@@ -54,9 +55,9 @@ fn columns_of(table: &str, numbers: &str) -> String {
     )
 }
 
-impl Entries<'_> {
+impl CatalogQueries<'_> {
     /// Each object of the database, as `class, id, owner, acl, acl_kind, shown, hidden, version`.
-    pub fn objects(&self) -> Vec<String> {
+    pub fn object_queries(&self) -> Vec<String> {
         let one = |from: &str,
                    owner: &str,
                    acl: &str,
@@ -71,11 +72,13 @@ impl Entries<'_> {
         let acl = |acl: &str, kind: &str, owner: &str| {
             format!("coalesce({acl}, acldefault({kind}, {owner}))")
         };
-        let relations = self.relations();
-        let whole = |more: &str| self.definition("x", &format!("concat({FIELDS}, {more})"));
+        let relations = self.relation_condition();
+        let whole =
+            |more: &str| self.definition_sql("x", &format!("concat({ROW_FIELDS_SQL}, {more})"));
         let of_table =
             |catalog: &str, table: &str| format!("{catalog} x JOIN pg_class c ON c.oid = {table}");
-        let user_made = |space: &str| format!("x.oid >= 16384 AND {}", self.is_visible(space));
+        let user_made =
+            |space: &str| format!("x.oid >= 16384 AND {}", self.schema_condition(space));
         // A right on one of PostgreSQL's own functions is a part of a physical copy too.
         let own_or_granted = |acl: &str| match self.is_physical() {
             true => format!("(x.oid >= 16384 OR {acl} IS NOT NULL)"),
@@ -90,15 +93,15 @@ impl Entries<'_> {
                 "nspowner",
                 &acl("nspacl", "'n'", "nspowner"),
                 ("NULL", "NULL"),
-                &self.is_visible("x.oid"),
+                &self.schema_condition("x.oid"),
             ),
             one(
                 "pg_class x JOIN pg_class c ON c.oid = x.oid",
                 "x.relowner",
                 &acl("x.relacl", "CASE x.relkind WHEN 'S' THEN 's' ELSE 'r' END::\"char\"", "x.relowner"),
                 (
-                    &self.table(),
-                    &self.definition(
+                    &self.relation_properties_sql(),
+                    &self.definition_sql(
                         "x.reltablespace, x.relam, x.relpersistence",
                         "concat(x.relkind, pg_get_partkeydef(x.oid))",
                     ),
@@ -113,9 +116,9 @@ impl Entries<'_> {
                     &format!(
                         "concat_ws(' ', CASE WHEN indisunique THEN 'unique' END, 'on', indrelid::regclass,
                            '(' || {} || ')')",
-                        columns_of("indrelid", "indkey::int2[]")
+                        column_names_sql("indrelid", "indkey::int2[]")
                     ),
-                    &self.definition(
+                    &self.definition_sql(
                         "indexprs, indpred, indclass, indoption",
                         "concat(pg_get_indexdef(x.oid, 0, true), indisreplident)",
                     ),
@@ -133,13 +136,13 @@ impl Entries<'_> {
                     &format!(
                         "concat(provolatile, proisstrict, CASE prokind WHEN 'a' THEN '' ELSE prosrc \
                           END, {})",
-                        self.definition("x", ROUTINE),
+                        self.definition_sql("x", ROUTINE_DEFINITION_SQL),
                     ),
                 ),
                 &format!(
                     "{} AND {} AND {NOT_IMPLICIT}",
                     own_or_granted("proacl"),
-                    self.is_visible("pronamespace"),
+                    self.schema_condition("pronamespace"),
                 ),
             ),
             one(
@@ -151,7 +154,7 @@ impl Entries<'_> {
                        CASE WHEN typnotnull THEN 'not null' END, \
                          (SELECT string_agg(quote_literal(enumlabel), ', '
                        ORDER BY enumsortorder) FROM pg_enum WHERE enumtypid = x.oid))",
-                    &self.definition("x", TYPE),
+                    &self.definition_sql("x", TYPE_DEFINITION_SQL),
                 ),
                 &format!("{} AND {NOT_IMPLICIT}", user_made("typnamespace")),
             ),
@@ -165,9 +168,9 @@ impl Entries<'_> {
                            'references ' || nullif(confrelid, 0)::regclass, nullif(confupdtype, ' '),
                            nullif(confdeltype, ' '), CASE WHEN condeferrable THEN 'deferrable' END,
                            CASE WHEN NOT convalidated THEN 'not valid' END)",
-                        columns_of("conrelid", "conkey")
+                        column_names_sql("conrelid", "conkey")
                     ),
-                    &self.definition("conbin, condeferred", "pg_get_constraintdef(x.oid, true)"),
+                    &self.definition_sql("conbin, condeferred", "pg_get_constraintdef(x.oid, true)"),
                 ),
                 // Version 18 has rows for NOT NULL, and names the copies of a foreign key differently.
                 &format!(
@@ -181,7 +184,7 @@ impl Entries<'_> {
                 "NULL",
                 (
                     "concat_ws(' ', tgfoid::regproc, 'type', tgtype, 'enabled', tgenabled)",
-                    &self.definition("tgqual, tgargs, tgattr", "pg_get_triggerdef(x.oid, true)"),
+                    &self.definition_sql("tgqual, tgargs, tgattr", "pg_get_triggerdef(x.oid, true)"),
                 ),
                 &format!("NOT tgisinternal AND tgparentid = 0 AND {relations}"),
             ),
@@ -192,9 +195,9 @@ impl Entries<'_> {
                 (
                     &format!(
                         "concat_ws(' ', polcmd, polpermissive, {})",
-                        sorted("polroles::regrole[]::text[]"),
+                        sorted_array_sql("polroles::regrole[]::text[]"),
                     ),
-                    &self.definition(
+                    &self.definition_sql(
                         "polqual, polwithcheck",
                         "concat(pg_get_expr(polqual, polrelid, true), '|',
                            pg_get_expr(polwithcheck, polrelid, true))",
@@ -208,7 +211,7 @@ impl Entries<'_> {
                 "NULL",
                 (
                     "'enabled ' || ev_enabled::text",
-                    &self.definition("ev_action, ev_qual", "pg_get_ruledef(x.oid, true)"),
+                    &self.definition_sql("ev_action, ev_qual", "pg_get_ruledef(x.oid, true)"),
                 ),
                 &relations,
             ),
@@ -217,7 +220,7 @@ impl Entries<'_> {
                 "pg_event_trigger x",
                 "evtowner",
                 "NULL",
-                ("concat_ws(' ', evtevent, evtfoid::regproc, 'enabled', evtenabled)", &sorted("evttags")),
+                ("concat_ws(' ', evtevent, evtfoid::regproc, 'enabled', evtenabled)", &sorted_array_sql("evttags")),
                 "evtname !~ '^regent_'",
             ),
             one("pg_publication x", "0", "NULL", ("NULL", &whole("NULL")), "pubname !~ '^regent_'"),
@@ -246,7 +249,7 @@ impl Entries<'_> {
                 "pg_foreign_server x",
                 "srvowner",
                 &acl("srvacl", "'S'", "srvowner"),
-                ("NULL", &sorted("srvoptions")),
+                ("NULL", &sorted_array_sql("srvoptions")),
                 "true",
             ),
             one(
@@ -254,13 +257,13 @@ impl Entries<'_> {
                 "defaclrole",
                 "defaclacl",
                 ("NULL", "NULL"),
-                &self.is_visible("defaclnamespace"),
+                &self.schema_condition("defaclnamespace"),
             ),
         ];
-        for (catalog, space, owner) in PLAIN {
+        for (catalog, space, owner) in ROW_COMPARED_CATALOGS {
             let more = match catalog {
                 "pg_statistic_ext" => "pg_get_statisticsobjdef(x.oid)",
-                "pg_ts_config" => MAPPING,
+                "pg_ts_config" => TEXT_SEARCH_MAPPING_SQL,
                 _ => "NULL",
             };
             all.push(one(
@@ -272,7 +275,7 @@ impl Entries<'_> {
             ));
         }
         if self.with_shared {
-            let is_site = matches!(self.likeness, Likeness::Site { .. });
+            let is_site = matches!(self.copy_kind, ComparedCopyKind::Site { .. });
             all.push(one(
                 "pg_database x",
                 "datdba",
@@ -297,7 +300,7 @@ impl Entries<'_> {
     }
 
     /// The properties of the table, view or sequence `x`.
-    fn table(&self) -> String {
+    fn relation_properties_sql(&self) -> String {
         format!(
             "concat_ws(' ', CASE WHEN x.relkind = 'r' AND x.relpersistence = 'u' THEN 'unlogged' END,
                CASE WHEN x.relrowsecurity THEN 'row security' END,
@@ -306,7 +309,7 @@ impl Entries<'_> {
                  x.relreplident::text END,
                (SELECT 'below ' || string_agg(inhparent::regclass::text, ', ' ORDER BY inhseqno)
                  FROM pg_inherits WHERE inhrelid = x.oid), pg_get_expr(x.relpartbound, 0), {})",
-            sorted("x.reloptions")
+            sorted_array_sql("x.reloptions")
         )
     }
 }

@@ -8,14 +8,14 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Row};
 
-use super::{Likeness, Servers};
+use super::{ComparedCopyKind, ComparedServers};
 use crate::error::SqlError;
-use crate::postgres::connection::link::{Link, get};
-use crate::postgres::names::REWIND;
+use crate::postgres::connection::link::{SqlSession, get};
+use crate::postgres::names::REWIND_ROLE;
 
 /// The same value must print alike on each server. With `row_security` off, a policy gives an error and hides
 /// no row. They are set after the login, so that `reset_val` still shows the server's own values.
-const SETUP: &str = "SELECT pg_catalog.set_config(name, value, false) FROM (VALUES
+const SESSION_SETUP_SQL: &str = "SELECT pg_catalog.set_config(name, value, false) FROM (VALUES
   ('search_path', 'pg_catalog'), ('row_security', 'off'), ('default_transaction_read_only', 'on'),
   ('standard_conforming_strings', 'on'), ('quote_all_identifiers', 'off'), ('DateStyle', 'ISO'),
   ('IntervalStyle', 'postgres'), ('TimeZone', 'UTC'), ('extra_float_digits', '1'), ('bytea_output', 'hex'),
@@ -25,42 +25,42 @@ const SETUP: &str = "SELECT pg_catalog.set_config(name, value, false) FROM (VALU
   ('idle_session_timeout', '0'), ('transaction_timeout', '0'), ('client_connection_check_interval', '200')
   ) wanted (name, value) WHERE pg_catalog.current_setting(name, true) IS NOT NULL";
 /// With these the planner takes an index wherever one can answer.
-const BY_INDEX: &str =
+const PREFER_INDEX_SQL: &str =
     "SET enable_indexscan = on; SET enable_indexonlyscan = on; SET enable_seqscan = off;
   SET enable_bitmapscan = off; SET enable_sort = off; SET enable_incremental_sort = off";
 /// The longest time for which a statement of the application waits behind one of the comparison.
-const WATCH_EVERY: Duration = Duration::from_millis(100);
+const LOCK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A server that does not answer a second session for so long hangs.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pauses before a statement is repeated: after a conflict with replay, a lock, or a broken session.
 const RETRIES_MS: [u64; 5] = [50, 250, 1_000, 2_000, 4_000];
 const NO_PARAMETERS: [(&(dyn ToSql + Sync), Type); 0] = [];
 
 /// An open session.
-pub(in crate::postgres) trait Open: Send + Sync {
+pub(in crate::postgres) trait OpenSession: Send + Sync {
     fn client(&self) -> &Client;
 }
 
-impl Open for Link {
+impl OpenSession for SqlSession {
     fn client(&self) -> &Client {
-        Link::client(self)
+        SqlSession::client(self)
     }
 }
 
 /// Gives the role of comparisons its rights, in a server of this version. It may read each file anyway. One
 /// statement a line, for single mode.
-pub(in crate::postgres) fn rights(version: u32) -> String {
+pub(in crate::postgres) fn grant_privileges_sql(version: u32) -> String {
     let mut sql = format!(
-        "ALTER ROLE {REWIND} BYPASSRLS;\nDO $$ DECLARE it name; BEGIN FOR it IN SELECT datname FROM \
+        "ALTER ROLE {REWIND_ROLE} BYPASSRLS;\nDO $$ DECLARE it name; BEGIN FOR it IN SELECT datname FROM \
           pg_database \
-         WHERE datallowconn AND NOT has_database_privilege('{REWIND}', oid, 'CONNECT') LOOP \
-         EXECUTE format('GRANT CONNECT ON DATABASE %I TO {REWIND}', it); END LOOP; END $$;\n"
+         WHERE datallowconn AND NOT has_database_privilege('{REWIND_ROLE}', oid, 'CONNECT') LOOP \
+         EXECUTE format('GRANT CONNECT ON DATABASE %I TO {REWIND_ROLE}', it); END LOOP; END $$;\n"
     );
     if version >= 14 {
-        sql += &format!("GRANT pg_read_all_data TO {REWIND};\n");
+        sql += &format!("GRANT pg_read_all_data TO {REWIND_ROLE};\n");
     }
     if version >= 17 {
-        sql += &format!("ALTER ROLE {REWIND} SET event_triggers = off;\n");
+        sql += &format!("ALTER ROLE {REWIND_ROLE} SET event_triggers = off;\n");
     }
     sql
 }
@@ -73,7 +73,7 @@ fn code(error: &SqlError) -> Option<&SqlState> {
 }
 
 /// Whether the server says that its files are damaged or missing.
-pub(super) fn is_damage(error: &SqlError) -> bool {
+pub(super) fn is_corruption(error: &SqlError) -> bool {
     let (SqlError::Connect(source) | SqlError::Statement { source, .. }) = error else {
         return false;
     };
@@ -90,12 +90,12 @@ pub(super) fn is_damage(error: &SqlError) -> bool {
 }
 
 /// Whether the database was dropped meanwhile.
-pub(super) fn is_gone(error: &SqlError) -> bool {
+pub(super) fn is_database_dropped(error: &SqlError) -> bool {
     code(error) == Some(&SqlState::UNDEFINED_DATABASE)
 }
 
 /// Whether a relation was dropped meanwhile.
-pub(super) fn is_dropped(error: &SqlError) -> bool {
+pub(super) fn is_relation_dropped(error: &SqlError) -> bool {
     code(error) == Some(&SqlState::UNDEFINED_TABLE)
 }
 
@@ -104,12 +104,12 @@ pub(super) fn is_denied(error: &SqlError) -> bool {
 }
 
 /// An error for a report, with its way out.
-pub(super) fn explained(error: &SqlError, likeness: &Likeness) -> String {
-    let words = error.words();
+pub(super) fn explain_error(error: &SqlError, likeness: &ComparedCopyKind) -> String {
+    let words = error.server_message();
     match likeness {
         _ if !is_denied(error) => words,
-        Likeness::Site { .. } => format!("{words}: run `regent partitions add`"),
-        _ => format!("{words}: {REWIND} needs CONNECT, pg_read_all_data and BYPASSRLS"),
+        ComparedCopyKind::Site { .. } => format!("{words}: run `regent partitions add`"),
+        _ => format!("{words}: {REWIND_ROLE} needs CONNECT, pg_read_all_data and BYPASSRLS"),
     }
 }
 
@@ -124,7 +124,7 @@ fn is_transient(error: &SqlError) -> bool {
     match error {
         SqlError::Statement { source, .. } => {
             // The catalogs are read while other sessions drop objects.
-            let has_raced = || error.words().contains("cache lookup failed");
+            let has_raced = || error.server_message().contains("cache lookup failed");
             source.code().map_or(source.is_closed(), |code| passes.contains(code) || has_raced())
         }
         _ => false,
@@ -136,23 +136,23 @@ fn failed(source: tokio_postgres::Error) -> SqlError {
 }
 
 /// The session with one database of one server. It is opened at its first use.
-pub(super) struct Reader<'r> {
-    servers: &'r dyn Servers,
-    at: usize,
+pub(super) struct ComparisonReader<'r> {
+    servers: &'r dyn ComparedServers,
+    server_index: usize,
     database: String,
     /// With its process id.
-    session: Option<(Box<dyn Open>, i32)>,
+    session: Option<(Box<dyn OpenSession>, i32)>,
     /// A second session, which watches the first one during long statements.
-    watcher: Option<Box<dyn Open>>,
+    watcher: Option<Box<dyn OpenSession>>,
     /// Further settings of the session.
     settings: &'static str,
 }
 
-impl<'r> Reader<'r> {
-    pub fn new(servers: &'r dyn Servers, at: usize, database: &str) -> Self {
+impl<'r> ComparisonReader<'r> {
+    pub fn new(servers: &'r dyn ComparedServers, server_index: usize, database: &str) -> Self {
         Self {
             servers,
-            at,
+            server_index,
             database: database.to_owned(),
             session: None,
             watcher: None,
@@ -161,16 +161,19 @@ impl<'r> Reader<'r> {
     }
 
     /// Another session with the same database, whose statements read through indexes.
-    pub fn by_index(&self) -> Self {
-        Self { settings: BY_INDEX, ..Self::new(self.servers, self.at, &self.database) }
+    pub fn with_index_scans(&self) -> Self {
+        Self {
+            settings: PREFER_INDEX_SQL,
+            ..Self::new(self.servers, self.server_index, &self.database)
+        }
     }
 
-    async fn open(&self) -> Result<(Box<dyn Open>, i32), SqlError> {
-        let session = self.servers.open(self.at, &self.database).await?;
-        let role = self.servers.role(self.at).unwrap_or("NONE");
+    async fn open(&self) -> Result<(Box<dyn OpenSession>, i32), SqlError> {
+        let session = self.servers.open(self.server_index, &self.database).await?;
+        let role = self.servers.role(self.server_index).unwrap_or("NONE");
         session
             .client()
-            .batch_execute(&format!("{SETUP}; SET ROLE {role}; {}", self.settings))
+            .batch_execute(&format!("{SESSION_SETUP_SQL}; SET ROLE {role}; {}", self.settings))
             .await
             .map_err(failed)?;
         let rows = session.client().query_typed("SELECT pg_backend_pid() AS pid", &[]).await;
@@ -179,7 +182,7 @@ impl<'r> Reader<'r> {
     }
 
     /// Passes each row of a statement to `take`, in one attempt.
-    pub async fn each(
+    pub async fn for_each_row(
         &mut self,
         sql: &str,
         mut take: impl FnMut(Row) + Send,
@@ -198,7 +201,7 @@ impl<'r> Reader<'r> {
         };
         let done = tokio::select! {
             done = read => done.map_err(failed),
-            () = self.watch(pid) => return Err(SqlError::TimedOut("run a comparison query")),
+            () = self.cancel_when_blocking(pid) => return Err(SqlError::TimedOut("run a comparison query")),
         };
         self.session = Some((session, pid));
         done
@@ -206,37 +209,37 @@ impl<'r> Reader<'r> {
 
     /// Cancels the running statement when another session waits for its lock. Commits would queue behind that
     /// session. Returns only if the server hangs.
-    async fn watch(&mut self, pid: i32) {
+    async fn cancel_when_blocking(&mut self, pid: i32) {
         let sql = format!(
             "SELECT pg_catalog.pg_cancel_backend({pid}) FROM pg_catalog.pg_locks
              WHERE NOT granted AND {pid} OPERATOR(pg_catalog.=) ANY (pg_catalog.pg_blocking_pids(pid)) \
                LIMIT 1"
         );
         loop {
-            sleep(WATCH_EVERY).await;
-            let look = async {
+            sleep(LOCK_CHECK_INTERVAL).await;
+            let check_locks = async {
                 let watcher = match self.watcher.take() {
                     Some(watcher) => watcher,
-                    None => self.servers.open(self.at, &self.database).await.ok()?,
+                    None => self.servers.open(self.server_index, &self.database).await.ok()?,
                 };
                 watcher.client().batch_execute(&sql).await.ok()?;
                 Some(watcher)
             };
-            match timeout(ANSWERS_WITHIN, look).await {
+            match timeout(HANG_TIMEOUT, check_locks).await {
                 Ok(Some(watcher)) => self.watcher = Some(watcher),
                 // The server may have no connection left.
-                Ok(None) => sleep(WATCH_EVERY * 10).await,
+                Ok(None) => sleep(LOCK_CHECK_INTERVAL * 10).await,
                 Err(_) => return,
             }
         }
     }
 
     /// The rows of a statement. It is repeated after an error that passes.
-    pub async fn ask(&mut self, sql: &str) -> Result<Vec<Row>, SqlError> {
+    pub async fn query(&mut self, sql: &str) -> Result<Vec<Row>, SqlError> {
         let mut pauses = RETRIES_MS.into_iter();
         loop {
             let mut rows = Vec::new();
-            match (self.each(sql, |row| rows.push(row)).await, pauses.next()) {
+            match (self.for_each_row(sql, |row| rows.push(row)).await, pauses.next()) {
                 (Err(error), Some(ms)) if is_transient(&error) => {
                     sleep(Duration::from_millis(ms)).await
                 }
@@ -246,7 +249,7 @@ impl<'r> Reader<'r> {
     }
 
     /// The one row of a statement.
-    pub async fn one(&mut self, sql: &str) -> Result<Row, SqlError> {
-        self.ask(sql).await?.pop().ok_or(SqlError::Hidden("a row"))
+    pub async fn query_one(&mut self, sql: &str) -> Result<Row, SqlError> {
+        self.query(sql).await?.pop().ok_or(SqlError::Hidden("a row"))
     }
 }

@@ -6,20 +6,20 @@
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-use regent_core::verify::Aspect;
+use regent_core::verify::DatabaseAspect;
 
-use super::sequences::Sequence;
-use super::tables::Table;
+use super::sequences::ComparedSequence;
+use super::tables::ComparedTable;
 use super::{Comparison, SOURCE};
 use crate::error::SqlError;
 use crate::postgres::connection::link::get;
 
 /// A report names so many objects of a record.
-const NAMED: usize = 10;
+const MAX_LISTED_CHANGES: usize = 10;
 
 /// How much a record has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::postgres) enum Extent {
+pub(in crate::postgres) enum DataHashExtent {
     Catalogs,
     /// Also the values of sequences.
     Sequences,
@@ -28,8 +28,8 @@ pub(in crate::postgres) enum Extent {
 }
 
 /// The hash of each object's value, by the hash of its name.
-pub(in crate::postgres) struct Record {
-    extent: Extent,
+pub(in crate::postgres) struct RecordedDataHashes {
+    extent: DataHashExtent,
     objects: HashMap<u64, u64>,
 }
 
@@ -40,18 +40,22 @@ fn hash(value: impl Hash) -> u64 {
 }
 
 /// A later version may have a name as a keyword, and then quotes it.
-fn key(aspect: Aspect, name: &str) -> u64 {
+fn object_key(aspect: DatabaseAspect, name: &str) -> u64 {
     hash((aspect.as_str(), name.replace('"', "")))
 }
 
-type Take<'t> = &'t mut (dyn FnMut(Aspect, String, u64) + Send);
+type ObjectVisitor<'t> = &'t mut (dyn FnMut(DatabaseAspect, String, u64) + Send);
 
 impl Comparison<'_> {
     /// Passes each object of the source on, with the hash of its value.
-    async fn read_all(&mut self, extent: Extent, take: Take<'_>) -> Result<(), SqlError> {
+    async fn read_all(
+        &mut self,
+        extent: DataHashExtent,
+        take: ObjectVisitor<'_>,
+    ) -> Result<(), SqlError> {
         for database in self.databases().await? {
-            if !self.enter(&database).await {
-                self.readers[SOURCE].ask("SELECT").await?;
+            if !self.enter_database(&database).await {
+                self.readers[SOURCE].query("SELECT").await?;
             }
             for listing in self.catalog_listings().await {
                 let entry = |row: tokio_postgres::Row| {
@@ -62,38 +66,50 @@ impl Comparison<'_> {
                         hash(get::<i64>(&row, "hash").ok()),
                     );
                 };
-                self.readers[SOURCE].each(&listing.rows("true"), entry).await?;
+                self.readers[SOURCE].for_each_row(&listing.rows_sql("true"), entry).await?;
             }
-            let mut after = (extent >= Extent::Sequences).then_some(0);
+            let mut after = (extent >= DataHashExtent::Sequences).then_some(0);
             while let Some(oid) = after {
-                let page = Sequence::page(&mut self.readers[SOURCE], oid).await?;
+                let page = ComparedSequence::next_batch(&mut self.readers[SOURCE], oid).await?;
                 after = page.last().map(|it| it.oid);
                 if after.is_some() {
-                    let values = Sequence::next_values(&mut self.readers[SOURCE], &page).await?;
+                    let values =
+                        ComparedSequence::next_values(&mut self.readers[SOURCE], &page).await?;
                     for (it, next) in page.iter().zip(values) {
                         take(
-                            Aspect::Sequences,
+                            DatabaseAspect::Sequences,
                             format!("{database}: the value of {}", it.name),
                             hash(next),
                         );
                     }
                 }
             }
-            let mut after = (extent == Extent::Rows).then_some(0);
+            let mut after = (extent == DataHashExtent::Rows).then_some(0);
             while let Some(oid) = after {
-                let page =
-                    Table::page(&mut self.readers[SOURCE], self.likeness.tables(), oid).await?;
+                let page = ComparedTable::next_batch(
+                    &mut self.readers[SOURCE],
+                    self.copy_kind.table_condition(),
+                    oid,
+                )
+                .await?;
                 after = page.last().map(|it| it.oid);
                 for table in page {
-                    (self.progress)(format!("reading the rows: {}", self.named(&table.name)));
-                    let row = self.readers[SOURCE].one(&table.sums()).await?;
+                    (self.progress)(format!(
+                        "reading the rows: {}",
+                        self.qualified_name(&table.name)
+                    ));
+                    let row = self.readers[SOURCE].query_one(&table.checksum_sql()).await?;
                     let (count, sum) =
                         (get::<i64>(&row, "count")?, get::<Option<String>>(&row, "sum")?);
                     if !table.is_large_objects() {
                         self.findings.table_count += 1;
                         self.findings.row_count += count.unsigned_abs();
                     }
-                    take(Aspect::Rows, self.named(&table.name), hash((count, sum)));
+                    take(
+                        DatabaseAspect::Rows,
+                        self.qualified_name(&table.name),
+                        hash((count, sum)),
+                    );
                 }
             }
         }
@@ -101,22 +117,28 @@ impl Comparison<'_> {
     }
 
     /// Records the source.
-    pub async fn record(&mut self, extent: Extent) -> Result<Record, SqlError> {
+    pub async fn record_hashes(
+        &mut self,
+        extent: DataHashExtent,
+    ) -> Result<RecordedDataHashes, SqlError> {
         let mut objects = HashMap::new();
         self.read_all(extent, &mut |aspect, name, value| {
-            _ = objects.insert(key(aspect, &name), value)
+            _ = objects.insert(object_key(aspect, &name), value)
         })
         .await?;
-        Ok(Record { extent, objects })
+        Ok(RecordedDataHashes { extent, objects })
     }
 
     /// The ways in which the source is not as in the record, one sentence each.
-    pub async fn changes_since(&mut self, record: &Record) -> Result<Vec<String>, SqlError> {
+    pub async fn changes_since(
+        &mut self,
+        record: &RecordedDataHashes,
+    ) -> Result<Vec<String>, SqlError> {
         let (mut changes, mut found) = (Vec::new(), 0);
-        let mut take = |aspect: Aspect, name: String, value| {
-            let known = record.objects.get(&key(aspect, &name));
+        let mut take = |aspect: DatabaseAspect, name: String, value| {
+            let known = record.objects.get(&object_key(aspect, &name));
             found += usize::from(known.is_some());
-            if known != Some(&value) && changes.len() < NAMED {
+            if known != Some(&value) && changes.len() < MAX_LISTED_CHANGES {
                 let how = if known.is_some() { "has changed" } else { "is new" };
                 changes.push(format!("{name} {how} ({})", aspect.as_str()));
             }

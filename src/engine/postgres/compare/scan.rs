@@ -10,110 +10,114 @@ use futures::future::join_all;
 use tokio::time::Instant;
 use tokio_postgres::Row;
 
-use super::listing::{self, BUCKETS, Column, Key, Listing, Split};
-use super::settle::{Outcome, States, states};
-use super::{Comparison, SOURCE, Trouble};
+use super::listing::{self, BUCKETS, KeyColumn, RowKey, RowListing, RowSplit};
+use super::recheck::{RecheckOutcome, RowStates, parse_row_states};
+use super::{Comparison, ComparisonFailure, SOURCE};
 use crate::postgres::connection::link::get;
 
 /// A part with more rows is divided before it is listed. This bounds the agent's memory.
-const LISTED_ROWS: i64 = 4_096;
+const MAX_LISTED_ROWS: i64 = 4_096;
 /// Each statement on buckets reads all rows, so more of them are listed at once.
 const LISTED_BUCKET_ROWS: i64 = 65_536;
 /// The first and the largest size of a part, in pages and in rows.
-const PAGES: (i64, i64) = (128, 4_096);
-const ROWS: (i64, i64) = (LISTED_ROWS, 262_144);
+const PART_PAGES_RANGE: (i64, i64) = (128, 4_096);
+const PART_ROWS_RANGE: (i64, i64) = (MAX_LISTED_ROWS, 262_144);
 /// A part grows while its statement is faster than this. A migration may wait so long for the table's lock.
-const QUICK: Duration = Duration::from_millis(50);
+const TARGET_STATEMENT_TIME: Duration = Duration::from_millis(50);
 /// With so many suspects the scan stops to settle them.
-const SUSPECTS: usize = 2_000;
+const MAX_PENDING_SUSPECTS: usize = 2_000;
 /// The scan of a table ends for a copy that has so many differences.
-pub(super) const ENOUGH: usize = 1_000;
+pub(super) const MAX_TABLE_DIFFERENCES: usize = 1_000;
 
 /// One scan of a listing.
-pub(super) struct Scan<'s> {
-    pub listing: &'s Listing,
+pub(super) struct ListingScan<'s> {
+    pub listing: &'s RowListing,
     /// The copies that still take part.
     pub copies: Vec<usize>,
-    pub suspects: BTreeMap<usize, BTreeSet<Key>>,
-    pub outcomes: BTreeMap<usize, Outcome>,
-    pub troubles: Vec<Trouble>,
+    pub suspects: BTreeMap<usize, BTreeSet<RowKey>>,
+    pub outcomes: BTreeMap<usize, RecheckOutcome>,
+    pub failures: Vec<ComparisonFailure>,
     pub row_count: u64,
     /// A copy sorts the keys in another order, so the scan has ended early.
     pub is_misordered: bool,
 }
 
 /// The count and the sum of a part.
-type Sums = (i64, String);
+type PartChecksum = (i64, String);
 
-fn sums(at: usize, row: &Row) -> Result<Sums, Trouble> {
+fn parse_checksum(at: usize, row: &Row) -> Result<PartChecksum, ComparisonFailure> {
     let both = get(row, "count").and_then(|count| Ok((count, get(row, "sum")?)));
-    both.map_err(|error| Trouble::Sql(at, error))
+    both.map_err(|error| ComparisonFailure::Sql(at, error))
 }
 
 /// The next size of a part that was equal.
-fn adapted(size: i64, took: Duration, most: i64) -> i64 {
+fn next_part_size(size: i64, took: Duration, most: i64) -> i64 {
     match took {
-        _ if took < QUICK => (size * 2).min(most),
-        _ if took > QUICK * 8 => (size / 2).max(1),
+        _ if took < TARGET_STATEMENT_TIME => (size * 2).min(most),
+        _ if took > TARGET_STATEMENT_TIME * 8 => (size / 2).max(1),
         _ => size,
     }
 }
 
-impl<'s> Scan<'s> {
-    pub fn new(listing: &'s Listing, copies: Vec<usize>) -> Self {
-        let (suspects, outcomes, troubles) = Default::default();
-        Self { listing, copies, suspects, outcomes, troubles, row_count: 0, is_misordered: false }
+impl<'s> ListingScan<'s> {
+    pub fn new(listing: &'s RowListing, copies: Vec<usize>) -> Self {
+        let (suspects, outcomes, failures) = Default::default();
+        Self { listing, copies, suspects, outcomes, failures, row_count: 0, is_misordered: false }
     }
 
     /// The copies that still take part, and have shown no difference.
-    pub fn alike(&self) -> Vec<usize> {
+    pub fn matching_copies(&self) -> Vec<usize> {
         let differs = |at| self.outcomes.get(at).is_some_and(|it| !it.differing.is_empty());
         self.copies.iter().filter(|at| !differs(at)).copied().collect()
     }
 
     /// Takes over the findings of a scan of another part of the same table.
-    pub fn absorb(&mut self, other: Scan<'_>) {
+    pub fn merge(&mut self, other: ListingScan<'_>) {
         for (at, outcome) in other.outcomes {
             self.outcomes.entry(at).or_default().add(outcome);
         }
-        other.troubles.into_iter().for_each(|trouble| self.drop_out(trouble));
+        other.failures.into_iter().for_each(|trouble| self.drop_out(trouble));
     }
 
     /// A copy with trouble takes no more part. Trouble of the source ends the scan.
-    pub fn drop_out(&mut self, trouble: Trouble) {
-        let (Trouble::Sql(at, _) | Trouble::Behind(at, _)) = trouble;
+    pub fn drop_out(&mut self, trouble: ComparisonFailure) {
+        let (ComparisonFailure::Sql(at, _) | ComparisonFailure::Behind(at, _)) = trouble;
         self.copies.retain(|copy| *copy != at && at != SOURCE);
-        self.troubles.push(trouble);
+        self.failures.push(trouble);
     }
 }
 
 impl Comparison<'_> {
     /// Compares a listing with these copies.
-    pub(super) async fn scan<'s>(&mut self, listing: &'s Listing, copies: Vec<usize>) -> Scan<'s> {
-        let mut scan = Scan::new(listing, copies);
+    pub(super) async fn scan<'s>(
+        &mut self,
+        listing: &'s RowListing,
+        copies: Vec<usize>,
+    ) -> ListingScan<'s> {
+        let mut scan = ListingScan::new(listing, copies);
         let done = match &listing.split {
-            Split::Pages { table, .. } => self.by_pages(&mut scan, table).await,
-            Split::Keys(columns) => self.by_keys(&mut scan, columns).await,
-            Split::Buckets(key) => self.by_buckets(&mut scan, key).await,
+            RowSplit::Pages { table, .. } => self.scan_by_pages(&mut scan, table).await,
+            RowSplit::Keys(columns) => self.scan_by_keys(&mut scan, columns).await,
+            RowSplit::Buckets(key) => self.scan_by_buckets(&mut scan, key).await,
         };
         match done {
-            Ok(()) => self.settle_all(&mut scan).await,
+            Ok(()) => self.recheck_suspects(&mut scan).await,
             Err(trouble) => scan.drop_out(trouble),
         }
         scan
     }
 
     /// Runs a statement on the source and on these copies at the same time.
-    async fn ask_all(
+    async fn query_all(
         &mut self,
-        scan: &mut Scan<'_>,
+        scan: &mut ListingScan<'_>,
         copies: &[usize],
         sql: &str,
-    ) -> Result<(Vec<Row>, Vec<(usize, Vec<Row>)>), Trouble> {
+    ) -> Result<(Vec<Row>, Vec<(usize, Vec<Row>)>), ComparisonFailure> {
         let mut asked = Vec::new();
         for (at, reader) in self.readers.iter_mut().enumerate() {
             if at == SOURCE || copies.contains(&at) {
-                asked.push(async move { (at, reader.ask(sql).await) });
+                asked.push(async move { (at, reader.query(sql).await) });
             }
         }
         let (mut source, mut others) = (Vec::new(), Vec::new());
@@ -121,100 +125,110 @@ impl Comparison<'_> {
             match answer {
                 Ok(rows) if at == SOURCE => source = rows,
                 Ok(rows) => others.push((at, rows)),
-                Err(error) if at == SOURCE => return Err(Trouble::Sql(at, error)),
-                Err(error) => scan.drop_out(Trouble::Sql(at, error)),
+                Err(error) if at == SOURCE => return Err(ComparisonFailure::Sql(at, error)),
+                Err(error) => scan.drop_out(ComparisonFailure::Sql(at, error)),
             }
         }
         Ok((source, others))
     }
 
     /// The row of each server for one part, the source's first, and the copies whose sums differ.
-    async fn part(
+    async fn compare_part(
         &mut self,
-        scan: &mut Scan<'_>,
+        scan: &mut ListingScan<'_>,
         sql: &str,
-    ) -> Result<(Vec<Row>, Vec<usize>), Trouble> {
-        let (mut rows, others) = self.ask_all(scan, &scan.copies.clone(), sql).await?;
-        let (own, mut differing) = (sums(SOURCE, &rows[0])?, Vec::new());
+    ) -> Result<(Vec<Row>, Vec<usize>), ComparisonFailure> {
+        let (mut rows, others) = self.query_all(scan, &scan.copies.clone(), sql).await?;
+        let (own, mut differing) = (parse_checksum(SOURCE, &rows[0])?, Vec::new());
         for (at, theirs) in others {
-            differing.extend((sums(at, &theirs[0])? != own).then_some(at));
+            differing.extend((parse_checksum(at, &theirs[0])? != own).then_some(at));
             rows.extend(theirs);
         }
         Ok((rows, differing))
     }
 
     /// Notes the rows that are not the same in a part. Returns the length of the longest list.
-    async fn list(
+    async fn collect_suspects(
         &mut self,
-        scan: &mut Scan<'_>,
+        scan: &mut ListingScan<'_>,
         copies: &[usize],
         sql: &str,
-    ) -> Result<usize, Trouble> {
+    ) -> Result<usize, ComparisonFailure> {
         if copies.is_empty() {
             return Ok(0);
         }
-        let (own, others) = self.ask_all(scan, copies, sql).await?;
-        let (own, mut longest) = (states(SOURCE, &own)?, 0);
+        let (own, others) = self.query_all(scan, copies, sql).await?;
+        let (own, mut longest) = (parse_row_states(SOURCE, &own)?, 0);
         for (at, rows) in others {
-            let theirs = states(at, &rows)?;
-            let hash = |all: &States, key: &Key| all.get(key).map(|it| it.hash);
+            let theirs = parse_row_states(at, &rows)?;
+            let hash = |all: &RowStates, key: &RowKey| all.get(key).map(|it| it.hash);
             let keys = own.keys().chain(theirs.keys());
             let odd = keys.filter(|key| hash(&own, key) != hash(&theirs, key));
             scan.suspects.entry(at).or_default().extend(odd.cloned());
             longest = longest.max(rows.len());
         }
-        if scan.suspects.values().any(|keys| keys.len() >= SUSPECTS) {
-            self.settle_all(scan).await;
+        if scan.suspects.values().any(|keys| keys.len() >= MAX_PENDING_SUSPECTS) {
+            self.recheck_suspects(scan).await;
         }
         Ok(longest)
     }
 
-    async fn count(&mut self, scan: &mut Scan<'_>, rows: i64, bytes: i64) {
+    async fn record_progress(&mut self, scan: &mut ListingScan<'_>, rows: i64, bytes: i64) {
         scan.row_count += rows.unsigned_abs();
         if !scan.listing.object.is_empty() {
             let (count, table) = (self.findings.row_count + scan.row_count, &scan.listing.object);
             let done = self.findings.table_count;
             (self.progress)(format!(
                 "comparing {}: {done} tables and {count} rows so far",
-                self.named(table)
+                self.qualified_name(table)
             ));
         }
-        self.pace(bytes).await;
+        self.apply_rate_limit(bytes).await;
     }
 
-    async fn by_pages(&mut self, scan: &mut Scan<'_>, table: &str) -> Result<(), Trouble> {
-        let (listing, mut first, mut size, mut end) = (scan.listing, 0, PAGES.0, None);
+    async fn scan_by_pages(
+        &mut self,
+        scan: &mut ListingScan<'_>,
+        table: &str,
+    ) -> Result<(), ComparisonFailure> {
+        let (listing, mut first, mut size, mut end) = (scan.listing, 0, PART_PAGES_RANGE.0, None);
         while !scan.copies.is_empty() && end.is_none_or(|end| first < end) {
             let range = format!("ctid >= '({first},0)' AND ctid < '({},0)'", first + size);
             let sql = format!(
                 "SELECT {}, pg_relation_size({table}) / current_setting('block_size')::int AS pages
                  FROM {} WHERE {range}",
-                listing.sums(),
+                listing.checksum_columns(),
                 listing.from
             );
             let begun = Instant::now();
-            let (rows, differing) = self.part(scan, &sql).await?;
+            let (rows, differing) = self.compare_part(scan, &sql).await?;
             let number = |row: &Row, column| get::<i64>(row, column).unwrap_or(0);
             let most = |column| rows.iter().map(|row| number(row, column)).max().unwrap_or(0);
             // Rows in later pages were written after the comparison began.
             let end = *end.get_or_insert(most("pages"));
-            if !differing.is_empty() && most("count") > LISTED_ROWS && size > 1 {
+            if !differing.is_empty() && most("count") > MAX_LISTED_ROWS && size > 1 {
                 size = (size / 8).max(1);
                 continue;
             }
-            let (pages, next) = (size.min(end - first), adapted(size, begun.elapsed(), PAGES.1));
-            self.list(scan, &differing, &listing.rows(&range)).await?;
-            self.count(scan, number(&rows[0], "count"), most("bytes").max(pages * 8_192)).await;
+            let (pages, next) =
+                (size.min(end - first), next_part_size(size, begun.elapsed(), PART_PAGES_RANGE.1));
+            self.collect_suspects(scan, &differing, &listing.rows_sql(&range)).await?;
+            self.record_progress(scan, number(&rows[0], "count"), most("bytes").max(pages * 8_192))
+                .await;
             (first, size) = (first + size, next);
         }
         Ok(())
     }
 
     /// Each server sums its next rows in the order of the key. If the sums are equal, so are the last keys.
-    async fn by_keys(&mut self, scan: &mut Scan<'_>, columns: &[Column]) -> Result<(), Trouble> {
-        let (listing, order) = (scan.listing, listing::names(columns));
-        let (from, key) = (&listing.from, listing::texts(columns));
-        let (mut after, mut size, mut repeats) = ("true".to_owned(), ROWS.0, 0..3);
+    async fn scan_by_keys(
+        &mut self,
+        scan: &mut ListingScan<'_>,
+        columns: &[KeyColumn],
+    ) -> Result<(), ComparisonFailure> {
+        let (listing, order) = (scan.listing, listing::column_list(columns));
+        let (from, key) = (&listing.from, listing::key_sql(columns));
+        let (mut after, mut size, mut repeats) = ("true".to_owned(), PART_ROWS_RANGE.0, 0..3);
         while !scan.copies.is_empty() {
             let (hash, bytes) = (&listing.hash, &listing.bytes);
             let sql = format!(
@@ -228,19 +242,23 @@ impl Comparison<'_> {
                 qualified(columns)
             );
             let begun = Instant::now();
-            let (rows, differing) = self.part(scan, &sql).await?;
-            if !differing.is_empty() && size > LISTED_ROWS {
-                size = (size / 8).max(LISTED_ROWS);
+            let (rows, differing) = self.compare_part(scan, &sql).await?;
+            if !differing.is_empty() && size > MAX_LISTED_ROWS {
+                size = (size / 8).max(MAX_LISTED_ROWS);
                 continue;
             }
-            let next = adapted(size, begun.elapsed(), ROWS.1);
-            let last: Option<Key> = get(&rows[0], "last").map_err(|it| Trouble::Sql(SOURCE, it))?;
-            let before =
-                last.as_ref().map_or("true".to_owned(), |last| listing::up_to(columns, last));
-            let limit = 4 * LISTED_ROWS;
+            let next = next_part_size(size, begun.elapsed(), PART_ROWS_RANGE.1);
+            let last: Option<RowKey> =
+                get(&rows[0], "last").map_err(|it| ComparisonFailure::Sql(SOURCE, it))?;
+            let before = last
+                .as_ref()
+                .map_or("true".to_owned(), |last| listing::key_up_to_sql(columns, last));
+            let limit = 4 * MAX_LISTED_ROWS;
             let range =
                 format!("{after} AND {before} ORDER BY {} LIMIT {limit}", qualified(columns));
-            if self.list(scan, &differing, &listing.rows(&range)).await? as i64 == limit {
+            if self.collect_suspects(scan, &differing, &listing.rows_sql(&range)).await? as i64
+                == limit
+            {
                 // A copy has far more rows here. They were settled, so it has dropped out or caught up.
                 if repeats.next().is_some() {
                     continue;
@@ -249,26 +267,35 @@ impl Comparison<'_> {
                 break;
             }
             let number = |column| get::<i64>(&rows[0], column).unwrap_or(0);
-            self.count(scan, number("count"), number("bytes")).await;
+            self.record_progress(scan, number("count"), number("bytes")).await;
             let Some(last) = last else { break };
-            (after, size) = (listing::after(columns, &last), next);
+            (after, size) = (listing::key_after_sql(columns, &last), next);
         }
         Ok(())
     }
 
-    async fn by_buckets(&mut self, scan: &mut Scan<'_>, key: &str) -> Result<(), Trouble> {
+    async fn scan_by_buckets(
+        &mut self,
+        scan: &mut ListingScan<'_>,
+        key: &str,
+    ) -> Result<(), ComparisonFailure> {
         let (listing, bucket) = (scan.listing, format!("({key} & {})", BUCKETS - 1));
         let sql = format!(
             "SELECT {bucket} AS bucket, {} FROM {} GROUP BY 1",
-            listing.sums(),
+            listing.checksum_columns(),
             listing.from
         );
         // The buckets that have differed in each pass, with their rows.
         let mut odd: Option<BTreeMap<i64, i64>> = None;
         for _ in 0..3 {
-            let (own, others) = self.ask_all(scan, &scan.copies.clone(), &sql).await?;
+            let (own, others) = self.query_all(scan, &scan.copies.clone(), &sql).await?;
             let total = |column| own.iter().map(|row| get::<i64>(row, column).unwrap_or(0)).sum();
-            self.count(scan, if odd.is_none() { total("count") } else { 0 }, total("bytes")).await;
+            self.record_progress(
+                scan,
+                if odd.is_none() { total("count") } else { 0 },
+                total("bytes"),
+            )
+            .await;
             let (own, mut now) = (buckets(SOURCE, &own)?, BTreeMap::new());
             for (at, rows) in others {
                 let theirs = buckets(at, &rows)?;
@@ -291,19 +318,20 @@ impl Comparison<'_> {
                 some.push(bucket.to_string());
                 count += more;
             }
-            let sql = listing.rows(&format!("{bucket} = ANY ('{{{}}}'::int8[])", some.join(",")));
-            self.list(scan, &scan.copies.clone(), &sql).await?;
+            let sql =
+                listing.rows_sql(&format!("{bucket} = ANY ('{{{}}}'::int8[])", some.join(",")));
+            self.collect_suspects(scan, &scan.copies.clone(), &sql).await?;
         }
         Ok(())
     }
 }
 
 /// A bare name in `ORDER BY` would mean a column of the result, such as `key` or `hash`.
-fn qualified(columns: &[Column]) -> String {
+fn qualified(columns: &[KeyColumn]) -> String {
     columns.iter().map(|it| format!("t.{}", it.name)).collect::<Vec<_>>().join(", ")
 }
 
-fn buckets(at: usize, rows: &[Row]) -> Result<BTreeMap<i64, Sums>, Trouble> {
-    let bucket = |row| get(row, "bucket").map_err(|error| Trouble::Sql(at, error));
-    rows.iter().map(|row| Ok((bucket(row)?, sums(at, row)?))).collect()
+fn buckets(at: usize, rows: &[Row]) -> Result<BTreeMap<i64, PartChecksum>, ComparisonFailure> {
+    let bucket = |row| get(row, "bucket").map_err(|error| ComparisonFailure::Sql(at, error));
+    rows.iter().map(|row| Ok((bucket(row)?, parse_checksum(at, row)?))).collect()
 }

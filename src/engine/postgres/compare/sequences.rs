@@ -2,48 +2,54 @@
 
 use std::time::Duration;
 
-use regent_core::verify::Aspect;
+use regent_core::verify::DatabaseAspect;
 
-use super::reader::{Reader, is_dropped};
-use super::{Comparison, Likeness, SOURCE, Trouble};
+use super::reader::{ComparisonReader, is_relation_dropped};
+use super::{ComparedCopyKind, Comparison, ComparisonFailure, SOURCE};
 use crate::error::SqlError;
 use crate::postgres::connection::link::get;
 
 /// So many sequences are read in one statement, which locks each of them.
-const PAGE: usize = 200;
+const BATCH_SIZE: usize = 200;
 /// The pause before each look. A sequence differs if it does so in all of them.
 const ROUNDS_MS: [u64; 3] = [0, 50, 300];
 
 /// A sequence of the source.
 #[derive(Clone)]
-pub(super) struct Sequence {
+pub(super) struct ComparedSequence {
     pub oid: u32,
     pub name: String,
     step: i64,
 }
 
-impl Sequence {
+impl ComparedSequence {
     /// The next sequences after the one with the number `after`.
-    pub async fn page(reader: &mut Reader<'_>, after: u32) -> Result<Vec<Self>, SqlError> {
+    pub async fn next_batch(
+        reader: &mut ComparisonReader<'_>,
+        after: u32,
+    ) -> Result<Vec<Self>, SqlError> {
         let sql = format!(
             "SELECT c.oid, format('%I.%I', nspname, relname) AS name, seqincrement AS step FROM pg_sequence
              JOIN pg_class c ON c.oid = seqrelid JOIN pg_namespace n ON n.oid = relnamespace
-             WHERE relpersistence = 'p' AND nspname <> 'regent' AND c.oid > {after} ORDER BY 1 LIMIT {PAGE}"
+             WHERE relpersistence = 'p' AND nspname <> 'regent' AND c.oid > {after} ORDER BY 1 LIMIT {BATCH_SIZE}"
         );
         let one = |row| {
             Ok(Self { oid: get(row, "oid")?, name: get(row, "name")?, step: get(row, "step")? })
         };
-        reader.ask(&sql).await?.iter().map(one).collect()
+        reader.query(&sql).await?.iter().map(one).collect()
     }
 
     /// The number that each sequence would draw next.
-    pub async fn next_values(reader: &mut Reader<'_>, all: &[Self]) -> Result<Vec<i128>, SqlError> {
+    pub async fn next_values(
+        reader: &mut ComparisonReader<'_>,
+        all: &[Self],
+    ) -> Result<Vec<i128>, SqlError> {
         Self::values(reader, all, false).await
     }
 
     /// With `as_logged`, the numbers that the server has logged in advance count as drawn.
     async fn values(
-        reader: &mut Reader<'_>,
+        reader: &mut ComparisonReader<'_>,
         all: &[Self],
         as_logged: bool,
     ) -> Result<Vec<i128>, SqlError> {
@@ -51,7 +57,7 @@ impl Sequence {
             format!("SELECT {at}, last_value, is_called, log_cnt FROM {}", it.name)
         };
         let sql = all.iter().enumerate().map(one).collect::<Vec<_>>().join(" UNION ALL ");
-        let rows = reader.ask(&format!("{sql} ORDER BY 1")).await?;
+        let rows = reader.query(&format!("{sql} ORDER BY 1")).await?;
         let next = |(row, it): (_, &Self)| {
             let step = if get(row, "is_called")? { it.step } else { 0 };
             let ahead = i128::from(get::<i64>(row, "log_cnt")?)
@@ -69,19 +75,25 @@ impl Sequence {
 
 impl Comparison<'_> {
     /// Compares the values of the sequences of the present database.
-    pub async fn sequences(&mut self) {
-        if matches!(self.likeness, Likeness::Site { .. }) {
-            return self.remainders().await;
+    pub async fn compare_sequences(&mut self) {
+        if matches!(self.copy_kind, ComparedCopyKind::Site { .. }) {
+            return self.check_site_sequences().await;
         }
         for at in self.copies.clone() {
-            match self.sequences_of(at).await {
+            match self.differing_sequences(at).await {
                 Ok(all) => all.into_iter().for_each(|(name, detail)| {
-                    let object = self.named(&format!("sequence {name}"));
-                    self.differ(at, Aspect::Sequences, object, detail, Vec::new());
+                    let object = self.qualified_name(&format!("sequence {name}"));
+                    self.record_difference(
+                        at,
+                        DatabaseAspect::Sequences,
+                        object,
+                        detail,
+                        Vec::new(),
+                    );
                 }),
                 Err(trouble) => {
-                    let is_of_source = matches!(trouble, Trouble::Sql(SOURCE, _));
-                    self.fail("sequence", trouble);
+                    let is_of_source = matches!(trouble, ComparisonFailure::Sql(SOURCE, _));
+                    self.record_failure("sequence", trouble);
                     if is_of_source {
                         return;
                     }
@@ -91,15 +103,21 @@ impl Comparison<'_> {
     }
 
     /// `None` for a sequence that the server does not have. The catalogs show whether that is a difference.
-    async fn values(&mut self, at: usize, all: &[Sequence]) -> Result<Vec<Option<i128>>, Trouble> {
+    async fn sequence_values(
+        &mut self,
+        at: usize,
+        all: &[ComparedSequence],
+    ) -> Result<Vec<Option<i128>>, ComparisonFailure> {
         let (mut parts, mut values) = (vec![all], Vec::new());
         // A former primary keeps its exact value, while its successor has only the logged one. The successor
         // has drawn none of the numbers between them, and its first draw reaches the standby through the WAL.
-        let as_logged = at != SOURCE && matches!(self.likeness, Likeness::Physical);
+        let as_logged = at != SOURCE && matches!(self.copy_kind, ComparedCopyKind::Physical);
         while let Some(part) = parts.pop() {
-            match Sequence::values(&mut self.readers[at], part, as_logged).await {
+            match ComparedSequence::values(&mut self.readers[at], part, as_logged).await {
                 Ok(some) => values.extend(some.into_iter().map(Some)),
-                Err(error) if !is_dropped(&error) => return Err(Trouble::Sql(at, error)),
+                Err(error) if !is_relation_dropped(&error) => {
+                    return Err(ComparisonFailure::Sql(at, error));
+                }
                 Err(_) if part.len() == 1 => values.push(None),
                 Err(_) => parts.extend(part.chunks(1).rev()),
             }
@@ -109,11 +127,14 @@ impl Comparison<'_> {
 
     /// A standby is ahead by the numbers that the primary has logged in advance. An upgraded copy must be
     /// exact.
-    async fn sequences_of(&mut self, at: usize) -> Result<Vec<(String, String)>, Trouble> {
+    async fn differing_sequences(
+        &mut self,
+        at: usize,
+    ) -> Result<Vec<(String, String)>, ComparisonFailure> {
         let (mut after, mut found) = (0, Vec::new());
         loop {
-            let page = Sequence::page(&mut self.readers[SOURCE], after).await;
-            let mut open = page.map_err(|error| Trouble::Sql(SOURCE, error))?;
+            let page = ComparedSequence::next_batch(&mut self.readers[SOURCE], after).await;
+            let mut open = page.map_err(|error| ComparisonFailure::Sql(SOURCE, error))?;
             let Some(last) = open.last() else { return Ok(found) };
             after = last.oid;
             for pause_ms in ROUNDS_MS {
@@ -121,19 +142,24 @@ impl Comparison<'_> {
                     break;
                 }
                 tokio::time::sleep(Duration::from_millis(pause_ms)).await;
-                let before = self.values(SOURCE, &open).await?;
-                self.servers.catch_up(at).await.map_err(|why| Trouble::Behind(at, why))?;
-                let (copy, later) =
-                    (self.values(at, &open).await?, self.values(SOURCE, &open).await?);
+                let before = self.sequence_values(SOURCE, &open).await?;
+                self.servers
+                    .catch_up(at)
+                    .await
+                    .map_err(|why| ComparisonFailure::Behind(at, why))?;
+                let (copy, later) = (
+                    self.sequence_values(at, &open).await?,
+                    self.sequence_values(SOURCE, &open).await?,
+                );
                 let mut odd = Vec::new();
                 for (n, it) in open.into_iter().enumerate() {
                     let (Some(own), Some(theirs), Some(later)) = (before[n], copy[n], later[n])
                     else {
                         continue;
                     };
-                    let is_odd = match self.likeness {
+                    let is_odd = match self.copy_kind {
                         // The application may set a sequence back meanwhile.
-                        Likeness::Physical => {
+                        ComparedCopyKind::Physical => {
                             it.is_before(theirs, own) && !it.is_before(later, own)
                         }
                         _ => theirs != own,
@@ -152,23 +178,29 @@ impl Comparison<'_> {
     }
 
     /// The sites count in steps, each with a remainder of its own.
-    async fn remainders(&mut self) {
+    async fn check_site_sequences(&mut self) {
         let sql = "SELECT sequence::text AS name FROM regent.stray_sequences()";
-        for at in self.taking_part() {
-            match self.readers[at].ask(sql).await {
+        for at in self.active_servers() {
+            match self.readers[at].query(sql).await {
                 Ok(rows) => {
                     for name in rows.iter().filter_map(|row| get::<String>(row, "name").ok()) {
-                        let object = self.named(&format!("sequence {name}"));
+                        let object = self.qualified_name(&format!("sequence {name}"));
                         let detail =
                             "the sequence generates values that are not assigned to this site, so \
                              both sites could generate the same value"
                                 .to_owned();
-                        self.differ(at, Aspect::Sequences, object, detail, Vec::new());
+                        self.record_difference(
+                            at,
+                            DatabaseAspect::Sequences,
+                            object,
+                            detail,
+                            Vec::new(),
+                        );
                     }
                 }
                 Err(error) => {
-                    let why = format!("{}: run `regent partitions add`", error.words());
-                    self.omit(at, self.named("sequence"), why);
+                    let why = format!("{}: run `regent partitions add`", error.server_message());
+                    self.record_omission(at, self.qualified_name("sequence"), why);
                 }
             }
         }

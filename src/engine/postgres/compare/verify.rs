@@ -2,57 +2,68 @@
 
 use std::time::Duration;
 
-use regent_core::verify::Effort;
+use regent_core::verify::VerifyEffort;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::Config;
 
-use super::{Comparison, Likeness, Open, SOURCE, Servers};
-use crate::capability::{Against, Progress, Verified, Verifier};
+use super::{ComparedCopyKind, ComparedServers, Comparison, OpenSession, SOURCE};
+use crate::capability::{ComparisonOutcome, ProgressCallback, Verifier, VerifyTargets};
 use crate::error::SqlError;
-use crate::orders::{Secret, Source};
+use crate::orders::{Secret, SourceServer};
 use crate::postgres::auth::passfile;
-use crate::postgres::connection::link::{self, For, Link, get};
+use crate::postgres::connection::link::{self, SessionPurpose, SqlSession, get};
 use crate::postgres::instance::Postgres;
-use crate::postgres::names::{AGENT, LINK, REWIND, VERIFY};
-use crate::postgres::replication::canary::synchronous;
+use crate::postgres::names::{AGENT_ROLE, REWIND_ROLE, SITE_LINK_ROLE, VERIFY_APPLICATION_NAME};
+use crate::postgres::replication::canary::with_synchronous_commit;
 
-const LOGIN: Duration = Duration::from_secs(10);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A copy that is further behind is left out.
-const CATCH_UP: Duration = Duration::from_secs(30);
-const LOOK: Duration = Duration::from_millis(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The tables of a site that are neither replicated nor local on purpose.
-const NOT_ADDED: &str =
+const UNREPLICATED_TABLES_SQL: &str =
     "SELECT name FROM regent.unguarded WHERE why = 'it is not replicated' ORDER BY name";
 /// A hot standby refuses each statement of a serializable transaction, also the one that would end that.
-const STARTUP: &str =
+const STARTUP_OPTIONS: &str =
     r"-c default_transaction_isolation=read\ committed -c local_preload_libraries=";
 
 impl Postgres {
     /// A session with the server's own defaults, here or at `source`.
     pub(in crate::postgres) async fn open_reader(
         &self,
-        source: Option<&Source>,
+        source: Option<&SourceServer>,
         (role, password): (&str, &Secret),
         (database, application): (&str, &str),
-    ) -> Result<Box<dyn Open>, SqlError> {
-        let (mut config, by) = (Config::new(), Instant::now() + LOGIN);
+    ) -> Result<Box<dyn OpenSession>, SqlError> {
+        let (mut config, by) = (Config::new(), Instant::now() + LOGIN_TIMEOUT);
         config.user(role).password(password.reveal()).dbname(database);
-        config.application_name(application).options(STARTUP).connect_timeout(LOGIN);
-        config.keepalives_idle(LOGIN).keepalives_interval(LOGIN / 10).tcp_user_timeout(CATCH_UP);
+        config
+            .application_name(application)
+            .options(STARTUP_OPTIONS)
+            .connect_timeout(LOGIN_TIMEOUT);
+        config
+            .keepalives_idle(LOGIN_TIMEOUT)
+            .keepalives_interval(LOGIN_TIMEOUT / 10)
+            .tcp_user_timeout(CATCH_UP_TIMEOUT);
         Ok(Box::new(match source {
-            Some(source) => Link::reach_with(&self.options, source, config, by).await?,
-            None => Link::connect(config.host("127.0.0.1").port(self.options.port), by).await?,
+            Some(source) => {
+                SqlSession::connect_remote_with(&self.options, source, config, by).await?
+            }
+            None => {
+                SqlSession::connect(config.host("127.0.0.1").port(self.options.port), by).await?
+            }
         }))
     }
 
     /// Returns when the primary shows each commit that a copy may have had at the call. Such a commit waits
     /// for the sync set, and so does this later one. Returns a position after it.
-    pub(in crate::postgres) async fn pass_commits(&self) -> Result<String, String> {
+    pub(in crate::postgres) async fn commit_barrier(&self) -> Result<String, String> {
         let commit = async {
-            let by = Instant::now() + CATCH_UP;
-            let link = Link::open(&self.options, AGENT, For::Commits, by).await?;
+            let by = Instant::now() + CATCH_UP_TIMEOUT;
+            let link =
+                SqlSession::open(&self.options, AGENT_ROLE, SessionPurpose::Commits, by).await?;
             // A row of its own, because the agent's other commits must not wait for this one's lock.
-            let sql = synchronous(
+            let sql = with_synchronous_commit(
                 "INSERT INTO regent.canary VALUES (4, 0) ON CONFLICT (id) DO UPDATE SET n = canary.n + 1",
             );
             let done = tokio::time::timeout_at(by, link.execute("commit", &sql)).await;
@@ -68,53 +79,61 @@ impl Postgres {
                 "at",
             )
         };
-        commit.await.map_err(|error: SqlError| error.words())
+        commit.await.map_err(|error: SqlError| error.server_message())
     }
 }
 
 /// Returns when a question on a session answers true.
-async fn until(session: &dyn Open, question: &str, late: &str) -> Result<(), String> {
+async fn wait_until_true(
+    session: &dyn OpenSession,
+    question: &str,
+    late: &str,
+) -> Result<(), String> {
     let ask = async {
         loop {
             let rows = session.client().query_typed(question, &[]).await;
-            let rows =
-                rows.map_err(|source| SqlError::Statement { what: "wait", source }.words())?;
+            let rows = rows
+                .map_err(|source| SqlError::Statement { what: "wait", source }.server_message())?;
             if rows.first().is_some_and(|row| row.try_get(0).unwrap_or(false)) {
                 return Ok(());
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
-    tokio::time::timeout(CATCH_UP, ask).await.map_err(|_| format!("{late} after {CATCH_UP:?}"))?
+    tokio::time::timeout(CATCH_UP_TIMEOUT, ask)
+        .await
+        .map_err(|_| format!("{late} after {CATCH_UP_TIMEOUT:?}"))?
 }
 
-struct Standbys<'s> {
+struct PrimaryAndStandbys<'s> {
     primary: &'s Postgres,
     name: &'s str,
-    standbys: &'s [(String, Source)],
+    standbys: &'s [(String, SourceServer)],
     password: Secret,
 }
 
 #[regent_boxed::boxed]
-impl Servers for Standbys<'_> {
+impl ComparedServers for PrimaryAndStandbys<'_> {
     fn names(&self) -> Vec<String> {
         let others = self.standbys.iter().map(|(name, _)| name.clone());
         [self.name.to_owned()].into_iter().chain(others).collect()
     }
 
-    async fn open(&self, at: usize, database: &str) -> Result<Box<dyn Open>, SqlError> {
+    async fn open(&self, at: usize, database: &str) -> Result<Box<dyn OpenSession>, SqlError> {
         let source = at.checked_sub(1).map(|at| &self.standbys[at].1);
-        self.primary.open_reader(source, (REWIND, &self.password), (database, VERIFY)).await
+        self.primary
+            .open_reader(source, (REWIND_ROLE, &self.password), (database, VERIFY_APPLICATION_NAME))
+            .await
     }
 
     async fn catch_up(&self, at: usize) -> Result<(), String> {
-        let position = self.primary.pass_commits().await?;
-        let session = self.open(at, "postgres").await.map_err(|error| error.words())?;
+        let position = self.primary.commit_barrier().await?;
+        let session = self.open(at, "postgres").await.map_err(|error| error.server_message())?;
         let question = format!(
             "SELECT pg_catalog.pg_is_in_recovery()
                AND pg_catalog.pg_last_wal_replay_lsn() OPERATOR(pg_catalog.>=) '{position}'"
         );
-        until(
+        wait_until_true(
             &*session,
             &question,
             "the standby has not replayed the primary's latest \
@@ -124,24 +143,27 @@ impl Servers for Standbys<'_> {
     }
 }
 
-struct Sites<'s> {
+struct ComparedSites<'s> {
     primary: &'s Postgres,
     names: &'s [String; 2],
-    other: &'s Source,
+    other: &'s SourceServer,
     /// The agent's session in the pair's database.
-    own: Link,
+    own: SqlSession,
     passwords: [Secret; 2],
 }
 
 #[regent_boxed::boxed]
-impl Servers for Sites<'_> {
+impl ComparedServers for ComparedSites<'_> {
     fn names(&self) -> Vec<String> {
         self.names.to_vec()
     }
 
-    async fn open(&self, at: usize, database: &str) -> Result<Box<dyn Open>, SqlError> {
-        let (source, role) = if at == SOURCE { (None, AGENT) } else { (Some(self.other), LINK) };
-        self.primary.open_reader(source, (role, &self.passwords[at]), (database, VERIFY)).await
+    async fn open(&self, at: usize, database: &str) -> Result<Box<dyn OpenSession>, SqlError> {
+        let (source, role) =
+            if at == SOURCE { (None, AGENT_ROLE) } else { (Some(self.other), SITE_LINK_ROLE) };
+        self.primary
+            .open_reader(source, (role, &self.passwords[at]), (database, VERIFY_APPLICATION_NAME))
+            .await
     }
 
     fn role(&self, at: usize) -> Option<&'static str> {
@@ -152,73 +174,79 @@ impl Servers for Sites<'_> {
     async fn catch_up(&self, _at: usize) -> Result<(), String> {
         let own = "FROM regent.beat WHERE number = (SELECT number FROM regent.site)";
         let sql = format!("SELECT boot, at {own}");
-        let row = self.own.row("read the site's heartbeat", &sql, Instant::now() + LOGIN).await;
-        let beat = row.and_then(|row| Ok((get::<i64>(&row, "boot")?, get::<i64>(&row, "at")?)));
-        let (boot, at) = beat.map_err(|error| error.words())?;
+        let row =
+            self.own.row("read the site's heartbeat", &sql, Instant::now() + LOGIN_TIMEOUT).await;
+        let heartbeat =
+            row.and_then(|row| Ok((get::<i64>(&row, "boot")?, get::<i64>(&row, "at")?)));
+        let (boot, at) = heartbeat.map_err(|error| error.server_message())?;
         // The beat after the visible one may have been committed before this call, so the echo must pass it.
         let question = format!(
             "SELECT echo_boot = {boot} AND echo_at > {at} + {} FROM regent.beat
              WHERE number <> (SELECT number FROM regent.site)",
-            regent_core::site::judge::BEAT_EVERY_MS * 1_500
+            regent_core::site::checks::HEARTBEAT_INTERVAL_MS * 1_500
         );
-        until(&self.own, &question, "replication between the sites is still behind").await
+        wait_until_true(&self.own, &question, "replication between the sites is still behind").await
     }
 }
 
 impl Postgres {
     async fn verify_standbys(
         &self,
-        servers: &Standbys<'_>,
+        servers: &PrimaryAndStandbys<'_>,
         own_parameters: &[String],
-        (effort, progress): (Effort, Progress<'_>),
-    ) -> Result<Verified, SqlError> {
-        let mut comparison = Comparison::new(servers, Likeness::Physical, effort, progress);
+        (effort, progress): (VerifyEffort, ProgressCallback<'_>),
+    ) -> Result<ComparisonOutcome, SqlError> {
+        let mut comparison = Comparison::new(servers, ComparedCopyKind::Physical, effort, progress);
         for database in comparison.databases().await? {
-            if !comparison.enter(&database).await {
+            if !comparison.enter_database(&database).await {
                 continue;
             }
             if database == "postgres" {
                 comparison.skip_delayed().await;
                 comparison.catch_up().await;
-                comparison.server_settings(own_parameters).await;
+                comparison.compare_server_settings(own_parameters).await;
             }
-            comparison.catalogs().await;
-            comparison.sequences().await;
-            comparison.tables().await;
+            comparison.compare_catalogs().await;
+            comparison.compare_sequences().await;
+            comparison.compare_tables().await;
             if effort.is_deep {
                 comparison.amcheck().await;
             }
         }
-        comparison.leave_closed_out().await?;
+        comparison.omit_unconnectable_databases().await?;
         Ok(comparison.finish())
     }
 
     async fn verify_sites(
         &self,
-        (names, other, database): (&[String; 2], &Source, &str),
-        (effort, progress): (Effort, Progress<'_>),
-    ) -> Result<Verified, SqlError> {
-        let by = Instant::now() + LOGIN;
-        let mut config = link::config(&self.options, AGENT, For::Facts)?;
-        let own = Link::connect(config.dbname(database), by).await?;
+        (names, other, database): (&[String; 2], &SourceServer, &str),
+        (effort, progress): (VerifyEffort, ProgressCallback<'_>),
+    ) -> Result<ComparisonOutcome, SqlError> {
+        let by = Instant::now() + LOGIN_TIMEOUT;
+        let mut config = link::config(&self.options, AGENT_ROLE, SessionPurpose::Facts)?;
+        let own = SqlSession::connect(config.dbname(database), by).await?;
         let sql = "SELECT password, part_column FROM regent.secret, regent.site";
         let row = own.row("read the site's state", sql, by).await?;
         let passwords = [
-            passfile::password(&self.options.passfile, AGENT)?,
+            passfile::password(&self.options.passfile, AGENT_ROLE)?,
             Secret::of(get(&row, "password")?),
         ];
-        let servers = Sites { primary: self, names, other, own, passwords };
-        let likeness = Likeness::Site { column: get(&row, "part_column")? };
+        let servers = ComparedSites { primary: self, names, other, own, passwords };
+        let likeness = ComparedCopyKind::Site { column: get(&row, "part_column")? };
         let mut comparison = Comparison::new(&servers, likeness, effort, progress);
-        if comparison.enter(database).await {
+        if comparison.enter_database(database).await {
             comparison.catch_up().await;
-            comparison.catalogs().await;
-            comparison.sequences().await;
-            comparison.tables().await;
-            for row in servers.own.rows("list tables", NOT_ADDED, Instant::now() + LOGIN).await? {
+            comparison.compare_catalogs().await;
+            comparison.compare_sequences().await;
+            comparison.compare_tables().await;
+            for row in servers
+                .own
+                .rows("list tables", UNREPLICATED_TABLES_SQL, Instant::now() + LOGIN_TIMEOUT)
+                .await?
+            {
                 let why = "the table is not replicated: run `regent partitions add`, or list the \
                     table under `local` in the pair's declaration";
-                comparison.leave_out(get(&row, "name")?, why);
+                comparison.omit_object(get(&row, "name")?, why);
             }
             if effort.is_deep {
                 comparison.amcheck().await;
@@ -232,17 +260,18 @@ impl Postgres {
 impl Verifier for Postgres {
     async fn verify(
         &self,
-        against: &Against,
-        effort: Effort,
-        progress: Progress<'_>,
-    ) -> Result<Verified, SqlError> {
+        against: &VerifyTargets,
+        effort: VerifyEffort,
+        progress: ProgressCallback<'_>,
+    ) -> Result<ComparisonOutcome, SqlError> {
         match against {
-            Against::Standbys { primary, standbys, own_parameters } => {
-                let password = passfile::password(&self.options.passfile, REWIND)?;
-                let servers = Standbys { primary: self, name: primary, standbys, password };
+            VerifyTargets::Standbys { primary, standbys, own_parameters } => {
+                let password = passfile::password(&self.options.passfile, REWIND_ROLE)?;
+                let servers =
+                    PrimaryAndStandbys { primary: self, name: primary, standbys, password };
                 self.verify_standbys(&servers, own_parameters, (effort, progress)).await
             }
-            Against::Site { names, other, database } => {
+            VerifyTargets::Site { names, other, database } => {
                 self.verify_sites((names, other, database), (effort, progress)).await
             }
         }

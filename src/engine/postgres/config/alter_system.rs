@@ -10,16 +10,16 @@ use regent_core::spec::Parameters;
 
 use super::conf_files;
 use crate::error::DiskError;
-use crate::postgres::options::Options;
+use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::durable;
 
-pub(crate) const FILE: &str = "postgresql.auto.conf";
-const SUSPENDED: &str = "regent_suspended.";
-const REMOVED: &str = "# removed by Regent: ";
+pub(crate) const AUTO_CONF_FILE: &str = "postgresql.auto.conf";
+const SUSPENDED_PREFIX: &str = "regent_suspended.";
+const REMOVED_PREFIX: &str = "# removed by Regent: ";
 
 /// What becomes of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum AutoConfAction {
     Stays,
     Suspended,
     /// It becomes a comment.
@@ -29,20 +29,20 @@ pub(crate) enum Fate {
 }
 
 /// The file with each setting as `fate` wants it, which gets the name and the value.
-pub(crate) fn rewritten(text: &str, fate: impl Fn(&str, &str) -> Fate) -> String {
-    let in_force = conf_files::settings([text]);
+pub(crate) fn rewritten(text: &str, fate: impl Fn(&str, &str) -> AutoConfAction) -> String {
+    let in_force = conf_files::parse_settings([text]);
     let mut lines = String::with_capacity(text.len());
     for whole in text.lines() {
-        let line = whole.strip_prefix(SUSPENDED).unwrap_or(whole);
-        let prefix = match conf_files::setting(line) {
+        let line = whole.strip_prefix(SUSPENDED_PREFIX).unwrap_or(whole);
+        let prefix = match conf_files::parse_setting(line) {
             None => "",
             // The operator has set the value again meanwhile.
             Some((key, _)) if line != whole && in_force.contains_key(&key) => continue,
             Some((key, value)) => match fate(&key, &value) {
-                Fate::Stays => "",
-                Fate::Suspended => SUSPENDED,
-                Fate::Removed => REMOVED,
-                Fate::Dropped => continue,
+                AutoConfAction::Stays => "",
+                AutoConfAction::Suspended => SUSPENDED_PREFIX,
+                AutoConfAction::Removed => REMOVED_PREFIX,
+                AutoConfAction::Dropped => continue,
             },
         };
         lines += &format!("{prefix}{}\n", if prefix.is_empty() { line } else { line.trim_start() });
@@ -51,26 +51,27 @@ pub(crate) fn rewritten(text: &str, fate: impl Fn(&str, &str) -> Fate) -> String
 }
 
 /// The values that the operator wants: those in force, and the suspended ones.
-pub(crate) fn wanted(text: &str) -> Parameters {
-    conf_files::settings([rewritten(text, |_, _| Fate::Stays).as_str()])
+pub(crate) fn operator_values(text: &str) -> Parameters {
+    conf_files::parse_settings([rewritten(text, |_, _| AutoConfAction::Stays).as_str()])
 }
 
 /// The values that were removed since the last `ALTER SYSTEM`.
-pub(crate) fn removed(text: &str) -> Parameters {
-    conf_files::settings(text.lines().filter_map(|line| line.strip_prefix(REMOVED)))
+pub(crate) fn removed_values(text: &str) -> Parameters {
+    conf_files::parse_settings(text.lines().filter_map(|line| line.strip_prefix(REMOVED_PREFIX)))
 }
 
 /// What the site asks for: the host's files, then the declaration, then `ALTER SYSTEM`.
-pub(crate) fn asked(options: &Options) -> Result<Parameters, DiskError> {
-    let mut all = conf_files::settings_below(&options.data_dir.join("postgresql.conf"))?;
-    all.extend(options.declared.now().parameters);
+pub(crate) fn requested_settings(options: &PostgresOptions) -> Result<Parameters, DiskError> {
+    let mut all =
+        conf_files::read_settings_with_includes(&options.data_dir.join("postgresql.conf"))?;
+    all.extend(options.declared.current().parameters);
     all.extend(options.settings.clone());
-    all.extend(wanted(&auto_conf(options)?));
+    all.extend(operator_values(&read_auto_conf(options)?));
     Ok(all)
 }
 
-pub(crate) fn auto_conf(options: &Options) -> Result<String, DiskError> {
-    Ok(durable::read(&options.data_dir.join(FILE))?.unwrap_or_default())
+pub(crate) fn read_auto_conf(options: &PostgresOptions) -> Result<String, DiskError> {
+    Ok(durable::read(&options.data_dir.join(AUTO_CONF_FILE))?.unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -82,18 +83,21 @@ mod tests {
         let text =
             "# Do not edit\ndelay = '15min'\n  FSYNC off\nconninfo = 'x'\nwork_mem = '8MB'\n";
         let fate = |key: &str, _: &str| match key {
-            "delay" => Fate::Suspended,
-            "fsync" => Fate::Removed,
-            "conninfo" => Fate::Dropped,
-            _ => Fate::Stays,
+            "delay" => AutoConfAction::Suspended,
+            "fsync" => AutoConfAction::Removed,
+            "conninfo" => AutoConfAction::Dropped,
+            _ => AutoConfAction::Stays,
         };
         let during = rewritten(text, fate);
         assert_eq!(rewritten(&during, fate), during);
         let keys = |all: Parameters| all.into_keys().collect::<Vec<_>>();
-        assert_eq!(keys(conf_files::settings([&*during])), ["regent_suspended.delay", "work_mem"]);
-        assert_eq!(keys(removed(&during)), ["fsync"]);
-        assert_eq!(wanted(&during)["delay"], "15min");
+        assert_eq!(
+            keys(conf_files::parse_settings([&*during])),
+            ["regent_suspended.delay", "work_mem"]
+        );
+        assert_eq!(keys(removed_values(&during)), ["fsync"]);
+        assert_eq!(operator_values(&during)["delay"], "15min");
         let newer = rewritten(&format!("{during}delay = '1h'\n"), fate);
-        assert_eq!((&*wanted(&newer)["delay"], newer.contains("15min")), ("1h", false));
+        assert_eq!((&*operator_values(&newer)["delay"], newer.contains("15min")), ("1h", false));
     }
 }

@@ -2,38 +2,41 @@
 
 use std::path::Path;
 
-use regent_core::spec::{BYPASSES, Bypass, Countermeasure, Parameters};
+use regent_core::spec::{Countermeasure, Parameters, UNSAFE_SETTINGS, UnsafeSetting};
 
 use super::conf_files;
 use crate::error::DiskError;
-use crate::postgres::options::Options;
+use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::{durable, pg_control};
 
 /// The settings that a start gives as empty. A real target must follow these on the command line: PostgreSQL
 /// refuses even an empty target once another one is set.
-pub(crate) fn emptied(data_dir: &Path) -> impl Iterator<Item = &'static str> + use<> {
+pub(crate) fn settings_to_clear(data_dir: &Path) -> impl Iterator<Item = &'static str> + use<> {
     let version = pg_control::data_version(data_dir).ok().flatten().unwrap_or(u32::MAX);
-    let counts = move |it: &&Bypass| {
+    let counts = move |it: &&UnsafeSetting| {
         it.countermeasure == Countermeasure::Emptied && version <= it.last_version
     };
-    BYPASSES.iter().filter(counts).map(|it| it.name)
+    UNSAFE_SETTINGS.iter().filter(counts).map(|it| it.name)
 }
 
-fn altered(options: &Options) -> Result<Parameters, DiskError> {
+fn alter_system_settings(options: &PostgresOptions) -> Result<Parameters, DiskError> {
     let text = durable::read(&options.data_dir.join("postgresql.auto.conf"))?;
-    Ok(conf_files::settings([text.unwrap_or_default().as_str()]))
+    Ok(conf_files::parse_settings([text.unwrap_or_default().as_str()]))
 }
 
 /// A sentence for each setting of the declaration or of the host that the agent overrides.
-pub(crate) fn ignored(options: &Options) -> Result<Vec<String>, DiskError> {
-    let declared = options.declared.now().parameters;
-    let mut host = conf_files::settings_below(&options.data_dir.join("postgresql.conf"))?;
-    host.extend(altered(options)?);
-    let declared = declared.keys().filter_map(|name| Bypass::overridden(name));
+pub(crate) fn ignored_setting_messages(
+    options: &PostgresOptions,
+) -> Result<Vec<String>, DiskError> {
+    let declared = options.declared.current().parameters;
+    let mut host =
+        conf_files::read_settings_with_includes(&options.data_dir.join("postgresql.conf"))?;
+    host.extend(alter_system_settings(options)?);
+    let declared = declared.keys().filter_map(|name| UnsafeSetting::overridden(name));
     let places = declared
         .map(|it| (it, "the declaration"))
-        .chain(Bypass::in_force(&host).map(|it| (it, "the server's configuration files")));
-    let sentence = |(Bypass { name, effect, .. }, place): (&Bypass, &str)| {
+        .chain(UnsafeSetting::in_force(&host).map(|it| (it, "the server's configuration files")));
+    let sentence = |(UnsafeSetting { name, effect, .. }, place): (&UnsafeSetting, &str)| {
         format!("the agent ignores {name}, because {effect}: remove it from {place}")
     };
     Ok(places.map(sentence).collect())

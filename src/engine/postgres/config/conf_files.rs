@@ -10,18 +10,19 @@ use crate::postgres::pgdata::durable;
 
 /// Settings that say where files are, or how the server was reached: wrong for a server that Regent
 /// starts, so they are put out of force in the copy of the configuration.
-const PLACES: [&str; 4] = ["data_directory", "hba_file", "ident_file", "external_pid_file"];
+const FILE_LOCATION_SETTINGS: [&str; 4] =
+    ["data_directory", "hba_file", "ident_file", "external_pid_file"];
 
 /// Where the configuration lies.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Files {
+pub(crate) struct ConfigFilePaths {
     pub config: PathBuf,
     pub hba: PathBuf,
     pub ident: PathBuf,
 }
 
 /// The key and the value of a line of `postgresql.conf`; comments and blank lines have none.
-pub(crate) fn setting(line: &str) -> Option<(String, String)> {
+pub(crate) fn parse_setting(line: &str) -> Option<(String, String)> {
     let line = line.trim_start();
     let end = line.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == '.'))?;
     let (key, rest) = line.split_at(end);
@@ -53,14 +54,19 @@ fn unquoted(text: &str) -> String {
 }
 
 /// The settings of these texts, the last one of each key; what is included is not read.
-pub(crate) fn settings<'a>(texts: impl IntoIterator<Item = &'a str>) -> BTreeMap<String, String> {
+pub(crate) fn parse_settings<'a>(
+    texts: impl IntoIterator<Item = &'a str>,
+) -> BTreeMap<String, String> {
     let lines = texts.into_iter().flat_map(str::lines);
-    lines.filter_map(setting).filter(|(key, _)| !key.starts_with("include")).collect()
+    lines.filter_map(parse_setting).filter(|(key, _)| !key.starts_with("include")).collect()
 }
 
 /// Where the files are: as the command line of the last start says, which the server keeps in
 /// `postmaster.opts`, and as the configuration says; else in the data directory.
-pub(crate) fn files(data_dir: &Path, config: Option<&Path>) -> Result<Files, DiskError> {
+pub(crate) fn locate_files(
+    data_dir: &Path,
+    config: Option<&Path>,
+) -> Result<ConfigFilePaths, DiskError> {
     let config = match config {
         Some(given) => given.to_owned(),
         None => {
@@ -70,21 +76,23 @@ pub(crate) fn files(data_dir: &Path, config: Option<&Path>) -> Result<Files, Dis
         }
     };
     let text = durable::read(&config)?.unwrap_or_default();
-    let settings = settings([text.as_str()]);
+    let settings = parse_settings([text.as_str()]);
     let at = |key: &str, name: &str| {
         let named = settings.get(key).filter(|path| !path.is_empty());
         named.map_or_else(|| data_dir.join(name), |path| data_dir.join(path))
     };
     let (hba, ident) = (at("hba_file", "pg_hba.conf"), at("ident_file", "pg_ident.conf"));
-    Ok(Files { config, hba, ident })
+    Ok(ConfigFilePaths { config, hba, ident })
 }
 
 /// The configuration as it goes on inside the data directory: places are out of force, and what is
 /// included from beside the old file is named by its whole path.
-pub(crate) fn moved_in(text: &str, from: &Path) -> String {
+pub(crate) fn rewrite_for_data_dir(text: &str, from: &Path) -> String {
     let base = durable::parent(from);
-    let line = |line: &str| match setting(line) {
-        Some((key, _)) if PLACES.contains(&key.as_str()) => format!("# before Regent: {line}"),
+    let line = |line: &str| match parse_setting(line) {
+        Some((key, _)) if FILE_LOCATION_SETTINGS.contains(&key.as_str()) => {
+            format!("# before Regent: {line}")
+        }
         Some((key, path)) if key.starts_with("include") && Path::new(&path).is_relative() => {
             format!(
                 "{key} = {}",
@@ -98,12 +106,12 @@ pub(crate) fn moved_in(text: &str, from: &Path) -> String {
 
 /// A configuration without the lines that include what is not there, and those lines. Relative paths are
 /// relative to `dir`.
-pub(crate) fn without_absent(text: &str, dir: &Path) -> (String, Vec<String>) {
+pub(crate) fn without_missing_includes(text: &str, dir: &Path) -> (String, Vec<String>) {
     let mut absent = Vec::new();
     let mut kept = String::with_capacity(text.len());
     for line in text.lines() {
-        let named =
-            setting(line).filter(|(key, _)| matches!(key.as_str(), "include" | "include_dir"));
+        let named = parse_setting(line)
+            .filter(|(key, _)| matches!(key.as_str(), "include" | "include_dir"));
         if named.is_some_and(|(_, path)| !dir.join(path).exists()) {
             absent.push(line.to_owned());
             kept += "# not on this host: ";
@@ -115,26 +123,32 @@ pub(crate) fn without_absent(text: &str, dir: &Path) -> (String, Vec<String>) {
 }
 
 /// The settings of a file and of all that it includes but Regent's own file, the last one of each key.
-pub(crate) fn settings_below(file: &Path) -> Result<BTreeMap<String, String>, DiskError> {
+pub(crate) fn read_settings_with_includes(
+    file: &Path,
+) -> Result<BTreeMap<String, String>, DiskError> {
     let mut found = BTreeMap::new();
-    read_in(file, 0, &mut found)?;
+    read_recursive(file, 0, &mut found)?;
     Ok(found)
 }
 
 /// PostgreSQL's own limit for files that include each other.
 const MAX_DEPTH: u32 = 10;
 
-fn read_in(file: &Path, depth: u32, found: &mut BTreeMap<String, String>) -> Result<(), DiskError> {
+fn read_recursive(
+    file: &Path,
+    depth: u32,
+    found: &mut BTreeMap<String, String>,
+) -> Result<(), DiskError> {
     let text = durable::read(file)?.unwrap_or_default();
-    for (key, value) in text.lines().filter_map(setting) {
+    for (key, value) in text.lines().filter_map(parse_setting) {
         let named = durable::parent(file).join(&value);
         match key.as_str() {
-            _ if depth == MAX_DEPTH || value == crate::postgres::names::FILE => {}
-            "include" | "include_if_exists" => read_in(&named, depth + 1, found)?,
+            _ if depth == MAX_DEPTH || value == crate::postgres::names::REGENT_CONF_FILE => {}
+            "include" | "include_if_exists" => read_recursive(&named, depth + 1, found)?,
             "include_dir" => {
-                let files = durable::names(&named)?.into_iter();
+                let files = durable::list_dir(&named)?.into_iter();
                 for name in files.filter(|it| it.ends_with(".conf") && !it.starts_with('.')) {
-                    read_in(&named.join(name), depth + 1, found)?;
+                    read_recursive(&named.join(name), depth + 1, found)?;
                 }
             }
             _ => drop(found.insert(key, value)),
@@ -151,7 +165,7 @@ mod tests {
     fn settings_are_read_as_the_server_reads_them() {
         let text = "# port = 1\n port = 5433 # mine\nshared_buffers='16MB'\nsearch_path 'it''s'\n\
                     Port = 5434\ninclude_dir 'conf.d'\n\n";
-        let found = settings([text, "work_mem = 4MB\n"]);
+        let found = parse_settings([text, "work_mem = 4MB\n"]);
         let expected = [
             ("port", "5434"),
             ("search_path", "it's"),
@@ -168,7 +182,7 @@ mod tests {
                     include '/etc/y.conf'\n";
         let expected = "# before Regent: data_directory = '/var/lib/x'\nwork_mem = 4MB\n\
                         include_dir = '/etc/pg/conf.d'\ninclude '/etc/y.conf'\n";
-        assert_eq!(moved_in(text, Path::new("/etc/pg/postgresql.conf")), expected);
+        assert_eq!(rewrite_for_data_dir(text, Path::new("/etc/pg/postgresql.conf")), expected);
     }
 
     #[test]
@@ -180,9 +194,9 @@ mod tests {
         put("postgresql.conf", "work_mem = 1MB\ninclude_dir 'conf.d'\nport = 1\ninclude 'gone'\n");
         put("conf.d/a.conf", "work_mem = 2MB\nport = 2\n");
         put("conf.d/b.conf.off", "work_mem = 3MB\n");
-        let found = settings_below(&dir.join("postgresql.conf"));
+        let found = read_settings_with_includes(&dir.join("postgresql.conf"));
         let text = "include_dir 'conf.d'\ninclude 'gone'\n";
-        let (kept, absent) = without_absent(text, &dir);
+        let (kept, absent) = without_missing_includes(text, &dir);
         std::fs::remove_dir_all(&dir).expect("it is there");
         let found = found.expect("readable");
         assert_eq!((found["work_mem"].as_str(), found["port"].as_str()), ("2MB", "1"));
@@ -193,9 +207,9 @@ mod tests {
     #[test]
     fn fuzzed_values_read_back_after_quoting() {
         regent_formats::fuzz::texts(&["search_path 'it''s \\' # c", " Port = 5433"], |text| {
-            let _ = settings([text]);
+            let _ = parse_settings([text]);
             let line = format!("key = {}", crate::postgres::config::quoting::quote(text));
-            assert_eq!(setting(&line), Some(("key".to_owned(), text.to_owned())));
+            assert_eq!(parse_setting(&line), Some(("key".to_owned(), text.to_owned())));
         });
     }
 }

@@ -10,37 +10,39 @@ use std::os::unix::fs::MetadataExt as _;
 use regent_core::spec::Parameters;
 use tokio::time::Instant;
 
-use super::declared_file::file;
-use super::managed::Managed;
+use super::declared_file::declared_settings_path;
+use super::managed::ManagedSettings;
 use super::{alter_system, libraries, overridden, standby_minimums, trial_start};
-use crate::checks::Pending;
+use crate::checks::PendingRestartSetting;
 use crate::engine::ServerProcess;
 use crate::error::{ChangeError, DiskError, SqlError};
 use crate::orders::DeclaredSettings;
 use crate::postgres::auth::{hba_rules, maps};
-use crate::postgres::connection::link::{Link, get};
+use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::instance::Postgres;
-use crate::postgres::options::{Declared, Options};
+use crate::postgres::options::{PostgresOptions, SharedDeclaredSettings};
 use crate::postgres::pgdata::durable;
 use crate::postgres::programs::Programs;
 
-const VERSION: &str = "server_version";
+const SERVER_VERSION_SETTING: &str = "server_version";
 
 /// What PostgreSQL refuses: the name of a parameter, `access[N]` or `ident`, and why.
 ///
 /// # Errors
 /// When its programs cannot be asked.
-pub(crate) async fn judge(
-    options: &Options,
+pub(crate) async fn validate(
+    options: &PostgresOptions,
     programs: &Programs,
-    wanted: &DeclaredSettings,
+    desired: &DeclaredSettings,
 ) -> Result<Vec<(String, String)>, DiskError> {
     let mut problems = Vec::new();
     // All at once, because that is the usual case. One by one only to name what is wrong.
-    if let Err(why) = trial_start::starts(options, programs, &wanted.parameters).await? {
-        for (key, value) in &wanted.parameters {
+    if let Err(why) =
+        trial_start::validate_parameters(options, programs, &desired.parameters).await?
+    {
+        for (key, value) in &desired.parameters {
             let one = Parameters::from([(key.clone(), value.clone())]);
-            if let Err(why) = trial_start::starts(options, programs, &one).await? {
+            if let Err(why) = trial_start::validate_parameters(options, programs, &one).await? {
                 problems.push((format!("parameters.{key}"), why));
             }
         }
@@ -48,31 +50,35 @@ pub(crate) async fn judge(
             problems.push(("parameters".to_owned(), why));
         }
     }
-    if wanted.access.is_some() {
-        let changed = Options { declared: Declared::default(), ..options.clone() };
-        *changed.declared.0.write() = wanted.clone();
-        let verdict = hba_rules::judge(&changed, programs).await?;
-        problems.extend(verdict.clients_refused().map(|(at, why)| (format!("access[{at}]"), why)));
+    if desired.access.is_some() {
+        let changed =
+            PostgresOptions { declared: SharedDeclaredSettings::default(), ..options.clone() };
+        *changed.declared.0.write() = desired.clone();
+        let verdict = hba_rules::validate_rules(&changed, programs).await?;
+        problems.extend(
+            verdict.rejected_client_rules().map(|(at, why)| (format!("access[{at}]"), why)),
+        );
     }
-    if !wanted.ident.is_empty() {
-        let (rules, maps) = ("local all all reject\n", Some(maps::text(&wanted.ident)));
-        let refused = trial_start::judge(options, programs, rules, maps).await?.maps;
+    if !desired.ident.is_empty() {
+        let (rules, maps) = ("local all all reject\n", Some(maps::format_lines(&desired.ident)));
+        let refused =
+            trial_start::validate_access_rules(options, programs, rules, maps).await?.map_errors;
         problems.extend(refused.into_iter().map(|why| ("ident".to_owned(), why)));
     }
     Ok(problems)
 }
 
 /// Writes the maps at each look, because a clone, a rewind and a cutover bring another `pg_ident.conf`.
-async fn keep_maps(
+async fn reconcile_ident_maps(
     pg: &Postgres,
     postmaster: Option<&dyn ServerProcess>,
 ) -> Result<(), ChangeError> {
-    let write = |options: &Options, programs: &Programs| {
-        maps::write(options, &options.declared.now().ident, programs.owner)
+    let write = |options: &PostgresOptions, programs: &Programs| {
+        maps::write(options, &options.declared.current().ident, programs.owner)
     };
     // The directory of a server that does not run may be of another system.
     if let Some(postmaster) = postmaster
-        && pg.change(write).await?
+        && pg.modify_files(write).await?
     {
         postmaster.reload().await.map_err(ChangeError::Signal)?;
     }
@@ -83,35 +89,39 @@ async fn keep_maps(
 /// stay then.
 pub(crate) async fn apply(
     pg: &Postgres,
-    wanted: DeclaredSettings,
+    desired: DeclaredSettings,
     postmaster: Option<&dyn ServerProcess>,
 ) -> Result<Vec<(String, String)>, ChangeError> {
-    let was = pg.options.declared.now();
+    let was = pg.options.declared.current();
     if let Some(postmaster) = postmaster {
-        overridden::settle(pg, postmaster).await?;
+        overridden::reconcile_settings(pg, postmaster).await?;
     }
-    if was == wanted {
-        keep_maps(pg, postmaster).await?;
+    if was == desired {
+        reconcile_ident_maps(pg, postmaster).await?;
         return Ok(Vec::new());
     }
-    let problems = judge(&pg.options, pg.programs(), &wanted).await?;
+    let problems = validate(&pg.options, pg.programs(), &desired).await?;
     if !problems.is_empty() {
         return Ok(problems);
     }
-    if was.access != wanted.access {
-        pg.options.access.forget();
+    if was.access != desired.access {
+        pg.options.access.invalidate();
     }
-    *pg.options.declared.0.write() = wanted.clone();
-    hba_rules::settle(&pg.options, pg.programs()).await;
+    *pg.options.declared.0.write() = desired.clone();
+    hba_rules::resolve_effective_rules(&pg.options, pg.programs()).await;
     let has_server = pg
-        .change(move |options, programs| {
+        .modify_files(move |options, programs| {
             durable::make_dir(&options.state_dir, programs.owner)?;
-            durable::write_if_other(&file(options), &wanted.text(), programs.owner)?;
-            if !options.data_dir.join(crate::postgres::names::FILE).is_file() {
+            durable::write_if_changed(
+                &declared_settings_path(options),
+                &desired.text(),
+                programs.owner,
+            )?;
+            if !options.data_dir.join(crate::postgres::names::REGENT_CONF_FILE).is_file() {
                 return Ok(false);
             }
-            let mut managed = Managed::load(&options.data_dir, programs.owner)?;
-            managed.redeclare(&was.parameters, options);
+            let mut managed = ManagedSettings::load(&options.data_dir, programs.owner)?;
+            managed.replace_declaration(&was.parameters, options);
             managed.store()?;
             Ok(true)
         })
@@ -119,70 +129,93 @@ pub(crate) async fn apply(
     if let Some(postmaster) = postmaster.filter(|_| has_server) {
         postmaster.reload().await.map_err(ChangeError::Signal)?;
     }
-    keep_maps(pg, postmaster).await?;
+    reconcile_ident_maps(pg, postmaster).await?;
     Ok(Vec::new())
 }
 
 /// A version without the packager's words behind it.
-fn number(version: &str) -> String {
+fn version_number(version: &str) -> String {
     version.split_whitespace().next().unwrap_or_default().to_owned()
 }
 
 /// The version that a start would run. The program is asked again only when its file has changed.
 async fn installed_version(pg: &Postgres) -> Result<Option<String>, DiskError> {
-    let file = pg.disk(|_, programs| Ok(programs.path("postgres").metadata().ok())).await?;
+    let file = pg.run_file_io(|_, programs| Ok(programs.path("postgres").metadata().ok())).await?;
     let Some(file) = file.map(|it| (it.ino(), it.ctime())) else { return Ok(None) };
     if let Some((_, version)) = pg.installed.lock().clone().filter(|(was, _)| *was == file) {
         return Ok(Some(version));
     }
-    let said = trial_start::setting(pg.programs(), &pg.options.data_dir, None, VERSION).await?;
-    let version = said.ok().map(|it| number(&it));
+    let reported = trial_start::configured_value(
+        pg.programs(),
+        &pg.options.data_dir,
+        None,
+        SERVER_VERSION_SETTING,
+    )
+    .await?;
+    let version = reported.ok().map(|it| version_number(&it));
     *pg.installed.lock() = version.clone().map(|it| (file, it));
     Ok(version)
 }
 
 /// The settings of the running server that only a restart changes. Its version is one of them.
-pub(crate) async fn pending(
+pub(crate) async fn pending_restart_settings(
     pg: &Postgres,
-    link: &Link,
+    link: &SqlSession,
     by: Instant,
-) -> Result<Vec<Pending>, SqlError> {
+) -> Result<Vec<PendingRestartSetting>, SqlError> {
     let sql = "SELECT name, coalesce(setting, '') AS setting, coalesce(unit, '') AS unit,
       source = 'command line' AS is_fixed
       FROM pg_settings WHERE pending_restart OR name = 'server_version'
         OR name = 'shared_preload_libraries' AND source = 'command line' ORDER BY name";
     let rows =
-        link.rows_of_settings("read the settings that are pending a restart", sql, by).await?;
+        link.cached_settings_rows("read the settings that are pending a restart", sql, by).await?;
     let mut all = Vec::new();
     for row in rows.iter() {
         let name: String = get(row, "name")?;
-        let mut now = get::<String>(row, "setting")?;
-        if name == VERSION {
-            let now = number(&now);
-            let then = installed_version(pg).await?.unwrap_or_else(|| now.clone());
-            all.push(Pending { name, now, then, unit: String::new(), lowers: false });
+        let mut current_value = get::<String>(row, "setting")?;
+        if name == SERVER_VERSION_SETTING {
+            let current_value = version_number(&current_value);
+            let value_after_restart =
+                installed_version(pg).await?.unwrap_or_else(|| current_value.clone());
+            all.push(PendingRestartSetting {
+                name,
+                current_value,
+                value_after_restart,
+                unit: String::new(),
+                lowers: false,
+            });
             continue;
         }
-        if let Some(of_site) = libraries::without_own(&now) {
+        if let Some(of_site) = libraries::without_regent_libraries(&current_value) {
             // The server compares the files with the whole list, so its own flag says nothing.
-            let asked =
-                pg.disk(|options, _| alter_system::asked(options)).await.unwrap_or_default();
+            let asked = pg
+                .run_file_io(|options, _| alter_system::requested_settings(options))
+                .await
+                .unwrap_or_default();
             if asked.get(&name).map_or("", |it| it.trim()) == of_site {
                 continue;
             }
-            now = of_site.to_owned();
-        } else if get::<bool>(row, "is_fixed")? && !standby_minimums::is_demanded(&name) {
+            current_value = of_site.to_owned();
+        } else if get::<bool>(row, "is_fixed")? && !standby_minimums::has_standby_minimum(&name) {
             // Each start gives addresses and the like on the command line. It does so for the settings that a
             // standby demands only as long as that is needed.
             continue;
         }
         let dir = &pg.options.data_dir;
-        let then = trial_start::setting(pg.programs(), dir, None, &name).await?.unwrap_or_default();
-        let lowers = standby_minimums::is_demanded(&name)
-            && matches!((now.parse::<u64>(), then.parse::<u64>()), (Ok(now), Ok(then)) if then < now);
-        all.push(Pending { name, now, then, unit: get(row, "unit")?, lowers });
+        let value_after_restart = trial_start::configured_value(pg.programs(), dir, None, &name)
+            .await?
+            .unwrap_or_default();
+        let lowers = standby_minimums::has_standby_minimum(&name)
+            && matches!((current_value.parse::<u64>(), value_after_restart.parse::<u64>()), (Ok(current_value), Ok(value_after_restart)) if value_after_restart < current_value);
+        all.push(PendingRestartSetting {
+            name,
+            current_value,
+            value_after_restart,
+            unit: get(row, "unit")?,
+            lowers,
+        });
     }
     // The command line keeps what the last start gave there, whatever the files say.
-    all.retain(|one| one.now != one.then);
+    all.retain(|one| one.current_value != one.value_after_restart);
     Ok(all)
 }

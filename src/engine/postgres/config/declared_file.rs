@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use crate::error::DiskError;
 use crate::orders::DeclaredSettings;
-use crate::postgres::options::Options;
+use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::durable;
 
-pub(crate) const FILE: &str = "declared";
+pub(crate) const DECLARED_SETTINGS_FILE: &str = "declared";
 
 pub(crate) const HEADER: &str =
     "# The declared settings that PostgreSQL took last. Written by Regent.";
@@ -43,13 +43,14 @@ impl DeclaredSettings {
     }
 }
 
-pub(crate) fn file(options: &Options) -> PathBuf {
-    options.state_dir.join(FILE)
+pub(crate) fn declared_settings_path(options: &PostgresOptions) -> PathBuf {
+    options.state_dir.join(DECLARED_SETTINGS_FILE)
 }
 
 /// Takes up what was kept by an earlier start of the agent.
-pub(crate) fn load(options: &Options) -> Result<(), DiskError> {
-    let kept = durable::read(&file(options))?.and_then(|text| DeclaredSettings::parse(&text));
+pub(crate) fn load(options: &PostgresOptions) -> Result<(), DiskError> {
+    let kept = durable::read(&declared_settings_path(options))?
+        .and_then(|text| DeclaredSettings::parse(&text));
     if let Some(kept) = kept {
         *options.declared.0.write() = kept;
     }

@@ -7,12 +7,12 @@ use std::path::Path;
 
 use crate::error::DiskError;
 use crate::postgres::config::{alter_system, conf_files, managed};
-use crate::postgres::options::Options;
-use crate::postgres::pgdata::durable::{self, Owner};
+use crate::postgres::options::PostgresOptions;
+use crate::postgres::pgdata::durable::{self, FileOwner};
 
 /// Beginnings of the settings that belong to the source's hosts, its archive or its replication.
 #[rustfmt::skip]
-const THEIRS: [&str; 21] = [
+const SOURCE_SPECIFIC_PREFIXES: [&str; 21] = [
     "archive_", "cluster_name", "config_file", "data_directory", "external_pid_file", "hba_file",
     "hot_standby_feedback", "ident_file", "listen_addresses", "log_directory", "port", "primary_",
     "promote_trigger_file", "recovery_", "restore_command", "ssl", "stats_temp_directory",
@@ -20,20 +20,26 @@ const THEIRS: [&str; 21] = [
 ];
 
 /// Replaces the settings in the new clone `dir`. `state_dir/source.conf` keeps the source's values.
-pub(crate) fn fit(options: &Options, dir: &Path, owner: Owner) -> Result<(), DiskError> {
-    let (config, auto) = (dir.join("postgresql.conf"), dir.join(alter_system::FILE));
+pub(crate) fn adapt_clone_config(
+    options: &PostgresOptions,
+    dir: &Path,
+    owner: FileOwner,
+) -> Result<(), DiskError> {
+    let (config, auto) = (dir.join("postgresql.conf"), dir.join(alter_system::AUTO_CONF_FILE));
     if !config.exists() {
         tracing::warn!(
             "the source server keeps its configuration outside its data directory; using only the \
              declared settings"
         );
     }
-    let mut all = conf_files::settings_below(&config)?;
-    all.extend(conf_files::settings_below(&auto)?);
-    let is_theirs = |key: &str| !key.contains('.') && THEIRS.iter().any(|it| key.starts_with(it));
+    let mut all = conf_files::read_settings_with_includes(&config)?;
+    all.extend(conf_files::read_settings_with_includes(&auto)?);
+    let is_theirs = |key: &str| {
+        !key.contains('.') && SOURCE_SPECIFIC_PREFIXES.iter().any(|it| key.starts_with(it))
+    };
     let (left, kept): (Vec<_>, Vec<_>) = all.iter().partition(|(key, _)| is_theirs(key));
     let text = |all: &[(&String, &String)]| {
-        String::from_iter(all.iter().map(|it| managed::setting(it.0, it.1)))
+        String::from_iter(all.iter().map(|it| managed::format_setting(it.0, it.1)))
     };
     durable::make_dir(&options.state_dir, owner)?;
     durable::write(&options.state_dir.join("source.conf"), &text(&left), owner)?;
@@ -49,5 +55,5 @@ pub(crate) fn fit(options: &Options, dir: &Path, owner: Owner) -> Result<(), Dis
     )?;
     durable::write(&auto, "", owner)?;
     let maps = dir.join("pg_ident.conf");
-    durable::write_if_other(&maps, &durable::read(&maps)?.unwrap_or_default(), owner)
+    durable::write_if_changed(&maps, &durable::read(&maps)?.unwrap_or_default(), owner)
 }

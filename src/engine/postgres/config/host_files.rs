@@ -11,18 +11,18 @@ use std::path::{Path, PathBuf};
 use super::{conf_files, trial_start};
 use crate::error::DiskError;
 use crate::postgres::instance::Postgres;
-use crate::postgres::options::Options;
-use crate::postgres::pgdata::durable::{self, Owner};
+use crate::postgres::options::PostgresOptions;
+use crate::postgres::pgdata::durable::{self, FileOwner};
 use crate::postgres::pgdata::marker;
 use crate::postgres::programs::Programs;
 
-pub(super) const DIR: &str = "own";
+pub(super) const SAVED_FILES_DIR: &str = "own";
 /// In `own`, where the link `pg_wal` leads to.
-const WAL_LINK: &str = ".pg_wal";
-const CONFIG: &str = "postgresql.conf";
-const AUTO: &str = "postgresql.auto.conf";
+const WAL_LINK_FILE: &str = ".pg_wal";
+const POSTGRESQL_CONF: &str = "postgresql.conf";
+const AUTO_CONF: &str = "postgresql.auto.conf";
 /// Files of the database itself. Any other file at the top of the directory is the host's.
-pub(crate) const DATABASE: [&str; 11] = [
+pub(crate) const DATABASE_FILES: [&str; 11] = [
     "PG_VERSION",
     "backup_label",
     "backup_label.old",
@@ -42,15 +42,15 @@ pub(super) const MAX_BYTES: u64 = 1 << 20;
 /// The most files of one directory.
 pub(super) const MAX_FILES: usize = 200;
 
-pub(super) fn is_own(name: &str) -> bool {
+pub(super) fn is_host_file(name: &str) -> bool {
     // The link to the WAL belongs to one copy. Another copy that got it would share that WAL.
-    !DATABASE.contains(&name)
+    !DATABASE_FILES.contains(&name)
         && name != "pg_wal"
         && !name.starts_with("regent.")
-        && ![".tmp", regent_files::TEMPORARY].iter().any(|ending| name.ends_with(ending))
+        && ![".tmp", regent_files::TEMP_SUFFIX].iter().any(|ending| name.ends_with(ending))
 }
 
-pub(super) fn is_own_dir(name: &str) -> bool {
+pub(super) fn is_host_dir(name: &str) -> bool {
     !DATABASE_DIRS.contains(&name)
         && !["pg_", "pgsql_tmp", "regent."].iter().any(|it| name.starts_with(it))
 }
@@ -58,37 +58,38 @@ pub(super) fn is_own_dir(name: &str) -> bool {
 /// Paths of the host's files, relative to `dir`: those at its top, and one level below.
 pub(super) fn list(dir: &Path) -> Result<Vec<PathBuf>, DiskError> {
     let mut found = Vec::new();
-    for name in durable::names(dir)? {
+    for name in durable::list_dir(dir)? {
         let Ok(meta) = fs::symlink_metadata(dir.join(&name)) else { continue };
         if meta.is_dir() {
-            if !is_own_dir(&name) {
+            if !is_host_dir(&name) {
                 continue;
             }
-            let inside = durable::names(&dir.join(&name))?;
+            let inside = durable::list_dir(&dir.join(&name))?;
             let files = inside.into_iter().map(|file| Path::new(&name).join(file));
-            let files = files.filter(|file| is_small(&dir.join(file)));
+            let files = files.filter(|file| is_small_file_or_link(&dir.join(file)));
             found.extend(files.take(MAX_FILES));
-        } else if is_own(&name) && is_small(&dir.join(&name)) {
+        } else if is_host_file(&name) && is_small_file_or_link(&dir.join(&name)) {
             found.push(name.into());
         }
     }
     Ok(found)
 }
 
-pub(super) fn is_small(path: &Path) -> bool {
+pub(super) fn is_small_file_or_link(path: &Path) -> bool {
     let is_file = |meta: &fs::Metadata| meta.is_file() && meta.len() <= MAX_BYTES;
     fs::symlink_metadata(path).is_ok_and(|meta| meta.is_symlink() || is_file(&meta))
 }
 
 /// Whether the agent has kept a copy of this file of `dir`, or of each file in this directory of `dir`.
-pub(crate) fn is_kept(options: &Options, dir: &Path, name: &str) -> bool {
-    let kept = options.state_dir.join(DIR);
-    let has_copy =
-        |file: &Path| is_small(&dir.join(file)) && fs::symlink_metadata(kept.join(file)).is_ok();
+pub(crate) fn has_saved_copy(options: &PostgresOptions, dir: &Path, name: &str) -> bool {
+    let kept = options.state_dir.join(SAVED_FILES_DIR);
+    let has_copy = |file: &Path| {
+        is_small_file_or_link(&dir.join(file)) && fs::symlink_metadata(kept.join(file)).is_ok()
+    };
     if !fs::symlink_metadata(dir.join(name)).is_ok_and(|meta| meta.is_dir()) {
         return has_copy(Path::new(name));
     }
-    durable::names(&dir.join(name))
+    durable::list_dir(&dir.join(name))
         .is_ok_and(|files| files.iter().all(|file| has_copy(&Path::new(name).join(file))))
 }
 
@@ -98,7 +99,7 @@ fn failed(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Dis
 }
 
 /// Copies a file or a link, unless the same is there already.
-fn copy(from: &Path, to: &Path, owner: Owner) -> Result<(), DiskError> {
+fn copy(from: &Path, to: &Path, owner: FileOwner) -> Result<(), DiskError> {
     durable::make_dir(durable::parent(to), owner)?;
     if let Ok(target) = fs::read_link(from) {
         if fs::read_link(to).is_ok_and(|there| there == target) {
@@ -115,10 +116,12 @@ fn copy(from: &Path, to: &Path, owner: Owner) -> Result<(), DiskError> {
 }
 
 /// Keeps the host's files as they are now. Call it only while the server takes them.
-pub(crate) fn keep(options: &Options, owner: Owner) -> Result<(), DiskError> {
-    let (dir, kept) = (&options.data_dir, options.state_dir.join(DIR));
+pub(crate) fn save(options: &PostgresOptions, owner: FileOwner) -> Result<(), DiskError> {
+    let (dir, kept) = (&options.data_dir, options.state_dir.join(SAVED_FILES_DIR));
     // From the first write of a rewind until its end, the directory may have the source's files.
-    if !dir.join(CONFIG).is_file() || marker::interrupted(options)?.as_deref() == Some("rewind") {
+    if !dir.join(POSTGRESQL_CONF).is_file()
+        || marker::interrupted(options)?.as_deref() == Some("rewind")
+    {
         return Ok(());
     }
     durable::make_dir(&options.state_dir, owner)?;
@@ -128,10 +131,10 @@ pub(crate) fn keep(options: &Options, owner: Owner) -> Result<(), DiskError> {
         copy(&dir.join(file), &kept.join(file), owner)?;
     }
     if let Some(target) = durable::link_target(&dir.join("pg_wal")) {
-        durable::write_if_other(&kept.join(WAL_LINK), &target.to_string_lossy(), owner)?;
+        durable::write_if_changed(&kept.join(WAL_LINK_FILE), &target.to_string_lossy(), owner)?;
     }
     for gone in list(&kept)?.into_iter().filter(|file| !files.contains(file)) {
-        if gone != Path::new(WAL_LINK) {
+        if gone != Path::new(WAL_LINK_FILE) {
             durable::remove(&kept.join(gone))?;
         }
     }
@@ -139,93 +142,102 @@ pub(crate) fn keep(options: &Options, owner: Owner) -> Result<(), DiskError> {
 }
 
 /// Keeps them before a rewind or a clone, if the server takes them; else those of before stay.
-pub(crate) async fn keep_valid(pg: &Postgres) -> Result<(), DiskError> {
+pub(crate) async fn save_if_valid(pg: &Postgres) -> Result<(), DiskError> {
     let (options, programs) = (&pg.options, pg.programs());
-    if !options.data_dir.join(CONFIG).is_file()
-        || trial_start::setting(programs, &options.data_dir, None, "port").await?.is_err()
+    if !options.data_dir.join(POSTGRESQL_CONF).is_file()
+        || trial_start::configured_value(programs, &options.data_dir, None, "port").await?.is_err()
     {
         return Ok(());
     }
-    pg.change(|options, programs| keep(options, programs.owner)).await
+    pg.modify_files(|options, programs| save(options, programs.owner)).await
 }
 
 /// Gives the staged copy of `staged` the host's files, as if it had kept them itself. It does not get the
 /// link to the instance's WAL, which its next copy would remove as outdated.
-pub(crate) fn lend(live: &Options, staged: &Options, owner: Owner) -> Result<(), DiskError> {
-    let has_data = live.data_dir.join(CONFIG).is_file();
-    let from = if has_data { live.data_dir.clone() } else { live.state_dir.join(DIR) };
+pub(crate) fn copy_for_staging(
+    live: &PostgresOptions,
+    staged: &PostgresOptions,
+    owner: FileOwner,
+) -> Result<(), DiskError> {
+    let has_data = live.data_dir.join(POSTGRESQL_CONF).is_file();
+    let from = if has_data { live.data_dir.clone() } else { live.state_dir.join(SAVED_FILES_DIR) };
     durable::make_dir(&staged.state_dir, owner)?;
-    let files = list(&from)?.into_iter().filter(|file| file != Path::new(WAL_LINK));
-    let to = staged.state_dir.join(DIR);
+    let files = list(&from)?.into_iter().filter(|file| file != Path::new(WAL_LINK_FILE));
+    let to = staged.state_dir.join(SAVED_FILES_DIR);
     files.into_iter().try_for_each(|file| copy(&from.join(&file), &to.join(file), owner))
 }
 
 /// Whether one of the host's files has changed since it was lent to the staged copy.
-pub(crate) fn differ(live: &Options, staged: &Options) -> Result<bool, DiskError> {
-    let (dir, lent) = (&live.data_dir, staged.state_dir.join(DIR));
+pub(crate) fn has_changed_since_staging(
+    live: &PostgresOptions,
+    staged: &PostgresOptions,
+) -> Result<bool, DiskError> {
+    let (dir, lent) = (&live.data_dir, staged.state_dir.join(SAVED_FILES_DIR));
     let differs = |file: &PathBuf| fs::read(dir.join(file)).ok() != fs::read(lent.join(file)).ok();
-    Ok(dir.join(CONFIG).is_file() && list(dir)?.iter().any(differs))
+    Ok(dir.join(POSTGRESQL_CONF).is_file() && list(dir)?.iter().any(differs))
 }
 
 /// Puts the host's files into a new cluster of another version. The inner error says why that version
 /// refuses them.
 pub(crate) async fn carry_over(
-    options: &Options,
+    options: &PostgresOptions,
     programs: &Programs,
     dir: &Path,
 ) -> Result<Result<(), String>, DiskError> {
-    let kept = options.state_dir.join(DIR);
+    let kept = options.state_dir.join(SAVED_FILES_DIR);
     for file in list(&kept)? {
         copy(&kept.join(&file), &dir.join(file), programs.owner)?;
     }
-    Ok(trial_start::setting(programs, dir, None, "port").await?.map(drop))
+    Ok(trial_start::configured_value(programs, dir, None, "port").await?.map(drop))
 }
 
 /// Where this host's WAL was, if that was outside of the data directory.
-pub(crate) fn wal_link(options: &Options) -> Result<Option<PathBuf>, DiskError> {
+pub(crate) fn wal_link_target(options: &PostgresOptions) -> Result<Option<PathBuf>, DiskError> {
     if let Some(target) = durable::link_target(&options.data_dir.join("pg_wal")) {
         return Ok(Some(target));
     }
-    let kept = durable::read(&options.state_dir.join(DIR).join(WAL_LINK))?;
+    let kept = durable::read(&options.state_dir.join(SAVED_FILES_DIR).join(WAL_LINK_FILE))?;
     Ok(kept.map(|text| PathBuf::from(text.trim())).filter(|path| path.is_absolute()))
 }
 
 /// Puts the host's files into `dir`, whose files came from another instance.
-pub(crate) async fn put_back(
-    options: &Options,
+pub(crate) async fn restore_saved(
+    options: &PostgresOptions,
     programs: &Programs,
     dir: &Path,
 ) -> Result<(), DiskError> {
-    let (kept, owner) = (options.state_dir.join(DIR), programs.owner);
-    let theirs = (durable::read(&dir.join(CONFIG))?, durable::read(&dir.join(AUTO))?);
-    if !kept.join(CONFIG).is_file() {
-        return fit(dir, owner, &theirs.0.unwrap_or_default());
+    let (kept, owner) = (options.state_dir.join(SAVED_FILES_DIR), programs.owner);
+    let theirs = (durable::read(&dir.join(POSTGRESQL_CONF))?, durable::read(&dir.join(AUTO_CONF))?);
+    if !kept.join(POSTGRESQL_CONF).is_file() {
+        return write_source_config(dir, owner, &theirs.0.unwrap_or_default());
     }
-    for file in list(&kept)?.iter().filter(|file| *file != Path::new(WAL_LINK)) {
+    for file in list(&kept)?.iter().filter(|file| *file != Path::new(WAL_LINK_FILE)) {
         copy(&kept.join(file), &dir.join(file), owner)?;
     }
-    let Err(why) = trial_start::setting(programs, dir, None, "port").await? else { return Ok(()) };
+    let Err(why) = trial_start::configured_value(programs, dir, None, "port").await? else {
+        return Ok(());
+    };
     let (kept, settings) = (kept.display(), "using the primary's settings instead");
     tracing::error!(
         why,
         "PostgreSQL rejects this host's own settings; {settings}. The rejected \
         files are in {kept}"
     );
-    durable::write(&dir.join(AUTO), &theirs.1.unwrap_or_default(), owner)?;
-    fit(dir, owner, &theirs.0.unwrap_or_default())
+    durable::write(&dir.join(AUTO_CONF), &theirs.1.unwrap_or_default(), owner)?;
+    write_source_config(dir, owner, &theirs.0.unwrap_or_default())
 }
 
 /// Writes the source's settings without the files that they include and this host does not have. With
 /// them the server would not start.
-fn fit(dir: &Path, owner: Owner, theirs: &str) -> Result<(), DiskError> {
-    let (text, absent) = conf_files::without_absent(theirs, dir);
+fn write_source_config(dir: &Path, owner: FileOwner, theirs: &str) -> Result<(), DiskError> {
+    let (text, absent) = conf_files::without_missing_includes(theirs, dir);
     for line in &absent {
         tracing::warn!(
             line,
             "an included file is missing on this host; leaving the include out of postgresql.conf"
         );
     }
-    durable::write_if_other(&dir.join(CONFIG), &text, owner)
+    durable::write_if_changed(&dir.join(POSTGRESQL_CONF), &text, owner)
 }
 
 #[cfg(test)]
@@ -235,13 +247,13 @@ mod tests {
     #[test]
     fn the_hosts_files_are_told_from_those_of_the_database() {
         for name in ["postgresql.conf", "postgresql.auto.conf", "pg_hba.conf", "server.key"] {
-            assert!(is_own(name), "{name}");
+            assert!(is_host_file(name), "{name}");
         }
         for name in
             ["PG_VERSION", "pg_wal", "regent.conf", "standby.signal", "postgresql.auto.conf.tmp"]
         {
-            assert!(!is_own(name), "{name}");
+            assert!(!is_host_file(name), "{name}");
         }
-        assert!(is_own_dir("conf.d") && !is_own_dir("pg_wal") && !is_own_dir("log"));
+        assert!(is_host_dir("conf.d") && !is_host_dir("pg_wal") && !is_host_dir("log"));
     }
 }

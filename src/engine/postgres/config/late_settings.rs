@@ -6,25 +6,27 @@ use regent_core::spec::Parameters;
 
 use super::{alter_system, libraries, trial_start};
 use crate::error::DiskError;
-use crate::postgres::options::Options;
+use crate::postgres::options::PostgresOptions;
 use crate::postgres::programs::Programs;
-use crate::postgres::task::beside;
+use crate::postgres::task::run_blocking;
 
 /// The new values of `wanted` with which a start or a login would fail, each with the cause.
-pub(crate) async fn judge(
-    options: &Options,
+pub(crate) async fn validate(
+    options: &PostgresOptions,
     programs: &Programs,
-    wanted: &Parameters,
+    desired: &Parameters,
 ) -> Result<Vec<(String, String)>, DiskError> {
-    let (present, mut problems) = (options.declared.now().parameters, Vec::new());
-    for (key, value) in wanted.iter().filter(|(key, value)| present.get(*key) != Some(value)) {
-        let why = if libraries::AT_LOGIN.contains(&key.as_str()) {
+    let (present, mut problems) = (options.declared.current().parameters, Vec::new());
+    for (key, value) in desired.iter().filter(|(key, value)| present.get(*key) != Some(value)) {
+        let why = if libraries::LOGIN_LIBRARY_SETTINGS.contains(&key.as_str()) {
             let own = options.clone();
-            let mut asked = beside(move || alter_system::asked(&own)).await.unwrap_or_default();
-            asked.extend(wanted.clone());
-            libraries::fault((options, programs), &asked, (key, value)).await?
+            let mut asked = run_blocking(move || alter_system::requested_settings(&own))
+                .await
+                .unwrap_or_default();
+            asked.extend(desired.clone());
+            libraries::load_error((options, programs), &asked, (key, value)).await?
         } else if key.starts_with("ssl_") {
-            tls_fault(options, programs, wanted).await?
+            tls_fault(options, programs, desired).await?
         } else {
             None
         };
@@ -36,15 +38,15 @@ pub(crate) async fn judge(
 }
 
 async fn tls_fault(
-    options: &Options,
+    options: &PostgresOptions,
     programs: &Programs,
-    wanted: &Parameters,
+    desired: &Parameters,
 ) -> Result<Option<String>, DiskError> {
     let Some(files) = &options.tls else { return Ok(None) };
     // A check runs no declared program.
     let is_tried = |key: &str| key.starts_with("ssl_") && !key.starts_with("ssl_passphrase");
     let mut tried = Parameters::from([("ssl".to_owned(), "on".to_owned())]);
-    for (key, value) in wanted.iter().filter(|(key, _)| is_tried(key)) {
+    for (key, value) in desired.iter().filter(|(key, _)| is_tried(key)) {
         // A relative path starts at the data directory, and the trial runs in another one.
         let is_path = !value.is_empty() && (key.ends_with("_file") || key.ends_with("_dir"));
         let value = if is_path {
@@ -56,5 +58,5 @@ async fn tls_fault(
     }
     let own = [("ssl_cert_file", &files.cert), ("ssl_key_file", &files.key)];
     tried.extend(own.map(|(key, path)| (key.to_owned(), path.display().to_string())));
-    Ok(trial_start::starts(options, programs, &tried).await?.err())
+    Ok(trial_start::validate_parameters(options, programs, &tried).await?.err())
 }

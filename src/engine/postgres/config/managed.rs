@@ -10,80 +10,87 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use regent_core::mutant::{Mutant, leaves_out};
-use regent_core::spec::{Bypass, Countermeasure, Parameters};
+use regent_core::spec::{Countermeasure, Parameters, UnsafeSetting};
 
-use super::alter_system::{self, Fate};
+use super::alter_system::{self, AutoConfAction};
 use super::quoting::{conn_value, quote};
-use super::required::{self, Need};
+use super::required::{self, ManagedValueRequirement};
 use super::reserved_connections;
 use crate::error::DiskError;
 use crate::orders::{SyncNames, Upstream, names_text};
-use crate::postgres::auth::ssl::{self, TlsFiles};
-use crate::postgres::names::{FILE, INCLUDE, MARK, NAMES, REPLICATION, slot_name};
-use crate::postgres::options::Options;
-use crate::postgres::pgdata::durable::{self, Owner};
+use crate::postgres::auth::ssl::{self, PostgresTlsFiles};
+use crate::postgres::names::{
+    ARCHIVE_COMMAND_MARKER, INCLUDE_LINE, REGENT_CONF_FILE, REPLICATION_ROLE, SYNC_NAMES_SETTING,
+    slot_name,
+};
+use crate::postgres::options::PostgresOptions;
+use crate::postgres::pgdata::durable::{self, FileOwner};
 use crate::postgres::pgdata::pg_control;
 use crate::postgres::wal::restore_script;
 
 const HEADER: &str =
     "# Written by Regent; changes are lost. Put settings of your own into postgresql.conf.\n";
 
-pub(crate) const CONNINFO: &str = "primary_conninfo";
-pub(crate) const SLOT: &str = "primary_slot_name";
-pub(crate) const RESTORE: &str = "restore_command";
-const HOLDS_SUBSCRIBERS: &str = "synchronized_standby_slots";
-const SLOT_BOUND: &str = "max_slot_wal_keep_size";
+pub(crate) const PRIMARY_CONNINFO: &str = "primary_conninfo";
+pub(crate) const PRIMARY_SLOT_NAME: &str = "primary_slot_name";
+pub(crate) const RESTORE_COMMAND: &str = "restore_command";
+const SYNCHRONIZED_STANDBY_SLOTS: &str = "synchronized_standby_slots";
+const MAX_SLOT_WAL_KEEP_SIZE: &str = "max_slot_wal_keep_size";
 const TEMPORARY_SLOT: &str = "wal_receiver_create_temp_slot";
 const RECEIVER_TIMEOUT: &str = "wal_receiver_timeout";
 /// The first version whose standbys synchronise logical slots.
-const SYNCS_SLOTS: u32 = 17;
+const SLOT_SYNC_VERSION: u32 = 17;
 /// The first version whose standbys can have logical slots at all.
-const COPIES_SLOTS: u32 = 16;
+const STANDBY_LOGICAL_SLOTS_VERSION: u32 = 16;
 const STREAMING_DELAY: &str = "max_standby_streaming_delay";
 const ARCHIVE_DELAY: &str = "max_standby_archive_delay";
 const APPLY_DELAY: &str = "recovery_min_apply_delay";
 const DELAYS: [&str; 3] = [STREAMING_DELAY, ARCHIVE_DELAY, APPLY_DELAY];
-const FEEDBACK: &str = "hot_standby_feedback";
-const COMMIT: &str = "synchronous_commit";
-const ENCRYPTION: &str = "password_encryption";
+const HOT_STANDBY_FEEDBACK: &str = "hot_standby_feedback";
+const SYNCHRONOUS_COMMIT: &str = "synchronous_commit";
+const PASSWORD_ENCRYPTION: &str = "password_encryption";
 /// The first version that stores new passwords for SCRAM by itself.
-const USES_SCRAM: u32 = 14;
+const SCRAM_DEFAULT_VERSION: u32 = 14;
 
 /// A hot standby refuses every query of a session with this default. The session can still log in
 /// and ask whether the server can be written: `SHOW` needs no snapshot.
-const ISOLATION: &str = "default_transaction_isolation";
-const REFUSED_BY_STANDBYS: &str = "serializable";
+const DEFAULT_ISOLATION: &str = "default_transaction_isolation";
+const QUERY_BLOCKING_ISOLATION: &str = "serializable";
 
 /// Makes a standby refuse the queries of clients, or no longer. Regent's own sessions set the
 /// isolation that they need. The file is written only if the value changes, because each promotion
 /// waits for this.
 pub(crate) fn refuse_queries(
-    options: &Options,
+    options: &PostgresOptions,
     refuse: bool,
-    owner: Owner,
+    owner: FileOwner,
 ) -> Result<(), DiskError> {
-    let mut managed = Managed::load(&options.data_dir, owner)?;
-    let before = managed.map.get(ISOLATION).cloned();
+    let mut managed = ManagedSettings::load(&options.data_dir, owner)?;
+    let before = managed.map.get(DEFAULT_ISOLATION).cloned();
     if refuse {
-        managed.set(ISOLATION, REFUSED_BY_STANDBYS);
+        managed.set(DEFAULT_ISOLATION, QUERY_BLOCKING_ISOLATION);
     } else {
-        managed.as_declared(ISOLATION, options);
+        managed.reset_to_declared(DEFAULT_ISOLATION, options);
     }
-    if managed.map.get(ISOLATION) == before.as_ref() { Ok(()) } else { managed.store_soon() }
+    if managed.map.get(DEFAULT_ISOLATION) == before.as_ref() {
+        Ok(())
+    } else {
+        managed.store_unsynced()
+    }
 }
 
 /// The managed file as it is, key by key.
-pub(crate) struct Managed {
+pub(crate) struct ManagedSettings {
     data_dir: PathBuf,
     version: u32,
-    owner: Owner,
+    owner: FileOwner,
     map: BTreeMap<String, String>,
     /// Settings whose declaration has just changed.
-    newer: BTreeSet<String>,
+    newly_declared: BTreeSet<String>,
 }
 
 /// A line of `postgresql.conf`.
-pub(crate) fn setting(key: &str, value: &str) -> String {
+pub(crate) fn format_setting(key: &str, value: &str) -> String {
     format!("{key} = {}\n", quote(value))
 }
 
@@ -95,9 +102,9 @@ fn unquote(text: &str) -> Option<String> {
 /// How to connect for a stream. The password comes from the passfile. The upstream notices within two
 /// seconds that a standby is gone; other receivers of WAL keep the site's own limit. A standby of version 17
 /// or later asks the database named here for its logical slots.
-pub(crate) fn conninfo(upstream: &Upstream, options: &Options) -> String {
-    let (user, tls) = login(options, &upstream.host, upstream.port);
-    let outside = options.outside(&upstream.host, upstream.port);
+pub(crate) fn conninfo(upstream: &Upstream, options: &PostgresOptions) -> String {
+    let (user, tls) = replication_login(options, &upstream.host, upstream.port);
+    let outside = options.external_source_at(&upstream.host, upstream.port);
     format!(
         "host={} port={} user={} dbname=postgres application_name={} passfile={} \
          connect_timeout=2 keepalives_idle=2 keepalives_interval=1 keepalives_count=2 \
@@ -108,26 +115,33 @@ pub(crate) fn conninfo(upstream: &Upstream, options: &Options) -> String {
         conn_value(outside.as_ref().map_or(upstream.me.as_str(), |it| &it.stream)),
         conn_value(&options.passfile.to_string_lossy()),
         tls,
-        addresses(&upstream.host),
+        hostaddr_params(&upstream.host),
     )
 }
 
 /// The role that streams from this server, and the words for TLS, as a connection string has them.
-pub(crate) fn login(options: &Options, host: &str, port: u16) -> (String, String) {
-    match options.outside(host, port) {
-        Some(it) => {
-            (conn_value(&it.user), it.ca.as_deref().map(ssl::verifying).unwrap_or_default())
-        }
-        None => {
-            (REPLICATION.to_owned(), options.tls.as_ref().map(TlsFiles::words).unwrap_or_default())
-        }
+pub(crate) fn replication_login(
+    options: &PostgresOptions,
+    host: &str,
+    port: u16,
+) -> (String, String) {
+    match options.external_source_at(host, port) {
+        Some(it) => (
+            conn_value(&it.user),
+            it.ca.as_deref().map(ssl::verify_full_params).unwrap_or_default(),
+        ),
+        None => (
+            REPLICATION_ROLE.to_owned(),
+            options.tls.as_ref().map(PostgresTlsFiles::conninfo_params).unwrap_or_default(),
+        ),
     }
 }
 
 /// The words by which libpq connects to the last known addresses of `host`, and still verifies that name.
 /// They belong at the end of a connection string. A walreceiver that waits for DNS cannot even be ended.
-pub(crate) fn addresses(host: &str) -> String {
-    let known: Vec<_> = regent_names::known(host).iter().map(ToString::to_string).collect();
+pub(crate) fn hostaddr_params(host: &str) -> String {
+    let known: Vec<_> =
+        regent_names::cached_addresses(host).iter().map(ToString::to_string).collect();
     if known.is_empty() {
         return String::new();
     }
@@ -139,29 +153,31 @@ pub(crate) fn addresses(host: &str) -> String {
 /// the timeline that it leaves, so two promotions from one segment produce two contents under one name, and
 /// the backup program refuses the second forever. No restore reads the file, because the first segment of the
 /// new timeline has the same records.
-fn archive_command(archive: &crate::postgres::Archive, options: &Options) -> String {
+fn archive_command(archive: &crate::postgres::Archive, options: &PostgresOptions) -> String {
     let command = archive.command(options);
-    format!("{command} archive %p || case %f in *.partial) ;; *) exit $?;; esac{MARK}")
+    format!(
+        "{command} archive %p || case %f in *.partial) ;; *) exit $?;; esac{ARCHIVE_COMMAND_MARKER}"
+    )
 }
 
-impl Managed {
+impl ManagedSettings {
     /// Reads the file; an absent one is empty.
-    pub(crate) fn load(data_dir: &Path, owner: Owner) -> Result<Self, DiskError> {
-        let text = durable::read(&data_dir.join(FILE))?.unwrap_or_default();
+    pub(crate) fn load(data_dir: &Path, owner: FileOwner) -> Result<Self, DiskError> {
+        let text = durable::read(&data_dir.join(REGENT_CONF_FILE))?.unwrap_or_default();
         let map = text
             .lines()
             .filter(|line| !line.starts_with('#'))
             .filter_map(|line| line.split_once(" = "))
             .filter_map(|(key, value)| Some((key.to_owned(), unquote(value)?)))
             .collect();
-        Ok(Self { map, ..Self::afresh(data_dir, owner) })
+        Ok(Self { map, ..Self::empty(data_dir, owner) })
     }
 
     /// Nothing of what is on disk: another instance's file was copied there.
-    pub(crate) fn afresh(data_dir: &Path, owner: Owner) -> Self {
+    pub(crate) fn empty(data_dir: &Path, owner: FileOwner) -> Self {
         let version = pg_control::data_version(data_dir).ok().flatten().unwrap_or(0);
-        let (map, newer) = Default::default();
-        Self { data_dir: data_dir.to_owned(), version, owner, map, newer }
+        let (map, newly_declared) = Default::default();
+        Self { data_dir: data_dir.to_owned(), version, owner, map, newly_declared }
     }
 
     /// A value as it is on disk.
@@ -179,8 +195,8 @@ impl Managed {
     }
 
     /// Ends an override: the setting has the declared value, or else that of the host's own files.
-    fn as_declared(&mut self, key: &str, options: &Options) {
-        let declared = options.declared.now().parameters;
+    fn reset_to_declared(&mut self, key: &str, options: &PostgresOptions) {
+        let declared = options.declared.current().parameters;
         match options.settings.get(key).or_else(|| declared.get(key)) {
             Some(value) => self.set(key, value),
             None => drop(self.map.remove(key)),
@@ -188,42 +204,47 @@ impl Managed {
     }
 
     /// Whether Regent needs the value that this file has for `key`.
-    pub(crate) fn need(&self, key: &str) -> Need {
+    pub(crate) fn requirement(&self, key: &str) -> ManagedValueRequirement {
         let value = self.map.get(key);
-        value.map_or(Need::None, |value| required::of(key, value, self.get("archive_command")))
+        value.map_or(ManagedValueRequirement::None, |value| {
+            required::requirement_for(key, value, self.get("archive_command"))
+        })
     }
 
     /// Gives way where the site asks for something that no promise forbids. Returns whether anything changed.
-    pub(crate) fn yield_to_site(&mut self, options: &Options) -> bool {
+    pub(crate) fn refresh_operator_settings(&mut self, options: &PostgresOptions) -> bool {
         let before = self.map.clone();
-        self.follow_site(options);
+        self.apply_operator_preferences(options);
         // Otherwise WAL would go to the former repository, and backups to the new one.
-        if let Some(it) =
-            options.archive.as_ref().filter(|_| self.get("archive_command").ends_with(MARK))
+        if let Some(it) = options
+            .archive
+            .as_ref()
+            .filter(|_| self.get("archive_command").ends_with(ARCHIVE_COMMAND_MARKER))
         {
             self.set("archive_command", archive_command(it, options));
         }
         // A primary replays nothing, so it needs none of the values of its promotion.
         if !self.data_dir.join("standby.signal").exists() {
-            DELAYS.into_iter().for_each(|key| self.as_declared(key, options));
+            DELAYS.into_iter().for_each(|key| self.reset_to_declared(key, options));
         }
         self.map != before
     }
 
-    fn follow_site(&mut self, options: &Options) {
+    fn apply_operator_preferences(&mut self, options: &PostgresOptions) {
         // The review reports a file that cannot be read.
-        let asked = crate::postgres::config::alter_system::asked(options).unwrap_or_default();
+        let asked =
+            crate::postgres::config::alter_system::requested_settings(options).unwrap_or_default();
         let waits_longer =
-            asked.get(COMMIT).is_some_and(|it| it.eq_ignore_ascii_case("remote_apply"));
-        self.set(COMMIT, if waits_longer { "remote_apply" } else { "on" });
-        match self.version < USES_SCRAM && !asked.contains_key(ENCRYPTION) {
-            true => self.set(ENCRYPTION, "scram-sha-256"),
-            false => self.as_declared(ENCRYPTION, options),
+            asked.get(SYNCHRONOUS_COMMIT).is_some_and(|it| it.eq_ignore_ascii_case("remote_apply"));
+        self.set(SYNCHRONOUS_COMMIT, if waits_longer { "remote_apply" } else { "on" });
+        match self.version < SCRAM_DEFAULT_VERSION && !asked.contains_key(PASSWORD_ENCRYPTION) {
+            true => self.set(PASSWORD_ENCRYPTION, "scram-sha-256"),
+            false => self.reset_to_declared(PASSWORD_ENCRYPTION, options),
         }
     }
 
     /// Archives by the site's backup program. Declared settings override these.
-    fn archive(&mut self, options: &Options) {
+    fn configure_archiving(&mut self, options: &PostgresOptions) {
         let keys = ["archive_mode", "archive_command", "archive_timeout"];
         if let Some(archive) = &options.archive {
             let command = archive_command(archive, options);
@@ -231,24 +252,27 @@ impl Managed {
             keys.into_iter()
                 .zip(["on", &command, "60"])
                 .for_each(|(key, value)| self.set(key, value));
-        } else if self.get("archive_command").ends_with(MARK) {
+        } else if self.get("archive_command").ends_with(ARCHIVE_COMMAND_MARKER) {
             self.map.retain(|key, _| !keys.contains(&key.as_str()));
         }
     }
 
     /// Keeps a delayed standby behind although it has no upstream.
-    pub(crate) fn keep_delay(&mut self, options: &Options) {
+    pub(crate) fn keep_delay(&mut self, options: &PostgresOptions) {
         let keeps = options.shared.keeps_delay.load(std::sync::atomic::Ordering::Relaxed);
-        if let Some(delay) = options.declared.now().parameters.get(APPLY_DELAY).filter(|_| keeps) {
+        if let Some(delay) =
+            options.declared.current().parameters.get(APPLY_DELAY).filter(|_| keeps)
+        {
             self.set(APPLY_DELAY, delay);
         }
     }
 
     /// Replaces the declaration `was` by the present one. What a standby needs in its present state stays.
-    pub(crate) fn redeclare(&mut self, was: &Parameters, options: &Options) {
-        let now = options.declared.now().parameters;
+    pub(crate) fn replace_declaration(&mut self, was: &Parameters, options: &PostgresOptions) {
+        let now = options.declared.current().parameters;
         let is_override = |(key, value): &(&String, &String)| {
-            matches!(self.need(key), Need::ForNow(_)) && was.get(*key) != Some(value)
+            matches!(self.requirement(key), ManagedValueRequirement::ForNow(_))
+                && was.get(*key) != Some(value)
         };
         let needed: Parameters = self
             .map
@@ -257,24 +281,24 @@ impl Managed {
             .map(|(key, value)| (key.clone(), value.clone()))
             .collect();
         self.map.retain(|key, _| !was.contains_key(key) || is_managed(key));
-        self.base(options);
+        self.apply_base_settings(options);
         self.map.extend(needed);
-        if !self.get(CONNINFO).is_empty() {
-            self.stream_settings(options);
+        if !self.get(PRIMARY_CONNINFO).is_empty() {
+            self.apply_streaming_settings(options);
         }
-        self.newer =
+        self.newly_declared =
             now.into_iter().filter(|(key, it)| was.get(key) != Some(it)).map(|it| it.0).collect();
     }
 
     /// What every start needs, whatever the role.
-    pub(crate) fn base(&mut self, options: &Options) {
-        self.as_declared(ISOLATION, options);
-        self.archive(options);
+    pub(crate) fn apply_base_settings(&mut self, options: &PostgresOptions) {
+        self.reset_to_declared(DEFAULT_ISOLATION, options);
+        self.configure_archiving(options);
         // An earlier release wrote such settings of a declaration into this file.
-        self.map.retain(|key, _| Bypass::overridden(key).is_none() || is_managed(key));
-        let declared = options.declared.now().parameters;
+        self.map.retain(|key, _| UnsafeSetting::overridden(key).is_none() || is_managed(key));
+        let declared = options.declared.current().parameters;
         let all = declared.iter().chain(&options.settings);
-        for (key, value) in all.filter(|(key, _)| Bypass::overridden(key).is_none()) {
+        for (key, value) in all.filter(|(key, _)| UnsafeSetting::overridden(key).is_none()) {
             self.set(key, value);
         }
         let fixed: [(&str, &str); 10] = [
@@ -292,13 +316,16 @@ impl Managed {
         for (key, value) in fixed {
             self.set(key, value);
         }
-        self.follow_site(options);
+        self.apply_operator_preferences(options);
         if leaves_out(Mutant::ClosedOnDisk) {
             self.set("listen_addresses", "*");
-            self.set("hba_file", options.data_dir.join(crate::postgres::names::IN_USE).display());
+            self.set(
+                "hba_file",
+                options.data_dir.join(crate::postgres::names::ACTIVE_HBA_FILE).display(),
+            );
         }
         // Earlier releases set it for all receivers, and cut slow subscribers off.
-        self.as_declared("wal_sender_timeout", options);
+        self.reset_to_declared("wal_sender_timeout", options);
         self.set("wal_level", if options.logical_wal { "logical" } else { "replica" });
         for key in ["max_wal_senders", "max_replication_slots"] {
             if !options.settings.contains_key(key) {
@@ -318,69 +345,76 @@ impl Managed {
         }
         // Role changes look at what the server's processes do, and this setting shows it.
         self.set("track_activities", "on");
-        match reserved_connections::count(&options.data_dir, &options.declared.now().parameters) {
-            Some(count) => self.set(reserved_connections::KEY, count),
-            None => drop(self.map.remove(reserved_connections::KEY)),
+        match reserved_connections::connections_to_reserve(
+            &options.data_dir,
+            &options.declared.current().parameters,
+        ) {
+            Some(count) => self.set(reserved_connections::SETTING_NAME, count),
+            None => drop(self.map.remove(reserved_connections::SETTING_NAME)),
         }
         self.set("port", options.port);
         self.set("wal_keep_size", format!("{}MB", options.wal_keep_mib));
-        if !declared.contains_key(SLOT_BOUND) {
-            self.set(SLOT_BOUND, format!("{}MB", options.slot_keep_mib));
+        if !declared.contains_key(MAX_SLOT_WAL_KEEP_SIZE) {
+            self.set(MAX_SLOT_WAL_KEEP_SIZE, format!("{}MB", options.slot_keep_mib));
         }
     }
 
     /// Sets the upstream. Replay waits for queries as long as the server's own settings allow.
-    pub(crate) fn upstream(&mut self, upstream: &Upstream, options: &Options) {
-        self.set(CONNINFO, conninfo(upstream, options));
+    pub(crate) fn set_upstream(&mut self, upstream: &Upstream, options: &PostgresOptions) {
+        self.set(PRIMARY_CONNINFO, conninfo(upstream, options));
         self.set(
-            SLOT,
+            PRIMARY_SLOT_NAME,
             upstream.slot.as_deref().map(crate::postgres::names::slot_name).unwrap_or_default(),
         );
         self.set(
-            RESTORE,
-            options.restore_command.as_deref().map(restore_script::setting).unwrap_or_default(),
+            RESTORE_COMMAND,
+            options
+                .restore_command
+                .as_deref()
+                .map(restore_script::wrap_command)
+                .unwrap_or_default(),
         );
-        for key in DELAYS.into_iter().chain([FEEDBACK]) {
-            self.as_declared(key, options);
+        for key in DELAYS.into_iter().chain([HOT_STANDBY_FEEDBACK]) {
+            self.reset_to_declared(key, options);
         }
-        if let Some(outside) = options.outside(&upstream.host, upstream.port) {
-            self.set(SLOT, outside.slot.unwrap_or_default());
+        if let Some(outside) = options.external_source_at(&upstream.host, upstream.port) {
+            self.set(PRIMARY_SLOT_NAME, outside.slot.unwrap_or_default());
         }
-        self.stream_settings(options);
+        self.apply_streaming_settings(options);
     }
 
     /// What a standby needs while it streams.
-    fn stream_settings(&mut self, options: &Options) {
+    fn apply_streaming_settings(&mut self, options: &PostgresOptions) {
         self.set(RECEIVER_TIMEOUT, "2s");
         // O1: feedback would keep an outside primary from its vacuum.
         if options.shared.source.lock().is_some() {
             return;
         }
         // A relay keeps WAL only while the stream lasts. The slot on the primary outlasts it.
-        if self.get(CONNINFO).contains(crate::orders::RELAYED) {
+        if self.get(PRIMARY_CONNINFO).contains(crate::orders::RELAYED_PREFIX) {
             self.set(TEMPORARY_SLOT, "on");
             self.map.remove("sync_replication_slots");
             return;
         }
-        self.as_declared(TEMPORARY_SLOT, options);
+        self.reset_to_declared(TEMPORARY_SLOT, options);
         if self.syncs_slots() {
             self.set("sync_replication_slots", "on");
         }
-        if self.version >= COPIES_SLOTS && self.get("wal_level") == "logical" {
+        if self.version >= STANDBY_LOGICAL_SLOTS_VERSION && self.get("wal_level") == "logical" {
             // Otherwise the primary removes rows of its catalogue that a copied slot decodes with.
-            self.set(FEEDBACK, "on");
+            self.set(HOT_STANDBY_FEEDBACK, "on");
         }
     }
 
     /// No means to receive WAL, and nothing that replay waits for.
-    pub(crate) fn no_upstream(&mut self, options: &Options) {
-        for key in [CONNINFO, SLOT, RESTORE] {
+    pub(crate) fn clear_upstream(&mut self, options: &PostgresOptions) {
+        for key in [PRIMARY_CONNINFO, PRIMARY_SLOT_NAME, RESTORE_COMMAND] {
             self.set(key, "");
         }
         self.map.remove("sync_replication_slots");
         // A primary may subscribe to other servers, and the timeout would count for these, too.
-        for key in [RECEIVER_TIMEOUT, FEEDBACK] {
-            self.as_declared(key, options);
+        for key in [RECEIVER_TIMEOUT, HOT_STANDBY_FEEDBACK] {
+            self.reset_to_declared(key, options);
         }
         for key in DELAYS {
             self.set(key, 0);
@@ -390,20 +424,20 @@ impl Managed {
     /// Whether standbys keep copies of logical slots: PostgreSQL does that itself from version 17 on, for
     /// slots that were made with `failover`.
     fn syncs_slots(&self) -> bool {
-        self.version >= SYNCS_SLOTS && self.get("wal_level") == "logical"
+        self.version >= SLOT_SYNC_VERSION && self.get("wal_level") == "logical"
     }
 
     /// Sets the standbys whose acknowledgements commits wait for. Logical subscribers wait for them, too:
     /// otherwise they could have changes that a new primary does not have.
-    pub(crate) fn names(&mut self, names: &SyncNames) {
-        self.set(NAMES, names_text(names));
-        self.hold_subscribers_for(names);
+    pub(crate) fn set_sync_standbys(&mut self, names: &SyncNames) {
+        self.set(SYNC_NAMES_SETTING, names_text(names));
+        self.set_synchronized_slots(names);
     }
 
     /// Makes logical subscribers wait for a set. An empty list would let them pass every standby, so blocked
     /// names keep the former list. Early releases of version 17 refuse the name of a slot that does not
     /// exist.
-    pub(crate) fn hold_subscribers_for(&mut self, names: &SyncNames) {
+    pub(crate) fn set_synchronized_slots(&mut self, names: &SyncNames) {
         let members = match names {
             SyncNames::Any { members, .. } => members.as_slice(),
             SyncNames::Unprotected => &[],
@@ -411,46 +445,46 @@ impl Managed {
         };
         if self.syncs_slots() {
             let slots: Vec<_> = members.iter().map(|it| slot_name(it.instance())).collect();
-            self.set(HOLDS_SUBSCRIBERS, slots.join(","));
+            self.set(SYNCHRONIZED_STANDBY_SLOTS, slots.join(","));
         }
     }
 
     /// The names of a standby: no stream releases a commit, and no slot of another primary is listed.
-    pub(crate) fn names_of_standby(&mut self) {
-        self.hold_subscribers_for(&SyncNames::Unprotected);
-        self.names(&SyncNames::Blocked);
+    pub(crate) fn reset_sync_standbys(&mut self) {
+        self.set_synchronized_slots(&SyncNames::Unprotected);
+        self.set_sync_standbys(&SyncNames::Blocked);
     }
 
     /// Writes the file, synced, and makes sure that nothing overrides it.
     pub(crate) fn store(&self) -> Result<(), DiskError> {
-        durable::write_if_other(&self.path(), &self.text()?, self.owner)?;
-        self.overrides_all()
+        durable::write_if_changed(&self.path(), &self.text()?, self.owner)?;
+        self.enforce_precedence()
     }
 
     /// As [`Self::store`], for a standby. The server may read the file before it is synced. Nothing
     /// relies on the file until [`sync`]: after a power cut it may be the old one, or empty. The
     /// directory comes up as a standby all the same.
-    pub(crate) fn store_soon(&self) -> Result<(), DiskError> {
+    pub(crate) fn store_unsynced(&self) -> Result<(), DiskError> {
         durable::write_unsynced(&self.path(), &self.text()?, self.owner)?;
-        self.overrides_all()
+        self.enforce_precedence()
     }
 
     /// As [`Self::store`], but until [`sync`] a power cut may leave the old file.
-    pub(crate) fn store_whole(&self) -> Result<(), DiskError> {
-        durable::write_whole(&self.path(), &self.text()?, self.owner)?;
-        self.overrides_all()
+    pub(crate) fn store_atomically(&self) -> Result<(), DiskError> {
+        durable::write_atomic(&self.path(), &self.text()?, self.owner)?;
+        self.enforce_precedence()
     }
 
     fn path(&self) -> PathBuf {
-        self.data_dir.join(FILE)
+        self.data_dir.join(REGENT_CONF_FILE)
     }
 
-    fn overrides_all(&self) -> Result<(), DiskError> {
-        match self.get(RESTORE) {
-            "" => restore_script::forbid(&self.data_dir)?,
-            _ => restore_script::lay_script(&self.data_dir, self.owner)?,
+    fn enforce_precedence(&self) -> Result<(), DiskError> {
+        match self.get(RESTORE_COMMAND) {
+            "" => restore_script::deny_archive_access(&self.data_dir)?,
+            _ => restore_script::install_script(&self.data_dir, self.owner)?,
         }
-        self.include()?;
+        self.ensure_included_last()?;
         self.strip_auto_conf()
     }
 
@@ -468,56 +502,62 @@ impl Managed {
                     a line break or NUL in its value"
                 )));
             }
-            text += &setting(key, value);
+            text += &format_setting(key, value);
         }
         Ok(text)
     }
 
     /// Includes the file as the last line of `postgresql.conf`: the last one wins.
-    fn include(&self) -> Result<(), DiskError> {
+    fn ensure_included_last(&self) -> Result<(), DiskError> {
         let path = self.data_dir.join("postgresql.conf");
         let text = durable::read(&path)?.unwrap_or_default();
         let last = text.lines().rev().find(|l| !l.trim().is_empty() && !l.starts_with('#'));
-        if last == Some(INCLUDE) {
+        if last == Some(INCLUDE_LINE) {
             return Ok(());
         }
-        let kept: Vec<_> = text.lines().filter(|line| *line != INCLUDE).collect();
-        durable::write(&path, &format!("{}\n\n{INCLUDE}\n", kept.join("\n")), self.owner)
+        let kept: Vec<_> = text.lines().filter(|line| *line != INCLUDE_LINE).collect();
+        durable::write(&path, &format!("{}\n\n{INCLUDE_LINE}\n", kept.join("\n")), self.owner)
     }
 
     /// What becomes of a line of `ALTER SYSTEM`.
-    fn fate(&self, key: &str, value: &str) -> Fate {
-        match self.need(key) {
-            Need::Always(_) if key == NAMES || required::OF_THE_ROLE.contains(&key) => {
-                Fate::Dropped
+    fn auto_conf_action(&self, key: &str, value: &str) -> AutoConfAction {
+        match self.requirement(key) {
+            ManagedValueRequirement::Always(_)
+                if key == SYNC_NAMES_SETTING
+                    || required::ROLE_DEPENDENT_SETTINGS.contains(&key) =>
+            {
+                AutoConfAction::Dropped
             }
-            _ if self.map.get(key).is_none_or(|ours| ours == value) => Fate::Stays,
-            _ if self.newer.contains(key) => Fate::Removed,
-            Need::Always(_) => Fate::Removed,
-            Need::ForNow(_) => Fate::Suspended,
-            Need::None => Fate::Stays,
+            _ if self.map.get(key).is_none_or(|ours| ours == value) => AutoConfAction::Stays,
+            _ if self.newly_declared.contains(key) => AutoConfAction::Removed,
+            ManagedValueRequirement::Always(_) => AutoConfAction::Removed,
+            ManagedValueRequirement::ForNow(_) => AutoConfAction::Suspended,
+            ManagedValueRequirement::None => AutoConfAction::Stays,
         }
     }
 
     fn auto_conf(&self) -> Result<String, DiskError> {
-        Ok(durable::read(&self.data_dir.join(alter_system::FILE))?.unwrap_or_default())
+        Ok(durable::read(&self.data_dir.join(alter_system::AUTO_CONF_FILE))?.unwrap_or_default())
     }
 
     /// Whether `ALTER SYSTEM` has overridden a value that Regent needs. What commits wait for is left out:
     /// the agent reports such a change as tampering, and then corrects it.
     pub(crate) fn is_overridden(&self) -> Result<bool, DiskError> {
-        let all = crate::postgres::config::conf_files::settings([self.auto_conf()?.as_str()]);
-        let mut others = all.iter().filter(|(key, _)| ![NAMES, COMMIT].contains(&key.as_str()));
-        Ok(others.any(|(key, value)| self.fate(key, value) != Fate::Stays))
+        let all = crate::postgres::config::conf_files::parse_settings([self.auto_conf()?.as_str()]);
+        let mut others = all
+            .iter()
+            .filter(|(key, _)| ![SYNC_NAMES_SETTING, SYNCHRONOUS_COMMIT].contains(&key.as_str()));
+        Ok(others.any(|(key, value)| self.auto_conf_action(key, value) != AutoConfAction::Stays))
     }
 
     fn strip_auto_conf(&self) -> Result<(), DiskError> {
         let was = self.auto_conf()?;
-        let now = alter_system::rewritten(&was, |key, value| self.fate(key, value));
+        let now = alter_system::rewritten(&was, |key, value| self.auto_conf_action(key, value));
         if now.lines().eq(was.lines()) {
             return Ok(());
         }
-        let (before, after) = (alter_system::wanted(&was), alter_system::wanted(&now));
+        let (before, after) =
+            (alter_system::operator_values(&was), alter_system::operator_values(&now));
         for setting in before.keys().filter(|key| !after.contains_key(*key)) {
             tracing::warn!(
                 setting,
@@ -525,18 +565,18 @@ impl Managed {
                  the value from postgresql.auto.conf"
             );
         }
-        durable::write(&self.data_dir.join(alter_system::FILE), &now, self.owner)
+        durable::write(&self.data_dir.join(alter_system::AUTO_CONF_FILE), &now, self.owner)
     }
 }
 
 /// Whether a setting is in the file for the server's role, whatever a declaration says.
 fn is_managed(key: &str) -> bool {
-    Bypass::overridden(key).is_some_and(|it| it.countermeasure == Countermeasure::Managed)
+    UnsafeSetting::overridden(key).is_some_and(|it| it.countermeasure == Countermeasure::Managed)
 }
 
 /// What was stored soon is on disk from here on.
 pub(crate) fn sync(data_dir: &Path) -> Result<(), DiskError> {
-    durable::sync(&data_dir.join(FILE))
+    durable::sync(&data_dir.join(REGENT_CONF_FILE))
 }
 
 #[cfg(test)]

@@ -7,21 +7,22 @@ use std::path::Path;
 
 use regent_core::spec::Parameters;
 
-use crate::postgres::auth::rule_files::{self, Rule};
+use crate::postgres::auth::rule_files::{self, RuleFields};
 
 /// PostgreSQL reads these settings only with `ssl = on`.
-const OF_TLS: [&str; 4] = ["ssl_ca_file", "ssl_crl_file", "ssl_crl_dir", "ssl_dh_params_file"];
+const TLS_FILE_SETTINGS: [&str; 4] =
+    ["ssl_ca_file", "ssl_crl_file", "ssl_crl_dir", "ssl_dh_params_file"];
 /// The shell finds a program without a path by itself, so only a whole path is checked.
-const COMMANDS: [&str; 3] = [ARCHIVE, "restore_command", "ssl_passphrase_command"];
-const ARCHIVE: &str = "archive_command";
-pub(crate) const KEYTAB: &str = "krb_server_keyfile";
+const COMMAND_SETTINGS: [&str; 3] = [ARCHIVE_COMMAND, "restore_command", "ssl_passphrase_command"];
+const ARCHIVE_COMMAND: &str = "archive_command";
+pub(crate) const KEYTAB_SETTING: &str = "krb_server_keyfile";
 
 /// Each supported version continues a line after a backslash.
-fn parse(lines: &[String]) -> Vec<Rule> {
-    rule_files::rules(&lines.join("\n"), u32::MAX)
+fn parse(lines: &[String]) -> Vec<RuleFields> {
+    rule_files::parse_rules(&lines.join("\n"), u32::MAX)
 }
 
-fn has_method(rules: &[Rule], is_it: fn(&str) -> bool) -> bool {
+fn has_method(rules: &[RuleFields], is_it: fn(&str) -> bool) -> bool {
     rules.iter().flat_map(rule_files::method).any(|it| is_it(it))
 }
 
@@ -33,7 +34,7 @@ pub(crate) fn need_keytab(lines: &[String]) -> bool {
 
 /// One sentence for each file that the server could not read. `asked` are the site's settings, and `lines`
 /// the access rules of clients.
-pub(crate) fn lacking(
+pub(crate) fn missing_files(
     data_dir: &Path,
     (asked, has_tls): (&Parameters, bool),
     lines: &[String],
@@ -42,13 +43,16 @@ pub(crate) fn lacking(
     let value = |key: &str| asked.get(key).map(String::as_str).filter(|it| !it.is_empty());
     let has_tls =
         has_tls || value("ssl").is_some_and(|it| ["on", "true", "yes", "1"].contains(&it));
-    let of_tls = OF_TLS.into_iter().filter(|_| has_tls).filter_map(|key| Some((key, value(key)?)));
-    let keytab = value(KEYTAB).filter(|_| need_keytab(lines));
-    let keytab = keytab.map(|it| (KEYTAB, it.strip_prefix("FILE:").unwrap_or(it)));
+    let of_tls = TLS_FILE_SETTINGS
+        .into_iter()
+        .filter(|_| has_tls)
+        .filter_map(|key| Some((key, value(key)?)));
+    let keytab = value(KEYTAB_SETTING).filter(|_| need_keytab(lines));
+    let keytab = keytab.map(|it| (KEYTAB_SETTING, it.strip_prefix("FILE:").unwrap_or(it)));
     let names = rules.iter().flat_map(|rule| rule.iter().take(3)).flat_map(|it| it.split(','));
     let lists = names.filter_map(|it| Some(("an access rule", it.strip_prefix('@')?)));
     let archives = value("archive_mode").is_some_and(|it| it != "off");
-    let commands = COMMANDS.into_iter().filter(|key| archives || *key != ARCHIVE);
+    let commands = COMMAND_SETTINGS.into_iter().filter(|key| archives || *key != ARCHIVE_COMMAND);
     let programs = commands.filter_map(|key| Some((key, value(key)?.split_whitespace().next()?)));
     let programs = programs
         .filter(|(_, it)| it.starts_with('/') && !it.contains([';', '$', '<', '>', '|', '&']));
@@ -57,8 +61,10 @@ pub(crate) fn lacking(
         let path = data_dir.join(name.trim_matches('"'));
         let is_pem = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains("-----END ");
         let why = match whose {
-            _ if COMMANDS.contains(&whose) => path.metadata().err().map(|it| it.kind().to_string()),
-            _ if OF_TLS.contains(&whose) && path.is_file() => {
+            _ if COMMAND_SETTINGS.contains(&whose) => {
+                path.metadata().err().map(|it| it.kind().to_string())
+            }
+            _ if TLS_FILE_SETTINGS.contains(&whose) && path.is_file() => {
                 match std::fs::read(&path).map(is_pem) {
                     Ok(is_pem) => {
                         (!is_pem).then(|| "it contains no complete PEM section".to_owned())
@@ -86,7 +92,11 @@ pub(crate) fn lacking(
 }
 
 /// One sentence for each map that an access rule names, and that is neither in the host's file nor declared.
-pub(crate) fn lacking_maps(of_host: &[Rule], declared: &[String], lines: &[String]) -> Vec<String> {
+pub(crate) fn missing_maps(
+    of_host: &[RuleFields],
+    declared: &[String],
+    lines: &[String],
+) -> Vec<String> {
     let (rules, declared) = (parse(lines), parse(declared));
     let options = rules.iter().flat_map(rule_files::method);
     let named: BTreeSet<_> =
@@ -110,18 +120,18 @@ mod tests {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR"));
         let found = |settings: &[(&str, &str)], has_tls, rule: &str| {
             let asked = settings.iter().map(|(key, it)| ((*key).to_owned(), (*it).to_owned()));
-            lacking(dir, (&asked.collect(), has_tls), &[rule.to_owned()]).join("; ")
+            missing_files(dir, (&asked.collect(), has_tls), &[rule.to_owned()]).join("; ")
         };
         let empty = found(&[("ssl_ca_file", "lib.rs")], true, "");
         assert!(empty.ends_with("no complete PEM section"), "{empty}");
-        let archiver = [(ARCHIVE, "/absent/push %p"), ("archive_mode", "on")];
+        let archiver = [(ARCHIVE_COMMAND, "/absent/push %p"), ("archive_mode", "on")];
         assert!(found(&archiver, false, "").contains("/absent/push, which archive_command"));
         assert_eq!(found(&archiver[..1], false, ""), "");
         // This file has the end of a PEM section.
         let crl = [("ssl_ca_file", "postgres/config/named_files.rs"), ("ssl_crl_file", "root.crl")];
         assert!(found(&crl, true, "").contains("root.crl, which ssl_crl_file refers to"));
         assert_eq!(found(&crl, false, ""), "");
-        let keytab = [(KEYTAB, "FILE:/absent/pg.keytab")];
+        let keytab = [(KEYTAB_SETTING, "FILE:/absent/pg.keytab")];
         assert!(found(&keytab, false, "host all all all gss").contains(" /absent/pg.keytab,"));
         assert_eq!(found(&keytab, false, "host gss all all md5 # gss @x"), "");
         assert!(found(&[], false, "host all @lib.rs,@admins all md5").ends_with("not found"));
@@ -137,8 +147,8 @@ mod tests {
         let lines = |all: &[&str]| Vec::from_iter(all.iter().map(|it| (*it).to_owned()));
         let rules = lines(&["hostssl all all all cert map=apps", "local all all peer map=\"own\""]);
         let of_host = parse(&lines(&["own root postgres"]));
-        assert_eq!(lacking_maps(&of_host, &lines(&["apps a b"]), &rules), [""; 0]);
-        let found = lacking_maps(&of_host, &lines(&["appz a b"]), &rules);
+        assert_eq!(missing_maps(&of_host, &lines(&["apps a b"]), &rules), [""; 0]);
+        let found = missing_maps(&of_host, &lines(&["appz a b"]), &rules);
         assert!(matches!(&found[..], [one] if one.contains("the map apps,")), "{found:?}");
     }
 }

@@ -4,29 +4,30 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::alter_system::{self, asked, auto_conf};
+use super::alter_system::{self, read_auto_conf, requested_settings};
 use super::libraries;
-use super::managed::Managed;
-use super::required::{self, Need};
+use super::managed::ManagedSettings;
+use super::required::{self, ManagedValueRequirement};
 use crate::engine::ServerProcess;
 use crate::error::{ChangeError, SqlError};
 use crate::postgres::connection::link::get;
 use crate::postgres::instance::Postgres;
-use crate::postgres::options::Options;
+use crate::postgres::options::PostgresOptions;
 
-const WITHIN: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// A session's own values say nothing of the server's.
-const IN_FORCE: &str = "SELECT lower(name) AS name, setting, coalesce(unit, '') AS unit,
+const EFFECTIVE_SETTINGS_SQL: &str =
+    "SELECT lower(name) AS name, setting, coalesce(unit, '') AS unit,
   coalesce(sourcefile LIKE '%/postgresql.auto.conf', false) AS is_altered FROM pg_settings
   WHERE source IN ('configuration file', 'command line')
     AND (NOT pending_restart OR name = 'shared_preload_libraries')";
 
 /// A number with its unit, in bytes or microseconds. A bare number counts in `unit`.
-pub(crate) fn amount(text: &str, unit: &str) -> Option<f64> {
+pub(crate) fn parse_quantity(text: &str, unit: &str) -> Option<f64> {
     let (number, own) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
     let factor = match own.trim() {
         "" if unit.is_empty() => 1.0,
-        "" => amount(
+        "" => parse_quantity(
             &format!("{}{unit}", if unit.starts_with(char::is_numeric) { "" } else { "1" }),
             "",
         )?,
@@ -46,7 +47,7 @@ pub(crate) fn amount(text: &str, unit: &str) -> Option<f64> {
 }
 
 /// Whether a value of a file means the `setting` that `pg_settings` shows.
-fn means(value: &str, setting: &str, unit: &str) -> bool {
+fn is_equivalent(value: &str, setting: &str, unit: &str) -> bool {
     let plain = |text: &str| match text.to_ascii_lowercase().replace(' ', "").as_str() {
         "true" | "yes" | "1" => "on".to_owned(),
         "false" | "no" | "0" => "off".to_owned(),
@@ -54,7 +55,7 @@ fn means(value: &str, setting: &str, unit: &str) -> bool {
         other => other.to_owned(),
     };
     plain(value) == plain(setting)
-        || amount(value, unit).is_some_and(|it| Some(it) == amount(setting, unit))
+        || parse_quantity(value, unit).is_some_and(|it| Some(it) == parse_quantity(setting, unit))
 }
 
 impl Postgres {
@@ -63,41 +64,45 @@ impl Postgres {
     /// # Errors
     /// When the server does not answer, or a file cannot be read.
     pub async fn overridden(&self) -> Result<Vec<(String, String)>, SqlError> {
-        let by = Instant::now() + WITHIN;
-        let rows =
-            self.monitor(by).await?.rows_of_settings("read the settings", IN_FORCE, by).await?;
+        let by = Instant::now() + QUERY_TIMEOUT;
+        let rows = self
+            .monitor(by)
+            .await?
+            .cached_settings_rows("read the settings", EFFECTIVE_SETTINGS_SQL, by)
+            .await?;
         let (asked, auto_conf, managed) = self
-            .disk(|options, programs| {
-                let managed = Managed::load(&options.data_dir, programs.owner)?;
-                Ok((asked(options)?, auto_conf(options)?, managed))
+            .run_file_io(|options, programs| {
+                let managed = ManagedSettings::load(&options.data_dir, programs.owner)?;
+                Ok((requested_settings(options)?, read_auto_conf(options)?, managed))
             })
             .await?;
         let (removed, altered) =
-            (alter_system::removed(&auto_conf), alter_system::wanted(&auto_conf));
-        let declared = self.options.declared.now().parameters;
+            (alter_system::removed_values(&auto_conf), alter_system::operator_values(&auto_conf));
+        let declared = self.options.declared.current().parameters;
         let mut found = Vec::new();
         for row in rows.iter() {
             let (name, setting, unit): (&str, &str, &str) =
                 (get(row, "name")?, get(row, "setting")?, get(row, "unit")?);
             // The libraries come from the command line, which hides the file that names them.
-            let (setting, is_altered) = match libraries::without_own(setting) {
+            let (setting, is_altered) = match libraries::without_regent_libraries(setting) {
                 Some(of_site) => (of_site, altered.get(name).is_some_and(|it| it == of_site)),
                 None => (setting, get(row, "is_altered")?),
             };
-            let differs = |value: &&String| !means(value, setting, unit);
+            let differs = |value: &&String| !is_equivalent(value, setting, unit);
             // A command may hold a secret.
-            let said = |value: &str| match name.ends_with("_command") {
+            let describe = |value: &str| match name.ends_with("_command") {
                 true => format!("the value of {name}"),
                 false => format!(
                     "{name} = '{}'",
-                    regent_core::spec::Setting::Parameter(name).hide(value)
+                    regent_core::spec::SettingContext::Parameter(name).hide(value)
                 ),
             };
-            let why = match managed.need(name) {
-                _ if required::OF_THE_ROLE.contains(&name) => continue,
-                Need::Always(why) | Need::ForNow(Some(why)) => Some(why),
-                Need::ForNow(None) => continue,
-                Need::None => None,
+            let why = match managed.requirement(name) {
+                _ if required::ROLE_DEPENDENT_SETTINGS.contains(&name) => continue,
+                ManagedValueRequirement::Always(why)
+                | ManagedValueRequirement::ForNow(Some(why)) => Some(why),
+                ManagedValueRequirement::ForNow(None) => continue,
+                ManagedValueRequirement::None => None,
             };
             let reset = format!("`ALTER SYSTEM RESET {name}`");
             let sentence = if let Some(value) = removed.get(name).filter(differs) {
@@ -105,12 +110,12 @@ impl Postgres {
                 format!(
                     "the agent removed {}, set with ALTER SYSTEM, because {why}; run {reset} to \
                      clear this notice",
-                    said(value)
+                    describe(value)
                 )
             } else if let (Some(why), Some(value)) = (why, asked.get(name).filter(differs)) {
-                format!("the agent overrides {}, because {why}", said(value))
+                format!("the agent overrides {}, because {why}", describe(value))
             } else if let (true, Some(value)) = (is_altered, declared.get(name).filter(differs)) {
-                format!("ALTER SYSTEM overrides the declared {}: run {reset}", said(value))
+                format!("ALTER SYSTEM overrides the declared {}: run {reset}", describe(value))
             } else {
                 continue;
             };
@@ -121,24 +126,26 @@ impl Postgres {
 }
 
 /// Brings the files of a running server in line with what Regent needs now, and with what the site asks now.
-pub(crate) async fn settle(
+pub(crate) async fn reconcile_settings(
     pg: &Postgres,
     postmaster: &dyn ServerProcess,
 ) -> Result<(), ChangeError> {
-    let plan = |options: &Options, programs: &crate::postgres::Programs| {
-        let mut managed = Managed::load(&options.data_dir, programs.owner)?;
+    let plan = |options: &PostgresOptions, programs: &crate::postgres::Programs| {
+        let mut managed = ManagedSettings::load(&options.data_dir, programs.owner)?;
         if managed.get("port").is_empty() {
             return Ok(None);
         }
-        let has_changed = managed.yield_to_site(options);
+        let has_changed = managed.refresh_operator_settings(options);
         Ok((has_changed || managed.is_overridden()?).then_some(managed))
     };
     // The right to change the files is taken only when there is something to change.
-    if pg.disk(plan).await?.is_none() {
+    if pg.run_file_io(plan).await?.is_none() {
         return Ok(());
     }
-    pg.change(move |options, programs| plan(options, programs)?.map_or(Ok(()), |it| it.store()))
-        .await?;
+    pg.modify_files(move |options, programs| {
+        plan(options, programs)?.map_or(Ok(()), |it| it.store())
+    })
+    .await?;
     postmaster.reload().await.map_err(ChangeError::Signal)
 }
 
@@ -159,7 +166,7 @@ mod tests {
             ("10", "20", "", false),
             ("md5", "scram-sha-256", "", false),
         ] {
-            assert_eq!(means(value, setting, unit), same, "{value}");
+            assert_eq!(is_equivalent(value, setting, unit), same, "{value}");
         }
     }
 }

@@ -15,12 +15,12 @@ use tokio_postgres::error::SqlState;
 
 use super::host_files::{self, MAX_BYTES, MAX_FILES};
 use crate::error::{DiskError, SqlError};
-use crate::orders::Source;
-use crate::postgres::connection::link::{Link, get};
-use crate::postgres::options::Options;
-use crate::postgres::pgdata::durable::{self, Owner};
+use crate::orders::SourceServer;
+use crate::postgres::connection::link::{SqlSession, get};
+use crate::postgres::options::PostgresOptions;
+use crate::postgres::pgdata::durable::{self, FileOwner};
 
-const QUESTION: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most directories below one subdirectory of the data directory that are searched for settings.
 const MAX_NESTED_DIRS: usize = 50;
 
@@ -30,7 +30,7 @@ fn may_hold_settings(name: &str) -> bool {
 }
 
 /// Deeper directories may hold anything, so only these files are replaced there.
-fn is_settings(name: &str) -> bool {
+fn is_conf_file(name: &str) -> bool {
     Path::new(name).extension().is_some_and(|it| it == "conf")
 }
 
@@ -45,13 +45,13 @@ pub(crate) struct PrimaryFiles {
 }
 
 /// An entry of a directory on the primary.
-struct Entry {
+struct RemoteDirEntry {
     name: String,
     is_dir: bool,
     bytes: u64,
 }
 
-impl Entry {
+impl RemoteDirEntry {
     fn is_small_file(&self) -> bool {
         !self.is_dir && self.bytes <= MAX_BYTES
     }
@@ -66,30 +66,36 @@ fn sql_text(path: &str) -> String {
     format!("convert_from(decode('{hex}', 'hex'), 'UTF8')")
 }
 
-async fn entries(link: &Link, dir: &str) -> Result<Vec<Entry>, SqlError> {
+async fn list_remote_dir(link: &SqlSession, dir: &str) -> Result<Vec<RemoteDirEntry>, SqlError> {
     let dir = sql_text(dir);
     let sql = format!(
         "SELECT name, stat.isdir, stat.size
          FROM pg_ls_dir({dir}, true, false) AS name, pg_stat_file({dir} || '/' || name, true) AS stat
          WHERE stat.size IS NOT NULL AND name NOT LIKE '.s.PGSQL.%' ORDER BY name"
     );
-    let rows = link.rows("list the primary's files", &sql, Instant::now() + QUESTION).await?;
+    let rows = link.rows("list the primary's files", &sql, Instant::now() + QUERY_TIMEOUT).await?;
     let entry = |row| {
         let bytes = get::<i64>(row, "size")?.unsigned_abs();
-        Ok(Entry { name: get(row, "name")?, is_dir: get(row, "isdir")?, bytes })
+        Ok(RemoteDirEntry { name: get(row, "name")?, is_dir: get(row, "isdir")?, bytes })
     };
     rows.iter().map(entry).collect()
 }
 
 impl PrimaryFiles {
     /// Reads the files through the primary's server.
-    pub async fn read(options: &Options, primary: &Source) -> Result<Self, SqlError> {
-        let link = Link::reach(options, primary, QUESTION, Instant::now() + QUESTION).await?;
+    pub async fn read(options: &PostgresOptions, primary: &SourceServer) -> Result<Self, SqlError> {
+        let link = SqlSession::connect_remote(
+            options,
+            primary,
+            QUERY_TIMEOUT,
+            Instant::now() + QUERY_TIMEOUT,
+        )
+        .await?;
         let mut found = Self { dirs: Vec::new(), files: BTreeMap::new(), unreadable: Vec::new() };
-        for entry in entries(&link, ".").await? {
-            if entry.is_dir && host_files::is_own_dir(&entry.name) {
+        for entry in list_remote_dir(&link, ".").await? {
+            if entry.is_dir && host_files::is_host_dir(&entry.name) {
                 found.add_tree(&link, entry.name).await?;
-            } else if entry.is_small_file() && host_files::is_own(&entry.name) {
+            } else if entry.is_small_file() && host_files::is_host_file(&entry.name) {
                 found.add(&link, &entry.name, entry.bytes).await?;
             }
         }
@@ -97,15 +103,15 @@ impl PrimaryFiles {
     }
 
     /// Adds the files in a subdirectory of the data directory, and the settings below it.
-    async fn add_tree(&mut self, link: &Link, top: String) -> Result<(), SqlError> {
+    async fn add_tree(&mut self, link: &SqlSession, top: String) -> Result<(), SqlError> {
         let mut queue = VecDeque::from([top]);
         for count in 0..=MAX_NESTED_DIRS {
             let Some(dir) = queue.pop_front() else { break };
-            let inside = entries(link, &dir).await;
+            let inside = list_remote_dir(link, &dir).await;
             let Some(inside) = self.if_readable(&dir, inside)? else { continue };
-            let is_wanted =
-                |it: &&Entry| it.is_small_file() && (count == 0 || is_settings(&it.name));
-            for file in inside.iter().filter(is_wanted).take(MAX_FILES) {
+            let is_selected =
+                |it: &&RemoteDirEntry| it.is_small_file() && (count == 0 || is_conf_file(&it.name));
+            for file in inside.iter().filter(is_selected).take(MAX_FILES) {
                 self.add(link, &format!("{dir}/{}", file.name), file.bytes).await?;
             }
             let nested = inside.iter().filter(|it| it.is_dir && may_hold_settings(&it.name));
@@ -119,22 +125,26 @@ impl PrimaryFiles {
     fn nested_settings(&self, dir: &Path) -> Result<Vec<PathBuf>, DiskError> {
         let mut found = Vec::new();
         for nested in self.dirs.iter().filter(|it| it.components().count() > 1) {
-            let names = durable::names(&dir.join(nested))?.into_iter();
-            let paths = names.filter(|name| is_settings(name)).map(|name| nested.join(name));
-            found
-                .extend(paths.filter(|path| host_files::is_small(&dir.join(path))).take(MAX_FILES));
+            let names = durable::list_dir(&dir.join(nested))?.into_iter();
+            let paths = names.filter(|name| is_conf_file(name)).map(|name| nested.join(name));
+            found.extend(
+                paths
+                    .filter(|path| host_files::is_small_file_or_link(&dir.join(path)))
+                    .take(MAX_FILES),
+            );
         }
         Ok(found)
     }
 
-    async fn add(&mut self, link: &Link, path: &str, bytes: u64) -> Result<(), SqlError> {
+    async fn add(&mut self, link: &SqlSession, path: &str, bytes: u64) -> Result<(), SqlError> {
         // A named pipe also has the size 0, and reading it would block.
         let content = if bytes == 0 {
             Some(Vec::new())
         } else {
             let file = sql_text(path);
             let sql = format!("SELECT pg_read_binary_file({file}, 0, {MAX_BYTES}, true) AS bytes");
-            let row = link.row("read the primary's files", &sql, Instant::now() + QUESTION).await;
+            let row =
+                link.row("read the primary's files", &sql, Instant::now() + QUERY_TIMEOUT).await;
             let Some(row) = self.if_readable(path, row)? else { return Ok(()) };
             get(&row, "bytes")?
         };
@@ -166,9 +176,14 @@ impl PrimaryFiles {
     }
 
     /// Replaces the small files of the clone in `dir`, and removes those that the primary does not have.
-    pub fn install(&self, options: &Options, dir: &Path, owner: Owner) -> Result<(), DiskError> {
+    pub fn install(
+        &self,
+        options: &PostgresOptions,
+        dir: &Path,
+        owner: FileOwner,
+    ) -> Result<(), DiskError> {
         // A link of this host leads out of the data directory, to files that a clone must not change.
-        let kept = options.state_dir.join(host_files::DIR);
+        let kept = options.state_dir.join(host_files::SAVED_FILES_DIR);
         let is_linked = |path: &Path| {
             let mut parts = path.ancestors().filter(|part| !part.as_os_str().is_empty());
             parts.any(|part| dir.join(part).is_symlink() || kept.join(part).is_symlink())

@@ -21,54 +21,59 @@ use std::os::unix::fs::MetadataExt;
 
 use tokio::time::Instant;
 
-use super::reload_proof::{Files, ReloadedFiles, shows, signals_are_done};
+use super::reload_proof::{
+    ConfigFileStamps, ReloadedFiles, wait_for_setting, wait_for_signal_handling,
+};
 use crate::engine::ServerProcess;
 use crate::error::ChangeError;
 use crate::postgres::instance::Postgres;
-use crate::postgres::names::FILE;
-use crate::postgres::options::Options;
+use crate::postgres::names::REGENT_CONF_FILE;
+use crate::postgres::options::PostgresOptions;
 
-async fn files(pg: &Postgres) -> Result<Files, ChangeError> {
-    let look = |options: &Options, _: &_| {
-        Ok([FILE, "postgresql.conf", "postgresql.auto.conf"].map(|name| {
+async fn config_file_stamps(pg: &Postgres) -> Result<ConfigFileStamps, ChangeError> {
+    let read_stamps = |options: &PostgresOptions, _: &_| {
+        Ok([REGENT_CONF_FILE, "postgresql.conf", "postgresql.auto.conf"].map(|name| {
             let meta = std::fs::metadata(options.data_dir.join(name)).ok()?;
             Some((meta.ino(), meta.size(), meta.mtime(), meta.mtime_nsec()))
         }))
     };
-    Ok(pg.disk(look).await?)
+    Ok(pg.run_file_io(read_stamps).await?)
 }
 
 /// Tells the server to read its files, which are written.
-pub(crate) async fn tell(
+pub(crate) async fn request_reload(
     pg: &Postgres,
     postmaster: &dyn ServerProcess,
 ) -> Result<ReloadedFiles, ChangeError> {
-    let files = files(pg).await?;
+    let files = config_file_stamps(pg).await?;
     postmaster.reload().await.map_err(ChangeError::Signal)?;
     Ok(ReloadedFiles(files))
 }
 
 /// Whether no file has changed since the server was told to read them.
-pub(crate) async fn is_newest(pg: &Postgres, told: &ReloadedFiles) -> Result<bool, ChangeError> {
-    Ok(files(pg).await? == told.0)
+pub(crate) async fn are_files_unchanged(
+    pg: &Postgres,
+    reloaded: &ReloadedFiles,
+) -> Result<bool, ChangeError> {
+    Ok(config_file_stamps(pg).await? == reloaded.0)
 }
 
 /// Returns once the postmaster has `value` for `setting`, and has told each of its processes to read the
 /// files, too.
-pub(crate) async fn has_read(
+pub(crate) async fn wait_for_reload(
     pg: &Postgres,
     postmaster: &dyn ServerProcess,
-    mut told: ReloadedFiles,
+    mut reloaded: ReloadedFiles,
     (setting, value): (&'static str, &str),
     by: Instant,
 ) -> Result<(), ChangeError> {
     let link = pg.monitor(by).await?;
     loop {
-        signals_are_done(&pg.options, by).await?;
-        shows(&link, setting, value, by).await?;
-        if files(pg).await? == told.0 {
+        wait_for_signal_handling(&pg.options, by).await?;
+        wait_for_setting(&link, setting, value, by).await?;
+        if config_file_stamps(pg).await? == reloaded.0 {
             return Ok(());
         }
-        told = tell(pg, postmaster).await?;
+        reloaded = request_reload(pg, postmaster).await?;
     }
 }

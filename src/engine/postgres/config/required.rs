@@ -1,17 +1,17 @@
 //! The settings that Regent overrides, each with its reason. Every other setting is the site's.
 
-use crate::postgres::names::MARK;
+use crate::postgres::names::ARCHIVE_COMMAND_MARKER;
 
-const CLOSED: &str = "the agent's config file sets it at every start (Regent keeps a value that \
+const LISTEN_REASON: &str = "the agent's config file sets it at every start (Regent keeps a value that \
     blocks clients in PostgreSQL's own files)";
-const DURABLE: &str = "a crash could otherwise lose acknowledged commits";
-const ROLE: &str = "it depends on whether the instance is the primary or a standby";
-const TLS: &str = "[postgres.tls] in the agent's config file sets it";
-const SENDERS: &str = "postgres.max_senders in the agent's config file sets it";
-const TIMES: &str = "a fast failover or switchover needs Regent's value";
+const DURABILITY_REASON: &str = "a crash could otherwise lose acknowledged commits";
+const ROLE_REASON: &str = "it depends on whether the instance is the primary or a standby";
+const TLS_REASON: &str = "[postgres.tls] in the agent's config file sets it";
+const SENDERS_REASON: &str = "postgres.max_senders in the agent's config file sets it";
+const FAILOVER_SPEED_REASON: &str = "a fast failover or switchover needs Regent's value";
 
 /// Settings with which Regent steers replication. Other tools leave them behind, and none is worth a report.
-pub(crate) const OF_THE_ROLE: [&str; 5] = [
+pub(crate) const ROLE_DEPENDENT_SETTINGS: [&str; 5] = [
     "primary_conninfo",
     "primary_slot_name",
     "recovery_target_timeline",
@@ -20,14 +20,14 @@ pub(crate) const OF_THE_ROLE: [&str; 5] = [
 ];
 
 /// Regent needs its own value of these for as long as it manages the server.
-const ALWAYS: [(&str, &str); 22] = [
-    ("fsync", DURABLE),
-    ("full_page_writes", DURABLE),
+const ALWAYS_REQUIRED: [(&str, &str); 22] = [
+    ("fsync", DURABILITY_REASON),
+    ("full_page_writes", DURABILITY_REASON),
     ("hot_standby", "the agent must be able to query a standby"),
-    ("listen_addresses", CLOSED),
-    ("max_replication_slots", SENDERS),
+    ("listen_addresses", LISTEN_REASON),
+    ("max_replication_slots", SENDERS_REASON),
     ("max_slot_wal_keep_size", "the service's declaration sets it, or else postgres.slot_keep_mib"),
-    ("max_wal_senders", SENDERS),
+    ("max_wal_senders", SENDERS_REASON),
     ("port", "postgres.port in the agent's config file sets it"),
     (
         "restart_after_crash",
@@ -35,25 +35,25 @@ const ALWAYS: [(&str, &str); 22] = [
         still holds its lease",
     ),
     ("restore_command", "only postgres.restore_command in the agent's config file may set it"),
-    ("ssl", TLS),
-    ("ssl_cert_file", TLS),
-    ("ssl_key_file", TLS),
+    ("ssl", TLS_REASON),
+    ("ssl_cert_file", TLS_REASON),
+    ("ssl_key_file", TLS_REASON),
     ("synchronous_commit", "a failover could otherwise lose acknowledged commits"),
     ("synchronous_standby_names", "Regent manages the synchronous standbys"),
     (
         "track_activities",
         "a failover or switchover needs to see what PostgreSQL's processes are doing",
     ),
-    ("unix_socket_directories", CLOSED),
+    ("unix_socket_directories", LISTEN_REASON),
     ("wal_keep_size", "postgres.wal_keep_mib in the agent's config file sets it"),
     ("wal_level", "postgres.wal_level in the agent's config file sets it"),
     ("wal_log_hints", "pg_rewind needs it"),
-    ("wal_receiver_status_interval", TIMES),
-    ("wal_retrieve_retry_interval", TIMES),
+    ("wal_receiver_status_interval", FAILOVER_SPEED_REASON),
+    ("wal_retrieve_retry_interval", FAILOVER_SPEED_REASON),
 ];
 
 /// Regent needs these values in some states of a standby. Only the first two last beyond a role change.
-const AT_TIMES: [(&str, &str, Option<&str>); 6] = [
+const TEMPORARILY_REQUIRED: [(&str, &str, Option<&str>); 6] = [
     ("hot_standby_feedback", "on", Some("logical slots synchronized to the standby need it")),
     ("wal_receiver_timeout", "2s", Some("a standby must notice a dead primary")),
     ("default_transaction_isolation", "serializable", None),
@@ -64,7 +64,7 @@ const AT_TIMES: [(&str, &str, Option<&str>); 6] = [
 
 /// Whether Regent needs a value that stands in its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Need {
+pub(crate) enum ManagedValueRequirement {
     /// No: the value is the declaration's, or only a default.
     None,
     /// Yes, for this reason.
@@ -74,15 +74,24 @@ pub(crate) enum Need {
 }
 
 /// What Regent needs of `key`, which has `value` in a file with this `archive_command`.
-pub(crate) fn of(key: &str, value: &str, archive_command: &str) -> Need {
-    if OF_THE_ROLE.contains(&key) {
-        Need::Always(ROLE)
-    } else if matches!(key, "archive_mode" | "archive_command") && archive_command.ends_with(MARK) {
-        Need::Always("[backup] in the agent's config file sets it")
-    } else if let Some((_, why)) = ALWAYS.iter().find(|(name, _)| *name == key) {
-        Need::Always(why)
+pub(crate) fn requirement_for(
+    key: &str,
+    value: &str,
+    archive_command: &str,
+) -> ManagedValueRequirement {
+    if ROLE_DEPENDENT_SETTINGS.contains(&key) {
+        ManagedValueRequirement::Always(ROLE_REASON)
+    } else if matches!(key, "archive_mode" | "archive_command")
+        && archive_command.ends_with(ARCHIVE_COMMAND_MARKER)
+    {
+        ManagedValueRequirement::Always("[backup] in the agent's config file sets it")
+    } else if let Some((_, why)) = ALWAYS_REQUIRED.iter().find(|(name, _)| *name == key) {
+        ManagedValueRequirement::Always(why)
     } else {
-        let found = AT_TIMES.iter().find(|(name, needed, _)| (*name, *needed) == (key, value));
-        found.map_or(Need::None, |(.., why)| Need::ForNow(*why))
+        let found =
+            TEMPORARILY_REQUIRED.iter().find(|(name, needed, _)| (*name, *needed) == (key, value));
+        found.map_or(ManagedValueRequirement::None, |(.., why)| {
+            ManagedValueRequirement::ForNow(*why)
+        })
     }
 }

@@ -11,40 +11,41 @@ use super::conf_files;
 use crate::postgres::pgdata::{durable, pg_control};
 
 /// The first version that can.
-pub(crate) const SINCE: u32 = 16;
+pub(crate) const RESERVED_CONNECTIONS_VERSION: u32 = 16;
 /// The setting.
-pub(crate) const KEY: &str = "reserved_connections";
+pub(crate) const SETTING_NAME: &str = "reserved_connections";
 /// A new agent's sessions, one of a standby that returns, one of a rewind.
-const COUNT: u32 = 8;
+const RESERVED_COUNT: u32 = 8;
 /// Fewer connections than this are too few to take some away.
-const LEAST: u32 = 2 * COUNT;
+const MIN_AVAILABLE_CONNECTIONS: u32 = 2 * RESERVED_COUNT;
 
 /// How many to reserve in this directory; `None`: whatever the site says, in its files or in what the
 /// service declares.
-pub(crate) fn count(data_dir: &Path, declared: &Parameters) -> Option<u32> {
-    if pg_control::data_version(data_dir).ok()?? < SINCE {
+pub(crate) fn connections_to_reserve(data_dir: &Path, declared: &Parameters) -> Option<u32> {
+    if pg_control::data_version(data_dir).ok()?? < RESERVED_CONNECTIONS_VERSION {
         return None;
     }
     let read = |name: &str| durable::read(&data_dir.join(name)).ok()?;
     let (config, auto) = (read("postgresql.conf")?, read("postgresql.auto.conf"));
-    fitting(&config, auto.as_deref().unwrap_or_default(), declared)
+    reservation_for_config(&config, auto.as_deref().unwrap_or_default(), declared)
 }
 
-fn fitting(config: &str, auto: &str, declared: &Parameters) -> Option<u32> {
+fn reservation_for_config(config: &str, auto: &str, declared: &Parameters) -> Option<u32> {
     let includes = |line: &str| {
-        line.trim_start().starts_with("include") && line != crate::postgres::names::INCLUDE
+        line.trim_start().starts_with("include") && line != crate::postgres::names::INCLUDE_LINE
     };
     if config.lines().any(includes) {
         return None;
     }
-    let mut theirs = conf_files::settings([config, auto]);
+    let mut theirs = conf_files::parse_settings([config, auto]);
     theirs.extend(declared.clone());
     let of = |key: &str, default: u32| match theirs.get(key) {
         Some(value) => value.parse().ok(),
         None => Some(default),
     };
     let free = of("max_connections", 100)?.saturating_sub(of("superuser_reserved_connections", 3)?);
-    (free > LEAST && !theirs.contains_key(KEY)).then_some(COUNT)
+    (free > MIN_AVAILABLE_CONNECTIONS && !theirs.contains_key(SETTING_NAME))
+        .then_some(RESERVED_COUNT)
 }
 
 #[cfg(test)]
@@ -52,7 +53,11 @@ mod tests {
     use super::Parameters;
 
     fn fitting(config: &str, auto: &str) -> Option<u32> {
-        crate::postgres::config::reserved_connections::fitting(config, auto, &Parameters::new())
+        crate::postgres::config::reserved_connections::reservation_for_config(
+            config,
+            auto,
+            &Parameters::new(),
+        )
     }
 
     #[test]
@@ -64,7 +69,7 @@ mod tests {
         assert_eq!(fitting("include_dir 'conf.d'", ""), None, "it may say anything");
         let few = [("max_connections".to_owned(), "11".to_owned())].into();
         assert_eq!(
-            crate::postgres::config::reserved_connections::fitting(
+            crate::postgres::config::reserved_connections::reservation_for_config(
                 "max_connections = 40",
                 "",
                 &few

@@ -16,12 +16,12 @@ use std::path::{Path, PathBuf};
 use tokio::time::Instant;
 
 use super::{conf_files, libraries, managed, trial_start};
-use crate::checks::{Demand, list};
+use crate::checks::{SettingRequirement, format_requirements};
 use crate::error::{DiskError, SqlError};
 use crate::orders::{StartAs, StartCommand};
-use crate::postgres::connection::link::{Link, get};
-use crate::postgres::names::FILE;
-use crate::postgres::options::Options;
+use crate::postgres::connection::link::{SqlSession, get};
+use crate::postgres::names::REGENT_CONF_FILE;
+use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::{durable, pg_control};
 use crate::postgres::programs::Programs;
 
@@ -34,44 +34,46 @@ const SETTINGS: [(&str, &str); 5] = [
     ("max_locks_per_transaction", "max_locks_per_xact setting"),
 ];
 /// The settings of the last run, in one file that includes no others but the managed one.
-pub(crate) const LAST: &str = "regent.last.conf";
+pub(crate) const LAST_GOOD_FILE: &str = "regent.last.conf";
 const HEADER: &str = "# The settings of the last run that went well, for a start when postgresql.conf \
     has a fault.\n# Written by Regent; changes are lost.\n";
 
-const RUNNING: &str = "SELECT name, setting FROM pg_settings WHERE name IN ('max_connections',
+const RUNNING_VALUES_SQL: &str =
+    "SELECT name, setting FROM pg_settings WHERE name IN ('max_connections',
   'max_worker_processes', 'max_wal_senders', 'max_prepared_transactions',
   'max_locks_per_transaction')";
-const RAISED: &str =
+const RAISED_VALUES_SQL: &str =
     "SELECT name, setting FROM pg_settings WHERE source = 'command line' AND name IN
   ('max_connections', 'max_worker_processes', 'max_wal_senders', 'max_prepared_transactions',
   'max_locks_per_transaction')";
 /// The managed file's settings are left out: the kept file includes that file as it is by then. The
 /// libraries in force are kept wherever they were named.
-const CONFIGURED: &str = "SELECT name, setting FROM pg_settings WHERE source = 'configuration file'
+const CONFIGURED_VALUES_SQL: &str =
+    "SELECT name, setting FROM pg_settings WHERE source = 'configuration file'
   AND sourcefile NOT LIKE '%/regent.conf' OR name = 'shared_preload_libraries' ORDER BY name";
 
 /// Whether a standby needs this setting at least as high as its primary.
-pub(crate) fn is_demanded(setting: &str) -> bool {
+pub(crate) fn has_standby_minimum(setting: &str) -> bool {
     SETTINGS.iter().any(|(name, _)| *name == setting)
 }
 
-type Values = [u64; SETTINGS.len()];
+type SettingValues = [u64; SETTINGS.len()];
 
 /// What the WAL here demands of a standby.
-async fn demanded(dir: &Path, programs: &Programs) -> Result<Values, DiskError> {
+async fn required_values(dir: &Path, programs: &Programs) -> Result<SettingValues, DiskError> {
     let fields = pg_control::fields(dir, programs).await?;
     Ok(SETTINGS.map(|(_, field)| fields.get(field).and_then(|it| it.parse().ok()).unwrap_or(0)))
 }
 
 /// The values that a start would have. The inner error is the server's, about its configuration.
-async fn configured(
+async fn configured_values(
     dir: &Path,
     programs: &Programs,
     config: Option<&Path>,
-) -> Result<Result<Values, String>, DiskError> {
-    let ask = |at: usize| trial_start::setting(programs, dir, config, SETTINGS[at].0);
+) -> Result<Result<SettingValues, String>, DiskError> {
+    let ask = |at: usize| trial_start::configured_value(programs, dir, config, SETTINGS[at].0);
     let (a, b, c, d, e) = tokio::try_join!(ask(0), ask(1), ask(2), ask(3), ask(4))?;
-    let mut values = Values::default();
+    let mut values = SettingValues::default();
     for (value, said) in values.iter_mut().zip([a, b, c, d, e]) {
         match said {
             Ok(text) => *value = text.parse().unwrap_or(u64::MAX),
@@ -81,52 +83,62 @@ async fn configured(
     Ok(Ok(values))
 }
 
-fn lower(has: Values, needs: Values) -> Vec<Demand> {
-    let all = SETTINGS.iter().zip(has).zip(needs);
-    let all = all.map(|(((setting, _), has), needs)| Demand { setting, has, needs });
-    all.filter(|one| one.has < one.needs).collect()
+fn settings_below_minimum(
+    current: SettingValues,
+    required: SettingValues,
+) -> Vec<SettingRequirement> {
+    let all = SETTINGS.iter().zip(current).zip(required);
+    let all = all.map(|(((setting, _), current), required)| SettingRequirement {
+        setting,
+        current,
+        required,
+    });
+    all.filter(|one| one.current < one.required).collect()
 }
 
-fn option(command: &mut StartCommand, key: &str, value: impl Into<OsString>) {
+fn add_setting_argument(command: &mut StartCommand, key: &str, value: impl Into<OsString>) {
     let mut word = OsString::from(format!("{key}="));
     word.push(value.into());
     command.args.extend(["-c".into(), word]);
 }
 
-fn last(options: &Options) -> PathBuf {
-    options.data_dir.join(LAST)
+fn last_good_path(options: &PostgresOptions) -> PathBuf {
+    options.data_dir.join(LAST_GOOD_FILE)
 }
 
 /// Adds to a start what its configuration lacks.
 ///
 /// # Errors
 /// When a program cannot be run. The unchanged command may work all the same.
-pub(crate) async fn fit(
-    options: &Options,
+pub(crate) async fn adjust_start_command(
+    options: &PostgresOptions,
     programs: &Programs,
     start: &StartAs,
     command: &mut StartCommand,
 ) -> Result<(), DiskError> {
-    let (dir, last) = (&options.data_dir, last(options));
-    let of_site = |config| trial_start::setting(programs, dir, config, libraries::AT_START);
+    let (dir, last) = (&options.data_dir, last_good_path(options));
+    let of_site = |config| {
+        trial_start::configured_value(programs, dir, config, libraries::STARTUP_LIBRARIES_SETTING)
+    };
     let (mut has, mut preloaded) =
-        tokio::try_join!(configured(dir, programs, None), of_site(None))?;
+        tokio::try_join!(configured_values(dir, programs, None), of_site(None))?;
     if let Err(why) = &has
         && last.is_file()
-        && let Ok(values) = configured(dir, programs, Some(&last)).await?
+        && let Ok(values) = configured_values(dir, programs, Some(&last)).await?
     {
         tracing::error!(
             why,
             "postgresql.conf is invalid; PostgreSQL starts with the settings of its last run"
         );
-        option(command, "config_file", &last);
+        add_setting_argument(command, "config_file", &last);
         has = Ok(values);
         preloaded = of_site(Some(&last)).await?;
     }
     // On the command line, because `ALTER SYSTEM` overrides each file.
-    if let Ok(Some(why)) = libraries::fault_of_start(options, programs).await
+    if let Ok(Some(why)) = libraries::startup_load_error(options, programs).await
         && let Some(text) = durable::read(&last)?
-        && let Some(list) = conf_files::settings([text.as_str()]).get(libraries::AT_START)
+        && let Some(list) =
+            conf_files::parse_settings([text.as_str()]).get(libraries::STARTUP_LIBRARIES_SETTING)
     {
         tracing::error!(
             why,
@@ -135,14 +147,18 @@ pub(crate) async fn fit(
              with the list of libraries from its last run"
         );
         // Without Regent's libraries, so that the missing one does not count as waiting for a restart.
-        option(command, libraries::AT_START, list);
+        add_setting_argument(command, libraries::STARTUP_LIBRARIES_SETTING, list);
     } else if let Ok(list) = preloaded {
-        option(command, libraries::AT_START, libraries::with_own(&list));
+        add_setting_argument(
+            command,
+            libraries::STARTUP_LIBRARIES_SETTING,
+            libraries::with_regent_libraries(&list),
+        );
     }
     let (Ok(has), StartAs::Standby { .. }) = (has, start) else { return Ok(()) };
-    let low = lower(has, demanded(dir, programs).await?);
+    let low = settings_below_minimum(has, required_values(dir, programs).await?);
     if !low.is_empty() {
-        let why = list(&low);
+        let why = format_requirements(&low);
         tracing::warn!(
             why,
             "this standby's settings are too low, so it starts with the primary's values; raise \
@@ -150,12 +166,15 @@ pub(crate) async fn fit(
         );
     }
     for one in low {
-        option(command, one.setting, one.needs.to_string());
+        add_setting_argument(command, one.setting, one.required.to_string());
     }
     Ok(())
 }
 
-fn values(rows: &[tokio_postgres::Row], otherwise: u64) -> Result<Values, SqlError> {
+fn values_from_rows(
+    rows: &[tokio_postgres::Row],
+    otherwise: u64,
+) -> Result<SettingValues, SqlError> {
     let mut values = [otherwise; SETTINGS.len()];
     for row in rows {
         let name: &str = get(row, "name")?;
@@ -167,74 +186,78 @@ fn values(rows: &[tokio_postgres::Row], otherwise: u64) -> Result<Values, SqlErr
 }
 
 /// The settings of the running server that are lower than its WAL demands.
-pub(crate) async fn lacking(
-    options: &Options,
+pub(crate) async fn too_low_settings(
+    options: &PostgresOptions,
     programs: &Programs,
-    link: &Link,
+    link: &SqlSession,
     by: Instant,
-) -> Result<Vec<Demand>, SqlError> {
-    let rows = link.rows("read the settings", RUNNING, by).await?;
-    let needs = demanded(&options.data_dir, programs).await?;
-    Ok(lower(values(&rows, u64::MAX)?, needs))
+) -> Result<Vec<SettingRequirement>, SqlError> {
+    let rows = link.rows("read the settings", RUNNING_VALUES_SQL, by).await?;
+    let needs = required_values(&options.data_dir, programs).await?;
+    Ok(settings_below_minimum(values_from_rows(&rows, u64::MAX)?, needs))
 }
 
 /// Whether the WAL that is replayed here demands more than `primary` runs with by now.
-pub(crate) async fn are_outdated(
-    options: &Options,
+pub(crate) async fn are_minimums_outdated(
+    options: &PostgresOptions,
     programs: &Programs,
-    primary: &Link,
+    primary: &SqlSession,
     by: Instant,
 ) -> bool {
-    lacking(options, programs, primary, by).await.is_ok_and(|lowered| !lowered.is_empty())
+    too_low_settings(options, programs, primary, by).await.is_ok_and(|lowered| !lowered.is_empty())
 }
 
 /// The settings of the configuration that are too low, or why the server refuses the configuration.
 /// On a standby the WAL says what is needed. On a primary it is what the last start had to raise.
-pub(crate) async fn review(
-    options: &Options,
+pub(crate) async fn check_configured_values(
+    options: &PostgresOptions,
     programs: &Programs,
-    link: Option<&Link>,
+    link: Option<&SqlSession>,
     by: Instant,
-) -> Result<Result<Vec<Demand>, String>, DiskError> {
+) -> Result<Result<Vec<SettingRequirement>, String>, DiskError> {
     let dir = &options.data_dir;
-    let has = match configured(dir, programs, None).await? {
+    let has = match configured_values(dir, programs, None).await? {
         Ok(has) => has,
         Err(why) => return Ok(Err(why)),
     };
     if dir.join("standby.signal").is_file() {
-        return Ok(Ok(lower(has, demanded(dir, programs).await?)));
+        return Ok(Ok(settings_below_minimum(has, required_values(dir, programs).await?)));
     }
     let Some(link) = link else { return Ok(Ok(Vec::new())) };
-    let raised = link.rows("read the raised settings", RAISED, by).await;
-    let raised = raised.and_then(|rows| values(&rows, 0)).unwrap_or_default();
-    Ok(Ok(lower(has, raised)))
+    let raised = link.rows("read the raised settings", RAISED_VALUES_SQL, by).await;
+    let raised = raised.and_then(|rows| values_from_rows(&rows, 0)).unwrap_or_default();
+    Ok(Ok(settings_below_minimum(has, raised)))
 }
 
 /// Keeps the settings of a run whose configuration is in order.
-pub(crate) async fn keep(
-    options: &Options,
+pub(crate) async fn save_last_good(
+    options: &PostgresOptions,
     programs: &Programs,
-    link: &Link,
+    link: &SqlSession,
     by: Instant,
 ) -> Result<(), SqlError> {
-    let rows = link.rows("read the configured settings", CONFIGURED, by).await?;
+    let rows = link.rows("read the configured settings", CONFIGURED_VALUES_SQL, by).await?;
     let mut text = HEADER.to_owned();
     for row in &rows {
         let (name, value): (&str, &str) = (get(row, "name")?, get(row, "setting")?);
         if value.contains(['\n', '\r']) {
             return Ok(());
         }
-        text += &managed::setting(name, libraries::without_own(value).unwrap_or(value));
+        text += &managed::format_setting(
+            name,
+            libraries::without_regent_libraries(value).unwrap_or(value),
+        );
     }
-    let ours = options.data_dir.join(FILE).display().to_string();
-    text += &managed::setting("include_if_exists", &ours);
-    let (path, owner) = (last(options), programs.owner);
-    Ok(crate::postgres::task::beside(move || durable::write_if_other(&path, &text, owner)).await?)
+    let ours = options.data_dir.join(REGENT_CONF_FILE).display().to_string();
+    text += &managed::format_setting("include_if_exists", &ours);
+    let (path, owner) = (last_good_path(options), programs.owner);
+    Ok(crate::postgres::task::run_blocking(move || durable::write_if_changed(&path, &text, owner))
+        .await?)
 }
 
 /// Forgets the settings of another host, which came with its files.
-pub(crate) fn forget(data_dir: &Path) -> Result<(), DiskError> {
-    durable::remove(&data_dir.join(LAST))
+pub(crate) fn remove_last_good(data_dir: &Path) -> Result<(), DiskError> {
+    durable::remove(&data_dir.join(LAST_GOOD_FILE))
 }
 
 #[cfg(test)]
@@ -243,9 +266,9 @@ mod tests {
 
     #[test]
     fn each_setting_is_compared_with_what_its_wal_demands() {
-        let low = lower([100, 8, 20, 0, 64], [100, 16, 10, 5, 64]);
+        let low = settings_below_minimum([100, 8, 20, 0, 64], [100, 16, 10, 5, 64]);
         let said = "max_worker_processes is 8 but must be at least 16, \
                     max_prepared_transactions is 0 but must be at least 5";
-        assert_eq!(list(&low), said);
+        assert_eq!(format_requirements(&low), said);
     }
 }

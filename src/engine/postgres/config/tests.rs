@@ -4,13 +4,15 @@
 use std::collections::BTreeSet;
 
 use regent_core::id::ServiceName;
-use regent_core::spec::{Engine, Mode, Parameters, Policy, ServiceSpec, Settings, TopologyKind};
+use regent_core::spec::{
+    EngineKind, Parameters, Policy, ReplicationMode, ServiceSettings, ServiceSpec, TopologyKind,
+};
 
-use super::managed::Managed;
-use super::required::Need;
+use super::managed::ManagedSettings;
+use super::required::ManagedValueRequirement;
 use crate::orders::{MemberName, SyncNames, Upstream};
 use crate::postgres::pgdata::start;
-use crate::postgres::{Archive, Environment, Options, Programs, TlsFiles};
+use crate::postgres::{Archive, Environment, PostgresOptions, PostgresTlsFiles, Programs};
 
 const DECLARED: &str = "declared";
 /// A standby overrides these in some of its states, and a primary never.
@@ -33,22 +35,23 @@ fn candidates() -> BTreeSet<&'static str> {
     ];
     let is_name = |it: &&str| !it.is_empty() && it.chars().all(|c| matches!(c, 'a'..='z' | '_'));
     let words = sources.into_iter().flat_map(|text| text.split('"')).filter(is_name);
-    words.chain(regent_core::spec::BYPASSES.map(|it| it.name)).collect()
+    words.chain(regent_core::spec::UNSAFE_SETTINGS.map(|it| it.name)).collect()
 }
 
 fn is_refused(name: &str) -> bool {
     let spec = ServiceSpec {
         name: ServiceName::parse("s").unwrap(),
         description: String::new(),
-        engine: Engine::Postgres,
+        engine: EngineKind::Postgres,
         topology: TopologyKind::ActivePassive,
         instances: Vec::new(),
         partitions: Vec::new(),
-        policy: Policy::default_for(Mode::Quorum),
+        policy: Policy::default_for(ReplicationMode::Quorum),
     };
     let parameters = [(name.to_owned(), DECLARED.to_owned())].into();
-    let settings = Settings { parameters, ..Settings::default() };
-    !settings.validate(&spec).is_empty() || !settings.new_bypasses(None, &spec).is_empty()
+    let settings = ServiceSettings { parameters, ..ServiceSettings::default() };
+    !settings.validate(&spec).is_empty()
+        || !settings.check_new_unsafe_settings(None, &spec).is_empty()
 }
 
 #[test]
@@ -62,27 +65,30 @@ fn a_declared_parameter_is_in_force_or_refused() {
     let mut of_standbys = BTreeSet::new();
     for (version, has_all) in [(13, false), (13, true), (18, false), (18, true)] {
         std::fs::write(dir.join("PG_VERSION"), version.to_string()).unwrap();
-        let mut options = Options::new(&dir, 5432);
+        let mut options = PostgresOptions::new(&dir, 5432);
         options.declared.0.write().parameters = taken.clone();
         options.logical_wal = has_all;
         options.tls =
-            has_all.then(|| TlsFiles { cert: "c".into(), key: "k".into(), ca: "a".into() });
+            has_all.then(|| PostgresTlsFiles { cert: "c".into(), key: "k".into(), ca: "a".into() });
         options.archive =
             has_all.then(|| Archive { program: vec!["/p".into()], service: "s".into() });
-        let lost = |managed: &Managed| -> Vec<&str> {
+        let lost = |managed: &ManagedSettings| -> Vec<&str> {
             taken.keys().map(String::as_str).filter(|key| managed.get(key) != DECLARED).collect()
         };
-        let mut managed = Managed::afresh(&dir, None);
-        managed.base(&options);
-        managed.upstream(&upstream, &options);
+        let mut managed = ManagedSettings::empty(&dir, None);
+        managed.apply_base_settings(&options);
+        managed.set_upstream(&upstream, &options);
         for key in lost(&managed) {
-            assert!(matches!(managed.need(key), Need::ForNow(Some(_))), "no condition names {key}");
+            assert!(
+                matches!(managed.requirement(key), ManagedValueRequirement::ForNow(Some(_))),
+                "no condition names {key}"
+            );
             of_standbys.insert(key);
         }
-        managed.no_upstream(&options);
+        managed.clear_upstream(&options);
         of_standbys.extend(lost(&managed));
-        managed.names(&SyncNames::Unprotected);
-        managed.yield_to_site(&options);
+        managed.set_sync_standbys(&SyncNames::Unprotected);
+        managed.refresh_operator_settings(&options);
         assert_eq!(lost(&managed), [""; 0], "on a primary of version {version}");
 
         let environment = Environment::default();

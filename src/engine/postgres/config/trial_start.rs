@@ -16,19 +16,19 @@ use regent_core::spec::Parameters;
 
 use super::quoting::quote;
 use crate::error::DiskError;
-use crate::postgres::auth::ssl::TlsFiles;
-use crate::postgres::options::Options;
-use crate::postgres::pgdata::durable::Owner;
+use crate::postgres::auth::ssl::PostgresTlsFiles;
+use crate::postgres::options::PostgresOptions;
+use crate::postgres::pgdata::durable::FileOwner;
 use crate::postgres::programs::Programs;
-use crate::postgres::task::beside;
+use crate::postgres::task::run_blocking;
 
 /// The server ends by itself within milliseconds.
-const WITHIN: Duration = Duration::from_secs(10);
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A directory without data needs a cluster of its own first.
-const INIT: Duration = Duration::from_secs(60);
+const INITDB_TIMEOUT: Duration = Duration::from_secs(60);
 /// The directories that a server needs before it reads the rules. `pg_wal` is left out, so the
 /// server ends after that.
-const DIRS: [&str; 16] = [
+const REQUIRED_DIRS: [&str; 16] = [
     "global",
     "base",
     "pg_commit_ts",
@@ -50,12 +50,12 @@ const DIRS: [&str; 16] = [
 const MAX_DIR_BYTES: usize = 80;
 
 /// The server needs no more to judge its rules.
-const SMALL: [(&str, &str); 3] =
+const MINIMAL_LIMITS: [(&str, &str); 3] =
     [("max_connections", "5"), ("max_worker_processes", "0"), ("max_wal_senders", "0")];
 /// The instance itself may run, and has the memory that a second server would need.
-const MEMORY: [(&str, &str); 2] = [("shared_buffers", "16"), ("huge_pages", "off")];
+const MINIMAL_MEMORY: [(&str, &str); 2] = [("shared_buffers", "16"), ("huge_pages", "off")];
 /// Its log goes to the standard error, in English.
-const LOG: [(&str, &str); 6] = [
+const LOG_SETTINGS: [(&str, &str); 6] = [
     ("listen_addresses", ""),
     ("logging_collector", "off"),
     ("log_destination", "stderr"),
@@ -66,15 +66,15 @@ const LOG: [(&str, &str); 6] = [
 
 /// One line of the server's log, with the lines that belong to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Line {
+pub(crate) struct LogMessage {
     pub level: String,
     pub text: String,
     pub hint: String,
     pub context: String,
 }
 
-impl Line {
-    fn said(&self) -> String {
+impl LogMessage {
+    fn text_with_hint(&self) -> String {
         match self.hint.as_str() {
             "" => self.text.clone(),
             hint => format!("{} ({hint})", self.text),
@@ -84,21 +84,21 @@ impl Line {
 
 /// What the server says of rules, maps and certificates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Judgement {
+pub(crate) struct TrialFindings {
     /// Lines of the rules with which it would not start, and why. Line 0: the server does not say
     /// which.
-    pub refused: Vec<(usize, String)>,
+    pub rejected_rules: Vec<(usize, String)>,
     /// Lines that it takes and never applies.
-    pub idle: Vec<(usize, String)>,
+    pub unmatchable_rules: Vec<(usize, String)>,
     /// Why it does not take the maps of user names.
-    pub maps: Vec<String>,
+    pub map_errors: Vec<String>,
     /// Why it does not take certificate or key.
-    pub tls: Option<String>,
+    pub tls_error: Option<String>,
 }
 
 /// The lines of a log.
-pub(crate) fn lines(log: &str) -> Vec<Line> {
-    let mut found: Vec<Line> = Vec::new();
+pub(crate) fn parse_log(log: &str) -> Vec<LogMessage> {
+    let mut found: Vec<LogMessage> = Vec::new();
     for line in log.lines() {
         let Some((before, text)) = line.split_once(":  ") else { continue };
         let level = before.rsplit(' ').next().unwrap_or_default();
@@ -106,10 +106,10 @@ pub(crate) fn lines(log: &str) -> Vec<Line> {
             ("HINT", Some(last)) => last.hint = text.to_owned(),
             ("CONTEXT", Some(last)) => last.context = text.to_owned(),
             ("DETAIL" | "STATEMENT" | "LOCATION", _) => {}
-            _ => found.push(Line {
+            _ => found.push(LogMessage {
                 level: level.to_owned(),
                 text: text.to_owned(),
-                ..Line::default()
+                ..LogMessage::default()
             }),
         }
     }
@@ -117,33 +117,33 @@ pub(crate) fn lines(log: &str) -> Vec<Line> {
 }
 
 /// Removes the file or the directory, whatever became of the check.
-struct Scratch(PathBuf);
+struct TempPath(PathBuf);
 
-impl Drop for Scratch {
+impl Drop for TempPath {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.0).or_else(|_| fs::remove_dir_all(&self.0));
     }
 }
 
-fn failed(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> DiskError {
+fn io_error(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> DiskError {
     let path = path.to_owned();
     move |source| DiskError::Io { what, path, source }
 }
 
-fn give(path: &Path, owner: Owner) -> Result<(), DiskError> {
+fn set_owner(path: &Path, owner: FileOwner) -> Result<(), DiskError> {
     let Some((uid, gid)) = owner else { return Ok(()) };
     std::os::unix::fs::chown(path, Some(uid), Some(gid))
-        .map_err(failed("change the owner of", path))
+        .map_err(io_error("change the owner of", path))
 }
 
-fn make_dir(path: &Path, owner: Owner) -> Result<(), DiskError> {
-    fs::DirBuilder::new().mode(0o700).create(path).map_err(failed("create", path))?;
-    give(path, owner)
+fn make_dir(path: &Path, owner: FileOwner) -> Result<(), DiskError> {
+    fs::DirBuilder::new().mode(0o700).create(path).map_err(io_error("create", path))?;
+    set_owner(path, owner)
 }
 
 /// Makes a new file. If another process has put a file or a link there, this fails: it follows no
 /// link and writes to no file that exists.
-fn put(path: &Path, text: &[u8], owner: Owner) -> Result<(), DiskError> {
+fn create_file(path: &Path, text: &[u8], owner: FileOwner) -> Result<(), DiskError> {
     let make = || {
         let mut file =
             fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
@@ -152,48 +152,52 @@ fn put(path: &Path, text: &[u8], owner: Owner) -> Result<(), DiskError> {
         }
         file.write_all(text)
     };
-    make().map_err(failed("write", path))
+    make().map_err(io_error("write", path))
 }
 
 /// Makes a directory in which the server gets as far as its rules. It has a copy of the data's
 /// control file.
-fn lay(data_dir: &Path, programs: &Programs) -> Result<(Scratch, bool), DiskError> {
+fn create_trial_dir(data_dir: &Path, programs: &Programs) -> Result<(TempPath, bool), DiskError> {
     let temp = std::env::temp_dir();
     let temp = if temp.as_os_str().len() > MAX_DIR_BYTES - 30 { "/tmp".into() } else { temp };
     let dir = temp.join(format!("regent-{:016x}", rand::random::<u64>()));
     let owner = programs.owner;
     make_dir(&dir, owner)?;
-    let scratch = Scratch(dir.clone());
-    put(&dir.join("postgresql.conf"), b"", owner)?;
+    let scratch = TempPath(dir.clone());
+    create_file(&dir.join("postgresql.conf"), b"", owner)?;
     let Ok(control) = fs::read(data_dir.join("global/pg_control")) else {
         return Ok((scratch, false));
     };
-    for name in DIRS {
+    for name in REQUIRED_DIRS {
         make_dir(&dir.join(name), owner)?;
     }
-    put(&dir.join("global/pg_control"), &control, owner)?;
-    put(&dir.join("PG_VERSION"), format!("{}\n", programs.version).as_bytes(), owner)?;
+    create_file(&dir.join("global/pg_control"), &control, owner)?;
+    create_file(&dir.join("PG_VERSION"), format!("{}\n", programs.version).as_bytes(), owner)?;
     Ok((scratch, true))
 }
 
 /// The same without data: a whole cluster, which takes a second.
-async fn init(dir: &Path, programs: &Programs) -> Result<(), DiskError> {
+async fn init_trial_cluster(dir: &Path, programs: &Programs) -> Result<(), DiskError> {
     let args = ["-N", "-A", "reject", "--locale=C", "-D"].map(OsStr::new);
     let args = [&args[..], &[dir.as_os_str()]].concat();
-    let ended = programs.run("initdb", &args, &[], "", INIT).await?;
+    let ended = programs.run("initdb", &args, &[], "", INITDB_TIMEOUT).await?;
     if !ended.ok {
         return Err(ended.failure("initdb"));
     }
-    fs::remove_dir_all(dir.join("pg_wal")).map_err(failed("remove", dir))
+    fs::remove_dir_all(dir.join("pg_wal")).map_err(io_error("remove", dir))
 }
 
 /// Where the rules have to lie: files that they name are looked for beside them.
-fn place(options: &Options, scratch: &Path, rules: &str) -> (PathBuf, Option<Scratch>) {
+fn rules_path(
+    options: &PostgresOptions,
+    scratch: &Path,
+    rules: &str,
+) -> (PathBuf, Option<TempPath>) {
     let names_files = rules.contains('@') || rules.contains("include");
     if names_files && options.data_dir.join("PG_VERSION").is_file() {
         let name = format!("regent.hba.check-{:08x}", rand::random::<u32>());
         let path = options.data_dir.join(name);
-        return (path.clone(), Some(Scratch(path)));
+        return (path.clone(), Some(TempPath(path)));
     }
     (scratch.join("rules"), None)
 }
@@ -203,48 +207,48 @@ fn place(options: &Options, scratch: &Path, rules: &str) -> (PathBuf, Option<Scr
 ///
 /// # Errors
 /// When it could not be asked, or said nothing of them.
-pub(crate) async fn judge(
-    options: &Options,
+pub(crate) async fn validate_access_rules(
+    options: &PostgresOptions,
     programs: &Programs,
     rules: &str,
     own_maps: Option<String>,
-) -> Result<Judgement, DiskError> {
+) -> Result<TrialFindings, DiskError> {
     let (data_dir, known) = (options.data_dir.clone(), programs.clone());
-    let (scratch, is_laid) = beside(move || lay(&data_dir, &known)).await?;
+    let (scratch, is_laid) = run_blocking(move || create_trial_dir(&data_dir, &known)).await?;
     if !is_laid {
         let dir = scratch.0.join("postgresql.conf");
-        fs::remove_file(&dir).map_err(failed("remove", &dir))?;
-        init(&scratch.0, programs).await?;
+        fs::remove_file(&dir).map_err(io_error("remove", &dir))?;
+        init_trial_cluster(&scratch.0, programs).await?;
     }
     let (o, text, dir, owner) =
         (options.clone(), rules.to_owned(), scratch.0.clone(), programs.owner);
-    let (path, maps, _removed) = beside(move || {
-        let (path, removed) = place(&o, &dir, &text);
-        put(&path, text.as_bytes(), owner)?;
+    let (path, maps, _removed) = run_blocking(move || {
+        let (path, removed) = rules_path(&o, &dir, &text);
+        create_file(&path, text.as_bytes(), owner)?;
         let maps = o.data_dir.join("pg_ident.conf");
         if maps.is_file() && own_maps.is_none() {
             return Ok((path, maps, removed));
         }
         let maps = dir.join("maps");
-        put(&maps, own_maps.unwrap_or_default().as_bytes(), owner)?;
+        create_file(&maps, own_maps.unwrap_or_default().as_bytes(), owner)?;
         Ok((path, maps, removed))
     })
     .await?;
-    let mut tls = None;
+    let mut tls_error = None;
     if let Some(files) = &options.tls {
         let log = run(programs, &scratch.0, &path, &maps, Some(files)).await?;
-        match read(&log, &path, &maps) {
+        match parse_findings(&log, &path, &maps) {
             Some(judgement) => return Ok(judgement),
-            None => tls = Some(first_fault(&log)),
+            None => tls_error = Some(first_fatal_message(&log)),
         }
     }
     let log = run(programs, &scratch.0, &path, &maps, None).await?;
-    let judgement = read(&log, &path, &maps).ok_or_else(|| DiskError::Program {
+    let judgement = parse_findings(&log, &path, &maps).ok_or_else(|| DiskError::Program {
         program: "postgres".to_owned(),
         status: "a test start did not show whether the pg_hba.conf rules are valid".to_owned(),
-        last_lines: first_fault(&log),
+        last_lines: first_fatal_message(&log),
     })?;
-    Ok(Judgement { tls, ..judgement })
+    Ok(TrialFindings { tls_error, ..judgement })
 }
 
 /// Whether the server starts with these parameters, or why not. Without data, its program only says
@@ -252,12 +256,12 @@ pub(crate) async fn judge(
 ///
 /// # Errors
 /// When it could not be asked.
-pub(crate) async fn starts(
-    options: &Options,
+pub(crate) async fn validate_parameters(
+    options: &PostgresOptions,
     programs: &Programs,
     parameters: &Parameters,
 ) -> Result<Result<(), String>, DiskError> {
-    starts_with(options, programs, parameters, &MEMORY).await
+    try_parameters(options, programs, parameters, &MINIMAL_MEMORY).await
 }
 
 /// Why the server would not get its memory, if its files ask for other memory than the running server has.
@@ -265,31 +269,31 @@ pub(crate) async fn starts(
 ///
 /// # Errors
 /// When it could not be asked.
-pub(crate) async fn lacks_memory(
-    options: &Options,
+pub(crate) async fn memory_allocation_error(
+    options: &PostgresOptions,
     programs: &Programs,
     running: [String; 2],
 ) -> Result<Option<String>, DiskError> {
     let (mut asked, mut differs) = (Parameters::new(), false);
-    for ((key, _), now) in MEMORY.into_iter().zip(running) {
+    for ((key, _), now) in MINIMAL_MEMORY.into_iter().zip(running) {
         // A start passes over a configuration that is invalid.
-        let Ok(then) = setting(programs, &options.data_dir, None, key).await? else {
+        let Ok(then) = configured_value(programs, &options.data_dir, None, key).await? else {
             return Ok(None);
         };
         differs |= then != now;
         asked.insert(key.to_owned(), then);
     }
-    Ok(if differs { starts_with(options, programs, &asked, &[]).await?.err() } else { None })
+    Ok(if differs { try_parameters(options, programs, &asked, &[]).await?.err() } else { None })
 }
 
-async fn starts_with(
-    options: &Options,
+async fn try_parameters(
+    options: &PostgresOptions,
     programs: &Programs,
     parameters: &Parameters,
     memory: &[(&str, &str)],
 ) -> Result<Result<(), String>, DiskError> {
     let (data_dir, known) = (options.data_dir.clone(), programs.clone());
-    let (scratch, is_laid) = beside(move || lay(&data_dir, &known)).await?;
+    let (scratch, is_laid) = run_blocking(move || create_trial_dir(&data_dir, &known)).await?;
     let dir = &scratch.0;
     // Each user of the host can read arguments, and a value may hold a secret. In a file, `include` would be
     // a directive: as an argument it is refused.
@@ -301,45 +305,47 @@ async fn starts_with(
     let mut settings: Vec<(&str, OsString)> =
         directives.iter().map(|(key, _)| (key.as_str(), "".into())).collect();
     settings.push(("config_file", file.clone().into()));
-    beside(move || put(&file, text.as_bytes(), owner)).await?;
+    run_blocking(move || create_file(&file, text.as_bytes(), owner)).await?;
     let said = if is_laid {
-        settings.extend(memory.iter().chain(&LOG).map(|&(key, value)| (key, value.into())));
+        settings
+            .extend(memory.iter().chain(&LOG_SETTINGS).map(|&(key, value)| (key, value.into())));
         settings.push(("unix_socket_directories", dir.into()));
         let rules = dir.join("pg_hba.conf");
-        beside(move || put(&rules, b"local all all reject\n", owner)).await?;
-        let ended =
-            programs.run("postgres", &refs(&words(dir, &settings)), &[], "", WITHIN).await?;
-        if lines(&ended.err).iter().any(is_past) {
+        run_blocking(move || create_file(&rules, b"local all all reject\n", owner)).await?;
+        let ended = programs
+            .run("postgres", &as_os_strs(&server_args(dir, &settings)), &[], "", TRIAL_TIMEOUT)
+            .await?;
+        if parse_log(&ended.stderr).iter().any(shows_config_loaded) {
             return Ok(Ok(()));
         }
-        ended.err
+        ended.stderr
     } else {
         let question = ["-C", "port"].map(OsString::from);
-        let args = [&question[..], &words(dir, &settings)].concat();
-        let ended = programs.run("postgres", &refs(&args), &[], "", WITHIN).await?;
+        let args = [&question[..], &server_args(dir, &settings)].concat();
+        let ended = programs.run("postgres", &as_os_strs(&args), &[], "", TRIAL_TIMEOUT).await?;
         if ended.ok {
             return Ok(Ok(()));
         }
-        ended.err
+        ended.stderr
     };
-    let all = lines(&said);
+    let all = parse_log(&said);
     // It says before its log begins which settings do not fit together.
     let plain = || said.lines().last().unwrap_or_default().trim_start_matches("postgres: ");
     // For a fault in the file, the line before the fatal one has the cause.
     let fatal = all.iter().position(|line| line.level == "FATAL");
     let cause =
         |at: usize| if all[at].text.contains("declared.conf") { at.saturating_sub(1) } else { at };
-    let why = fatal.map_or_else(|| plain().to_owned(), |at| all[cause(at)].said());
+    let why = fatal.map_or_else(|| plain().to_owned(), |at| all[cause(at)].text_with_hint());
     Ok(Err(why.split(" in file \"").next().unwrap_or_default().to_owned()))
 }
 
 /// The server had read everything, and found no WAL.
-fn is_past(line: &Line) -> bool {
+fn shows_config_loaded(line: &LogMessage) -> bool {
     line.text.contains("pg_wal") || line.text.contains("database system was")
 }
 
 /// The arguments of a server in `dir` with these settings.
-fn words(dir: &Path, settings: &[(&str, OsString)]) -> Vec<OsString> {
+fn server_args(dir: &Path, settings: &[(&str, OsString)]) -> Vec<OsString> {
     let mut args: Vec<OsString> = vec!["-D".into(), dir.into()];
     for (key, value) in settings {
         let mut word = OsString::from(format!("{key}="));
@@ -349,13 +355,13 @@ fn words(dir: &Path, settings: &[(&str, OsString)]) -> Vec<OsString> {
     args
 }
 
-fn refs(words: &[OsString]) -> Vec<&OsStr> {
+fn as_os_strs(words: &[OsString]) -> Vec<&OsStr> {
     words.iter().map(OsString::as_os_str).collect()
 }
 
 /// What ended the server before it read its rules.
-fn first_fault(log: &str) -> String {
-    let fatal = lines(log).into_iter().find(|line| line.level == "FATAL");
+fn first_fatal_message(log: &str) -> String {
+    let fatal = parse_log(log).into_iter().find(|line| line.level == "FATAL");
     fatal.map_or_else(|| log.lines().last().unwrap_or_default().to_owned(), |line| line.text)
 }
 
@@ -364,10 +370,14 @@ async fn run(
     dir: &Path,
     rules: &Path,
     maps: &Path,
-    tls: Option<&TlsFiles>,
+    tls: Option<&PostgresTlsFiles>,
 ) -> Result<String, DiskError> {
-    let mut settings: Vec<(&str, OsString)> =
-        SMALL.iter().chain(&MEMORY).chain(&LOG).map(|&(key, value)| (key, value.into())).collect();
+    let mut settings: Vec<(&str, OsString)> = MINIMAL_LIMITS
+        .iter()
+        .chain(&MINIMAL_MEMORY)
+        .chain(&LOG_SETTINGS)
+        .map(|&(key, value)| (key, value.into()))
+        .collect();
     settings.extend([
         ("unix_socket_directories", dir.into()),
         ("hba_file", rules.into()),
@@ -380,49 +390,53 @@ async fn run(
             ("ssl_key_file", files.key.clone().into()),
         ]);
     }
-    Ok(programs.run("postgres", &refs(&words(dir, &settings)), &[], "", WITHIN).await?.err)
+    Ok(programs
+        .run("postgres", &as_os_strs(&server_args(dir, &settings)), &[], "", TRIAL_TIMEOUT)
+        .await?
+        .stderr)
 }
 
 /// What a log says; none when the server ended before it had read its rules.
-fn read(log: &str, rules: &Path, maps: &Path) -> Option<Judgement> {
-    let all = lines(log);
+fn parse_findings(log: &str, rules: &Path, maps: &Path) -> Option<TrialFindings> {
+    let all = parse_log(log);
     let (rules, maps) = (rules.display().to_string(), maps.display().to_string());
     // It does not load certificates in the same words.
-    let is_refused = |line: &Line| {
+    let is_refused = |line: &LogMessage| {
         let what = line.text.strip_prefix("could not load ").filter(|_| line.level == "FATAL");
         what.is_some_and(|what| what == "pg_hba.conf" || what == rules)
     };
     let refused = all.iter().any(is_refused);
-    if !refused && !all.iter().any(is_past) {
+    if !refused && !all.iter().any(shows_config_loaded) {
         return None;
     }
-    let mut judgement = Judgement::default();
+    let mut judgement = TrialFindings::default();
     for line in all.iter().filter(|line| line.level == "LOG") {
-        let said = line.said();
-        let number = number(&line.context);
+        let said = line.text_with_hint();
+        let number = line_number(&line.context);
         if line.context.contains(&maps) || line.text.contains(&maps) {
             let at = number.map_or_else(String::new, |number| format!("line {number}: "));
-            judgement.maps.push(format!("{at}{said}"));
+            judgement.map_errors.push(format!("{at}{said}"));
         } else if line.context.contains(&rules) {
             let number = number.unwrap_or(0);
             // It goes on without such a line, and says so in the same way.
             let idle = line.text.contains("record cannot match");
-            if idle { &mut judgement.idle } else { &mut judgement.refused }.push((number, said));
+            if idle { &mut judgement.unmatchable_rules } else { &mut judgement.rejected_rules }
+                .push((number, said));
         } else if line.text.contains("authentication file") {
-            judgement.refused.push((0, said));
+            judgement.rejected_rules.push((0, said));
         } else if !refused && line.text.starts_with("invalid regular expression") {
             // Below version 16 it does not say where. The rules are in order, so it is a map's.
-            judgement.maps.push(said);
+            judgement.map_errors.push(said);
         }
     }
-    if refused && judgement.refused.is_empty() {
-        judgement.refused.push((0, "PostgreSQL cannot load the rules".to_owned()));
+    if refused && judgement.rejected_rules.is_empty() {
+        judgement.rejected_rules.push((0, "PostgreSQL cannot load the rules".to_owned()));
     }
     Some(judgement)
 }
 
 /// `line 3 of configuration file "..."`
-fn number(context: &str) -> Option<usize> {
+fn line_number(context: &str) -> Option<usize> {
     context.strip_prefix("line ")?.split(' ').next()?.parse().ok()
 }
 
@@ -431,7 +445,7 @@ fn number(context: &str) -> Option<usize> {
 ///
 /// # Errors
 /// When the program cannot be run.
-pub(crate) async fn setting(
+pub(crate) async fn configured_value(
     programs: &Programs,
     data_dir: &Path,
     config: Option<&Path>,
@@ -443,12 +457,12 @@ pub(crate) async fn setting(
         word.push(config);
         args.extend(["-c".into(), word]);
     }
-    let ended = programs.run("postgres", &refs(&args), &[], "", WITHIN).await?;
+    let ended = programs.run("postgres", &as_os_strs(&args), &[], "", TRIAL_TIMEOUT).await?;
     if ended.ok {
-        return Ok(Ok(ended.out.trim().to_owned()));
+        return Ok(Ok(ended.stdout.trim().to_owned()));
     }
-    let all = lines(&ended.err);
-    let why = all.first().map_or_else(|| ended.err.trim().to_owned(), |line| line.text.clone());
+    let all = parse_log(&ended.stderr);
+    let why = all.first().map_or_else(|| ended.stderr.trim().to_owned(), |line| line.text.clone());
     Ok(Err(why))
 }
 
@@ -457,8 +471,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn judged(log: &str) -> Option<Judgement> {
-        read(log, Path::new("/s/rules"), Path::new("/d/pg_ident.conf"))
+    fn judged(log: &str) -> Option<TrialFindings> {
+        parse_findings(log, Path::new("/s/rules"), Path::new("/d/pg_ident.conf"))
     }
 
     #[test]
@@ -471,12 +485,12 @@ mod tests {
         for fatal in ["FATAL:  could not load pg_hba.conf\n", "FATAL:  could not load /s/rules\n"] {
             let judged = judged(&format!("{log}{fatal}")).unwrap();
             let mask = "invalid CIDR mask in address \"10.0.0.0/33\"".to_owned();
-            assert_eq!(judged.refused, [(2, mask)]);
-            assert_eq!((judged.idle[0].0, judged.idle.len()), (3, 1));
+            assert_eq!(judged.rejected_rules, [(2, mask)]);
+            assert_eq!((judged.unmatchable_rules[0].0, judged.unmatchable_rules.len()), (3, 1));
         }
         let old = "LOG:  could not open secondary authentication file \"@adm\" as \"/s/adm\": No such\n\
             FATAL:  could not load pg_hba.conf\n";
-        assert_eq!(judged(old).unwrap().refused[0].0, 0);
+        assert_eq!(judged(old).unwrap().rejected_rules[0].0, 0);
     }
 
     #[test]
@@ -484,12 +498,12 @@ mod tests {
         let end = "FATAL:  required WAL directory \"pg_wal\" does not exist\n";
         let old = "LOG:  missing entry in file \"/d/pg_ident.conf\" at end of line 1\n\
             LOG:  invalid regular expression \"^(x\": parentheses () not balanced\n";
-        assert_eq!(judged(&format!("{old}{end}")).unwrap().maps.len(), 2);
+        assert_eq!(judged(&format!("{old}{end}")).unwrap().map_errors.len(), 2);
         let new = "LOG:  missing entry at end of line\n\
             CONTEXT:  line 4 of configuration file \"/d/pg_ident.conf\"\n";
-        let maps = judged(&format!("{new}{end}")).unwrap().maps;
+        let maps = judged(&format!("{new}{end}")).unwrap().map_errors;
         assert_eq!(maps, ["line 4: missing entry at end of line"]);
-        assert_eq!(judged(end), Some(Judgement::default()));
+        assert_eq!(judged(end), Some(TrialFindings::default()));
         for tls in [
             "private key file \"/k\" has group or world access",
             "could not load server \

@@ -8,10 +8,10 @@ use tokio_postgres::config::{SslMode, TargetSessionAttrs};
 use tokio_postgres::{Client, Config, NoTls};
 
 use crate::error::{DiskError, SqlError};
-use crate::postgres::auth::ssl::Secure;
+use crate::postgres::auth::ssl::VerifyingConnector;
 
 /// A host that is gone answers nothing. The next one of a list is tried after this long.
-const HOST_WITHIN: Duration = Duration::from_secs(1);
+const HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a command cannot log in so.
 #[derive(Debug, thiserror::Error)]
@@ -29,15 +29,15 @@ pub enum LoginError {
 
 /// How a command logs in.
 #[derive(Clone)]
-pub struct Login {
+pub struct DsnLogin {
     config: Config,
-    tls: Option<Secure>,
+    tls: Option<VerifyingConnector>,
 }
 
 /// Carries the messages of a session, and closes it when it is dropped.
-pub(crate) type Connection = JoinSet<Result<(), tokio_postgres::Error>>;
+pub(crate) type ConnectionTask = JoinSet<Result<(), tokio_postgres::Error>>;
 
-impl Login {
+impl DsnLogin {
     /// Reads a connection string. `variable` fills in what it leaves out, by libpq's names. With `ca` each
     /// server must prove its name.
     ///
@@ -58,12 +58,13 @@ impl Login {
         if let (None, Some(database)) = (config.get_dbname(), variable("PGDATABASE")) {
             config.dbname(database);
         }
-        let within = config.get_connect_timeout().copied().unwrap_or(HOST_WITHIN);
+        let within = config.get_connect_timeout().copied().unwrap_or(HOST_CONNECT_TIMEOUT);
         config.application_name("regent drill").connect_timeout(within);
         if !config.get_hosts().is_empty() {
             config.target_session_attrs(TargetSessionAttrs::ReadWrite);
         }
-        let tls = ca.map(Secure::trusting).transpose().map_err(LoginError::Authorities)?;
+        let tls =
+            ca.map(VerifyingConnector::trusting).transpose().map_err(LoginError::Authorities)?;
         if tls.is_some() {
             config.ssl_mode(SslMode::Require);
         } else if config.get_ssl_mode() == SslMode::Require {
@@ -73,7 +74,7 @@ impl Login {
     }
 
     /// Whether the string says where to connect to.
-    pub fn names_hosts(&self) -> bool {
+    pub fn has_hosts(&self) -> bool {
         !self.config.get_hosts().is_empty() || !self.config.get_hostaddrs().is_empty()
     }
 
@@ -91,7 +92,10 @@ impl Login {
     }
 
     /// Connects to `address` (`host:port`), or else where the string says.
-    pub(crate) async fn connect(&self, address: &str) -> Result<(Client, Connection), SqlError> {
+    pub(crate) async fn connect(
+        &self,
+        address: &str,
+    ) -> Result<(Client, ConnectionTask), SqlError> {
         let (mut config, mut connection) = (self.config.clone(), JoinSet::new());
         if let Some((host, port)) = address.rsplit_once(':') {
             config.host(host.trim_matches(['[', ']']));

@@ -19,26 +19,26 @@ use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{AsyncMessage, Client, Config, NoTls, Row, Socket};
 
 use super::loopback;
-use super::repeated::Repeated;
+use super::repeated::PreparedQueries;
 use crate::error::{ChangeError, SqlError};
-use crate::orders::{Secret, Source};
+use crate::orders::{Secret, SourceServer};
 use crate::postgres::auth::passfile;
-use crate::postgres::names::{AGENT, REWIND, STRANGER};
-use crate::postgres::options::Options;
+use crate::postgres::names::{AGENT_ROLE, NONEXISTENT_ROLE, REWIND_ROLE};
+use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::pg_control;
 
 /// Nothing that Regent asks takes longer; a server that hangs must not keep sessions busy.
-const STATEMENT: Duration = Duration::from_secs(2);
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most time that the end of a session with another instance takes.
-const GOODBYE: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// After so long without a packet, the kernel asks whether another host is still there.
-const SILENT: Duration = Duration::from_secs(10);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 
 /// What every session sets for itself. The server takes these from the connection before those of role
 /// and database. Only settings that each of the versions 13 to 18 knows, and that a role without
 /// privileges may change: another one here would refuse the login.
-const SETTINGS: [(&str, &str); 20] = [
+const SESSION_SETTINGS: [(&str, &str); 20] = [
     // Names mean the server's own, warnings are heard, and errors do not end the session.
     ("search_path", "pg_catalog"),
     ("role", "none"),
@@ -65,19 +65,19 @@ const SETTINGS: [(&str, &str); 20] = [
     ("max_parallel_workers_per_gather", "0"),
 ];
 /// Of later versions, with the first that knows them.
-const LATER: [(u32, &str, &str); 2] =
+const VERSIONED_SETTINGS: [(u32, &str, &str); 2] =
     [(14, "idle_session_timeout", "0"), (17, "transaction_timeout", "0")];
 
 /// The settings for a server of this version, each as `key=value`.
 pub(crate) fn assignments(version: u32) -> impl Iterator<Item = String> {
-    let later = LATER.into_iter().filter(move |(since, ..)| version >= *since);
-    let all = SETTINGS.into_iter().chain(later.map(|(_, key, value)| (key, value)));
+    let later = VERSIONED_SETTINGS.into_iter().filter(move |(since, ..)| version >= *since);
+    let all = SESSION_SETTINGS.into_iter().chain(later.map(|(_, key, value)| (key, value)));
     all.map(|(key, value)| format!("{key}={value}"))
 }
 
 /// The settings as a connection names them, for a server of this version. A setting that a caller appends
 /// overrides the one here.
-pub(crate) fn settings(version: u32) -> String {
+pub(crate) fn session_options(version: u32) -> String {
     assignments(version).map(|it| format!("-c {} ", it.replace(' ', r"\ "))).collect()
 }
 
@@ -85,22 +85,22 @@ pub(crate) fn settings(version: u32) -> String {
 pub(crate) type Warning = (String, String);
 
 /// One open session.
-pub(crate) struct Link {
+pub(crate) struct SqlSession {
     client: Client,
     warnings: Arc<Mutex<Vec<Warning>>>,
-    repeated: Repeated,
+    repeated: PreparedQueries,
     driver: AbortHandle,
     /// It says goodbye: PostgreSQL 18 logs an error for each TLS session that just ends.
-    is_polite: bool,
+    closes_gracefully: bool,
 }
 
-impl Drop for Link {
+impl Drop for SqlSession {
     fn drop(&mut self) {
         let driver = self.driver.clone();
         match Handle::try_current() {
             // The driver ends by itself once the client is gone, unless the server does not answer.
-            Ok(runtime) if self.is_polite => drop(runtime.spawn(async move {
-                sleep(GOODBYE).await;
+            Ok(runtime) if self.closes_gracefully => drop(runtime.spawn(async move {
+                sleep(CLOSE_TIMEOUT).await;
                 driver.abort();
             })),
             _ => driver.abort(),
@@ -110,7 +110,7 @@ impl Drop for Link {
 
 /// How a session is to be set up.
 #[derive(Clone, Copy)]
-pub(crate) enum For {
+pub(crate) enum SessionPurpose {
     /// Questions, which end in two seconds.
     Facts,
     /// Commits and checkpoints, which wait as long as the caller does.
@@ -119,14 +119,18 @@ pub(crate) enum For {
     Login,
 }
 
-pub(crate) fn config(options: &Options, role: &str, purpose: For) -> Result<Config, SqlError> {
+pub(crate) fn config(
+    options: &PostgresOptions,
+    role: &str,
+    purpose: SessionPurpose,
+) -> Result<Config, SqlError> {
     let statement = match purpose {
-        For::Facts | For::Login => STATEMENT.as_millis(),
-        For::Commits => 0,
+        SessionPurpose::Facts | SessionPurpose::Login => STATEMENT_TIMEOUT.as_millis(),
+        SessionPurpose::Commits => 0,
     };
     let version = pg_control::data_version(&options.data_dir)?.unwrap_or(0);
-    let mut settings = settings(version);
-    if matches!(purpose, For::Login) {
+    let mut settings = session_options(version);
+    if matches!(purpose, SessionPurpose::Login) {
         settings = settings.replace("-c default_transaction_read_only=off ", "");
     }
     let mut config = Config::new();
@@ -157,28 +161,28 @@ fn is_cancelled_wait(notice: &DbError) -> bool {
         || notice.message().contains("wait for synchronous replication")
 }
 
-impl Link {
+impl SqlSession {
     /// Opens a session, by `by` at the latest.
     pub(crate) async fn open(
-        options: &Options,
+        options: &PostgresOptions,
         role: &str,
-        purpose: For,
+        purpose: SessionPurpose,
         by: Instant,
     ) -> Result<Self, SqlError> {
         let config = config(options, role, purpose)?;
-        Self::connect_own(&config, &options.data_dir, by).await
+        Self::connect_to_own_server(&config, &options.data_dir, by).await
     }
 
     /// Opens a session with the server of `data_dir`, and with no other: two services may share their
     /// passwords. Only the agent's role may ask for the directory. Each use of another role follows one of
     /// it.
-    pub(crate) async fn connect_own(
+    pub(crate) async fn connect_to_own_server(
         config: &Config,
         data_dir: &Path,
         by: Instant,
     ) -> Result<Self, SqlError> {
         let link = Self::connect(config, by).await?;
-        if config.get_user() != Some(AGENT) {
+        if config.get_user() != Some(AGENT_ROLE) {
             return Ok(link);
         }
         let row = match link.row("ask for the data directory", "SHOW data_directory", by).await {
@@ -191,7 +195,7 @@ impl Link {
             row => row?,
         };
         let found = Path::new(get::<&str>(&row, "data_directory")?);
-        match loopback::is_same(found, data_dir) {
+        match loopback::is_same_directory(found, data_dir) {
             true => Ok(link),
             false => Err(SqlError::OtherServer(found.to_owned())),
         }
@@ -204,25 +208,26 @@ impl Link {
 
     /// Opens a session with another instance. Where TLS is configured, that instance has to prove
     /// its identity. A host that does not answer is given up after `patience`.
-    pub(crate) async fn reach(
-        options: &Options,
-        source: &Source,
+    pub(crate) async fn connect_remote(
+        options: &PostgresOptions,
+        source: &SourceServer,
         patience: Duration,
         by: Instant,
     ) -> Result<Self, SqlError> {
-        if options.outside(&source.host, source.port).is_some() {
+        if options.external_source_at(&source.host, source.port).is_some() {
             return Err(SqlError::Source(std::io::Error::other(
                 "Regent does not run SQL on an external primary",
             )));
         }
-        let password = passfile::password(&options.passfile, REWIND)?;
-        Self::reach_as(options, source, (REWIND, &password, "postgres"), patience, by).await
+        let password = passfile::password(&options.passfile, REWIND_ROLE)?;
+        Self::connect_remote_as(options, source, (REWIND_ROLE, &password, "postgres"), patience, by)
+            .await
     }
 
     /// The same as this role, with this password and this database.
-    pub(crate) async fn reach_as(
-        options: &Options,
-        source: &Source,
+    pub(crate) async fn connect_remote_as(
+        options: &PostgresOptions,
+        source: &SourceServer,
         (role, password, database): (&str, &Secret, &str),
         patience: Duration,
         by: Instant,
@@ -234,18 +239,18 @@ impl Link {
             .user(role)
             .password(password.reveal())
             .dbname(database)
-            .keepalives_idle(SILENT)
-            .keepalives_interval(SILENT / 10)
+            .keepalives_idle(KEEPALIVE_IDLE)
+            .keepalives_interval(KEEPALIVE_IDLE / 10)
             .application_name("regent")
-            .options(settings(version))
+            .options(session_options(version))
             .connect_timeout(patience);
-        Self::reach_with(options, source, config, by).await
+        Self::connect_remote_with(options, source, config, by).await
     }
 
     /// The same with a login and settings of the caller's.
-    pub(crate) async fn reach_with(
-        options: &Options,
-        source: &Source,
+    pub(crate) async fn connect_remote_with(
+        options: &PostgresOptions,
+        source: &SourceServer,
         mut config: Config,
         by: Instant,
     ) -> Result<Self, SqlError> {
@@ -266,7 +271,7 @@ impl Link {
                 let secure = files.connector()?;
                 let config = config.ssl_mode(SslMode::Require);
                 let mut link = Self::connect_with(config, secure, by).await?;
-                link.is_polite = true;
+                link.closes_gracefully = true;
                 Ok(link)
             }
         }
@@ -282,22 +287,22 @@ impl Link {
             .map_err(|_| SqlError::TimedOut("connect to PostgreSQL"))?
             .map_err(SqlError::Connect)?;
         let warnings = Arc::new(Mutex::new(Vec::new()));
-        let heard = Arc::clone(&warnings);
+        let recorded_warnings = Arc::clone(&warnings);
         let driver = regent_tasks::spawn(async move {
             while let Some(message) = poll_fn(|cx| connection.poll_message(cx)).await {
                 match message {
                     Ok(AsyncMessage::Notice(notice)) if is_cancelled_wait(&notice) => {
                         let what = (notice.code().code().to_owned(), notice.message().to_owned());
-                        heard.lock().push(what);
+                        recorded_warnings.lock().push(what);
                     }
                     Ok(_) => {}
                     Err(_) => break,
                 }
             }
         });
-        let repeated = Repeated::default();
+        let repeated = PreparedQueries::default();
         let driver = driver.abort_handle();
-        Ok(Self { client, warnings, repeated, driver, is_polite: false })
+        Ok(Self { client, warnings, repeated, driver, closes_gracefully: false })
     }
 
     /// For `COPY`, and for answers that do not fit into memory.
@@ -310,7 +315,7 @@ impl Link {
     }
 
     /// The warnings of cancelled waits since the last call.
-    pub(crate) fn take_cancelled(&self) -> Vec<Warning> {
+    pub(crate) fn take_cancel_warnings(&self) -> Vec<Warning> {
         std::mem::take(&mut *self.warnings.lock())
     }
 
@@ -329,7 +334,7 @@ impl Link {
 
     /// All rows of a question that this session asks over and over: it is parsed and planned once, which
     /// for a view of the server's is most of its work.
-    pub(crate) async fn rows_again(
+    pub(crate) async fn prepared_rows(
         &self,
         what: &'static str,
         sql: &'static str,
@@ -342,18 +347,18 @@ impl Link {
     }
 
     /// The one row of such a question.
-    pub(crate) async fn row_again(
+    pub(crate) async fn prepared_row(
         &self,
         what: &'static str,
         sql: &'static str,
         by: Instant,
     ) -> Result<Row, SqlError> {
-        self.rows_again(what, sql, by).await?.pop().ok_or(SqlError::Hidden(what))
+        self.prepared_rows(what, sql, by).await?.pop().ok_or(SqlError::Hidden(what))
     }
 
     /// All rows of a question whose answer only a reload changes. Each scan of `pg_settings` formats all
     /// settings, so the answer is kept until then.
-    pub(crate) async fn rows_of_settings(
+    pub(crate) async fn cached_settings_rows(
         &self,
         what: &'static str,
         sql: &'static str,
@@ -392,18 +397,18 @@ where
 /// Whether the server lets in clients, and not only Regent's roles. The login uses a name that no
 /// role has. `None`: the server has no connection left, and says so before it looks at its access
 /// list.
-pub(crate) async fn lets_clients_in(
-    options: &Options,
+pub(crate) async fn accepts_clients(
+    options: &PostgresOptions,
     by: Instant,
 ) -> Result<Option<bool>, SqlError> {
     let mut config = Config::new();
     // Never by the socket: the open list has a line for this name on loopback.
-    config.host("127.0.0.1").port(options.port).user(STRANGER).dbname("postgres");
-    match Link::connect(&config, by).await {
+    config.host("127.0.0.1").port(options.port).user(NONEXISTENT_ROLE).dbname("postgres");
+    match SqlSession::connect(&config, by).await {
         Ok(_) => Ok(Some(true)),
         Err(SqlError::Connect(e)) => match e.code() {
             // The open list asks this name for a password, which it has not.
-            None if !is_io(&e) => Ok(Some(true)),
+            None if !is_io_error(&e) => Ok(Some(true)),
             Some(code) if *code == SqlState::INVALID_PASSWORD => Ok(Some(true)),
             // The closed list has no line for it. The code says so in every language.
             Some(code) if *code == SqlState::INVALID_AUTHORIZATION_SPECIFICATION => Ok(Some(false)),
@@ -414,7 +419,7 @@ pub(crate) async fn lets_clients_in(
     }
 }
 
-fn is_io(e: &tokio_postgres::Error) -> bool {
+fn is_io_error(e: &tokio_postgres::Error) -> bool {
     let mut cause = std::error::Error::source(e);
     while let Some(e) = cause {
         if e.is::<std::io::Error>() {
@@ -426,9 +431,9 @@ fn is_io(e: &tokio_postgres::Error) -> bool {
 }
 
 /// Between two looks at the server; a look takes half a millisecond.
-pub(crate) const LOOK: Duration = Duration::from_millis(2);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Sleeps between two looks; an error once the time is up.
-pub(crate) async fn pause(by: Instant, what: &'static str) -> Result<(), ChangeError> {
-    timeout_at(by, sleep(LOOK)).await.map_err(|_| ChangeError::TimedOut(what))
+pub(crate) async fn wait_for_next_poll(by: Instant, what: &'static str) -> Result<(), ChangeError> {
+    timeout_at(by, sleep(POLL_INTERVAL)).await.map_err(|_| ChangeError::TimedOut(what))
 }

@@ -2,41 +2,49 @@
 
 use tokio::time::{Instant, timeout_at};
 
-use super::link::{self, For, Link, get};
+use super::link::{self, SessionPurpose, SqlSession, get};
 use super::ping;
 use crate::error::SqlError;
-use crate::facts::Login;
-use crate::postgres::names::AGENT;
-use crate::postgres::options::Options;
-use crate::scarce::could_not_ask;
+use crate::facts::SuccessfulLogin;
+use crate::postgres::names::AGENT_ROLE;
+use crate::postgres::options::PostgresOptions;
+use crate::resource_exhaustion::is_local_resource_error;
 
 /// Logs in and asks something.
-pub(crate) async fn probe(options: &Options, by: Instant) -> Result<Login, SqlError> {
+pub(crate) async fn probe(
+    options: &PostgresOptions,
+    by: Instant,
+) -> Result<SuccessfulLogin, SqlError> {
     // A `SELECT` would make the new process load the catalogs that the planner needs.
-    const ASK: &str = "SHOW default_transaction_read_only";
+    const DIAGNOSIS_SQL: &str = "SHOW default_transaction_read_only";
     let began = Instant::now();
-    let config = match link::config(options, AGENT, For::Login) {
+    let config = match link::config(options, AGENT_ROLE, SessionPurpose::Login) {
         Ok(config) => config,
-        Err(SqlError::Disk(error)) if could_not_ask(&error) => return Err(SqlError::Disk(error)),
+        Err(SqlError::Disk(error)) if is_local_resource_error(&error) => {
+            return Err(SqlError::Disk(error));
+        }
         // The agent's own trouble: whether the server lives is asked without a session.
         Err(SqlError::Disk(error)) => {
             let own = format!("127.0.0.1:{}", options.port);
-            return Err(match timeout_at(by, ping::knock(&own)).await {
+            return Err(match timeout_at(by, ping::check_responds(&own)).await {
                 Ok(Ok(())) => SqlError::NoPassword(error),
                 _ => SqlError::TimedOut("check whether PostgreSQL responds"),
             });
         }
         Err(error) => return Err(error),
     };
-    let link = Link::connect_own(&config, &options.data_dir, by).await?;
-    let row = link.row("run a test query", ASK, by).await?;
+    let link = SqlSession::connect_to_own_server(&config, &options.data_dir, by).await?;
+    let row = link.row("run a test query", DIAGNOSIS_SQL, by).await?;
     let read_only = get::<String>(&row, "default_transaction_read_only")? == "on";
-    Ok(Login { took: began.elapsed(), read_only })
+    Ok(SuccessfulLogin { took: began.elapsed(), read_only })
 }
 
 /// A setting that delays each login, or else the wait that holds most sessions up.
-pub(crate) async fn why_slow(link: &Link, by: Instant) -> Result<Option<String>, SqlError> {
-    const ASK: &str = "SELECT coalesce(
+pub(crate) async fn diagnose_slow_login(
+    link: &SqlSession,
+    by: Instant,
+) -> Result<Option<String>, SqlError> {
+    const DIAGNOSIS_SQL: &str = "SELECT coalesce(
       (SELECT string_agg(name || ' is ' || current_setting(name), ', ') FROM pg_settings
          WHERE name IN ('pre_auth_delay', 'post_auth_delay') AND setting <> '0'),
       (SELECT format('%s of %s sessions wait in %s', count(*), min(total), wait_event)
@@ -44,5 +52,5 @@ pub(crate) async fn why_slow(link: &Link, by: Instant) -> Result<Option<String>,
                  WHERE backend_type = 'client backend') it
          WHERE wait_event_type IN ('Lock', 'LWLock', 'IO')
          GROUP BY wait_event ORDER BY count(*) DESC LIMIT 1)) AS why";
-    get(&link.row("find out why logins are waiting", ASK, by).await?, "why")
+    get(&link.row("find out why logins are waiting", DIAGNOSIS_SQL, by).await?, "why")
 }

@@ -11,20 +11,20 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::error::DiskError;
-use crate::postgres::options::Options;
+use crate::postgres::options::PostgresOptions;
 
 /// The kernel refuses a connection to a free port at once.
-const ANSWER: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether a server that listens on `address` listens on 127.0.0.1.
-pub(crate) fn is_covered_by(address: &str) -> bool {
+pub(crate) fn includes_loopback(address: &str) -> bool {
     matches!(address.trim(), "*" | "0.0.0.0" | "127.0.0.1" | "localhost")
 }
 
 /// Fails if a program listens at the instance's port. It connects, because a trial bind could take the port
 /// from a server that starts.
-pub(crate) async fn check_free(options: &Options) -> Result<(), DiskError> {
-    match timeout(ANSWER, TcpStream::connect(("127.0.0.1", options.port))).await {
+pub(crate) async fn check_port_free(options: &PostgresOptions) -> Result<(), DiskError> {
+    match timeout(CONNECT_TIMEOUT, TcpStream::connect(("127.0.0.1", options.port))).await {
         // Without a listener, a socket that gets this port as its own connects to itself.
         Ok(Ok(stream)) if stream.local_addr().is_ok_and(|it| it.port() != options.port) => {
             Err(DiskError::PortInUse(options.port))
@@ -34,7 +34,7 @@ pub(crate) async fn check_free(options: &Options) -> Result<(), DiskError> {
 }
 
 /// Whether two paths name one directory.
-pub(super) fn is_same(one: &Path, other: &Path) -> bool {
+pub(super) fn is_same_directory(one: &Path, other: &Path) -> bool {
     let identity = |dir: &Path| dir.metadata().ok().map(|it| (it.dev(), it.ino()));
     one == other || identity(one).is_some_and(|it| Some(it) == identity(other))
 }

@@ -9,19 +9,22 @@ use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::PgLsn;
 
-use super::link::{Link, get};
+use super::link::{SqlSession, get};
 use crate::error::{DiskError, SqlError};
-use crate::facts::{Observation, Override, Receiver, Sender, Slot};
+use crate::facts::{
+    ReplicationSlotStatus, ServerObservation, SyncCommitOverride, WalReceiverProcess,
+    WalSenderProcess,
+};
 use crate::postgres::instance::Postgres;
-use crate::postgres::options::{Borrowed, Options};
+use crate::postgres::options::{BorrowedLogin, PostgresOptions};
 use crate::postgres::wal::pg_wal;
 
 /// The longest wait for a file system to say how much room it has.
-const FILE_SYSTEM: Duration = Duration::from_millis(50);
+const STATVFS_TIMEOUT: Duration = Duration::from_millis(50);
 /// Its answer counts for so long: each question wakes another thread.
-const ROOM_COUNTS: Duration = Duration::from_secs(10);
+const FREE_SPACE_TTL: Duration = Duration::from_secs(10);
 /// Values of `synchronous_commit` under which an acknowledged commit may be lost (S2).
-const TOO_LOW: [&str; 6] = ["off", "local", "remote_write", "false", "no", "0"];
+const UNSAFE_COMMIT_LEVELS: [&str; 6] = ["off", "local", "remote_write", "false", "no", "0"];
 
 /// One row for each sender, and at least one. A statement costs mostly its transaction and the setup of its
 /// plan. So this is a single one, and it calls the functions behind those views that join catalogs.
@@ -32,11 +35,11 @@ const TOO_LOW: [&str; 6] = ["off", "local", "remote_write", "false", "no", "0"];
 ///
 /// The list of sessions is a snapshot, and the list of senders is newer. A sender that was still logging in
 /// is left to the next look: PostgreSQL 18 lists its session without a user, and older versions omit it.
-const FACTS: &str = include_str!("facts.sql");
+const SERVER_STATE_SQL: &str = include_str!("facts.sql");
 /// A statement of its own: the table may be missing, and its snapshot must be newer than the position.
-const EPOCH: &str = "SELECT incarnation, revision FROM regent.epoch
+const EPOCH_SQL: &str = "SELECT incarnation, revision FROM regent.epoch
   ORDER BY incarnation DESC, revision DESC LIMIT 1";
-const OVERRIDES: &str = "SELECT coalesce(r.rolname::text, '') AS role,
+const OVERRIDES_SQL: &str = "SELECT coalesce(r.rolname::text, '') AS role,
   coalesce(d.datname::text, '') AS database, split_part(c, '=', 2) AS value
   FROM pg_db_role_setting s CROSS JOIN LATERAL unnest(s.setconfig) AS c
   LEFT JOIN pg_roles r ON r.oid = s.setrole LEFT JOIN pg_database d ON d.oid = s.setdatabase
@@ -53,13 +56,13 @@ fn age(seconds: f64) -> Duration {
 
 /// Whether a copy of an outside primary has replayed the takeover.
 pub(crate) async fn has_taken_over(
-    link: &Link,
-    borrowed: &Borrowed,
+    link: &SqlSession,
+    borrowed: &BorrowedLogin,
     by: Instant,
 ) -> Result<bool, SqlError> {
     let sql = "SELECT obj_description(oid, 'pg_namespace') AS tag FROM pg_namespace WHERE nspname = 'regent'";
     let rows = link
-        .rows_again(
+        .prepared_rows(
             "check whether Regent has taken over the external \
         primary",
             sql,
@@ -71,14 +74,18 @@ pub(crate) async fn has_taken_over(
 }
 
 /// The highest epoch in the replayed WAL; none in a cluster that Regent did not make.
-pub(crate) async fn epoch(options: &Options, link: &Link, by: Instant) -> Result<Epoch, SqlError> {
+pub(crate) async fn epoch(
+    options: &PostgresOptions,
+    link: &SqlSession,
+    by: Instant,
+) -> Result<Epoch, SqlError> {
     // O5: the source may be a service of another Regent.
     if let Some(borrowed) = options.borrowed()
         && !has_taken_over(link, &borrowed, by).await?
     {
         return Ok(Epoch::NONE);
     }
-    let rows = match link.rows_again("read the epoch", EPOCH, by).await {
+    let rows = match link.prepared_rows("read the epoch", EPOCH_SQL, by).await {
         Err(SqlError::Statement { source, .. })
             if source.code() == Some(&SqlState::UNDEFINED_TABLE)
                 || source.code() == Some(&SqlState::INVALID_SCHEMA_NAME) =>
@@ -92,8 +99,8 @@ pub(crate) async fn epoch(options: &Options, link: &Link, by: Instant) -> Result
     Ok(Epoch { incarnation: part("incarnation")?, revision: Revision(part("revision")?) })
 }
 
-fn receiver(row: &Row, pid: i32) -> Result<Receiver, SqlError> {
-    Ok(Receiver {
+fn receiver(row: &Row, pid: i32) -> Result<WalReceiverProcess, SqlError> {
+    Ok(WalReceiverProcess {
         pid,
         status: get(row, "status")?,
         host: get::<Option<String>>(row, "sender_host")?.unwrap_or_default(),
@@ -104,9 +111,13 @@ fn receiver(row: &Row, pid: i32) -> Result<Receiver, SqlError> {
     })
 }
 
-fn sender(row: &Row, pid: i32, slots: &[(Slot, Option<i32>)]) -> Result<Sender, SqlError> {
+fn sender(
+    row: &Row,
+    pid: i32,
+    slots: &[(ReplicationSlotStatus, Option<i32>)],
+) -> Result<WalSenderProcess, SqlError> {
     let held = slots.iter().filter(|(_, holder)| *holder == Some(pid));
-    Ok(Sender {
+    Ok(WalSenderProcess {
         pid,
         user: get(row, "usename")?,
         name: get(row, "application_name")?,
@@ -121,36 +132,40 @@ fn sender(row: &Row, pid: i32, slots: &[(Slot, Option<i32>)]) -> Result<Sender, 
 }
 
 /// The slots of a server that has replayed or flushed up to `end`, each with the process that holds it.
-fn slots(row: &Row, end: Lsn) -> Result<Vec<(Slot, Option<i32>)>, SqlError> {
+fn slots(row: &Row, end: Lsn) -> Result<Vec<(ReplicationSlotStatus, Option<i32>)>, SqlError> {
     let Some(names) = get::<Option<Vec<String>>>(row, "slots")? else { return Ok(Vec::new()) };
     let holders: Vec<Option<i32>> = get(row, "holders")?;
     let restarts: Vec<Option<PgLsn>> = get(row, "restarts")?;
     let all = names.into_iter().zip(holders).zip(restarts).map(|((name, holder), restart)| {
         let retained_bytes = restart.map(|from| end.0.saturating_sub(from.into()));
-        (Slot { name, active: holder.is_some(), retained_bytes }, holder)
+        (ReplicationSlotStatus { name, active: holder.is_some(), retained_bytes }, holder)
     });
     Ok(all.collect())
 }
 
 /// The roles and databases that lower `synchronous_commit`.
-async fn overrides(link: &Link, by: Instant) -> Result<Vec<Override>, SqlError> {
+async fn overrides(link: &SqlSession, by: Instant) -> Result<Vec<SyncCommitOverride>, SqlError> {
     let mut all = Vec::new();
-    for row in &link.rows_again("read the overridden settings", OVERRIDES, by).await? {
+    for row in &link.prepared_rows("read the overridden settings", OVERRIDES_SQL, by).await? {
         let value: String = get(row, "value")?;
-        if TOO_LOW.contains(&value.to_ascii_lowercase().as_str()) {
-            all.push(Override { role: get(row, "role")?, database: get(row, "database")?, value });
+        if UNSAFE_COMMIT_LEVELS.contains(&value.to_ascii_lowercase().as_str()) {
+            all.push(SyncCommitOverride {
+                role: get(row, "role")?,
+                database: get(row, "database")?,
+                value,
+            });
         }
     }
     Ok(all)
 }
 
 /// The room on the disk of the data; 0 if the file system does not answer, which the server may still do.
-async fn room(pg: &Postgres) -> Result<u64, DiskError> {
-    let known = *pg.room.lock();
-    if let Some((bytes, _)) = known.filter(|(_, at)| at.elapsed() < ROOM_COUNTS) {
+async fn free_disk_bytes(pg: &Postgres) -> Result<u64, DiskError> {
+    let known = *pg.cached_free_bytes.lock();
+    if let Some((bytes, _)) = known.filter(|(_, at)| at.elapsed() < FREE_SPACE_TTL) {
         return Ok(bytes);
     }
-    let free = pg.disk(|options, _| {
+    let free = pg.run_file_io(|options, _| {
         let dir = &options.data_dir;
         let stat = rustix::fs::statvfs(dir).map_err(|e| DiskError::Io {
             what: "inspect the file system of",
@@ -159,38 +174,41 @@ async fn room(pg: &Postgres) -> Result<u64, DiskError> {
         })?;
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     });
-    let Ok(free) = tokio::time::timeout(FILE_SYSTEM, free).await else { return Ok(0) };
-    Ok(pg.room.lock().insert((free?, Instant::now())).0)
+    let Ok(free) = tokio::time::timeout(STATVFS_TIMEOUT, free).await else { return Ok(0) };
+    Ok(pg.cached_free_bytes.lock().insert((free?, Instant::now())).0)
 }
 
 /// The facts of the server and of its disk.
-pub(crate) async fn facts(pg: &Postgres, by: Instant) -> Result<Observation, SqlError> {
-    let free = room(pg).await?;
+pub(crate) async fn read_server_state(
+    pg: &Postgres,
+    by: Instant,
+) -> Result<ServerObservation, SqlError> {
+    let free = free_disk_bytes(pg).await?;
     let link = pg.monitor(by).await?;
     let seen = observe(&pg.options, &link, free, by).await;
     // If the server answered with an error, the session is good. It may be the last one that
     // the server lets Regent have.
-    if seen.as_ref().is_err_and(|error| error.answer().is_none()) {
-        pg.monitor.forget(&link).await;
+    if seen.as_ref().is_err_and(|error| error.login_rejection().is_none()) {
+        pg.monitor.discard(&link).await;
     }
     let mut seen = seen?;
     if seen.in_recovery && seen.receiver.is_none() {
         // Without a stream only the files say on which timeline the last WAL came.
         let known = seen.position.timeline;
         seen.position.timeline =
-            pg.disk(move |o, _| pg_wal::newest_timeline(&o.data_dir, known)).await?;
+            pg.run_file_io(move |o, _| pg_wal::newest_timeline(&o.data_dir, known)).await?;
     }
     Ok(seen)
 }
 
 /// Asks everything at once.
 async fn observe(
-    options: &Options,
-    link: &Link,
+    options: &PostgresOptions,
+    link: &SqlSession,
     disk_free_bytes: u64,
     by: Instant,
-) -> Result<Observation, SqlError> {
-    let rows = link.rows_again("read PostgreSQL's state", FACTS, by);
+) -> Result<ServerObservation, SqlError> {
+    let rows = link.prepared_rows("read PostgreSQL's state", SERVER_STATE_SQL, by);
     let (rows, epoch) = tokio::join!(biased; rows, epoch(options, link, by));
     let rows = rows?;
     let facts = rows.first().ok_or(SqlError::Hidden("the server's state"))?;
@@ -213,7 +231,7 @@ async fn observe(
     }
     let has_overrides: bool = get(facts, "has_overrides")?;
     let overrides = if has_overrides { overrides(link, by).await? } else { Vec::new() };
-    Ok(Observation {
+    Ok(ServerObservation {
         in_recovery,
         position: Position { epoch: epoch?, end, timeline },
         replayed,

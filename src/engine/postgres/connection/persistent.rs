@@ -11,40 +11,44 @@ use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
-use super::link::{self, For, Link};
+use super::link::{self, SessionPurpose, SqlSession};
 use crate::error::SqlError;
-use crate::postgres::options::Options;
+use crate::postgres::options::PostgresOptions;
 
 /// A login goes on for so long, although its caller has given up: on a slow server no caller would see one
 /// end.
-const LOGIN: Duration = Duration::from_secs(10);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-struct Held {
-    link: Option<Arc<Link>>,
-    login: Option<JoinHandle<Result<Link, SqlError>>>,
+struct SessionState {
+    link: Option<Arc<SqlSession>>,
+    login: Option<JoinHandle<Result<SqlSession, SqlError>>>,
 }
 
 /// One session that is opened again when it ended.
 pub(crate) struct PersistentSession {
     role: &'static str,
-    purpose: For,
-    held: Mutex<Held>,
+    purpose: SessionPurpose,
+    state: Mutex<SessionState>,
 }
 
 impl PersistentSession {
-    pub(crate) fn new(role: &'static str, purpose: For) -> Self {
-        Self { role, purpose, held: Mutex::default() }
+    pub(crate) fn new(role: &'static str, purpose: SessionPurpose) -> Self {
+        Self { role, purpose, state: Mutex::default() }
     }
 
     /// The session.
-    pub(crate) async fn link(&self, options: &Options, by: Instant) -> Result<Arc<Link>, SqlError> {
-        let mut held = timeout_at(by, self.held.lock()).await.map_err(|_| {
+    pub(crate) async fn link(
+        &self,
+        options: &PostgresOptions,
+        by: Instant,
+    ) -> Result<Arc<SqlSession>, SqlError> {
+        let mut held = timeout_at(by, self.state.lock()).await.map_err(|_| {
             SqlError::TimedOut("connect to PostgreSQL (an earlier attempt is still in progress)")
         })?;
         // The failure of an earlier caller's login says nothing of the server as it is now.
         if let Some(login) = held.login.take_if(|login| login.is_finished()) {
-            held.link = crate::postgres::task::joined(login.await).await.ok().map(Arc::new);
+            held.link = crate::postgres::task::unwrap_joined(login.await).await.ok().map(Arc::new);
         }
         if let Some(link) = held.link.as_ref().filter(|link| !link.is_closed()) {
             return Ok(Arc::clone(link));
@@ -53,28 +57,30 @@ impl PersistentSession {
             Some(login) => login,
             none => {
                 let config = link::config(options, self.role, self.purpose)?;
-                let by = by.max(Instant::now() + LOGIN);
+                let by = by.max(Instant::now() + LOGIN_TIMEOUT);
                 let dir = options.data_dir.clone();
-                none.insert(tokio::spawn(async move { Link::connect_own(&config, &dir, by).await }))
+                none.insert(tokio::spawn(async move {
+                    SqlSession::connect_to_own_server(&config, &dir, by).await
+                }))
             }
         };
         let ended =
             timeout_at(by, login).await.map_err(|_| SqlError::TimedOut("connect to PostgreSQL"))?;
         held.login = None;
-        let link = Arc::new(crate::postgres::task::joined(ended).await?);
+        let link = Arc::new(crate::postgres::task::unwrap_joined(ended).await?);
         held.link = Some(Arc::clone(&link));
         Ok(link)
     }
 
     /// Ends the session when its last user is done, unless a login is under way.
     pub(crate) fn close(&self) {
-        if let Ok(mut held) = self.held.try_lock() {
+        if let Ok(mut held) = self.state.try_lock() {
             held.link = None;
         }
     }
 
     /// Drops a session that did not answer: its next answer would be to an old question.
-    pub(crate) async fn forget(&self, link: &Arc<Link>) {
-        self.held.lock().await.link.take_if(|now| Arc::ptr_eq(now, link));
+    pub(crate) async fn discard(&self, link: &Arc<SqlSession>) {
+        self.state.lock().await.link.take_if(|now| Arc::ptr_eq(now, link));
     }
 }

@@ -6,42 +6,46 @@ use std::collections::BTreeSet;
 
 use tokio_postgres::Client;
 
-use super::dsn::Connection;
+use super::dsn::ConnectionTask;
 use crate::error::SqlError;
 
-pub use crate::postgres::connection::dsn::{Login, LoginError};
+pub use crate::postgres::connection::dsn::{DsnLogin, LoginError};
 
 /// `CREATE TABLE IF NOT EXISTS` needs the right to create even where the table is there.
-const CREATE: &str = "DO $$ BEGIN IF to_regclass('regent_drill_probe') IS NULL THEN
+const CREATE_TABLE_SQL: &str = "DO $$ BEGIN IF to_regclass('regent_drill_probe') IS NULL THEN
   CREATE TABLE regent_drill_probe (run bigint, n bigint, at timestamptz DEFAULT now(), PRIMARY KEY (run, n));
   END IF; END $$";
 
 /// One session of a probe. Its connection is closed when it is dropped.
-pub struct Session {
+pub struct ProbeSession {
     client: Client,
     run: u32,
-    _connection: Connection,
+    _connection: ConnectionTask,
 }
 
-impl Login {
+impl DsnLogin {
     /// Opens a session for the rows of `run`: at `address` (`host:port`), or else where the string says.
     ///
     /// # Errors
     /// [`SqlError`].
-    pub async fn open(&self, address: &str, run: u32) -> Result<Session, SqlError> {
+    pub async fn open(&self, address: &str, run: u32) -> Result<ProbeSession, SqlError> {
         let (client, connection) = self.connect(address).await?;
-        Ok(Session { client, run, _connection: connection })
+        Ok(ProbeSession { client, run, _connection: connection })
     }
 }
 
-impl Session {
+impl ProbeSession {
     /// The driver's own client, for statements of the caller.
     pub fn client(&self) -> &Client {
         &self.client
     }
 
     /// Plain queries take one round trip, and pass any pooler.
-    async fn ask(&self, what: &'static str, sql: &str) -> Result<BTreeSet<u64>, SqlError> {
+    async fn query_numbers(
+        &self,
+        what: &'static str,
+        sql: &str,
+    ) -> Result<BTreeSet<u64>, SqlError> {
         let answers = self
             .client
             .simple_query(sql)
@@ -58,8 +62,8 @@ impl Session {
     ///
     /// # Errors
     /// [`SqlError`].
-    pub async fn prepare(&self) -> Result<(), SqlError> {
-        self.ask("create the drill's test table", CREATE).await.map(drop)
+    pub async fn create_table(&self) -> Result<(), SqlError> {
+        self.query_numbers("create the drill's test table", CREATE_TABLE_SQL).await.map(drop)
     }
 
     /// Commits one row.
@@ -69,15 +73,15 @@ impl Session {
     pub async fn write(&self, number: u64) -> Result<(), SqlError> {
         let sql =
             format!("INSERT INTO regent_drill_probe (run, n) VALUES ({}, {number})", self.run);
-        self.ask("write a row", &sql).await.map(drop)
+        self.query_numbers("write a row", &sql).await.map(drop)
     }
 
     /// The numbers of the rows that are there.
     ///
     /// # Errors
     /// [`SqlError`].
-    pub async fn numbers(&self) -> Result<BTreeSet<u64>, SqlError> {
-        self.ask(
+    pub async fn row_numbers(&self) -> Result<BTreeSet<u64>, SqlError> {
+        self.query_numbers(
             "count the rows",
             &format!("SELECT n FROM regent_drill_probe WHERE run = {}", self.run),
         )
@@ -88,11 +92,11 @@ impl Session {
     ///
     /// # Errors
     /// [`SqlError`].
-    pub async fn clean(&self) -> Result<(), SqlError> {
+    pub async fn delete_rows(&self) -> Result<(), SqlError> {
         let sql = format!(
             "DELETE FROM regent_drill_probe WHERE run = {} OR at < now() - interval '2 days'",
             self.run
         );
-        self.ask("delete the rows", &sql).await.map(drop)
+        self.query_numbers("delete the rows", &sql).await.map(drop)
     }
 }

@@ -13,18 +13,18 @@ use parking_lot::Mutex;
 use tokio_postgres::{Client, Error, Row, Statement};
 
 /// An answer, and when the session had last read the configuration files.
-type Kept = (SystemTime, Arc<[Row]>);
+type CachedSettings = (SystemTime, Arc<[Row]>);
 
 /// The repeated queries of one session, by their text.
 #[derive(Default)]
-pub(super) struct Repeated {
+pub(super) struct PreparedQueries {
     prepared: Mutex<HashMap<&'static str, Statement>>,
     /// No name is used twice: a caller that has timed out may have left its `PREPARE` behind.
     name_count: AtomicU32,
-    settings: Mutex<HashMap<&'static str, Kept>>,
+    settings: Mutex<HashMap<&'static str, CachedSettings>>,
 }
 
-impl Repeated {
+impl PreparedQueries {
     /// Runs `sql`. The server knows it by a name that is made of `what`.
     pub(super) async fn rows(
         &self,

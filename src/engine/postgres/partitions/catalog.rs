@@ -8,19 +8,19 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Row};
 
 use crate::error::SqlError;
-use crate::postgres::connection::dsn::Login;
+use crate::postgres::connection::dsn::DsnLogin;
 use crate::postgres::connection::link::get;
 
 /// Each site draws every 16th number, which leaves room for more sites.
-pub(super) const STRIDE: i64 = 16;
+pub(super) const SEQUENCE_STRIDE: i64 = 16;
 
 /// With this path the server prints each name with its schema. The settings end with the transaction, so they
 /// do not stay behind in a pooler.
-const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY;
+const BEGIN_SQL: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY;
   SET LOCAL search_path = pg_catalog; SET LOCAL lock_timeout = '5s'; SET LOCAL jit = off;
   SET LOCAL standard_conforming_strings = on; SET LOCAL quote_all_identifiers = off";
 
-const SERVER: &str = "SELECT quote_ident($1) AS col, current_setting('wal_level') AS wal_level,
+const SERVER_SQL: &str = "SELECT quote_ident($1) AS col, current_setting('wal_level') AS wal_level,
   current_setting('server_version_num')::int / 10000 AS version,
   EXISTS (SELECT FROM pg_largeobject_metadata) AS has_large_objects,
   EXISTS (SELECT FROM pg_proc WHERE (pronamespace, proname) = (to_regnamespace('regent'), 'remainder'))
@@ -35,7 +35,7 @@ const SERVER: &str = "SELECT quote_ident($1) AS col, current_setting('wal_level'
   ARRAY(SELECT subname::text FROM pg_subscription JOIN pg_database d ON d.oid = subdbid
         WHERE datname = current_database() AND subname <> 'regent_in' ORDER BY 1) AS subscriptions";
 
-const TABLES: &str = "WITH nameless AS (SELECT oid FROM pg_class WHERE relkind IN ('r', 'p')
+const TABLES_SQL: &str = "WITH nameless AS (SELECT oid FROM pg_class WHERE relkind IN ('r', 'p')
     AND relreplident IN ('n', 'i') AND oid NOT IN (SELECT indrelid FROM pg_index WHERE indisreplident)),
   published AS (SELECT c.oid FROM pg_publication_tables JOIN pg_namespace n ON nspname = schemaname
     JOIN pg_class c ON (relname, relnamespace) = (tablename, n.oid))
@@ -62,7 +62,7 @@ const TABLES: &str = "WITH nameless AS (SELECT oid FROM pg_class WHERE relkind I
   WHERE relkind IN ('r', 'p') AND NOT relispartition
     AND nspname !~ '^(pg_.*|information_schema|regent)$' ORDER BY 1";
 
-const COLUMNS: &str = r"SELECT attrelid::regclass::text AS of, quote_ident(attname) AS name,
+const COLUMNS_SQL: &str = r"SELECT attrelid::regclass::text AS of, quote_ident(attname) AS name,
   format_type(atttypid, NULL) AS type_name, attnotnull AS not_null, e.text = '1' AS defaults_to_one,
   attgenerated <> '' AS is_computed,
   NOT EXISTS (SELECT FROM pg_type t, pg_opclass WHERE t.oid = atttypid AND opcdefault AND (typtype <> 'b'
@@ -85,7 +85,7 @@ const COLUMNS: &str = r"SELECT attrelid::regclass::text AS of, quote_ident(attna
     AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
 
 /// An index of one leaf counts for the partitioned table. An expression is a column without a name.
-const KEYS: &str = "SELECT coalesce(pg_partition_root(indrelid), indrelid)::regclass::text AS of,
+const UNIQUE_KEYS_SQL: &str = "SELECT coalesce(pg_partition_root(indrelid), indrelid)::regclass::text AS of,
   quote_ident(relname) AS name, indisprimary AS is_primary, indisexclusion AS is_exclusion,
   NOT indimmediate AS is_deferrable, indisvalid AS is_valid, indpred IS NOT NULL AS is_partial,
   k.oid IS NOT NULL AS is_constraint, indisreplident OR EXISTS (SELECT FROM pg_depend
@@ -102,7 +102,7 @@ const KEYS: &str = "SELECT coalesce(pg_partition_root(indrelid), indrelid)::regc
     AND relnamespace::regnamespace::text !~ '^pg_' ORDER BY relname";
 
 /// `confdelsetcols` is read through JSON, because versions below 15 lack it.
-const REFERENCES: &str = "SELECT coalesce(pg_partition_root(conrelid), conrelid)::regclass::text AS of,
+const FOREIGN_KEYS_SQL: &str = "SELECT coalesce(pg_partition_root(conrelid), conrelid)::regclass::text AS of,
   coalesce(pg_partition_root(confrelid), confrelid)::regclass::text AS parent, quote_ident(conname) AS name,
   ARRAY(SELECT quote_ident(attname) FROM unnest(conkey) WITH ORDINALITY u (num, n)
         JOIN pg_attribute ON (attrelid, attnum) = (conrelid, num) ORDER BY n) AS columns,
@@ -116,13 +116,13 @@ const REFERENCES: &str = "SELECT coalesce(pg_partition_root(conrelid), conrelid)
   FROM pg_constraint k WHERE contype = 'f' AND conparentid = 0 ORDER BY conname";
 
 /// The two lowest bits of `tgtype` are FOR EACH ROW and BEFORE.
-const TRIGGERS: &str =
+const TRIGGERS_SQL: &str =
     "SELECT DISTINCT coalesce(pg_partition_root(tgrelid), tgrelid)::regclass::text AS of,
   tgname::text AS bare, tgenabled IN ('A', 'R') AS fires_on_replica, tgtype & 3 = 3 AS is_before_row
   FROM pg_trigger WHERE NOT tgisinternal ORDER BY 2";
 
 /// The functions that a row's arrival calls, and whose text has a name that only a search path finds.
-const PATHLESS: &str = include_str!("pathless.sql");
+const UNQUALIFIED_NAMES_SQL: &str = include_str!("pathless.sql");
 
 /// A struct whose fields are the columns of a query.
 macro_rules! record {
@@ -268,89 +268,89 @@ record! {
 }
 
 /// A table with all that belongs to it.
-pub(super) struct Table {
-    pub it: Relation,
+pub(super) struct TableSchema {
+    pub relation: Relation,
     pub columns: Vec<Column>,
     pub keys: Vec<Key>,
-    pub references: Vec<Reference>,
+    pub foreign_keys: Vec<Reference>,
     pub triggers: Vec<Trigger>,
-    pub pathless: Vec<Pathless>,
+    pub path_dependent_functions: Vec<Pathless>,
 }
 
-impl Table {
+impl TableSchema {
     pub fn column(&self, name: &str) -> Option<&Column> {
         self.columns.iter().find(|column| column.name == name)
     }
 }
 
 /// The schema of one database.
-pub struct Catalog {
+pub struct SchemaCatalog {
     pub(super) server: Server,
-    pub(super) tables: BTreeMap<String, Table>,
+    pub(super) tables: BTreeMap<String, TableSchema>,
 }
 
-fn failed(source: tokio_postgres::Error) -> SqlError {
+fn schema_read_error(source: tokio_postgres::Error) -> SqlError {
     SqlError::Statement { what: "read the schema", source }
 }
 
 /// The rows of a query, by their table.
-async fn grouped<T>(
+async fn rows_by_table<T>(
     client: &Client,
     sql: &str,
     of: fn(&Row) -> Result<T, SqlError>,
 ) -> Result<BTreeMap<String, Vec<T>>, SqlError> {
     let mut all = BTreeMap::<_, Vec<_>>::new();
-    for row in client.query_typed(sql, &[]).await.map_err(failed)? {
+    for row in client.query_typed(sql, &[]).await.map_err(schema_read_error)? {
         all.entry(get(&row, "of")?).or_default().push(of(&row)?);
     }
     Ok(all)
 }
 
-impl Catalog {
+impl SchemaCatalog {
     /// Reads the schema. `column` is to name the partition of each row.
     ///
     /// # Errors
     /// [`SqlError`], also if a migration keeps a table locked for 5 s.
-    pub async fn read(login: Login, column: &str) -> Result<Self, SqlError> {
+    pub async fn read(login: DsnLogin, column: &str) -> Result<Self, SqlError> {
         let (client, _connection) =
             login.for_reading("regent partitions check").connect("").await?;
         Self::read_with(&client, column).await
     }
 
     /// Whether a table is added to a pair already.
-    pub(in crate::postgres) fn replicates(&self, table: &str) -> bool {
-        self.tables.get(table).is_some_and(|table| table.it.is_replicated)
+    pub(in crate::postgres) fn is_replicated(&self, table: &str) -> bool {
+        self.tables.get(table).is_some_and(|table| table.relation.is_replicated)
     }
 
     pub(in crate::postgres) async fn read_with(
         client: &Client,
         column: &str,
     ) -> Result<Self, SqlError> {
-        client.batch_execute(BEGIN).await.map_err(failed)?;
+        client.batch_execute(BEGIN_SQL).await.map_err(schema_read_error)?;
         let rows = client
-            .query_typed(SERVER, &[(&column, Type::TEXT), (&STRIDE, Type::INT8)])
+            .query_typed(SERVER_SQL, &[(&column, Type::TEXT), (&SEQUENCE_STRIDE, Type::INT8)])
             .await
-            .map_err(failed)?;
+            .map_err(schema_read_error)?;
         let server = Server::of(rows.first().expect("a SELECT without FROM has one row"))?;
-        let mut columns = grouped(client, COLUMNS, Column::of).await?;
-        let mut keys = grouped(client, KEYS, Key::of).await?;
-        let mut references = grouped(client, REFERENCES, Reference::of).await?;
-        let mut triggers = grouped(client, TRIGGERS, Trigger::of).await?;
-        let mut pathless = grouped(client, PATHLESS, Pathless::of).await?;
+        let mut columns = rows_by_table(client, COLUMNS_SQL, Column::of).await?;
+        let mut keys = rows_by_table(client, UNIQUE_KEYS_SQL, Key::of).await?;
+        let mut references = rows_by_table(client, FOREIGN_KEYS_SQL, Reference::of).await?;
+        let mut triggers = rows_by_table(client, TRIGGERS_SQL, Trigger::of).await?;
+        let mut pathless = rows_by_table(client, UNQUALIFIED_NAMES_SQL, Pathless::of).await?;
         let mut tables = BTreeMap::new();
-        for row in client.query_typed(TABLES, &[]).await.map_err(failed)? {
-            let it = Relation::of(&row)?;
-            let table = Table {
-                columns: columns.remove(&it.name).unwrap_or_default(),
-                keys: keys.remove(&it.name).unwrap_or_default(),
-                references: references.remove(&it.name).unwrap_or_default(),
-                triggers: triggers.remove(&it.name).unwrap_or_default(),
-                pathless: pathless.remove(&it.name).unwrap_or_default(),
-                it,
+        for row in client.query_typed(TABLES_SQL, &[]).await.map_err(schema_read_error)? {
+            let relation = Relation::of(&row)?;
+            let table = TableSchema {
+                columns: columns.remove(&relation.name).unwrap_or_default(),
+                keys: keys.remove(&relation.name).unwrap_or_default(),
+                foreign_keys: references.remove(&relation.name).unwrap_or_default(),
+                triggers: triggers.remove(&relation.name).unwrap_or_default(),
+                path_dependent_functions: pathless.remove(&relation.name).unwrap_or_default(),
+                relation,
             };
-            tables.insert(table.it.name.clone(), table);
+            tables.insert(table.relation.name.clone(), table);
         }
-        client.batch_execute("ROLLBACK").await.map_err(failed)?;
+        client.batch_execute("ROLLBACK").await.map_err(schema_read_error)?;
         Ok(Self { server, tables })
     }
 }

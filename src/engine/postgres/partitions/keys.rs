@@ -9,20 +9,20 @@ use std::collections::BTreeSet;
 
 use sha2::{Digest, Sha256};
 
-use super::catalog::{Key, Reference, Server, Table};
-use super::report::{Finding, Kind, Stage};
+use super::catalog::{Key, Reference, Server, TableSchema};
+use super::report::{SchemaFinding, ScriptPhase, TableKind};
 
 /// The name of a successor while both exist. Each check gives the same one, so it finds what an interrupted
 /// script has left.
-fn successor(table: &Table, name: &str) -> String {
-    let hash = Sha256::digest(format!("{} {name}", table.it.name));
+fn replacement_name(table: &TableSchema, name: &str) -> String {
+    let hash = Sha256::digest(format!("{} {name}", table.relation.name));
     let plain = name.chars().filter(|it| it.is_ascii_alphanumeric() || *it == '_').take(40);
     let hash = u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]);
     format!("regent_{}_{hash:08x}", plain.collect::<String>().to_lowercase())
 }
 
 /// The definition of an index from its list of columns on, with `part` as one more column.
-fn widened(definition: &str, part: &str) -> Option<String> {
+fn append_index_column(definition: &str, part: &str) -> Option<String> {
     let (mut quote, mut depth, mut begin) = (None, 0, None);
     for (at, sign) in definition.char_indices() {
         match (quote, sign) {
@@ -40,12 +40,17 @@ fn widened(definition: &str, part: &str) -> Option<String> {
 }
 
 /// Adds the statements that build the successor of `key`.
-fn build(mut finding: Finding, table: &Table, key: &Key, part: &str) -> Option<Finding> {
-    let new = successor(table, &key.name);
-    let mut add = |statement| finding.statements.push((Stage::Indexes, statement));
+fn add_index_statements(
+    mut finding: SchemaFinding,
+    table: &TableSchema,
+    key: &Key,
+    part: &str,
+) -> Option<SchemaFinding> {
+    let new = replacement_name(table, &key.name);
+    let mut add = |statement| finding.statements.push((ScriptPhase::Indexes, statement));
     match table.keys.iter().find(|it| it.name == new) {
         Some(left) if left.is_valid => return Some(finding),
-        Some(_) => add(format!("DROP INDEX CONCURRENTLY {}.{new}", table.it.schema)),
+        Some(_) => add(format!("DROP INDEX CONCURRENTLY {}.{new}", table.relation.schema)),
         None => {}
     }
     if let Some(tablespace) = &key.tablespace {
@@ -53,8 +58,8 @@ fn build(mut finding: Finding, table: &Table, key: &Key, part: &str) -> Option<F
     }
     add(format!(
         "CREATE UNIQUE INDEX CONCURRENTLY {new} ON {} {}",
-        table.it.name,
-        widened(&key.definition, part)?
+        table.relation.name,
+        append_index_column(&key.definition, part)?
     ));
     if key.tablespace.is_some() {
         add("SET default_tablespace = DEFAULT".to_owned());
@@ -63,14 +68,18 @@ fn build(mut finding: Finding, table: &Table, key: &Key, part: &str) -> Option<F
 }
 
 /// A key of a divided table holds `part`, or a column whose values the server draws.
-pub(super) fn unique(table: &Table, key: &Key, part: &str) -> Option<Finding> {
+pub(super) fn check_unique_key(
+    table: &TableSchema,
+    key: &Key,
+    part: &str,
+) -> Option<SchemaFinding> {
     let columns = || key.columns.iter().filter_map(|name| table.column(name));
     if columns().any(|it| it.name == part || it.is_random || it.sequence.is_some()) {
         return None;
     }
-    let (name, old, new) = (&table.it.name, &key.name, successor(table, &key.name));
+    let (name, old, new) = (&table.relation.name, &key.name, replacement_name(table, &key.name));
     let finding = |advice| {
-        Finding::new(
+        SchemaFinding::new(
             "unique",
             format!(
                 "both sites could accept the same value of {old}, because \
@@ -81,7 +90,7 @@ pub(super) fn unique(table: &Table, key: &Key, part: &str) -> Option<Finding> {
     };
     let is_number =
         || columns().any(|it| matches!(it.type_name.as_str(), "smallint" | "integer" | "bigint"));
-    let is_parents = table.references.iter().any(|it| it.columns.starts_with(&key.columns));
+    let is_parents = table.foreign_keys.iter().any(|it| it.columns.starts_with(&key.columns));
     if key.is_primary && key.columns.len() == 1 && is_number() && !is_parents {
         return Some(finding(
             "give the key's column a sequence as the default, or list the table in \
@@ -94,16 +103,17 @@ pub(super) fn unique(table: &Table, key: &Key, part: &str) -> Option<Finding> {
             "add {part} to this key during planned downtime, or list the table in --shared"
         ))
     };
-    if table.it.has_leaves
+    if table.relation.has_leaves
         || key.is_exclusion
         || key.is_deferrable
         || key.is_needed
-        || key.is_primary && table.it.is_published
+        || key.is_primary && table.relation.is_published
         || !key.is_valid
     {
         return Some(by_hand());
     }
-    let (schema, kind) = (&table.it.schema, if key.is_primary { "PRIMARY KEY" } else { "UNIQUE" });
+    let (schema, kind) =
+        (&table.relation.schema, if key.is_primary { "PRIMARY KEY" } else { "UNIQUE" });
     let swap = match key.is_constraint {
         true => format!(
             "ALTER TABLE {name} DROP CONSTRAINT {old}, ADD CONSTRAINT {old} {kind} USING INDEX {new}"
@@ -116,28 +126,29 @@ pub(super) fn unique(table: &Table, key: &Key, part: &str) -> Option<Finding> {
         "{old} is then unique only within a partition, and ON CONFLICT must include {part} too"
     );
     Some(
-        build(finding(advice), table, key, part)
-            .map_or_else(by_hand, |it| it.then(Stage::OldKeys, swap)),
+        add_index_statements(finding(advice), table, key, part)
+            .map_or_else(by_hand, |it| it.with_statement(ScriptPhase::OldKeys, swap)),
     )
 }
 
 /// A foreign key leads to a shared table, or stays within its partition or its site.
-pub(super) fn foreign(
+pub(super) fn check_foreign_key(
     server: &Server,
-    (table, kind): (&Table, Kind),
+    (table, kind): (&TableSchema, TableKind),
     it: &Reference,
-    (parent, parent_kind): (&Table, Kind),
-) -> Option<Finding> {
+    (parent, parent_kind): (&TableSchema, TableKind),
+) -> Option<SchemaFinding> {
     match (kind, parent_kind) {
-        (Kind::Local, Kind::Local) | (Kind::Divided | Kind::Shared, Kind::Shared) => return None,
-        (Kind::Divided, Kind::Divided) => {}
+        (TableKind::Local, TableKind::Local)
+        | (TableKind::Divided | TableKind::Shared, TableKind::Shared) => return None,
+        (TableKind::Divided, TableKind::Divided) => {}
         _ => {
             let (from, to) = (kind.as_str(), parent_kind.as_str());
             let problem = format!(
                 "foreign key {} points from a {from} table to the {to} table {}",
                 it.name, it.parent
             );
-            return Some(Finding::new(
+            return Some(SchemaFinding::new(
                 "foreign_key",
                 problem,
                 "make both tables the same kind (see --shared and --local), or drop the foreign \
@@ -148,11 +159,12 @@ pub(super) fn foreign(
     let part = &server.col;
     let is_paired = it.columns.iter().zip(&it.parent_columns).any(|pair| pair == (part, part));
     if is_paired {
-        let clears = sets(&it.on_update) || sets(&it.on_delete) && it.cleared.contains(part);
+        let clears = is_set_action(&it.on_update)
+            || is_set_action(&it.on_delete) && it.cleared.contains(part);
         let advice =
             "list only the other columns after ON DELETE SET, and do not use ON UPDATE SET";
         return clears.then(|| {
-            Finding::new(
+            SchemaFinding::new(
                 "foreign_key",
                 format!("foreign key {} would overwrite the partition column {part}", it.name),
                 advice,
@@ -164,40 +176,41 @@ pub(super) fn foreign(
             to",
         it.parent, it.name
     );
-    let finding = Finding::new("foreign_key", problem, "");
+    let finding = SchemaFinding::new("foreign_key", problem, "");
     let advice = format!(
         "add {part} to both sides of the foreign key during planned downtime, or list {} in \
          --shared",
         it.parent
     );
     Some(
-        paired(finding.clone(), server, table, it, parent).unwrap_or(Finding { advice, ..finding }),
+        extend_foreign_key(finding.clone(), server, table, it, parent)
+            .unwrap_or(SchemaFinding { advice, ..finding }),
     )
 }
 
 /// Whether an action is SET NULL or SET DEFAULT.
-fn sets(action: &str) -> bool {
+fn is_set_action(action: &str) -> bool {
     matches!(action, "n" | "d")
 }
 
 /// The statements that put `part` into a foreign key; `None`: they would block, or change its meaning.
-fn paired(
-    mut finding: Finding,
+fn extend_foreign_key(
+    mut finding: SchemaFinding,
     server: &Server,
-    table: &Table,
+    table: &TableSchema,
     it: &Reference,
-    parent: &Table,
-) -> Option<Finding> {
+    parent: &TableSchema,
+) -> Option<SchemaFinding> {
     let part = &server.col;
     // The application fills such a column itself, so a row and its parent may differ in it.
-    let is_in_use = |table: &Table| table.column(part).is_some_and(|it| !it.defaults_to_one);
+    let is_in_use = |table: &TableSchema| table.column(part).is_some_and(|it| !it.defaults_to_one);
     if is_in_use(table)
         || is_in_use(parent)
-        || table.it.has_leaves
-        || parent.it.has_leaves
+        || table.relation.has_leaves
+        || parent.relation.has_leaves
         || it.is_special
-        || sets(&it.on_update)
-        || sets(&it.on_delete) && server.version < 15
+        || is_set_action(&it.on_update)
+        || is_set_action(&it.on_delete) && server.version < 15
         || it.matches_full && it.columns.len() > 1
         || it.columns.contains(part)
         || it.parent_columns.contains(part)
@@ -210,28 +223,40 @@ fn paired(
         parent.keys.iter().filter(fits).find(|key| BTreeSet::from_iter(&key.columns) == columns)
     };
     if key_on(it.parent_columns.iter().chain([part]).collect()).is_none() {
-        finding = build(finding, parent, key_on(it.parent_columns.iter().collect())?, part)?;
+        finding = add_index_statements(
+            finding,
+            parent,
+            key_on(it.parent_columns.iter().collect())?,
+            part,
+        )?;
     }
-    let (alter, old, new) =
-        (format!("ALTER TABLE {}", table.it.name), &it.name, successor(table, &it.name));
-    if !table.references.iter().any(|left| left.name == new) {
+    let (alter, old, new) = (
+        format!("ALTER TABLE {}", table.relation.name),
+        &it.name,
+        replacement_name(table, &it.name),
+    );
+    if !table.foreign_keys.iter().any(|left| left.name == new) {
         let (from, to) = (it.columns.join(", "), it.parent_columns.join(", "));
         let ends = format!("({from}, {part}) REFERENCES {} ({to}, {part})", it.parent);
-        finding = finding.then(
-            Stage::References(it.rank),
-            format!("{alter} ADD CONSTRAINT {new} FOREIGN KEY {ends}{} NOT VALID", options(it)),
+        finding = finding.with_statement(
+            ScriptPhase::References(it.rank),
+            format!(
+                "{alter} ADD CONSTRAINT {new} FOREIGN KEY {ends}{} NOT VALID",
+                foreign_key_clauses(it)
+            ),
         );
     }
     if it.is_valid {
-        finding = finding.then(Stage::Validation, format!("{alter} VALIDATE CONSTRAINT {new}"));
+        finding = finding
+            .with_statement(ScriptPhase::Validation, format!("{alter} VALIDATE CONSTRAINT {new}"));
     }
     let swap = format!(
         "BEGIN; {alter} DROP CONSTRAINT {old}; {alter} RENAME CONSTRAINT {new} TO {old}; COMMIT"
     );
-    Some(finding.then(Stage::OldReferences(Reverse(it.rank)), swap))
+    Some(finding.with_statement(ScriptPhase::OldReferences(Reverse(it.rank)), swap))
 }
 
-fn options(it: &Reference) -> String {
+fn foreign_key_clauses(it: &Reference) -> String {
     let action = |event: &str, letter: &str| match letter {
         "r" => format!(" ON {event} RESTRICT"),
         "c" => format!(" ON {event} CASCADE"),

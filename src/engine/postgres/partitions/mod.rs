@@ -7,7 +7,7 @@ mod keys;
 mod report;
 mod rules;
 
-pub use catalog::Catalog;
-pub use report::{Finding, Kind, Report};
-pub(super) use rules::SEARCH_PATH;
-pub use rules::{NameError, check};
+pub use catalog::SchemaCatalog;
+pub use report::{SchemaFinding, SchemaReport, TableKind};
+pub(super) use rules::SEARCH_PATH_RULE;
+pub use rules::{TableNameError, check};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Which site writes the rows of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum TableKind {
     /// Each row belongs to a partition, whose owner writes it.
     Divided,
     /// One site at a time writes the whole table.
@@ -14,7 +14,7 @@ pub enum Kind {
     Local,
 }
 
-impl Kind {
+impl TableKind {
     /// Its name in the output.
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -27,7 +27,7 @@ impl Kind {
 
 /// The order of a script. Each constraint stays in force until its successor is valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stage {
+pub(super) enum ScriptPhase {
     Columns,
     Indexes,
     /// By rank: a cascade that ran before another key's check must go on doing so.
@@ -38,10 +38,10 @@ pub(super) enum Stage {
     Sequences,
 }
 
-impl Stage {
+impl ScriptPhase {
     /// Clients queue behind a statement that waits for a strong lock, so it gives up soon. The other stages
     /// wait for open transactions, and block no client meanwhile.
-    const fn setting(self) -> &'static str {
+    const fn timeout_sql(self) -> &'static str {
         match self {
             Self::Indexes | Self::Validation => "SET lock_timeout = 0; SET statement_timeout = 0",
             Self::OldKeys => {
@@ -54,17 +54,17 @@ impl Stage {
 
 /// One thing that a table lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
+pub struct SchemaFinding {
     /// The rule's name, for programs.
     pub rule: &'static str,
     /// What is wrong.
     pub problem: String,
     /// What people have to do, or to know of the statements.
     pub advice: String,
-    pub(super) statements: Vec<(Stage, String)>,
+    pub(super) statements: Vec<(ScriptPhase, String)>,
 }
 
-impl Finding {
+impl SchemaFinding {
     pub(super) fn new(
         rule: &'static str,
         problem: impl Into<String>,
@@ -73,7 +73,7 @@ impl Finding {
         Self { rule, problem: problem.into(), advice: advice.into(), statements: Vec::new() }
     }
 
-    pub(super) fn then(mut self, stage: Stage, statement: String) -> Self {
+    pub(super) fn with_statement(mut self, stage: ScriptPhase, statement: String) -> Self {
         self.statements.push((stage, statement));
         self
     }
@@ -91,16 +91,16 @@ impl Finding {
 
 /// The result of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
+pub struct SchemaReport {
     /// What the server or the database as a whole lacks.
-    pub server: Vec<Finding>,
+    pub server: Vec<SchemaFinding>,
     /// Each table by its name.
-    pub tables: BTreeMap<String, (Kind, Vec<Finding>)>,
+    pub tables: BTreeMap<String, (TableKind, Vec<SchemaFinding>)>,
 }
 
-impl Report {
+impl SchemaReport {
     /// The findings of all tables, with their table.
-    pub fn findings(&self) -> impl Iterator<Item = (&str, &Finding)> {
+    pub fn findings(&self) -> impl Iterator<Item = (&str, &SchemaFinding)> {
         self.tables
             .iter()
             .flat_map(|(name, (_, all))| all.iter().map(move |it| (name.as_str(), it)))
@@ -120,8 +120,8 @@ impl Report {
             all.filter(|(_, sql)| sql.starts_with("SET") || seen.insert(sql)).collect();
         all.sort_by_key(|(stage, _)| *stage);
         let mut script = Vec::new();
-        for stage in all.chunk_by(|one, next| one.0.setting() == next.0.setting()) {
-            script.push(stage[0].0.setting());
+        for stage in all.chunk_by(|one, next| one.0.timeout_sql() == next.0.timeout_sql()) {
+            script.push(stage[0].0.timeout_sql());
             script.extend(stage.iter().map(|(_, sql)| sql.as_str()));
         }
         Some(script)

@@ -3,18 +3,18 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::catalog::{Catalog, Column, Pathless, STRIDE, Server, Table};
+use super::catalog::{Column, Pathless, SEQUENCE_STRIDE, SchemaCatalog, Server, TableSchema};
 use super::keys;
-use super::report::{Finding, Kind, Report, Stage};
+use super::report::{SchemaFinding, SchemaReport, ScriptPhase, TableKind};
 
 /// The first version with slots that survive a failover.
-const LEAST_VERSION: i32 = 17;
+const MIN_VERSION: i32 = 17;
 /// BEFORE triggers fire in the order of their names, and the guard must see the final row.
-const GUARD: &str = "zz_regent_guard";
+const GUARD_TRIGGER: &str = "zz_regent_guard";
 /// This rule is newer than some pairs, so it only warns of a table that is replicated already.
-pub(in crate::postgres) const SEARCH_PATH: &str = "search_path";
+pub(in crate::postgres) const SEARCH_PATH_RULE: &str = "search_path";
 /// A migration tool runs in each site, and notes its progress there. So does the probe of a drill.
-const LOCAL: [&str; 11] = [
+const DEFAULT_LOCAL_TABLES: [&str; 11] = [
     "_prisma_migrations",
     "_sqlx_migrations",
     "alembic_version",
@@ -30,7 +30,7 @@ const LOCAL: [&str; 11] = [
 
 /// Why a table cannot have the kind that people gave it.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NameError {
+pub enum TableNameError {
     /// No table has this name.
     #[error("the database has no table {0}")]
     Unknown(String),
@@ -46,24 +46,34 @@ pub enum NameError {
 ///
 /// # Errors
 /// [`NameError`].
-pub fn check(catalog: &Catalog, shared: &[String], local: &[String]) -> Result<Report, NameError> {
-    let (kinds, server) = (kinds(catalog, shared, local)?, &catalog.server);
+pub fn check(
+    catalog: &SchemaCatalog,
+    shared: &[String],
+    local: &[String],
+) -> Result<SchemaReport, TableNameError> {
+    let (kinds, server) = (classify_tables(catalog, shared, local)?, &catalog.server);
     let mut tables = BTreeMap::new();
     for (name, table) in &catalog.tables {
         let (kind, mut found) = (kinds[name.as_str()], Vec::new());
-        if kind == Kind::Divided {
-            found.extend(column(table, server));
-            found.extend(table.keys.iter().filter_map(|key| keys::unique(table, key, &server.col)));
+        if kind == TableKind::Divided {
+            found.extend(check_partition_column(table, server));
+            found.extend(
+                table.keys.iter().filter_map(|key| keys::check_unique_key(table, key, &server.col)),
+            );
         }
-        for it in &table.references {
+        for it in &table.foreign_keys {
             let parent = catalog.tables.get(&it.parent).zip(kinds.get(it.parent.as_str()).copied());
-            found
-                .extend(parent.and_then(|parent| keys::foreign(server, (table, kind), it, parent)));
+            found.extend(
+                parent
+                    .and_then(|parent| keys::check_foreign_key(server, (table, kind), it, parent)),
+            );
         }
-        if kind != Kind::Local {
-            found.extend(replication(table));
-            found.extend(table.pathless.iter().map(search_path));
-            found.extend(table.columns.iter().filter_map(|column| sequence(table, column, server)));
+        if kind != TableKind::Local {
+            found.extend(check_replicability(table));
+            found.extend(table.path_dependent_functions.iter().map(search_path_finding));
+            found.extend(
+                table.columns.iter().filter_map(|column| check_sequence(table, column, server)),
+            );
         }
         // Each leaf has its own copy of a key, and so the same finding.
         let mut seen = BTreeSet::new();
@@ -72,57 +82,61 @@ pub fn check(catalog: &Catalog, shared: &[String], local: &[String]) -> Result<R
         });
         tables.insert(name.clone(), (kind, found));
     }
-    Ok(Report { server: of_server(catalog), tables })
+    Ok(SchemaReport { server: check_server(catalog), tables })
 }
 
-fn kinds<'c>(
-    catalog: &'c Catalog,
+fn classify_tables<'c>(
+    catalog: &'c SchemaCatalog,
     shared: &[String],
     local: &[String],
-) -> Result<BTreeMap<&'c str, Kind>, NameError> {
-    let all = || catalog.tables.values().map(|table| &table.it);
+) -> Result<BTreeMap<&'c str, TableKind>, TableNameError> {
+    let all = || catalog.tables.values().map(|table| &table.relation);
     let find = |name: &String| match all()
         .filter(|it| it.name == *name || it.bare == *name)
         .collect::<Vec<_>>()[..]
     {
         [one] => Ok(one),
-        [] => Err(NameError::Unknown(name.clone())),
-        _ => Err(NameError::Ambiguous(name.clone())),
+        [] => Err(TableNameError::Unknown(name.clone())),
+        _ => Err(TableNameError::Ambiguous(name.clone())),
     };
     let mut kinds = BTreeMap::new();
     for name in local {
-        kinds.insert(find(name)?.name.as_str(), Kind::Local);
+        kinds.insert(find(name)?.name.as_str(), TableKind::Local);
     }
     for name in shared {
         let it = find(name)?;
-        if it.is_local || kinds.insert(&it.name, Kind::Shared) == Some(Kind::Local) {
-            return Err(NameError::Local(name.clone()));
+        if it.is_local || kinds.insert(&it.name, TableKind::Shared) == Some(TableKind::Local) {
+            return Err(TableNameError::Local(name.clone()));
         }
     }
     for it in all() {
-        let is_local = it.is_local || LOCAL.contains(&it.bare.as_str());
-        kinds.entry(&it.name).or_insert(if is_local { Kind::Local } else { Kind::Divided });
+        let is_local = it.is_local || DEFAULT_LOCAL_TABLES.contains(&it.bare.as_str());
+        kinds.entry(&it.name).or_insert(if is_local {
+            TableKind::Local
+        } else {
+            TableKind::Divided
+        });
     }
     Ok(kinds)
 }
 
-fn of_server(catalog: &Catalog) -> Vec<Finding> {
+fn check_server(catalog: &SchemaCatalog) -> Vec<SchemaFinding> {
     let server = &catalog.server;
     let mut found = Vec::new();
-    if server.version < LEAST_VERSION {
+    if server.version < MIN_VERSION {
         let problem = format!(
             "PostgreSQL {} loses its logical slots in a failover, which would break \
                 replication between the sites",
             server.version
         );
-        found.push(Finding::new(
+        found.push(SchemaFinding::new(
             "version",
             problem,
-            format!("upgrade to {LEAST_VERSION} or newer"),
+            format!("upgrade to {MIN_VERSION} or newer"),
         ));
     }
     if server.wal_level != "logical" {
-        found.push(Finding::new(
+        found.push(SchemaFinding::new(
             "wal_level",
             format!("wal_level is {}", server.wal_level),
             "set it to logical, and restart",
@@ -131,7 +145,7 @@ fn of_server(catalog: &Catalog) -> Vec<Finding> {
     for name in &server.subscriptions {
         let problem =
             format!("the rows that subscription {name} writes would not reach the other site");
-        found.push(Finding::new(
+        found.push(SchemaFinding::new(
             "subscription",
             problem,
             "move the subscription to another database",
@@ -142,16 +156,16 @@ fn of_server(catalog: &Catalog) -> Vec<Finding> {
     for name in server.unstrided.iter().filter(|name| !defaults.contains(name)) {
         let advice = format!(
             "the sequence is not simply a column's default: check what uses it, and set its \
-             increment to {STRIDE}"
+             increment to {SEQUENCE_STRIDE}"
         );
-        found.push(Finding::new(
+        found.push(SchemaFinding::new(
             "sequence",
             format!("both sites would get the same numbers from sequence {name}"),
             advice,
         ));
     }
     if server.has_large_objects {
-        found.push(Finding::new(
+        found.push(SchemaFinding::new(
             "large_objects",
             "large objects are not replicated",
             "keep them in bytea columns",
@@ -160,29 +174,33 @@ fn of_server(catalog: &Catalog) -> Vec<Finding> {
     found
 }
 
-fn column(table: &Table, server: &Server) -> Option<Finding> {
+fn check_partition_column(table: &TableSchema, server: &Server) -> Option<SchemaFinding> {
     let part = &server.col;
-    let alter = |what: String| format!("ALTER TABLE {} {what}", table.it.name);
+    let alter = |what: String| format!("ALTER TABLE {} {what}", table.relation.name);
     let Some(column) = table.column(part) else {
         // A constant default rewrites no row.
         let add = alter(format!("ADD COLUMN {part} integer NOT NULL DEFAULT 1"));
         let finding = |advice| {
-            Finding::new("column", format!("the table has no partition column {part}"), advice)
+            SchemaFinding::new(
+                "column",
+                format!("the table has no partition column {part}"),
+                advice,
+            )
         };
         return Some(match &server.namesake {
             Some(function) => finding(format!(
                 "a column of that name would hide an argument of {function}: choose another name \
                  with --column"
             )),
-            None if table.it.is_published => {
+            None if table.relation.is_published => {
                 finding(format!("run this on the table's subscribers first, then here: {add}"))
             }
-            None => finding(String::new()).then(Stage::Columns, add),
+            None => finding(String::new()).with_statement(ScriptPhase::Columns, add),
         });
     };
     if column.type_name != "integer" || column.is_generated || column.sequence.is_some() {
         let problem = format!("the partition column {part} is not a plain integer");
-        return Some(Finding::new("column", problem, "choose another name with --column"));
+        return Some(SchemaFinding::new("column", problem, "choose another name with --column"));
     }
     // With a valid CHECK, SET NOT NULL does not read the table under its lock.
     let steps = [
@@ -195,76 +213,90 @@ fn column(table: &Table, server: &Server) -> Option<Finding> {
         "make every writer set the column, and fill it in existing rows. Then run: {};",
         steps.map(alter).join("; ")
     );
-    (!column.not_null)
-        .then(|| Finding::new("column", format!("the partition column {part} allows NULL"), advice))
+    (!column.not_null).then(|| {
+        SchemaFinding::new("column", format!("the partition column {part} allows NULL"), advice)
+    })
 }
 
 /// What logical replication and the guard need of any table.
-fn replication(table: &Table) -> Vec<Finding> {
+fn check_replicability(table: &TableSchema) -> Vec<SchemaFinding> {
     let mut found = Vec::new();
-    if !table.it.has_primary_key {
+    if !table.relation.has_primary_key {
         let problem = "UPDATE fails on a replicated table that has no non-deferrable primary key";
-        found.push(Finding::new("primary_key", problem, "add one, or list the table in --local"));
-    } else if table.it.lacks_identity {
-        let statement = format!("ALTER TABLE {} REPLICA IDENTITY DEFAULT", table.it.name);
+        found.push(SchemaFinding::new(
+            "primary_key",
+            problem,
+            "add one, or list the table in --local",
+        ));
+    } else if table.relation.lacks_identity {
+        let statement = format!("ALTER TABLE {} REPLICA IDENTITY DEFAULT", table.relation.name);
         found.push(
-            Finding::new("replica_identity", "the table has no replica identity", "")
-                .then(Stage::Columns, statement),
+            SchemaFinding::new("replica_identity", "the table has no replica identity", "")
+                .with_statement(ScriptPhase::Columns, statement),
         );
     }
-    if let Some(column) = &table.it.generated_key {
+    if let Some(column) = &table.relation.generated_key {
         let problem = format!("the key's generated column {column} is not replicated");
-        found.push(Finding::new("replica_identity", problem, "use a key without such columns"));
+        found.push(SchemaFinding::new(
+            "replica_identity",
+            problem,
+            "use a key without such columns",
+        ));
     }
     let is_unfit =
-        |it: &&Column| table.it.has_full_identity && (it.is_computed || it.lacks_equality);
+        |it: &&Column| table.relation.has_full_identity && (it.is_computed || it.lacks_equality);
     if let Some(column) = table.columns.iter().find(is_unfit) {
         let problem = format!(
             "REPLICA IDENTITY FULL cannot find a row by the column {}, which is generated \
                 or has no equality operator",
             column.name
         );
-        let statement = format!("ALTER TABLE {} REPLICA IDENTITY DEFAULT", table.it.name);
-        found.push(match table.it.is_published {
-            true => Finding::new(
+        let statement = format!("ALTER TABLE {} REPLICA IDENTITY DEFAULT", table.relation.name);
+        found.push(match table.relation.is_published {
+            true => SchemaFinding::new(
                 "replica_identity",
                 problem,
                 format!("if no subscriber needs REPLICA IDENTITY FULL, run: {statement}"),
             ),
-            false => Finding::new("replica_identity", problem, "").then(Stage::Columns, statement),
+            false => SchemaFinding::new("replica_identity", problem, "")
+                .with_statement(ScriptPhase::Columns, statement),
         });
     }
-    if table.it.forces_policies {
-        found.push(Finding::new(
+    if table.relation.forces_policies {
+        found.push(SchemaFinding::new(
             "row_security",
             "PostgreSQL does not apply replicated changes to a table with FORCE ROW LEVEL SECURITY",
             "change its owner to a role with BYPASSRLS that the application does not log in as",
         ));
     }
-    if let Some(leaf) = &table.it.odd_leaf {
-        found.push(Finding::new(
+    if let Some(leaf) = &table.relation.odd_leaf {
+        found.push(SchemaFinding::new(
             "replica_identity",
             format!("{leaf} cannot be replicated"),
             "make it LOGGED, with REPLICA IDENTITY DEFAULT",
         ));
     }
-    if table.it.inherits {
+    if table.relation.inherits {
         let advice = "use PARTITION BY, or list the table in --local";
-        found.push(Finding::new("inheritance", "the table uses inheritance", advice));
+        found.push(SchemaFinding::new("inheritance", "the table uses inheritance", advice));
     }
     for trigger in &table.triggers {
         let name = &trigger.bare;
         if trigger.fires_on_replica {
             let problem = format!("trigger {name} would fire for the other site's rows too");
-            found.push(Finding::new("trigger", problem, "enable it without ALWAYS or REPLICA"));
-        } else if trigger.is_before_row && name.as_str() > GUARD {
+            found.push(SchemaFinding::new(
+                "trigger",
+                problem,
+                "enable it without ALWAYS or REPLICA",
+            ));
+        } else if trigger.is_before_row && name.as_str() > GUARD_TRIGGER {
             let problem =
                 format!("trigger {name} could change a row after its partition was checked");
-            found.push(Finding::new(
+            found.push(SchemaFinding::new(
                 "trigger",
                 problem,
                 format!(
-                    "rename the trigger so that it sorts before {GUARD}, Regent's check \
+                    "rename the trigger so that it sorts before {GUARD_TRIGGER}, Regent's check \
                     (triggers fire in name order)"
                 ),
             ));
@@ -274,33 +306,35 @@ fn replication(table: &Table) -> Vec<Finding> {
 }
 
 /// PostgreSQL applies the other site's rows with an empty search path.
-fn search_path(function: &Pathless) -> Finding {
+fn search_path_finding(function: &Pathless) -> SchemaFinding {
     let Pathless { name, word, path } = function;
     let problem = format!(
         "{name} refers to {word} without a schema, and would fail for rows replicated from the \
          other site"
     );
     match path {
-        None => Finding::new(
-            SEARCH_PATH,
+        None => SchemaFinding::new(
+            SEARCH_PATH_RULE,
             problem,
             "add the schema name, or SET the function's search_path",
         ),
-        Some(path) => Finding::new(SEARCH_PATH, problem, "")
-            .then(Stage::Columns, format!("ALTER FUNCTION {name} SET search_path = {path}")),
+        Some(path) => SchemaFinding::new(SEARCH_PATH_RULE, problem, "").with_statement(
+            ScriptPhase::Columns,
+            format!("ALTER FUNCTION {name} SET search_path = {path}"),
+        ),
     }
 }
 
 /// Sequences are not replicated, so each site needs numbers of its own. That holds for a shared table too,
 /// because its owner can change.
-fn sequence(table: &Table, column: &Column, server: &Server) -> Option<Finding> {
-    let name = column.sequence.as_ref().filter(|_| column.increment != Some(STRIDE))?;
+fn check_sequence(table: &TableSchema, column: &Column, server: &Server) -> Option<SchemaFinding> {
+    let name = column.sequence.as_ref().filter(|_| column.increment != Some(SEQUENCE_STRIDE))?;
     let problem =
         format!("both sites would get the same values for {} from sequence {name}", column.name);
     if column.increment != Some(1) {
         let advice = "the sequence cycles, or has an increment that the application may rely on: \
             make it increment by 1";
-        return Some(Finding::new("sequence", problem, advice));
+        return Some(SchemaFinding::new("sequence", problem, advice));
     }
     let most = column.most.min(match column.type_name.as_str() {
         "smallint" => i16::MAX.into(),
@@ -310,7 +344,7 @@ fn sequence(table: &Table, column: &Column, server: &Server) -> Option<Finding> 
     let widen = "change the column and the sequence to bigint";
     let advice = match most.cmp(&i32::MAX.into()) {
         Ordering::Less => {
-            return Some(Finding::new(
+            return Some(SchemaFinding::new(
                 "sequence",
                 problem,
                 format!(
@@ -321,7 +355,7 @@ fn sequence(table: &Table, column: &Column, server: &Server) -> Option<Finding> 
         }
         Ordering::Equal => {
             format!(
-                "the sequence will skip values, so {} will reach its maximum ({most}) {STRIDE} \
+                "the sequence will skip values, so {} will reach its maximum ({most}) {SEQUENCE_STRIDE} \
                  times as fast: {widen} before it does",
                 column.name
             )
@@ -337,7 +371,7 @@ fn sequence(table: &Table, column: &Column, server: &Server) -> Option<Finding> 
             format!(
                 "greatest(last_value, (SELECT max({0}) FROM {1} WHERE {0} < {2}))",
                 column.name,
-                table.it.name,
+                table.relation.name,
                 most / 4
             )
         }
@@ -346,9 +380,12 @@ fn sequence(table: &Table, column: &Column, server: &Server) -> Option<Finding> 
     let remainder = if server.is_site { "regent.remainder()" } else { "1" };
     // ALTER SEQUENCE holds nextval back until the commit, so no number is drawn between the two statements.
     let statement = format!(
-        "BEGIN; ALTER SEQUENCE {name} INCREMENT BY {STRIDE}; \
-         SELECT setval(tableoid, ({highest} / {STRIDE} + 1) * {STRIDE} + {remainder}, \
+        "BEGIN; ALTER SEQUENCE {name} INCREMENT BY {SEQUENCE_STRIDE}; \
+         SELECT setval(tableoid, ({highest} / {SEQUENCE_STRIDE} + 1) * {SEQUENCE_STRIDE} + {remainder}, \
            false) FROM {name}; COMMIT"
     );
-    Some(Finding::new("sequence", problem, advice).then(Stage::Sequences, statement))
+    Some(
+        SchemaFinding::new("sequence", problem, advice)
+            .with_statement(ScriptPhase::Sequences, statement),
+    )
 }

@@ -10,31 +10,31 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use regent_core::spec::Bypass;
-use regent_core::spec::Setting;
+use regent_core::spec::SettingContext;
+use regent_core::spec::UnsafeSetting;
 
-use super::pg_control::{self, Running};
+use super::pg_control::{self, RunningServer};
 use super::{durable, initdb, marker, start};
 use crate::error::{DiskError, RebuildError};
-use crate::facts::{ClusterState, Discovery, GenerationId};
+use crate::facts::{ClusterState, DataDirInspection, GenerationId};
 use crate::orders::Secrets;
 use crate::postgres::auth::{hba_rules, passfile, rule_files};
-use crate::postgres::config::conf_files::{self, Files};
-use crate::postgres::config::managed::Managed;
+use crate::postgres::config::conf_files::{self, ConfigFilePaths};
+use crate::postgres::config::managed::ManagedSettings;
 use crate::postgres::connection::{link, loopback};
-use crate::postgres::options::Options;
+use crate::postgres::options::PostgresOptions;
 use crate::postgres::programs::Programs;
 use crate::postgres::replication::slots;
 
 /// Most clusters checkpoint in seconds; a large one may take minutes.
-const CHECKPOINT: Duration = Duration::from_secs(600);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Questions of a server that answers.
-const QUESTION: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The ending of an old configuration file, which no server may be started with any more.
-const ASIDE: &str = ".before-regent";
+const OLD_CONFIG_SUFFIX: &str = ".before-regent";
 
 /// Asked with the superuser's rights; one line each.
-const FACTS: &str = "SELECT name || '=' || setting FROM pg_settings WHERE name IN \
+const SERVER_FACTS_SQL: &str = "SELECT name || '=' || setting FROM pg_settings WHERE name IN \
   ('config_file', 'hba_file', 'ident_file', 'listen_addresses', 'max_wal_senders', 'max_replication_slots');
 SELECT 'superuser=' || rolsuper FROM pg_roles WHERE rolname = current_user;
 SELECT 'recovery=' || pg_is_in_recovery();
@@ -56,13 +56,13 @@ pub struct AdoptChoices {
 
 /// A cluster before its adoption.
 #[derive(Clone, Debug)]
-pub struct Survey {
+pub struct AdoptionReport {
     /// Its system identifier.
     pub system_identifier: u64,
     /// Its major version.
     pub version: u32,
     /// The server that runs on it.
-    pub running: Option<Running>,
+    pub running: Option<RunningServer>,
     /// Whether it is a standby.
     pub is_standby: bool,
     /// What speaks against the adoption.
@@ -71,126 +71,126 @@ pub struct Survey {
     pub replaced: Vec<String>,
     /// What else is worth knowing.
     pub notes: Vec<String>,
-    files: Files,
+    files: ConfigFilePaths,
 }
 
 /// Runs SQL as the superuser and returns its output lines. psql gets no password, so no error can
 /// show one.
 async fn psql(
     programs: &Programs,
-    running: &Running,
-    ask: &AdoptChoices,
+    running: &RunningServer,
+    choices: &AdoptChoices,
     sql: &str,
     within: Duration,
 ) -> Result<String, RebuildError> {
     let port = running.port.to_string();
     let args = ["-X", "-q", "-A", "-t", "-w", "-v", "ON_ERROR_STOP=1", "-d", "postgres", "-p"];
     let mut args = args.map(OsStr::new).to_vec();
-    args.extend([OsStr::new(&port), "-U".as_ref(), OsStr::new(&ask.superuser)]);
+    args.extend([OsStr::new(&port), "-U".as_ref(), OsStr::new(&choices.superuser)]);
     args.extend(["-h".as_ref(), OsStr::new(&running.host), "-f".as_ref(), "-".as_ref()]);
-    let plain = link::settings(programs.version);
+    let plain = link::session_options(programs.version);
     let env = [("PGOPTIONS", OsStr::new(&plain)), ("PGCLIENTENCODING", OsStr::new("UTF8"))];
     let ended = programs.run("psql", &args, &env, sql, within).await?;
-    if ended.ok { Ok(ended.out) } else { Err(ended.failure("psql").into()) }
+    if ended.ok { Ok(ended.stdout) } else { Err(ended.failure("psql").into()) }
 }
 
-async fn facts(
+async fn query_server_facts(
     programs: &Programs,
-    running: &Running,
-    ask: &AdoptChoices,
+    running: &RunningServer,
+    choices: &AdoptChoices,
 ) -> Result<BTreeMap<String, String>, RebuildError> {
-    let out = psql(programs, running, ask, FACTS, QUESTION).await?;
+    let out = psql(programs, running, choices, SERVER_FACTS_SQL, QUERY_TIMEOUT).await?;
     let lines = out.lines().filter_map(|line| line.split_once('='));
     Ok(lines.map(|(key, value)| (key.to_owned(), value.to_owned())).collect())
 }
 
 /// Looks at everything that an adoption depends on.
-pub(crate) async fn survey(
-    options: &Options,
+pub(crate) async fn inspect_cluster(
+    options: &PostgresOptions,
     programs: &Programs,
-    ask: &AdoptChoices,
-) -> Result<Survey, DiskError> {
+    choices: &AdoptChoices,
+) -> Result<AdoptionReport, DiskError> {
     let dir = &options.data_dir;
-    let mut survey = Survey {
+    let mut report = AdoptionReport {
         system_identifier: 0,
         version: programs.version,
-        running: pg_control::running(dir)?,
+        running: pg_control::running_server(dir)?,
         is_standby: dir.join("standby.signal").exists(),
         obstacles: Vec::new(),
         replaced: Vec::new(),
         notes: Vec::new(),
-        files: conf_files::files(dir, ask.config_file.as_deref())?,
+        files: conf_files::locate_files(dir, choices.config_file.as_deref())?,
     };
     let cluster = match pg_control::discover(options, programs).await? {
-        Discovery::Cluster(cluster) => cluster,
-        Discovery::Empty => {
-            survey.obstacles.push(format!("{} contains no PostgreSQL cluster", dir.display()));
-            return Ok(survey);
+        DataDirInspection::Cluster(cluster) => cluster,
+        DataDirInspection::Empty => {
+            report.obstacles.push(format!("{} contains no PostgreSQL cluster", dir.display()));
+            return Ok(report);
         }
-        Discovery::Unsafe { why } => {
-            survey.obstacles.push(why);
-            return Ok(survey);
+        DataDirInspection::Unsafe { why } => {
+            report.obstacles.push(why);
+            return Ok(report);
         }
-        Discovery::Quarantined { interrupted } => {
-            survey.obstacles.push(format!("{interrupted} was interrupted in this data directory"));
-            return Ok(survey);
+        DataDirInspection::Quarantined { interrupted } => {
+            report.obstacles.push(format!("{interrupted} was interrupted in this data directory"));
+            return Ok(report);
         }
-        Discovery::Foreign { found, wanted } => {
-            survey.obstacles.push(format!(
-                "the data directory belongs to cluster {found}, but cluster {wanted} is expected \
+        DataDirInspection::Foreign { found, expected } => {
+            report.obstacles.push(format!(
+                "the data directory belongs to cluster {found}, but cluster {expected} is expected \
                  (these are PostgreSQL system identifiers)"
             ));
-            return Ok(survey);
+            return Ok(report);
         }
     };
-    survey.system_identifier = cluster.system_identifier;
+    report.system_identifier = cluster.system_identifier;
     if cluster.generation.is_some() {
-        survey
+        report
             .obstacles
             .push("Regent already manages this data directory: start its agent".to_owned());
-        return Ok(survey);
+        return Ok(report);
     }
     let fields = pg_control::fields(dir, programs).await?;
-    survey.disk(options, cluster.state, &fields)?;
-    let mut has_port = survey.running.as_ref().is_some_and(|it| it.port == options.port);
-    if let Some(running) = survey.running.clone() {
-        match facts(programs, &running, ask).await {
+    report.check_files(options, cluster.state, &fields)?;
+    let mut has_port = report.running.as_ref().is_some_and(|it| it.port == options.port);
+    if let Some(running) = report.running.clone() {
+        match query_server_facts(programs, &running, choices).await {
             Ok(facts) => {
                 let listen = facts.get("listen_addresses").map_or("", String::as_str);
-                has_port &= listen.split(',').any(loopback::is_covered_by);
-                survey.server(options, ask, &facts);
+                has_port &= listen.split(',').any(loopback::includes_loopback);
+                report.check_server(options, choices, &facts);
             }
             Err(error) => {
-                let user = &ask.superuser;
+                let user = &choices.superuser;
                 let how = "specify a superuser that can log in, or stop the server first";
-                survey.obstacles.push(format!(
+                report.obstacles.push(format!(
                     "{user} cannot log in at {}, port {}: {error}; {how}",
                     running.host, running.port
                 ));
             }
         }
     }
-    if !has_port && let Err(error) = loopback::check_free(options).await {
-        survey.obstacles.push(error.to_string());
+    if !has_port && let Err(error) = loopback::check_port_free(options).await {
+        report.obstacles.push(error.to_string());
     }
-    survey.settings(options, programs)?;
-    survey.access(options, ask)?;
-    let verdict = hba_rules::judge(options, programs).await?;
-    survey.obstacles.extend(verdict.refused());
-    survey.obstacles.extend(verdict.tls.iter().map(|why| format!("postgres.tls: {why}")));
-    Ok(survey)
+    report.check_settings(options, programs)?;
+    report.check_access_rules(options, choices)?;
+    let verdict = hba_rules::validate_rules(options, programs).await?;
+    report.obstacles.extend(verdict.rejection_messages());
+    report.obstacles.extend(verdict.tls.iter().map(|why| format!("postgres.tls: {why}")));
+    Ok(report)
 }
 
-impl Survey {
+impl AdoptionReport {
     /// The configuration that it was started with.
     pub fn config_file(&self) -> PathBuf {
         self.files.config.clone()
     }
 
     /// What the files say.
-    fn disk(
+    fn check_files(
         &mut self,
-        options: &Options,
+        options: &PostgresOptions,
         state: ClusterState,
         fields: &std::collections::HashMap<String, String>,
     ) -> Result<(), DiskError> {
@@ -209,7 +209,7 @@ impl Survey {
             self.obstacles
                 .push("recovery.signal exists: a requested recovery has not finished".to_owned());
         }
-        let spaces = durable::names(&dir.join("pg_tblspc"))?;
+        let spaces = durable::list_dir(&dir.join("pg_tblspc"))?;
         if !spaces.is_empty() {
             self.notes.push(format!(
                 "{} tablespaces are outside the data directory: every host needs the same \
@@ -225,7 +225,7 @@ impl Survey {
             self.obstacles
                 .push(format!("the server's wal_level is logical, but the agent's is not: {how}"));
         }
-        self.senders(options, fields.get("max_wal_senders setting"), "max_wal_senders");
+        self.check_sender_limit(options, fields.get("max_wal_senders setting"), "max_wal_senders");
         if self.is_standby && durable::read(&options.passfile)?.is_none() {
             self.obstacles.push(format!(
                 "{} is missing: adopt the primary first, then copy this file from its host",
@@ -241,7 +241,7 @@ impl Survey {
     }
 
     /// A standby must not have fewer than its primary had.
-    fn senders(&mut self, options: &Options, found: Option<&String>, key: &str) {
+    fn check_sender_limit(&mut self, options: &PostgresOptions, found: Option<&String>, key: &str) {
         let found = found.and_then(|number| number.parse::<u32>().ok()).unwrap_or(0);
         if found > options.max_senders {
             let how = format!("set max_senders = {found} in the agent's config file");
@@ -250,7 +250,12 @@ impl Survey {
     }
 
     /// What the server says.
-    fn server(&mut self, options: &Options, ask: &AdoptChoices, facts: &BTreeMap<String, String>) {
+    fn check_server(
+        &mut self,
+        options: &PostgresOptions,
+        choices: &AdoptChoices,
+        facts: &BTreeMap<String, String>,
+    ) {
         let fact = |key: &str| facts.get(key).map(String::as_str).unwrap_or_default();
         for (key, path) in [
             ("config_file", &mut self.files.config),
@@ -262,10 +267,14 @@ impl Survey {
             }
         }
         if fact("superuser") != "true" {
-            self.obstacles.push(format!("{} is not a superuser", ask.superuser));
+            self.obstacles.push(format!("{} is not a superuser", choices.superuser));
         }
         self.is_standby = fact("recovery") == "true";
-        self.senders(options, facts.get("max_replication_slots"), "max_replication_slots");
+        self.check_sender_limit(
+            options,
+            facts.get("max_replication_slots"),
+            "max_replication_slots",
+        );
         let md5 = fact("md5");
         let scram_only = options.client_hba.iter().all(|line| !line.contains("md5"));
         if md5 != "0" && scram_only {
@@ -290,41 +299,55 @@ impl Survey {
     }
 
     /// Settings in force that Regent sets otherwise.
-    fn settings(&mut self, options: &Options, programs: &Programs) -> Result<(), DiskError> {
-        let mut theirs = conf_files::settings_below(&self.files.config)?;
+    fn check_settings(
+        &mut self,
+        options: &PostgresOptions,
+        programs: &Programs,
+    ) -> Result<(), DiskError> {
+        let mut theirs = conf_files::read_settings_with_includes(&self.files.config)?;
         let auto = durable::read(&options.data_dir.join("postgresql.auto.conf"))?;
-        theirs.extend(conf_files::settings([auto.unwrap_or_default().as_str()]));
-        for Bypass { name, effect, .. } in Bypass::in_force(&theirs) {
+        theirs.extend(conf_files::parse_settings([auto.unwrap_or_default().as_str()]));
+        for UnsafeSetting { name, effect, .. } in UnsafeSetting::in_force(&theirs) {
             self.obstacles.push(format!("{name} is set: {effect}"));
         }
-        let mut ours = Managed::afresh(&options.data_dir, programs.owner);
-        ours.base(options);
-        ours.no_upstream(options);
-        ours.names_of_standby();
+        let mut ours = ManagedSettings::empty(&options.data_dir, programs.owner);
+        ours.apply_base_settings(options);
+        ours.clear_upstream(options);
+        ours.reset_sync_standbys();
         // Regent overrides the others only during a role change, or not at all.
         let is_replaced = |key: &str| {
-            !matches!(ours.need(key), crate::postgres::config::required::Need::ForNow(None))
+            !matches!(
+                ours.requirement(key),
+                crate::postgres::config::required::ManagedValueRequirement::ForNow(None)
+            )
         };
         for (key, value) in ours.all().filter(|(key, _)| is_replaced(key)) {
             if let Some(found) = theirs.get(key).filter(|found| *found != value) {
-                self.replaced.push(format!("{key} = '{}'", shown(key, found)));
+                self.replaced.push(format!("{key} = '{}'", redacted_value(key, found)));
             }
         }
         if !self.files.config.starts_with(&options.data_dir) {
             let (from, dir) = (self.files.config.display(), options.data_dir.display());
-            self.replaced
-                .push(format!("{from}: moves to {dir}; the original is kept as {from}{ASIDE}"));
+            self.replaced.push(format!(
+                "{from}: moves to {dir}; the original is kept as {from}{OLD_CONFIG_SUFFIX}"
+            ));
         }
         Ok(())
     }
 
     /// Rules that go out of force, or lose their place.
-    fn access(&mut self, options: &Options, ask: &AdoptChoices) -> Result<(), DiskError> {
-        let new = options.client_hba.iter().flat_map(|line| rule_files::rules(line, self.version));
-        let new: Vec<_> = new.map(|rule| rule_files::anchored(rule, &options.data_dir)).collect();
+    fn check_access_rules(
+        &mut self,
+        options: &PostgresOptions,
+        choices: &AdoptChoices,
+    ) -> Result<(), DiskError> {
+        let new =
+            options.client_hba.iter().flat_map(|line| rule_files::parse_rules(line, self.version));
+        let new: Vec<_> =
+            new.map(|rule| rule_files::with_absolute_paths(rule, &options.data_dir)).collect();
         let old = rule_files::read(&self.files.hba, self.version)?;
         let gone: Vec<_> = old.iter().filter(|rule| !new.contains(rule)).collect();
-        if !gone.is_empty() && !ask.replace_access {
+        if !gone.is_empty() && !choices.replace_access {
             self.obstacles.push(format!(
                 "{} rules of {} are not in client_hba in the agent's config file: add the rules \
                  that you need, then use --replace-access to drop the rest",
@@ -332,8 +355,8 @@ impl Survey {
                 self.files.hba.display()
             ));
         }
-        let overtaken = rule_files::overtaken(&old, &new);
-        if !overtaken.is_empty() && !ask.replace_access {
+        let overtaken = rule_files::shadowed_rules(&old, &new);
+        if !overtaken.is_empty() && !choices.replace_access {
             self.obstacles.push(format!(
                 "client_hba puts other rules before {} rules of {}, and the first matching rule \
                  wins: keep the original order, or accept the new one with --replace-access",
@@ -341,7 +364,7 @@ impl Survey {
                 self.files.hba.display()
             ));
         }
-        let shown = |rule: &rule_files::Rule| Setting::Rule.hide(&rule.join(" "));
+        let shown = |rule: &rule_files::RuleFields| SettingContext::Rule.hide(&rule.join(" "));
         self.replaced.extend(gone.into_iter().map(|rule| format!("access: {}", shown(rule))));
         let order =
             |(kept, first)| format!("order: `{}` comes before `{}`", shown(first), shown(kept));
@@ -351,42 +374,49 @@ impl Survey {
 }
 
 /// A connection string may hold a password.
-fn shown(key: &str, value: &str) -> String {
+fn redacted_value(key: &str, value: &str) -> String {
     match key {
-        crate::postgres::config::managed::CONNINFO => "...".to_owned(),
-        key => Setting::Parameter(key).hide(value),
+        crate::postgres::config::managed::PRIMARY_CONNINFO => "...".to_owned(),
+        key => SettingContext::Parameter(key).hide(value),
     }
 }
 
 /// The passwords: those that are there, or new ones.
-fn secrets(options: &Options, programs: &Programs) -> Result<Secrets, DiskError> {
-    let secrets = passfile::existing(&options.passfile)?.unwrap_or_else(Secrets::random);
+fn ensure_secrets(options: &PostgresOptions, programs: &Programs) -> Result<Secrets, DiskError> {
+    let secrets = passfile::read_if_present(&options.passfile)?.unwrap_or_else(Secrets::random);
     passfile::create(&options.passfile, &secrets, programs.owner)?;
     Ok(secrets)
 }
 
 /// Roles and a checkpoint in the server that runs.
-pub(crate) async fn make_ready(
-    options: &Options,
+pub(crate) async fn prepare_running_server(
+    options: &PostgresOptions,
     programs: &Programs,
-    survey: &Survey,
-    ask: &AdoptChoices,
+    report: &AdoptionReport,
+    choices: &AdoptChoices,
 ) -> Result<(), RebuildError> {
-    let Some(running) = &survey.running else { return Ok(()) };
-    if !survey.is_standby {
+    let Some(running) = &report.running else { return Ok(()) };
+    if !report.is_standby {
         // The server's log must not show these, and they must not wait for an absent standby.
         let quiet = "SET log_statement = 'none';\nSET log_min_duration_statement = -1;\n\
                      SET log_min_error_statement = 'panic';\nSET synchronous_commit = 'local';\n";
-        let sql =
-            format!("{quiet}{}", initdb::roles(&secrets(options, programs)?, programs.version));
-        psql(programs, running, ask, &sql, QUESTION).await?;
+        let sql = format!(
+            "{quiet}{}",
+            initdb::create_roles_sql(&ensure_secrets(options, programs)?, programs.version)
+        );
+        psql(programs, running, choices, &sql, QUERY_TIMEOUT).await?;
     }
-    psql(programs, running, ask, "CHECKPOINT;\n", CHECKPOINT).await?;
+    psql(programs, running, choices, "CHECKPOINT;\n", CHECKPOINT_TIMEOUT).await?;
     Ok(())
 }
 
 /// Keeps a file as it was before the first adoption.
-fn keep(options: &Options, programs: &Programs, file: &Path, name: &str) -> Result<(), DiskError> {
+fn save_original(
+    options: &PostgresOptions,
+    programs: &Programs,
+    file: &Path,
+    name: &str,
+) -> Result<(), DiskError> {
     let Some(text) = durable::read(file)? else { return Ok(()) };
     let kept = options.state_dir.join("adopted").join(name);
     if durable::read(&kept)?.is_some() {
@@ -398,19 +428,19 @@ fn keep(options: &Options, programs: &Programs, file: &Path, name: &str) -> Resu
 
 /// The whole of it, for a cluster that was stopped in order.
 pub(crate) async fn adopt(
-    options: &Options,
+    options: &PostgresOptions,
     programs: &Programs,
-    ask: &AdoptChoices,
+    choices: &AdoptChoices,
 ) -> Result<GenerationId, RebuildError> {
-    let survey = survey(options, programs, ask).await?;
+    let report = inspect_cluster(options, programs, choices).await?;
     let dir = &options.data_dir;
-    if let Some(running) = &survey.running {
+    if let Some(running) = &report.running {
         return Err(RebuildError::InUse { path: dir.clone(), pid: running.pid });
     }
-    if !survey.obstacles.is_empty() {
-        return Err(RebuildError::CannotAdopt(survey.obstacles));
+    if !report.obstacles.is_empty() {
+        return Err(RebuildError::CannotAdopt(report.obstacles));
     }
-    let Files { config, hba: rules, ident } = &survey.files;
+    let ConfigFilePaths { config, hba: rules, ident } = &report.files;
     let auto = dir.join("postgresql.auto.conf");
     for (file, name) in [
         (config, "postgresql.conf"),
@@ -418,34 +448,38 @@ pub(crate) async fn adopt(
         (rules, "pg_hba.conf"),
         (ident, "pg_ident.conf"),
     ] {
-        keep(options, programs, file, name)?;
+        save_original(options, programs, file, name)?;
     }
-    if !survey.is_standby {
-        let sql = initdb::roles(&secrets(options, programs)?, programs.version);
-        initdb::single_with(options, programs, Some(config), &sql).await?;
+    if !report.is_standby {
+        let sql = initdb::create_roles_sql(&ensure_secrets(options, programs)?, programs.version);
+        initdb::run_single_user_with(options, programs, Some(config), &sql).await?;
     }
-    if survey.is_standby {
+    if report.is_standby {
         durable::write(&dir.join("standby.signal"), "", programs.owner)?;
     }
     let inside = dir.join("postgresql.conf");
     if *config != inside {
         let text = durable::read(config)?.unwrap_or_default();
-        durable::write(&inside, &conf_files::moved_in(&text, config), programs.owner)?;
-        if let Some(text) = rule_files::self_contained(ident, survey.version)? {
-            durable::write_if_other(&dir.join("pg_ident.conf"), &text, programs.owner)?;
+        durable::write(&inside, &conf_files::rewrite_for_data_dir(&text, config), programs.owner)?;
+        if let Some(text) = rule_files::read_with_includes_inlined(ident, report.version)? {
+            durable::write_if_changed(&dir.join("pg_ident.conf"), &text, programs.owner)?;
         }
     } else {
         let text = durable::read(config)?.unwrap_or_default();
-        durable::write_if_other(&inside, &conf_files::moved_in(&text, config), programs.owner)?;
+        durable::write_if_changed(
+            &inside,
+            &conf_files::rewrite_for_data_dir(&text, config),
+            programs.owner,
+        )?;
     }
-    start::lay_closed(options, programs)?;
-    start::after(options)?;
+    start::write_lockout_config(options, programs)?;
+    start::remove_start_options(options)?;
     // The slots that are there are the operators' own, whatever their names.
-    slots::note(options, &std::collections::BTreeSet::new(), programs.owner)?;
+    slots::record_slots(options, &std::collections::BTreeSet::new(), programs.owner)?;
     if !config.starts_with(dir) {
         // The old file would open what Regent closed, so no start may find it any more (E3).
         let mut aside = config.clone().into_os_string();
-        aside.push(ASIDE);
+        aside.push(OLD_CONFIG_SUFFIX);
         // An earlier adoption may have left a file of that name.
         while std::fs::symlink_metadata(&aside).is_ok() {
             aside.push("~");

@@ -19,32 +19,32 @@ use crate::postgres::basebackup::{layout, owned, paths};
 use crate::postgres::config::{libraries, reserved_connections};
 use crate::postgres::connection::link;
 use crate::postgres::connection::loopback;
-use crate::postgres::names::{AGENT, REPLICATION, REWIND};
-use crate::postgres::options::Options;
+use crate::postgres::names::{AGENT_ROLE, REPLICATION_ROLE, REWIND_ROLE};
+use crate::postgres::options::PostgresOptions;
 use crate::postgres::programs::Programs;
 use crate::postgres::wal::checkpoint;
 
 /// Of WAL. A promotion copies a whole segment before it ends, and a standby that comes to a new
 /// primary streams its segment from the beginning before it acknowledges anything: clients wait for
 /// both. With 16 MiB, the usual size, that is four times as much.
-const SEGMENT: &str = "--wal-segsize=4";
+const WAL_SEGMENT_SIZE_ARG: &str = "--wal-segsize=4";
 /// What the marker says during an init.
-const MARK: &str = "init";
+const INIT_MARKER: &str = "init";
 /// initdb syncs some 50 MB.
-const INIT: Duration = Duration::from_secs(120);
+const INIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Whatever the site has made of these for the superuser or the database.
-const PLAIN: &str = "SET search_path = pg_catalog;\nSET default_transaction_read_only = off;\n\
+const RESET_SETTINGS_SQL: &str = "SET search_path = pg_catalog;\nSET default_transaction_read_only = off;\n\
      SET default_transaction_isolation = 'read committed';\nSET default_tablespace = '';\n\
      SET standard_conforming_strings = on;\nSET role = none;\n";
 /// Single mode gives a new cluster's objects numbers below 16384, as if they were PostgreSQL's own.
 /// `pg_upgrade` keeps the numbers, and they then collide with those of the new version.
-const NORMAL_OIDS: &str = "DO $$ BEGIN WHILE pg_nextoid('pg_class', 'oid', 'pg_class_oid_index') < 16384 \
+const SKIP_SYSTEM_OIDS_SQL: &str = "DO $$ BEGIN WHILE pg_nextoid('pg_class', 'oid', 'pg_class_oid_index') < 16384 \
      LOOP END LOOP; END $$;\n";
 /// Settings that only a superuser may change, and that a session of Regent's cannot set for itself: what
 /// could refuse its login, hide what it looks for, or translate what it logs.
-const FIXED: [(&str, &str); 4] = [
-    ("session_preload_libraries", libraries::OF_ROLES),
+const ROLE_SETTINGS: [(&str, &str); 4] = [
+    ("session_preload_libraries", libraries::ROLE_PRELOAD_LIBRARY),
     ("session_replication_role", "origin"),
     ("track_activities", "on"),
     ("lc_messages", "C"),
@@ -53,42 +53,45 @@ const FIXED: [(&str, &str); 4] = [
 /// SQL with one statement a line: single mode ends a statement at a line break. It may be repeated:
 /// a role that exists has exactly these rights afterwards. It fails if the schema `regent` belongs
 /// to another role.
-pub(crate) fn roles(secrets: &Secrets, version: u32) -> String {
-    const NO: &str = "NOSUPERUSER NOCREATEDB NOCREATEROLE NOBYPASSRLS";
+pub(crate) fn create_roles_sql(secrets: &Secrets, version: u32) -> String {
+    const DENIED_ATTRIBUTES: &str = "NOSUPERUSER NOCREATEDB NOCREATEROLE NOBYPASSRLS";
     let login = |role: &str, with: &str, secret: &Secret| {
         let absent = format!("NOT EXISTS (SELECT FROM pg_roles WHERE rolname = '{role}')");
         let make = format!("DO $$ BEGIN IF {absent} THEN CREATE ROLE {role}; END IF; END $$;\n");
         let password = scram::verifier(secret);
         let mut sql = make
             + &format!(
-                "ALTER ROLE {role} LOGIN {with} {NO} CONNECTION LIMIT -1 VALID UNTIL 'infinity' \
+                "ALTER ROLE {role} LOGIN {with} {DENIED_ATTRIBUTES} CONNECTION LIMIT -1 VALID UNTIL 'infinity' \
                  PASSWORD '{password}';\n"
             );
         // Event triggers may refuse a login since then.
         let events = (version >= 17).then_some(("event_triggers", "off"));
-        for (key, value) in FIXED.into_iter().chain(events) {
+        for (key, value) in ROLE_SETTINGS.into_iter().chain(events) {
             sql += &format!("ALTER ROLE {role} IN DATABASE postgres SET {key} = '{value}';\n");
         }
         sql
     };
     let strange = format!(
         "EXISTS (SELECT FROM pg_namespace n JOIN pg_roles r ON r.oid = n.nspowner \
-         WHERE n.nspname = 'regent' AND r.rolname <> '{AGENT}')"
+         WHERE n.nspname = 'regent' AND r.rolname <> '{AGENT_ROLE}')"
     );
     let what = "RAISE EXCEPTION 'the schema regent belongs to another role'";
-    let mut sql = format!("{PLAIN}DO $$ BEGIN IF {strange} THEN {what}; END IF; END $$;\n");
-    sql += NORMAL_OIDS;
-    sql += &login(AGENT, "NOREPLICATION", &secrets.agent);
-    sql += &login(REPLICATION, "REPLICATION", &secrets.replication);
-    sql += &login(REWIND, "NOREPLICATION", &secrets.rewind);
-    sql += &format!("GRANT pg_monitor, pg_signal_backend TO {AGENT};\n");
-    sql += &crate::postgres::compare::rights(version);
-    if version >= reserved_connections::SINCE {
-        sql += &format!("GRANT pg_use_reserved_connections TO {AGENT}, {REPLICATION}, {REWIND};\n");
-        sql += &format!("GRANT EXECUTE ON FUNCTION pg_log_standby_snapshot() TO {REWIND};\n");
+    let mut sql =
+        format!("{RESET_SETTINGS_SQL}DO $$ BEGIN IF {strange} THEN {what}; END IF; END $$;\n");
+    sql += SKIP_SYSTEM_OIDS_SQL;
+    sql += &login(AGENT_ROLE, "NOREPLICATION", &secrets.agent);
+    sql += &login(REPLICATION_ROLE, "REPLICATION", &secrets.replication);
+    sql += &login(REWIND_ROLE, "NOREPLICATION", &secrets.rewind);
+    sql += &format!("GRANT pg_monitor, pg_signal_backend TO {AGENT_ROLE};\n");
+    sql += &crate::postgres::compare::grant_privileges_sql(version);
+    if version >= reserved_connections::RESERVED_CONNECTIONS_VERSION {
+        sql += &format!(
+            "GRANT pg_use_reserved_connections TO {AGENT_ROLE}, {REPLICATION_ROLE}, {REWIND_ROLE};\n"
+        );
+        sql += &format!("GRANT EXECUTE ON FUNCTION pg_log_standby_snapshot() TO {REWIND_ROLE};\n");
     }
     for function in ["pg_promote(boolean, integer)", "pg_wal_replay_resume()"] {
-        sql += &format!("GRANT EXECUTE ON FUNCTION pg_catalog.{function} TO {AGENT};\n");
+        sql += &format!("GRANT EXECUTE ON FUNCTION pg_catalog.{function} TO {AGENT_ROLE};\n");
     }
     for function in [
         "pg_switch_wal()",
@@ -97,30 +100,34 @@ pub(crate) fn roles(secrets: &Secrets, version: u32) -> String {
         "pg_read_binary_file(text)",
         "pg_read_binary_file(text, bigint, bigint, boolean)",
     ] {
-        sql += &format!("GRANT EXECUTE ON FUNCTION pg_catalog.{function} TO {REWIND};\n");
+        sql += &format!("GRANT EXECUTE ON FUNCTION pg_catalog.{function} TO {REWIND_ROLE};\n");
     }
-    sql += &format!("CREATE SCHEMA IF NOT EXISTS regent AUTHORIZATION {AGENT};\n");
+    sql += &format!("CREATE SCHEMA IF NOT EXISTS regent AUTHORIZATION {AGENT_ROLE};\n");
     sql += "CREATE TABLE IF NOT EXISTS regent.epoch (incarnation bigint NOT NULL, \
             revision bigint NOT NULL, at timestamptz NOT NULL DEFAULT now(), \
             PRIMARY KEY (incarnation, revision));\n";
     sql += "CREATE TABLE IF NOT EXISTS regent.canary \
             (id integer PRIMARY KEY, n bigint NOT NULL);\n";
     sql += "INSERT INTO regent.canary VALUES (1, 0), (2, 0), (3, 0) ON CONFLICT DO NOTHING;\n";
-    sql += &checkpoint::right(version);
+    sql += &checkpoint::grant_privilege_sql(version);
     for table in ["regent.epoch", "regent.canary"] {
-        sql += &format!("ALTER TABLE {table} OWNER TO {AGENT};\n");
+        sql += &format!("ALTER TABLE {table} OWNER TO {AGENT_ROLE};\n");
     }
     sql
 }
 
 /// Runs statements on a directory that no server uses.
-async fn single(options: &Options, programs: &Programs, sql: &str) -> Result<(), RebuildError> {
-    single_with(options, programs, None, sql).await
+async fn run_single_user(
+    options: &PostgresOptions,
+    programs: &Programs,
+    sql: &str,
+) -> Result<(), RebuildError> {
+    run_single_user_with(options, programs, None, sql).await
 }
 
 /// The same, with a configuration that lies outside of the directory.
-pub(crate) async fn single_with(
-    options: &Options,
+pub(crate) async fn run_single_user_with(
+    options: &PostgresOptions,
     programs: &Programs,
     config: Option<&Path>,
     sql: &str,
@@ -133,8 +140,8 @@ pub(crate) async fn single_with(
     let mut args = vec![OsStr::new("--single")];
     args.extend(settings.iter().flat_map(|it| ["-c", it].map(OsStr::new)));
     args.extend(["-D".as_ref(), options.data_dir.as_os_str(), "postgres".as_ref()]);
-    let ended = programs.run("postgres", &args, &[], sql, INIT).await?;
-    if ended.ok && !ended.err.contains("ERROR:") && !ended.err.contains("FATAL:") {
+    let ended = programs.run("postgres", &args, &[], sql, INIT_TIMEOUT).await?;
+    if ended.ok && !ended.stderr.contains("ERROR:") && !ended.stderr.contains("FATAL:") {
         Ok(())
     } else {
         Err(ended.failure("postgres --single").into())
@@ -150,14 +157,14 @@ fn refuse_in_use(dir: &Path) -> Result<(), RebuildError> {
 
 /// The users that a new cluster gets beside Regent's roles.
 #[derive(Debug, Default)]
-pub struct FirstUsers {
+pub struct InitialUsers {
     /// An application's user, its password, and its database.
     pub app: Option<(String, Secret, String)>,
     /// A superuser for people, and its password.
     pub admin: Option<(String, Secret)>,
 }
 
-impl Options {
+impl PostgresOptions {
     /// Removes the files of an interrupted init. If the data directory is then empty, returns a lock that
     /// keeps other callers from removing the next init's files.
     ///
@@ -167,8 +174,8 @@ impl Options {
         let dir = &self.data_dir;
         let is_free = || -> Result<bool, DiskError> {
             Ok(match marker::interrupted(self)? {
-                Some(what) => what == MARK,
-                None => durable::names(dir)?.is_empty(),
+                Some(what) => what == INIT_MARKER,
+                None => durable::list_dir(dir)?.is_empty(),
             })
         };
         if !is_free()? {
@@ -176,13 +183,15 @@ impl Options {
         }
         let owner = self.any_programs()?.owner;
         durable::make_dir(&self.state_dir, owner)?;
-        let lock = File::open(&self.state_dir).map_err(paths::failed("open", &self.state_dir))?;
-        lock.try_lock().map_err(|error| paths::failed("lock", &self.state_dir)(error.into()))?;
+        let lock =
+            File::open(&self.state_dir).map_err(paths::io_error_at("open", &self.state_dir))?;
+        lock.try_lock()
+            .map_err(|error| paths::io_error_at("lock", &self.state_dir)(error.into()))?;
         // Another init may have finished before the lock was taken.
         if !is_free()? {
             return Ok(None);
         }
-        if let Some(running) = pg_control::running(dir)? {
+        if let Some(running) = pg_control::running_server(dir)? {
             return Err(RebuildError::InUse { path: dir.clone(), pid: running.pid });
         }
         if marker::interrupted(self)?.is_some() {
@@ -190,13 +199,13 @@ impl Options {
                 dir = %dir.display(),
                 "an earlier initialization was interrupted; removing its files"
             );
-            durable::names(dir)?
+            durable::list_dir(dir)?
                 .iter()
                 .try_for_each(|name| owned::remove_entry(&dir.join(name)))?;
             if dir.is_dir() {
                 durable::sync_dir(dir)?;
             }
-            layout::tidy(self, owner)?;
+            layout::remove_unlinked_dirs(self, owner)?;
             marker::end(self)?;
         }
         Ok(Some(lock))
@@ -205,42 +214,47 @@ impl Options {
 
 /// Makes the cluster and everything that Regent needs in it.
 pub(crate) async fn init(
-    options: &Options,
+    options: &PostgresOptions,
     programs: &Programs,
     secrets: &Secrets,
-    users: &FirstUsers,
+    users: &InitialUsers,
 ) -> Result<GenerationId, RebuildError> {
     let dir = &options.data_dir;
-    if !durable::names(dir)?.is_empty() {
+    if !durable::list_dir(dir)?.is_empty() {
         return Err(RebuildError::NotEmpty(dir.clone()));
     }
-    loopback::check_free(options).await?;
+    loopback::check_port_free(options).await?;
     passfile::create(&options.passfile, secrets, programs.owner)?;
     durable::make_dir(dir, programs.owner)?;
     // Rebuilt from nothing after an interruption: no half of a cluster is ever adopted.
-    marker::begin(options, MARK, programs.owner)?;
+    marker::begin(options, INIT_MARKER, programs.owner)?;
     // The superuser gets no password, and initdb's own access rules refuse every login.
     let args = ["-k", "-U", "postgres", "-A", "reject", "-E", "UTF8"];
     let mut args = args.map(OsStr::new).to_vec();
-    args.extend([OsStr::new("--locale=C.UTF-8"), SEGMENT.as_ref(), "-D".as_ref(), dir.as_os_str()]);
-    let wal = layout::first_wal_dir(options, programs.owner)?.map(|wal| {
+    args.extend([
+        OsStr::new("--locale=C.UTF-8"),
+        WAL_SEGMENT_SIZE_ARG.as_ref(),
+        "-D".as_ref(),
+        dir.as_os_str(),
+    ]);
+    let wal = layout::create_initial_wal_dir(options, programs.owner)?.map(|wal| {
         let mut word = std::ffi::OsString::from("--waldir=");
         word.push(wal);
         word
     });
     args.extend(wal.as_deref());
-    let ended = programs.run("initdb", &args, &[], "", INIT).await?;
+    let ended = programs.run("initdb", &args, &[], "", INIT_TIMEOUT).await?;
     if !ended.ok {
         return Err(ended.failure("initdb").into());
     }
-    single(options, programs, &roles(secrets, programs.version)).await?;
+    run_single_user(options, programs, &create_roles_sql(secrets, programs.version)).await?;
     if let Some((user, password, database)) = &users.app {
         create_app(options, programs, user, password, database).await?;
     }
     if let Some((user, password)) = &users.admin {
         create_admin(options, programs, user, password).await?;
     }
-    crate::postgres::pgdata::start::lay_closed(options, programs)?;
+    crate::postgres::pgdata::start::write_lockout_config(options, programs)?;
     let generation = marker::new_generation(dir, programs.owner)?;
     marker::end(options)?;
     Ok(generation)
@@ -249,21 +263,21 @@ pub(crate) async fn init(
 /// Makes a superuser with a password, for administrators. Call it only before the first start, or
 /// while no server runs on the directory.
 pub(crate) async fn create_admin(
-    options: &Options,
+    options: &PostgresOptions,
     programs: &Programs,
     user: &str,
     password: &Secret,
 ) -> Result<(), RebuildError> {
     refuse_in_use(&options.data_dir)?;
-    let (user, password) = (escape_identifier(user), scram::of_people(password));
+    let (user, password) = (escape_identifier(user), scram::standard_verifier(password));
     let sql = format!("CREATE ROLE {user} LOGIN SUPERUSER PASSWORD '{password}'\n");
-    single(options, programs, &sql).await
+    run_single_user(options, programs, &sql).await
 }
 
 /// Makes a role that may log in, and a database that it owns. Only before the first start, or
 /// whenever no server runs on the directory.
 pub(crate) async fn create_app(
-    options: &Options,
+    options: &PostgresOptions,
     programs: &Programs,
     user: &str,
     password: &Secret,
@@ -273,7 +287,7 @@ pub(crate) async fn create_app(
     let (user, database) = (escape_identifier(user), escape_identifier(database));
     let sql = format!(
         "CREATE ROLE {user} LOGIN PASSWORD '{}'\nCREATE DATABASE {database} OWNER {user}\n",
-        scram::of_people(password)
+        scram::standard_verifier(password)
     );
-    single(options, programs, &sql).await
+    run_single_user(options, programs, &sql).await
 }

@@ -8,30 +8,36 @@ use std::path::Path;
 
 use super::{durable, pg_control};
 use crate::error::DiskError;
-use crate::postgres::options::Options;
+use crate::postgres::options::PostgresOptions;
 use crate::procfs;
 
 /// Before a server or `pg_rewind` starts on `data_dir`. Does nothing on a host.
-pub(crate) fn clear_data(data_dir: &Path) -> Result<(), DiskError> {
-    clear(&data_dir.join("postmaster.pid"), data_dir)
+pub(crate) fn remove_stale_pid_file(data_dir: &Path) -> Result<(), DiskError> {
+    remove_if_stale(&data_dir.join("postmaster.pid"), data_dir)
 }
 
 /// Before the start of the instance's server, which also locks its socket.
-pub(crate) fn clear_all(options: &Options) -> Result<(), DiskError> {
+pub(crate) fn remove_stale_locks(options: &PostgresOptions) -> Result<(), DiskError> {
     if let Some(sockets) = &options.socket_dir {
-        clear(&sockets.join(format!(".s.PGSQL.{}.lock", options.port)), &options.data_dir)?;
+        remove_if_stale(
+            &sockets.join(format!(".s.PGSQL.{}.lock", options.port)),
+            &options.data_dir,
+        )?;
     }
-    clear_data(&options.data_dir)
+    remove_stale_pid_file(&options.data_dir)
 }
 
-fn clear(file: &Path, data_dir: &Path) -> Result<(), DiskError> {
-    if !procfs::is_of_container() {
+fn remove_if_stale(file: &Path, data_dir: &Path) -> Result<(), DiskError> {
+    if !procfs::is_in_other_container() {
         return Ok(());
     }
     let text = durable::read(file)?.unwrap_or_default();
     let pid = text.lines().next().and_then(|line| line.trim().parse::<i32>().ok());
     // A server in single-user mode writes its pid as a negative number.
-    match pid.map(i32::saturating_abs).filter(|pid| !pg_control::works_anywhere(*pid, data_dir)) {
+    match pid
+        .map(i32::saturating_abs)
+        .filter(|pid| !pg_control::runs_in_any_namespace(*pid, data_dir))
+    {
         Some(pid) => {
             tracing::info!(
                 pid,

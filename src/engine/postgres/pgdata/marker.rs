@@ -4,42 +4,46 @@
 
 use std::path::PathBuf;
 
-use super::durable::{self, Owner};
+use super::durable::{self, FileOwner};
 use crate::error::DiskError;
 use crate::facts::GenerationId;
-use crate::postgres::options::Options;
+use crate::postgres::options::PostgresOptions;
 
 /// The file that names a copy.
-pub(crate) const GENERATION: &str = "regent.generation";
+pub(crate) const GENERATION_FILE: &str = "regent.generation";
 
-fn incomplete(options: &Options) -> PathBuf {
+fn incomplete_marker_path(options: &PostgresOptions) -> PathBuf {
     options.state_dir.join("regent.incomplete")
 }
 
 /// Says that `what` begins; on disk before it does.
-pub(crate) fn begin(options: &Options, what: &str, owner: Owner) -> Result<(), DiskError> {
+pub(crate) fn begin(
+    options: &PostgresOptions,
+    what: &str,
+    owner: FileOwner,
+) -> Result<(), DiskError> {
     durable::make_dir(&options.state_dir, owner)?;
-    durable::write(&incomplete(options), &format!("{what}\n"), owner)
+    durable::write(&incomplete_marker_path(options), &format!("{what}\n"), owner)
 }
 
 /// Says that it ended well.
-pub(crate) fn end(options: &Options) -> Result<(), DiskError> {
-    durable::remove(&incomplete(options))
+pub(crate) fn end(options: &PostgresOptions) -> Result<(), DiskError> {
+    durable::remove(&incomplete_marker_path(options))
 }
 
 /// What was begun and not ended.
-pub(crate) fn interrupted(options: &Options) -> Result<Option<String>, DiskError> {
-    Ok(durable::read(&incomplete(options))?.map(|text| text.trim().to_owned()))
+pub(crate) fn interrupted(options: &PostgresOptions) -> Result<Option<String>, DiskError> {
+    Ok(durable::read(&incomplete_marker_path(options))?.map(|text| text.trim().to_owned()))
 }
 
 fn generation_file(data_dir: &std::path::Path) -> PathBuf {
-    data_dir.join(GENERATION)
+    data_dir.join(GENERATION_FILE)
 }
 
 /// Gives the copy in `data_dir` a new identity.
 pub(crate) fn new_generation(
     data_dir: &std::path::Path,
-    owner: Owner,
+    owner: FileOwner,
 ) -> Result<GenerationId, DiskError> {
     let id = GenerationId(rand::random());
     durable::write(&generation_file(data_dir), &format!("{id}\n"), owner)?;

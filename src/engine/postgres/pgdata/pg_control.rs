@@ -8,15 +8,15 @@ use regent_core::role::Lsn;
 
 use super::{durable, marker};
 use crate::error::DiskError;
-use crate::facts::{Cluster, ClusterState, Discovery};
+use crate::facts::{Cluster, ClusterState, DataDirInspection};
 use crate::postgres::basebackup::paths;
-use crate::postgres::options::Options;
-use crate::postgres::programs::{Programs, SHORT};
+use crate::postgres::options::PostgresOptions;
+use crate::postgres::programs::{Programs, QUICK_COMMAND_TIMEOUT};
 use crate::postgres::wal::interrupted_promotion;
 use crate::procfs;
 
 /// Permissions that the server accepts: only its own user may read, or its group as well.
-const MODES: [u32; 2] = [0o700, 0o750];
+const ALLOWED_MODES: [u32; 2] = [0o700, 0o750];
 
 /// The version that the data is of; none when there is no cluster.
 pub(crate) fn data_version(data_dir: &Path) -> Result<Option<u32>, DiskError> {
@@ -30,42 +30,47 @@ pub(crate) fn data_version(data_dir: &Path) -> Result<Option<u32>, DiskError> {
 
 /// What lies in the directory.
 pub(crate) async fn discover(
-    options: &Options,
+    options: &PostgresOptions,
     programs: &Programs,
-) -> Result<Discovery, DiskError> {
+) -> Result<DataDirInspection, DiskError> {
     let dir = &options.data_dir;
     if let Some(interrupted) = marker::interrupted(options)? {
-        return Ok(Discovery::Quarantined { interrupted });
+        return Ok(DataDirInspection::Quarantined { interrupted });
     }
-    if durable::names(dir)?.iter().all(|name| paths::is_nothing(name)) {
-        return Ok(Discovery::Empty);
+    if durable::list_dir(dir)?.iter().all(|name| paths::is_non_data_entry(name)) {
+        return Ok(DataDirInspection::Empty);
     }
-    if let Some(wrong) = wrong_rights(dir, programs.owner)? {
-        return Ok(Discovery::Unsafe { why: format!("{} {wrong}", dir.display()) });
+    if let Some(wrong) = permission_problem(dir, programs.owner)? {
+        return Ok(DataDirInspection::Unsafe { why: format!("{} {wrong}", dir.display()) });
     }
     if data_version(dir)?.is_none() {
         let why =
             format!("{} is not empty, but does not contain a PostgreSQL cluster", dir.display());
-        return Ok(Discovery::Unsafe { why });
+        return Ok(DataDirInspection::Unsafe { why });
     }
     let cluster = read(dir, programs).await?;
-    if let Some(wanted) = options.system_identifier
-        && wanted != cluster.system_identifier
+    if let Some(expected) = options.system_identifier
+        && expected != cluster.system_identifier
     {
-        return Ok(Discovery::Foreign { found: cluster.system_identifier, wanted });
+        return Ok(DataDirInspection::Foreign { found: cluster.system_identifier, expected });
     }
-    Ok(Discovery::Cluster(Box::new(cluster)))
+    Ok(DataDirInspection::Cluster(Box::new(cluster)))
 }
 
 /// Why the server would refuse the owner or the mode of a directory. The text follows the directory's name.
-pub(crate) fn wrong_rights(dir: &Path, owner: durable::Owner) -> Result<Option<String>, DiskError> {
+pub(crate) fn permission_problem(
+    dir: &Path,
+    owner: durable::FileOwner,
+) -> Result<Option<String>, DiskError> {
     let failed = |source| DiskError::Io { what: "inspect", path: dir.to_owned(), source };
     let meta = std::fs::metadata(dir).map_err(failed)?;
     let uid = owner.map_or_else(|| rustix::process::geteuid().as_raw(), |(uid, _)| uid);
     let mode = meta.mode() & 0o777;
     Ok(match meta.uid() {
         found if found != uid => Some(format!("belongs to user {found}, not {uid}")),
-        _ if !MODES.contains(&mode) => Some(format!("has mode {mode:o}; it must be 700 or 750")),
+        _ if !ALLOWED_MODES.contains(&mode) => {
+            Some(format!("has mode {mode:o}; it must be 700 or 750"))
+        }
         _ => None,
     })
 }
@@ -76,11 +81,11 @@ pub(crate) async fn fields(
     programs: &Programs,
 ) -> Result<HashMap<String, String>, DiskError> {
     let args = ["-D".as_ref(), dir.as_os_str()];
-    let ended = programs.run("pg_controldata", &args, &[], "", SHORT).await?;
+    let ended = programs.run("pg_controldata", &args, &[], "", QUICK_COMMAND_TIMEOUT).await?;
     if !ended.ok {
         return Err(ended.failure("pg_controldata"));
     }
-    let lines = ended.out.lines().filter_map(|line| line.split_once(':'));
+    let lines = ended.stdout.lines().filter_map(|line| line.split_once(':'));
     Ok(lines.map(|(key, value)| (key.trim().to_owned(), value.trim().to_owned())).collect())
 }
 
@@ -130,7 +135,7 @@ fn parse(fields: &HashMap<String, String>, dir: &Path, version: u32) -> Result<C
 
 /// A server that runs on a directory, as its pid file tells it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Running {
+pub struct RunningServer {
     /// Its first process.
     pub pid: i32,
     /// Where it listens on TCP.
@@ -140,32 +145,33 @@ pub struct Running {
 }
 
 /// The server that runs on the directory: not only a pid file, but the process that works in there.
-pub(crate) fn running(dir: &Path) -> Result<Option<Running>, DiskError> {
+pub(crate) fn running_server(dir: &Path) -> Result<Option<RunningServer>, DiskError> {
     let text = durable::read(&dir.join("postmaster.pid"))?.unwrap_or_default();
     let lines: Vec<_> = text.lines().map(str::trim).collect();
     let line = |at: usize| lines.get(at).copied().unwrap_or_default();
     let Ok(pid) = line(0).parse() else { return Ok(None) };
-    if !works_anywhere(pid, dir) {
+    if !runs_in_any_namespace(pid, dir) {
         return Ok(None);
     }
     let host = [line(4), line(5)].into_iter().find(|host| !host.is_empty()).unwrap_or_default();
     let host = if host == "*" { "127.0.0.1" } else { host };
-    Ok(Some(Running { pid, port: line(3).parse().unwrap_or(0), host: host.to_owned() }))
+    Ok(Some(RunningServer { pid, port: line(3).parse().unwrap_or(0), host: host.to_owned() }))
 }
 
 /// Whether a server with this pid works in `dir`, in the agent's PID namespace or in the server's container.
-pub(crate) fn works_anywhere(pid: i32, dir: &Path) -> bool {
-    works_here(pid, dir) || procfs::is_of_container() && works_in(&procfs::root(), pid, dir)
+pub(crate) fn runs_in_any_namespace(pid: i32, dir: &Path) -> bool {
+    runs_in_own_namespace(pid, dir)
+        || procfs::is_in_other_container() && is_server_on_dir(&procfs::root(), pid, dir)
 }
 
 /// The same in the agent's PID namespace alone. Only such a pid may get a signal.
-pub(crate) fn works_here(pid: i32, dir: &Path) -> bool {
-    works_in("/proc", pid, dir)
+pub(crate) fn runs_in_own_namespace(pid: i32, dir: &Path) -> bool {
+    is_server_on_dir("/proc", pid, dir)
 }
 
 /// Whether that process is a server whose working directory this is. One that may not be looked
 /// at counts as one.
-fn works_in(proc: &str, pid: i32, dir: &Path) -> bool {
+fn is_server_on_dir(proc: &str, pid: i32, dir: &Path) -> bool {
     let process = Path::new(proc).join(pid.to_string());
     let name = std::fs::read_to_string(process.join("comm")).unwrap_or_default();
     if !matches!(name.trim(), "postgres" | "postmaster") {
@@ -185,7 +191,7 @@ pub(crate) fn pid_file(dir: &Path) -> Result<Option<i32>, DiskError> {
 }
 
 /// Whether the server of this directory has written that it takes sessions.
-pub(crate) fn says_ready(dir: &Path) -> Result<bool, DiskError> {
+pub(crate) fn has_ready_status(dir: &Path) -> Result<bool, DiskError> {
     let text = durable::read(&dir.join("postmaster.pid"))?.unwrap_or_default();
     Ok(text.lines().nth(7).is_some_and(|status| status.trim() == "ready"))
 }

@@ -10,76 +10,82 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use regent_core::role::Lsn;
-use regent_core::role::observe::{Discarded, Fork};
+use regent_core::role::observe::{DiscardedCommits, TimelineForkPoint};
 use tokio::time::Instant;
 
 use super::{durable, marker, pg_control, start};
 use crate::error::{DiskError, RebuildError, SqlError};
 use crate::facts::{
-    Cluster, ClusterState, GenerationId, HistoryFile, LostTransactions, Relation, SourceLine,
+    Cluster, ClusterState, GenerationId, HistoryFile, LostTransactions, SourceTimeline,
+    TimelineRelation,
 };
-use crate::orders::Source;
-use crate::postgres::auth::ssl::TlsFiles;
+use crate::orders::SourceServer;
+use crate::postgres::auth::ssl::PostgresTlsFiles;
 use crate::postgres::basebackup::{layout, origin, owned, paths, swap};
 use crate::postgres::config::{host_files, managed, quoting, standby_minimums};
-use crate::postgres::connection::link::{self, Link, get};
+use crate::postgres::connection::link::{self, SqlSession, get};
 use crate::postgres::instance::Postgres;
-use crate::postgres::names::REWIND;
-use crate::postgres::options::Options;
+use crate::postgres::names::REWIND_ROLE;
+use crate::postgres::options::PostgresOptions;
 use crate::postgres::programs::Programs;
-use crate::postgres::wal::timeline_history::{self, Line};
+use crate::postgres::wal::timeline_history::{self, TimelineHistory};
 use crate::postgres::wal::{checkpoint, pg_wal, switch_wal, waldump};
 
 /// A rewind reads and writes what changed, at worst the whole cluster; beyond this it hangs.
-const REWIND_LIMIT: Duration = Duration::from_secs(3600);
+const REWIND_TIMEOUT: Duration = Duration::from_secs(3600);
 /// A checkpoint at the source writes what is dirty there.
-const CHECKPOINT_LIMIT: Duration = Duration::from_secs(120);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Where this directory's WAL parts from a source's line.
-pub(crate) struct Parting {
+pub(crate) struct Divergence {
     pub cluster: Cluster,
-    pub line: Line,
-    pub end: Lsn,
+    pub history: TimelineHistory,
+    pub wal_end: Lsn,
     /// None when they share no timeline.
-    pub from: Option<Lsn>,
+    pub fork_lsn: Option<Lsn>,
 }
 
 /// Compares the WAL on disk with the line of a source.
-pub(crate) async fn parting(
-    options: &Options,
+pub(crate) async fn find_divergence(
+    options: &PostgresOptions,
     programs: &Programs,
     timeline: u32,
     history: &str,
-) -> Result<Parting, DiskError> {
+) -> Result<Divergence, DiskError> {
     let dir = &options.data_dir;
     let cluster = pg_control::read(dir, programs).await?;
-    let (end, line) = waldump::end(dir, programs, &cluster).await?;
-    let from = line.parts_from(end, &Line::parse(timeline, history));
-    Ok(Parting { cluster, line, end, from })
+    let (wal_end, line) = waldump::end_of_wal(dir, programs, &cluster).await?;
+    let fork_lsn = line.last_common_lsn(wal_end, &TimelineHistory::parse(timeline, history));
+    Ok(Divergence { cluster, history: line, wal_end, fork_lsn })
 }
 
 /// How the directory relates to what a source writes.
-pub(crate) async fn compare(pg: &Postgres, source: &SourceLine) -> Result<Relation, DiskError> {
+pub(crate) async fn compare(
+    pg: &Postgres,
+    source: &SourceTimeline,
+) -> Result<TimelineRelation, DiskError> {
     let (options, programs) = (&pg.options, pg.programs());
     let found = pg_control::read(&options.data_dir, programs).await?.system_identifier;
-    let wanted = source.system_identifier;
-    if found != wanted {
-        return Ok(Relation::OtherCluster { found, wanted });
+    let expected = source.system_identifier;
+    if found != expected {
+        return Ok(TimelineRelation::OtherCluster { found, expected });
     }
     let HistoryFile { timeline, text } = &source.history;
-    let parting = parting(options, programs, *timeline, text).await?;
-    if parting.from.is_none_or(|from| from < parting.end) {
-        return Ok(Relation::Diverged);
+    let divergence = find_divergence(options, programs, *timeline, text).await?;
+    if divergence.fork_lsn.is_none_or(|from| from < divergence.wal_end) {
+        return Ok(TimelineRelation::Diverged);
     }
-    if let Some(fork) = fork_at_end(&options.data_dir, &parting, &Line::parse(*timeline, text)) {
+    if let Some(fork) =
+        fork_at_end(&options.data_dir, &divergence, &TimelineHistory::parse(*timeline, text))
+    {
         *pg.ended_at_fork.lock() = Some(fork);
     }
     // A stream begins with the segment that the end lies in. An archive may have what is gone.
-    let needed = pg_wal::segment_number(parting.end, parting.cluster.segment_bytes);
+    let needed = pg_wal::segment_number(divergence.wal_end, divergence.cluster.segment_bytes);
     if options.restore_command.is_none() && source.oldest_segment > needed {
-        return Ok(Relation::WalGone { from: parting.end });
+        return Ok(TimelineRelation::WalGone { from: divergence.wal_end });
     }
-    Ok(Relation::Follows)
+    Ok(TimelineRelation::Follows)
 }
 
 /// The fork at which a former primary's WAL ends, which proves that it wrote nothing that `source` lacks.
@@ -87,40 +93,49 @@ pub(crate) async fn compare(pg: &Postgres, source: &SourceLine) -> Result<Relati
 /// A primary sends only WAL that it has flushed, so a directory whose WAL ends before the fork was rolled
 /// back, and proves nothing. Neither does a base backup, or a directory that has run as a standby since,
 /// because its WAL may have come from another instance.
-fn fork_at_end(dir: &Path, parting: &Parting, source: &Line) -> Option<Fork> {
+fn fork_at_end(
+    dir: &Path,
+    divergence: &Divergence,
+    source: &TimelineHistory,
+) -> Option<TimelineForkPoint> {
     let was_primary =
-        matches!(parting.cluster.state, ClusterState::InProduction | ClusterState::ShutDown)
+        matches!(divergence.cluster.state, ClusterState::InProduction | ClusterState::ShutDown)
             && dir.join("backup_label").try_exists().is_ok_and(|exists| !exists);
-    let timeline = successor_at(source, parting.end)?;
+    let timeline = successor_at(source, divergence.wal_end)?;
     let is_parent = source
         .ancestors
         .iter()
-        .any(|it| (it.timeline, it.end) == (parting.line.timeline, parting.end));
-    (was_primary && is_parent).then_some(Fork { at: parting.end, timeline })
+        .any(|it| (it.timeline, it.end) == (divergence.history.timeline, divergence.wal_end));
+    (was_primary && is_parent).then_some(TimelineForkPoint { at: divergence.wal_end, timeline })
 }
 
 /// The newest timeline of `source` that began at `at`.
-fn successor_at(source: &Line, at: Lsn) -> Option<u32> {
+fn successor_at(source: &TimelineHistory, at: Lsn) -> Option<u32> {
     let successors = source.ancestors.iter().skip(1).map(|it| it.timeline).chain([source.timeline]);
     let forks = source.ancestors.iter().zip(successors).filter(|(it, _)| it.end == at);
     forks.map(|(_, successor)| successor).max()
 }
 
 /// Copies the WAL from `from` on into a directory of its own, up to the limit.
-pub(crate) fn keep(
-    options: &Options,
+pub(crate) fn save_orphaned_wal(
+    options: &PostgresOptions,
     programs: &Programs,
-    parting: &Parting,
+    divergence: &Divergence,
     from: Lsn,
 ) -> Result<(PathBuf, bool), DiskError> {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs());
-    let name = format!("{seconds}-{:08X}-{:016X}", parting.line.timeline, from.0);
+    let name = format!("{seconds}-{:08X}-{:016X}", divergence.history.timeline, from.0);
     let into = options.state_dir.join("orphaned").join(name);
     durable::make_dir(&into, programs.owner)?;
     let wal_dir = options.data_dir.join("pg_wal");
     let mut left = options.orphaned_max_bytes;
-    for name in pg_wal::segments(&parting.line, from, parting.end, parting.cluster.segment_bytes) {
-        if left < parting.cluster.segment_bytes {
+    for name in pg_wal::segment_names(
+        &divergence.history,
+        from,
+        divergence.wal_end,
+        divergence.cluster.segment_bytes,
+    ) {
+        if left < divergence.cluster.segment_bytes {
             return Ok((into, true));
         }
         // A standby recycles the segments before its last restartpoint.
@@ -141,12 +156,16 @@ pub(crate) fn keep(
 
 /// A rewind makes no tablespaces: it would write through links to where the source has them.
 async fn refuse_new_tablespaces(
-    options: &Options,
-    link: &Link,
+    options: &PostgresOptions,
+    link: &SqlSession,
     by: Instant,
 ) -> Result<(), RebuildError> {
-    let here = durable::names(&options.data_dir.join("pg_tblspc"))?;
-    match origin::spaces(link, by).await?.into_iter().find(|space| !here.contains(&space.id)) {
+    let here = durable::list_dir(&options.data_dir.join("pg_tblspc"))?;
+    match origin::list_tablespaces(link, by)
+        .await?
+        .into_iter()
+        .find(|space| !here.contains(&space.id))
+    {
         Some(space) => {
             let why = format!(
                 "tablespace {} was created on the source and does not exist here",
@@ -161,13 +180,13 @@ async fn refuse_new_tablespaces(
 /// Has the source write a checkpoint: a rewind below version 16 reads the source's timeline from its
 /// control file, which right after a promotion still has the old one.
 async fn checkpoint_source(
-    options: &Options,
+    options: &PostgresOptions,
     programs: &Programs,
-    source: &Source,
+    source: &SourceServer,
     timeline: u32,
-) -> Result<Link, RebuildError> {
-    let by = Instant::now() + CHECKPOINT_LIMIT;
-    let link = Link::reach(options, source, Duration::from_secs(5), by).await?;
+) -> Result<SqlSession, RebuildError> {
+    let by = Instant::now() + CHECKPOINT_TIMEOUT;
+    let link = SqlSession::connect_remote(options, source, Duration::from_secs(5), by).await?;
     refuse_new_tablespaces(options, &link, by).await?;
     tokio::time::timeout_at(by, checkpoint::write(&link, programs.version))
         .await
@@ -184,7 +203,7 @@ async fn checkpoint_source(
 
 /// The canary's table, as WAL records name it. A table that was rewritten can have another file on each
 /// timeline, so it gets no name.
-async fn canary_file(source: Link) -> Option<String> {
+async fn canary_file(source: SqlSession) -> Option<String> {
     let sql = "SELECT concat_ws('/', d.dattablespace, d.oid, c.oid) AS file \
                FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace, pg_database d \
                WHERE n.nspname = 'regent' AND c.relname = 'canary' AND c.relfilenode = c.oid \
@@ -194,19 +213,19 @@ async fn canary_file(source: Link) -> Option<String> {
 }
 
 /// `pg_rewind` removes what its source lacks. Beside kept data, it gets a directory of its own.
-async fn run(pg: &Postgres, source: &Source) -> Result<(), RebuildError> {
-    let (dir, stem) = (&pg.options.data_dir, paths::cutover_stem(&pg.options.data_dir));
-    if stem == *dir || durable::names(durable::parent(&stem))?.is_empty() {
+async fn run(pg: &Postgres, source: &SourceServer) -> Result<(), RebuildError> {
+    let (dir, stem) = (&pg.options.data_dir, paths::cutover_base_path(&pg.options.data_dir));
+    if stem == *dir || durable::list_dir(durable::parent(&stem))?.is_empty() {
         return run_in(pg, source, dir).await;
     }
-    let inside = |options: &Options| options.data_dir.join(paths::INSIDE);
-    pg.change(move |o, p| {
+    let inside = |options: &PostgresOptions| options.data_dir.join(paths::CLONE_SUBDIR);
+    pg.modify_files(move |o, p| {
         layout::remove_tree(&inside(o))?;
-        swap::move_down(&o.data_dir, &inside(o), p.owner)
+        swap::move_into_subdir(&o.data_dir, &inside(o), p.owner)
     })
     .await?;
     let rewound = run_in(pg, source, &inside(&pg.options)).await;
-    pg.change(move |o, _| {
+    pg.modify_files(move |o, _| {
         swap::move_all(&inside(o), &o.data_dir, &[])?;
         layout::remove_tree(&inside(o))
     })
@@ -214,27 +233,27 @@ async fn run(pg: &Postgres, source: &Source) -> Result<(), RebuildError> {
     rewound
 }
 
-async fn run_in(pg: &Postgres, source: &Source, dir: &Path) -> Result<(), RebuildError> {
+async fn run_in(pg: &Postgres, source: &SourceServer, dir: &Path) -> Result<(), RebuildError> {
     let (options, programs) = (&pg.options, pg.programs());
     let server = format!(
-        "host={} port={} user={REWIND} dbname=postgres application_name=regent connect_timeout=5 \
+        "host={} port={} user={REWIND_ROLE} dbname=postgres application_name=regent connect_timeout=5 \
          options={}{}{}",
         quoting::conn_value(&source.host),
         source.port,
-        quoting::conn_value(&link::settings(programs.version)),
-        options.tls.as_ref().map(TlsFiles::words).unwrap_or_default(),
-        managed::addresses(&source.host),
+        quoting::conn_value(&link::session_options(programs.version)),
+        options.tls.as_ref().map(PostgresTlsFiles::conninfo_params).unwrap_or_default(),
+        managed::hostaddr_params(&source.host),
     );
     let server = format!("--source-server={server}");
     let args = ["--target-pgdata".as_ref(), dir.as_os_str(), OsStr::new(&server)];
     let env = [("PGPASSFILE", options.passfile.as_os_str())];
-    let turn = pg.turn().await;
-    let ended = programs.run_alone(turn, "pg_rewind", &args, &env, REWIND_LIMIT).await?;
+    let turn = pg.lock_data_dir().await;
+    let ended = programs.run_exclusive(turn, "pg_rewind", &args, &env, REWIND_TIMEOUT).await?;
     if ended.ok { Ok(()) } else { Err(ended.failure("pg_rewind").into()) }
 }
 
 /// Reports the count before the rewind changes a file, because an interrupted rewind cannot count again.
-fn announce(pg: &Postgres, lost: &LostTransactions, source: &Line) {
+fn report_discarded_commits(pg: &Postgres, lost: &LostTransactions, source: &TimelineHistory) {
     let timeline = successor_at(source, lost.from).unwrap_or(0);
     let kept_in = lost.kept_in.as_ref().map(|dir| dir.display().to_string()).unwrap_or_default();
     if lost.count > 0 {
@@ -244,7 +263,7 @@ fn announce(pg: &Postgres, lost: &LostTransactions, source: &Line) {
              then running pg_rewind"
         );
     }
-    let discarded = Discarded {
+    let discarded = DiscardedCommits {
         fork: lost.from,
         timeline,
         count: lost.count,
@@ -257,7 +276,7 @@ fn announce(pg: &Postgres, lost: &LostTransactions, source: &Line) {
 /// The whole of it.
 pub(crate) async fn rewind(
     pg: &Postgres,
-    source: &Source,
+    source: &SourceServer,
     timeline: u32,
     history: &str,
 ) -> Result<(GenerationId, LostTransactions), RebuildError> {
@@ -265,48 +284,49 @@ pub(crate) async fn rewind(
     if let Some(what) = marker::interrupted(options)? {
         return Err(DiskError::Quarantined(what).into());
     }
-    let parting = parting(options, programs, timeline, history).await?;
-    let Some(from) = parting.from else {
+    let divergence = find_divergence(options, programs, timeline, history).await?;
+    let Some(from) = divergence.fork_lsn else {
         return Err(RebuildError::CannotRewind(
             "this instance and the source have no timeline in common".to_owned(),
         ));
     };
-    if from < parting.end && parting.line.timeline == timeline {
+    if from < divergence.wal_end && divergence.history.timeline == timeline {
         // It would compare the numbers, find nothing to do, and leave files of two instances.
         let why =
             format!("this instance and the source each created their own timeline {timeline}");
         return Err(RebuildError::CannotRewind(why));
     }
-    if !parting.cluster.can_rewind {
+    if !divergence.cluster.can_rewind {
         let why = "wal_log_hints and data checksums are both off";
         return Err(RebuildError::CannotRewind(why.to_owned()));
     }
-    switch_wal::leave(options, source, Some(parting.end)).await?;
+    switch_wal::leave_fork_segment(options, source, Some(divergence.wal_end)).await?;
     let link = checkpoint_source(options, programs, source, timeline).await?;
     let canary = canary_file(link).await;
-    let segment_bytes = parting.cluster.segment_bytes;
-    let mut lost = waldump::commits(
+    let segment_bytes = divergence.cluster.segment_bytes;
+    let mut lost = waldump::count_commits(
         &options.data_dir,
         programs,
-        &parting.line,
-        (from, parting.end),
+        &divergence.history,
+        (from, divergence.wal_end),
         segment_bytes,
         canary.as_deref(),
     )
     .await?;
-    let must_change = from < parting.end && !parting.cluster.state.is_shut_down();
-    if from < parting.end {
-        let (kept_in, cut_short) = pg.change(move |o, p| keep(o, p, &parting, from)).await?;
+    let must_change = from < divergence.wal_end && !divergence.cluster.state.is_shut_down();
+    if from < divergence.wal_end {
+        let (kept_in, cut_short) =
+            pg.modify_files(move |o, p| save_orphaned_wal(o, p, &divergence, from)).await?;
         lost.kept_in = Some(kept_in);
         lost.cut_short |= cut_short;
-        announce(pg, &lost, &Line::parse(timeline, history));
+        report_discarded_commits(pg, &lost, &TimelineHistory::parse(timeline, history));
     }
-    host_files::keep_valid(pg).await?;
+    host_files::save_if_valid(pg).await?;
     // A clone leaves such files where they are.
-    let aside = pg.change(|o, p| owned::put_aside(o, p.owner)).await;
+    let aside = pg.modify_files(|o, p| owned::move_unrecognized_aside(o, p.owner)).await;
     let aside = aside.map_err(|error| RebuildError::CannotRewind(error.to_string()))?;
-    pg.change(|o, p| {
-        super::lock_files::clear_data(&o.data_dir)?;
+    pg.modify_files(|o, p| {
+        super::lock_files::remove_stale_pid_file(&o.data_dir)?;
         marker::begin(o, "rewind", p.owner)?;
         // A crashed directory is recovered by a server in single mode first, which refuses to be a
         // standby. The mark keeps the agent from starting it meanwhile, and on disk it is closed.
@@ -321,11 +341,14 @@ pub(crate) async fn rewind(
         let why = "this instance's WAL is on a different timeline than pg_control records";
         return Err(RebuildError::CannotRewind(why.to_owned()));
     }
-    pg.change(move |o, _| aside.iter().try_for_each(|dir| owned::take_back(o, dir))).await?;
-    host_files::put_back(options, programs, &options.data_dir).await?;
+    pg.modify_files(move |o, _| {
+        aside.iter().try_for_each(|dir| owned::restore_moved_files(o, dir))
+    })
+    .await?;
+    host_files::restore_saved(options, programs, &options.data_dir).await?;
     let generation = pg
-        .change(|o, p| {
-            let generation = close_copy(o, p)?;
+        .modify_files(|o, p| {
+            let generation = finalize_copy(o, p)?;
             marker::end(o)?;
             Ok(generation)
         })
@@ -334,13 +357,13 @@ pub(crate) async fn rewind(
 }
 
 /// After files of another instance were copied: closed, a standby, a new generation.
-pub(crate) fn close_copy(
-    options: &Options,
+pub(crate) fn finalize_copy(
+    options: &PostgresOptions,
     programs: &Programs,
 ) -> Result<GenerationId, DiskError> {
     durable::write(&options.data_dir.join("standby.signal"), "", programs.owner)?;
-    start::lay_closed(options, programs)?;
-    start::after(options)?;
-    standby_minimums::forget(&options.data_dir)?;
+    start::write_lockout_config(options, programs)?;
+    start::remove_start_options(options)?;
+    standby_minimums::remove_last_good(&options.data_dir)?;
     marker::new_generation(&options.data_dir, programs.owner)
 }

@@ -3,25 +3,25 @@
 use std::path::Path;
 
 use super::{adopt, initdb, pg_control, release};
-use crate::checks::Review;
+use crate::checks::ConfigReview;
 use crate::error::{DiskError, RebuildError};
 use crate::facts::GenerationId;
-use crate::orders::{RELAYED, Secret, Secrets, Upstream};
+use crate::orders::{RELAYED_PREFIX, Secret, Secrets, Upstream};
 use crate::postgres::auth::passfile;
-use crate::postgres::config::managed::{CONNINFO, Managed};
+use crate::postgres::config::managed::{ManagedSettings, PRIMARY_CONNINFO};
 use crate::postgres::config::review;
 use crate::postgres::instance::Postgres;
-use crate::postgres::{AdoptChoices, Running, Survey};
+use crate::postgres::{AdoptChoices, AdoptionReport, RunningServer};
 
 impl Postgres {
     /// Like [`Postgres::init`]. The directory counts as interrupted until it has these users too.
     ///
     /// # Errors
     /// When the directory is not empty, or a program fails.
-    pub async fn init_with(
+    pub async fn init_with_users(
         &self,
         secrets: &Secrets,
-        users: &initdb::FirstUsers,
+        users: &initdb::InitialUsers,
     ) -> Result<GenerationId, RebuildError> {
         initdb::init(&self.options, self.programs(), secrets, users).await
     }
@@ -32,7 +32,8 @@ impl Postgres {
     /// When `source` lacks one of them, or the disk refuses. The passfile then stays.
     pub async fn copy_passfile(&self, source: &Path) -> Result<Secrets, DiskError> {
         let source = source.to_owned();
-        self.disk(move |it, programs| passfile::copy(&source, &it.passfile, programs.owner)).await
+        self.run_file_io(move |it, programs| passfile::copy(&source, &it.passfile, programs.owner))
+            .await
     }
 
     /// Writes the passfile of a service that follows an outside primary: Regent's own passwords, and that of
@@ -46,9 +47,9 @@ impl Postgres {
         user: String,
         password: Secret,
     ) -> Result<(), DiskError> {
-        self.disk(move |options, programs| {
+        self.run_file_io(move |options, programs| {
             passfile::create(&options.passfile, &own, programs.owner)?;
-            passfile::set(&options.passfile, &user, &password, programs.owner)
+            passfile::set_password(&options.passfile, &user, &password, programs.owner)
         })
         .await
     }
@@ -58,7 +59,7 @@ impl Postgres {
     /// # Errors
     /// When it lacks one of Regent's roles, or cannot be read.
     pub async fn existing_secrets(&self) -> Result<Option<Secrets>, DiskError> {
-        self.disk(|options, _| passfile::existing(&options.passfile)).await
+        self.run_file_io(|options, _| passfile::read_if_present(&options.passfile)).await
     }
 
     /// Makes a role that may log in, and a database that it owns. Only while no server runs on the
@@ -87,8 +88,11 @@ impl Postgres {
     ///
     /// # Errors
     /// When what is there cannot be read.
-    pub async fn survey(&self, ask: &AdoptChoices) -> Result<Survey, DiskError> {
-        adopt::survey(&self.options, self.programs(), ask).await
+    pub async fn inspect_for_adoption(
+        &self,
+        choices: &AdoptChoices,
+    ) -> Result<AdoptionReport, DiskError> {
+        adopt::inspect_cluster(&self.options, self.programs(), choices).await
     }
 
     /// Makes Regent's roles in the server that runs, and writes a checkpoint, so that it stops fast.
@@ -97,10 +101,10 @@ impl Postgres {
     /// When the superuser cannot log in, or the server refuses.
     pub async fn adopt_running(
         &self,
-        survey: &Survey,
-        ask: &AdoptChoices,
+        report: &AdoptionReport,
+        choices: &AdoptChoices,
     ) -> Result<(), RebuildError> {
-        adopt::make_ready(&self.options, self.programs(), survey, ask).await
+        adopt::prepare_running_server(&self.options, self.programs(), report, choices).await
     }
 
     /// Makes a cluster that was stopped in order one of Regent's: roles, settings, access; closed on
@@ -108,9 +112,9 @@ impl Postgres {
     ///
     /// # Errors
     /// What speaks against it, or what failed.
-    pub async fn adopt(&self, ask: &AdoptChoices) -> Result<GenerationId, RebuildError> {
-        let _turn = self.turn().await;
-        adopt::adopt(&self.options, self.programs(), ask).await
+    pub async fn adopt(&self, choices: &AdoptChoices) -> Result<GenerationId, RebuildError> {
+        let _turn = self.lock_data_dir().await;
+        adopt::adopt(&self.options, self.programs(), choices).await
     }
 
     /// Points a stopped standby at `primary` if it has streamed from a relay (D20). Without an agent,
@@ -119,12 +123,12 @@ impl Postgres {
     /// # Errors
     /// When a file cannot be read or written.
     pub async fn leave_relay(&self, primary: Upstream) -> Result<(), DiskError> {
-        self.change(move |options, programs| {
-            let mut managed = Managed::load(&options.data_dir, programs.owner)?;
-            if !managed.get(CONNINFO).contains(RELAYED) {
+        self.modify_files(move |options, programs| {
+            let mut managed = ManagedSettings::load(&options.data_dir, programs.owner)?;
+            if !managed.get(PRIMARY_CONNINFO).contains(RELAYED_PREFIX) {
                 return Ok(());
             }
-            managed.upstream(&primary, options);
+            managed.set_upstream(&primary, options);
             managed.store()
         })
         .await
@@ -136,7 +140,7 @@ impl Postgres {
     /// # Errors
     /// When a server runs, or a file cannot be written.
     pub async fn release(&self) -> Result<(), RebuildError> {
-        let _turn = self.turn().await;
+        let _turn = self.lock_data_dir().await;
         release::release(&self.options, self.programs())?;
         Ok(release::raise_minimums(&self.options, self.programs()).await?)
     }
@@ -145,8 +149,8 @@ impl Postgres {
     ///
     /// # Errors
     /// When the server's programs cannot be asked.
-    pub async fn check_configuration(&self) -> Result<Review, DiskError> {
-        let mut review = review::look(self).await?;
+    pub async fn check_configuration(&self) -> Result<ConfigReview, DiskError> {
+        let mut review = review::run_full_review(self).await?;
         // Only a server that runs has values in force.
         let overridden = self.overridden().await.unwrap_or_default();
         review.ignored.extend(overridden.into_iter().map(|(_, sentence)| sentence));
@@ -157,7 +161,7 @@ impl Postgres {
     ///
     /// # Errors
     /// When its file cannot be read.
-    pub async fn running(&self) -> Result<Option<Running>, DiskError> {
-        self.disk(|options, _| pg_control::running(&options.data_dir)).await
+    pub async fn running(&self) -> Result<Option<RunningServer>, DiskError> {
+        self.run_file_io(|options, _| pg_control::running_server(&options.data_dir)).await
     }
 }

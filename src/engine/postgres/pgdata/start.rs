@@ -10,11 +10,11 @@ use crate::postgres::auth::borrowed;
 use crate::postgres::auth::pg_hba;
 use crate::postgres::basebackup::{layout, owned};
 use crate::postgres::config::bypass;
-use crate::postgres::config::managed::Managed;
+use crate::postgres::config::managed::ManagedSettings;
 use crate::postgres::connection::loopback;
 use crate::postgres::instance::Postgres;
-use crate::postgres::names::IN_USE;
-use crate::postgres::options::Options;
+use crate::postgres::names::ACTIVE_HBA_FILE;
+use crate::postgres::options::PostgresOptions;
 use crate::postgres::programs::Programs;
 use crate::postgres::site;
 use crate::postgres::wal::{interrupted_promotion, pg_wal, timeline_history, waldump};
@@ -22,22 +22,23 @@ use crate::postgres::wal::{interrupted_promotion, pg_wal, timeline_history, wald
 /// Prepares the directory and its WAL for a start.
 pub(crate) async fn prepare_all(pg: &Postgres, start: StartAs) -> Result<StartCommand, DiskError> {
     let is_standby = matches!(start, StartAs::Standby { .. });
-    pg.disk(|options, _| check_usable(options)).await?;
+    pg.run_file_io(|options, _| check_usable(options)).await?;
     let cluster = pg_control::read(&pg.options.data_dir, pg.programs()).await?;
     // D17: PostgreSQL would recover as after a crash, and then write on the timeline of another primary.
     if !is_standby && cluster.state.is_in_recovery() {
         return Err(DiskError::NotPromoted);
     }
-    let command = pg.change(move |options, programs| prepare(options, programs, &start)).await?;
-    lay_histories(pg, cluster, is_standby).await?;
+    let command =
+        pg.modify_files(move |options, programs| prepare(options, programs, &start)).await?;
+    write_history_files(pg, cluster, is_standby).await?;
     // PostgreSQL itself refuses a start beside a server of the same directory.
-    if pg_control::running(&pg.options.data_dir)?.is_none() {
-        loopback::check_free(&pg.options).await?;
+    if pg_control::running_server(&pg.options.data_dir)?.is_none() {
+        loopback::check_port_free(&pg.options).await?;
     }
     Ok(command)
 }
 
-fn check_usable(options: &Options) -> Result<(), DiskError> {
+fn check_usable(options: &PostgresOptions) -> Result<(), DiskError> {
     if let Some(what) = marker::interrupted(options)? {
         return Err(DiskError::Quarantined(what));
     }
@@ -49,7 +50,7 @@ fn check_usable(options: &Options) -> Result<(), DiskError> {
 
 /// Writes role, settings and access rules, synced, and yields the command.
 pub(crate) fn prepare(
-    options: &Options,
+    options: &PostgresOptions,
     programs: &Programs,
     start: &StartAs,
 ) -> Result<StartCommand, DiskError> {
@@ -58,42 +59,42 @@ pub(crate) fn prepare(
     let signal = dir.join("standby.signal");
     // D1: the agent takes a standby that is down and has no upstream on disk for detached. A server that runs
     // reads none of these files, and would go on acknowledging.
-    if let Some(running) = pg_control::running(dir)?.filter(|_| signal.exists()) {
+    if let Some(running) = pg_control::running_server(dir)?.filter(|_| signal.exists()) {
         return Err(DiskError::ForeignStandby(running.pid));
     }
-    lock_files::clear_all(options)?;
+    lock_files::remove_stale_locks(options)?;
     layout::remove_unfinished(dir)?;
-    layout::open_lost(dir, programs.owner);
-    owned::begin(options, programs.owner)?;
-    let mut managed = Managed::load(dir, programs.owner)?;
-    managed.base(options);
+    layout::fix_lost_and_found(dir, programs.owner);
+    owned::init_record(options, programs.owner)?;
+    let mut managed = ManagedSettings::load(dir, programs.owner)?;
+    managed.apply_base_settings(options);
     match start {
         StartAs::Standby { upstream } => {
             // The signal first: at no moment may this directory come up as a primary.
-            durable::write_if_other(&signal, "", programs.owner)?;
+            durable::write_if_changed(&signal, "", programs.owner)?;
             match upstream {
-                Some(upstream) => managed.upstream(upstream, options),
-                None => managed.no_upstream(options),
+                Some(upstream) => managed.set_upstream(upstream, options),
+                None => managed.clear_upstream(options),
             }
             managed.keep_delay(options);
-            managed.names_of_standby();
+            managed.reset_sync_standbys();
             managed.store()?;
         }
         StartAs::Primary { names } => {
-            managed.no_upstream(options);
-            managed.names(names);
+            managed.clear_upstream(options);
+            managed.set_sync_standbys(names);
             managed.store()?;
         }
     }
-    borrowed::admit(options, programs.owner)?;
-    pg_hba::put(options, None, programs.owner)?;
+    borrowed::admit_borrowed_superuser(options, programs.owner)?;
+    pg_hba::install(options, None, programs.owner)?;
     durable::remove(&dir.join("recovery.signal"))?;
     durable::remove(&dir.join(site::PASSFILE))?;
     if matches!(start, StartAs::Primary { .. }) {
         durable::remove(&signal)?;
     }
     // Options of an earlier start would let `pg_ctl restart` come up open.
-    after(options)?;
+    remove_start_options(options)?;
     Ok(command(options, programs))
 }
 
@@ -103,23 +104,30 @@ pub(crate) fn prepare(
 /// names a new timeline only after a restartpoint or a written page. Until then the server must find that
 /// timeline by its history file. Otherwise it ends its recovery at the old timeline's end, and a promotion
 /// would drop commits that it has acknowledged.
-async fn lay_histories(pg: &Postgres, cluster: Cluster, is_standby: bool) -> Result<(), DiskError> {
+async fn write_history_files(
+    pg: &Postgres,
+    cluster: Cluster,
+    is_standby: bool,
+) -> Result<(), DiskError> {
     let dir = &pg.options.data_dir;
     let known = cluster.known_timeline();
     if is_standby {
         let cluster = cluster.clone();
-        pg.change(move |options, _| interrupted_promotion::remove(&options.data_dir, &cluster))
-            .await?;
+        pg.modify_files(move |options, _| {
+            interrupted_promotion::remove_unused_timeline(&options.data_dir, &cluster)
+        })
+        .await?;
     }
-    let look = pg.disk(move |options, _| {
+    let timelines = pg.run_file_io(move |options, _| {
         let dir = &options.data_dir;
-        let newest = timeline_history::newest_made(dir, pg_wal::newest_timeline(dir, known)?)?;
-        Ok((newest, timeline_history::newest_made(dir, u32::MAX)?))
+        let newest =
+            timeline_history::newest_real_timeline(dir, pg_wal::newest_timeline(dir, known)?)?;
+        Ok((newest, timeline_history::newest_real_timeline(dir, u32::MAX)?))
     });
-    let (mut newest, highest) = if is_standby { look.await? } else { (known, known) };
+    let (mut newest, highest) = if is_standby { timelines.await? } else { (known, known) };
     // If the WAL cannot be read, each timeline counts.
     let own = match highest > known {
-        true => waldump::end(dir, pg.programs(), &cluster).await.ok(),
+        true => waldump::end_of_wal(dir, pg.programs(), &cluster).await.ok(),
         false => None,
     };
     // A timeline without a record holds nothing, and a server on it could follow no other.
@@ -129,44 +137,47 @@ async fn lay_histories(pg: &Postgres, cluster: Cluster, is_standby: bool) -> Res
         newest = newest.min(parent.timeline);
     }
     let timeline = newest.max(known);
-    pg.change(move |options, programs| {
+    pg.modify_files(move |options, programs| {
         if let Some((end, line)) = &own {
             timeline_history::remove_forks(&options.data_dir, line, *end)?;
         }
-        timeline_history::lay(&options.data_dir, timeline, programs.owner)
+        timeline_history::backfill_history_files(&options.data_dir, timeline, programs.owner)
     })
     .await
 }
 
 /// Writes closed settings into a directory whose files came from somewhere else. With them the
 /// server has no upstream, and no standby can acknowledge a commit.
-pub(crate) fn lay_closed(options: &Options, programs: &Programs) -> Result<(), DiskError> {
-    let mut managed = Managed::afresh(&options.data_dir, programs.owner);
-    managed.base(options);
-    managed.no_upstream(options);
-    managed.names_of_standby();
+pub(crate) fn write_lockout_config(
+    options: &PostgresOptions,
+    programs: &Programs,
+) -> Result<(), DiskError> {
+    let mut managed = ManagedSettings::empty(&options.data_dir, programs.owner);
+    managed.apply_base_settings(options);
+    managed.clear_upstream(options);
+    managed.reset_sync_standbys();
     managed.store()?;
-    pg_hba::put(options, None, programs.owner)
+    pg_hba::install(options, None, programs.owner)
 }
 
 /// Forgets how the server was started.
-pub(crate) fn after(options: &Options) -> Result<(), DiskError> {
+pub(crate) fn remove_start_options(options: &PostgresOptions) -> Result<(), DiskError> {
     durable::remove(&options.data_dir.join("postmaster.opts"))
 }
 
-pub(crate) fn command(options: &Options, programs: &Programs) -> StartCommand {
+pub(crate) fn command(options: &PostgresOptions, programs: &Programs) -> StartCommand {
     let (program, mut args) = match options.starter_changes_user {
         true => (programs.path("postgres"), Vec::new()),
-        false => programs.line("postgres"),
+        false => programs.command_line("postgres"),
     };
     args.extend([OsString::from("-D"), options.data_dir.clone().into()]);
     // PostgreSQL would wait for DNS, and then start without the address.
-    let addresses = |name: &String| match regent_names::known(name) {
+    let addresses = |name: &String| match regent_names::cached_addresses(name) {
         known if known.is_empty() || name == "localhost" => vec![name.clone()],
         known => known.iter().map(ToString::to_string).collect(),
     };
     let mut listen: Vec<_> = options.listen.iter().flat_map(addresses).collect();
-    if !listen.iter().any(|a| loopback::is_covered_by(a)) {
+    if !listen.iter().any(|a| loopback::includes_loopback(a)) {
         listen.push("127.0.0.1".to_owned());
     }
     let sockets = options.socket_dir.as_deref().map(|d| d.display().to_string());
@@ -175,9 +186,9 @@ pub(crate) fn command(options: &Options, programs: &Programs) -> StartCommand {
         ("unix_socket_directories", sockets.unwrap_or_default()),
         ("port", options.port.to_string()),
         ("restart_after_crash", "off".to_owned()),
-        ("hba_file", options.data_dir.join(IN_USE).display().to_string()),
+        ("hba_file", options.data_dir.join(ACTIVE_HBA_FILE).display().to_string()),
     ];
-    let emptied = bypass::emptied(&options.data_dir).map(|key| (key, String::new()));
+    let emptied = bypass::settings_to_clear(&options.data_dir).map(|key| (key, String::new()));
     for (key, value) in settings.into_iter().chain(emptied) {
         args.extend([OsString::from("-c"), format!("{key}={value}").into()]);
     }

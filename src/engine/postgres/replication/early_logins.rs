@@ -12,23 +12,23 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::identify_system;
-use super::protocol::Stream;
-use crate::orders::Source;
-use crate::postgres::options::Options;
+use super::protocol::ReplicationClient;
+use crate::orders::SourceServer;
+use crate::postgres::options::PostgresOptions;
 
 /// A fence that lasts longer waits for an operator, and one login makes no difference then.
-const KEPT: Duration = Duration::from_secs(5);
+const KEEP_OPEN_TIME: Duration = Duration::from_secs(5);
 /// An early session answers within this time, or is not used.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A standby that disconnects its readers ends each login that is under way.
-const AGAIN_AFTER: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Asks the task of a login for its session.
-type Handle = oneshot::Sender<oneshot::Sender<Stream>>;
+type ConnectionRequester = oneshot::Sender<oneshot::Sender<ReplicationClient>>;
 
 /// The logins of the open fence.
 #[derive(Default)]
-pub(crate) struct EarlyLogins(Mutex<Vec<(Source, Handle)>>);
+pub(crate) struct EarlyLogins(Mutex<Vec<(SourceServer, ConnectionRequester)>>);
 
 impl std::fmt::Debug for EarlyLogins {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -38,14 +38,23 @@ impl std::fmt::Debug for EarlyLogins {
 
 impl EarlyLogins {
     /// Ends the sessions with all servers but `wanted`. With `begins`, it logs in where it has not tried yet.
-    pub(crate) fn aim(&self, options: &Arc<Options>, wanted: &[Source], begins: bool) {
+    pub(crate) fn set_candidates(
+        &self,
+        options: &Arc<PostgresOptions>,
+        candidates: &[SourceServer],
+        begins: bool,
+    ) {
         let mut logins = self.0.lock();
-        logins
-            .retain(|(source, handle)| wanted.contains(source) && (begins || !handle.is_closed()));
-        for source in wanted.iter().filter(|_| begins) {
+        logins.retain(|(source, handle)| {
+            candidates.contains(source) && (begins || !handle.is_closed())
+        });
+        for source in candidates.iter().filter(|_| begins) {
             if !logins.iter().any(|(known, _)| known == source) {
                 let (handle, asked) = oneshot::channel();
-                let kept = timeout(2 * KEPT, keep(Arc::clone(options), source.clone(), asked));
+                let kept = timeout(
+                    2 * KEEP_OPEN_TIME,
+                    open_and_hold(Arc::clone(options), source.clone(), asked),
+                );
                 regent_tasks::spawn(async move { _ = kept.await });
                 logins.push((source.clone(), handle));
             }
@@ -53,7 +62,11 @@ impl EarlyLogins {
     }
 
     /// The early session with `source` if it still answers, or else a new one.
-    pub(crate) async fn take(&self, options: &Options, source: &Source) -> io::Result<Stream> {
+    pub(crate) async fn take(
+        &self,
+        options: &PostgresOptions,
+        source: &SourceServer,
+    ) -> io::Result<ReplicationClient> {
         let (give, given) = oneshot::channel();
         let early = self.0.lock().extract_if(.., |(known, _)| known == source).next();
         drop(early.map(|(_, handle)| handle.send(give)));
@@ -62,29 +75,29 @@ impl EarlyLogins {
             let mut stream = given.await.ok()?;
             identify_system::identify(&mut stream).await.ok().map(|_| stream)
         };
-        match timeout(ANSWERS_WITHIN, early).await {
+        match timeout(RESPONSE_TIMEOUT, early).await {
             Ok(Some(stream)) => Ok(stream),
-            Ok(None) | Err(_) => Stream::open(options, source).await,
+            Ok(None) | Err(_) => ReplicationClient::open(options, source).await,
         }
     }
 }
 
-async fn keep(
-    options: Arc<Options>,
-    source: Source,
-    asked: oneshot::Receiver<oneshot::Sender<Stream>>,
+async fn open_and_hold(
+    options: Arc<PostgresOptions>,
+    source: SourceServer,
+    asked: oneshot::Receiver<oneshot::Sender<ReplicationClient>>,
 ) {
-    let mut opened = Stream::open(&options, &source).await;
+    let mut opened = ReplicationClient::open(&options, &source).await;
     if opened.is_err() {
-        sleep(AGAIN_AFTER).await;
-        opened = Stream::open(&options, &source).await;
+        sleep(RETRY_DELAY).await;
+        opened = ReplicationClient::open(&options, &source).await;
     }
     let Ok(stream) = opened else { return };
-    let unused = match timeout(KEPT, asked).await {
+    let unused = match timeout(KEEP_OPEN_TIME, asked).await {
         Ok(Ok(give)) => give.send(stream).err(),
         _ => Some(stream),
     };
     if let Some(stream) = unused {
-        stream.leave().await;
+        stream.close().await;
     }
 }

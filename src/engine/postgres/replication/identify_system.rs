@@ -8,23 +8,23 @@ use regent_core::role::Lsn;
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::error::SqlState;
 
-use super::protocol::Stream;
+use super::protocol::ReplicationClient;
 use crate::error::SqlError;
-use crate::facts::{HistoryFile, SourceLine};
-use crate::orders::Source;
-use crate::postgres::connection::link::{Link, get};
-use crate::postgres::options::Options;
+use crate::facts::{HistoryFile, SourceTimeline};
+use crate::orders::SourceServer;
+use crate::postgres::connection::link::{SqlSession, get};
+use crate::postgres::options::PostgresOptions;
 
 /// What `source`, a primary, writes; the history of the first timeline is empty.
-pub(crate) async fn line(
-    options: &Options,
-    source: &Source,
+pub(crate) async fn fetch_source_history(
+    options: &PostgresOptions,
+    source: &SourceServer,
     within: Duration,
-) -> Result<SourceLine, SqlError> {
+) -> Result<SourceTimeline, SqlError> {
     let by = Instant::now() + within;
-    let link = match Link::reach(options, source, within, by).await {
+    let link = match SqlSession::connect_remote(options, source, within, by).await {
         Err(SqlError::Connect(error)) if error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) => {
-            let line = timeout_at(by, line_by_stream(options, source)).await;
+            let line = timeout_at(by, fetch_via_replication(options, source)).await;
             let line = line.map_err(|_| SqlError::TimedOut("read the source's timeline"))?;
             return line.map_err(|error| {
                 tracing::debug!(
@@ -64,57 +64,60 @@ pub(crate) async fn line(
         }
     };
     let history = HistoryFile { timeline, text };
-    Ok(SourceLine { system_identifier, history, oldest_segment })
+    Ok(SourceTimeline { system_identifier, history, oldest_segment })
 }
 
 /// The same, if the clients of the source have all its connections: perhaps they wait for the very
 /// standby that asks here. This way cannot tell how far back the source's WAL reaches. A stream
 /// that needs older WAL will say so.
-async fn line_by_stream(options: &Options, source: &Source) -> io::Result<SourceLine> {
-    let mut stream = Stream::open(options, source).await?;
+async fn fetch_via_replication(
+    options: &PostgresOptions,
+    source: &SourceServer,
+) -> io::Result<SourceTimeline> {
+    let mut stream = ReplicationClient::open(options, source).await?;
     if !is_primary(&mut stream).await? {
         return Err(io::Error::other("the server is not a primary yet"));
     }
-    let Identity { system_identifier, timeline, .. } = identify(&mut stream).await?;
+    let SystemIdentity { system_identifier, timeline, .. } = identify(&mut stream).await?;
     let history = HistoryFile { timeline, text: history(&mut stream, timeline).await? };
-    Ok(SourceLine { system_identifier, history, oldest_segment: String::new() })
+    Ok(SourceTimeline { system_identifier, history, oldest_segment: String::new() })
 }
 
 /// What a server says of itself on a stream.
-pub(crate) struct Identity {
+pub(crate) struct SystemIdentity {
     pub system_identifier: u64,
     pub timeline: u32,
     /// How far it could send WAL.
     pub end: Lsn,
 }
 
-fn unreadable() -> io::Error {
+fn parse_error() -> io::Error {
     io::Error::other("the server sent a response that cannot be parsed")
 }
 
-pub(crate) async fn is_primary(stream: &mut Stream) -> io::Result<bool> {
+pub(crate) async fn is_primary(stream: &mut ReplicationClient) -> io::Result<bool> {
     let read_only = stream.row("SHOW transaction_read_only").await?;
     Ok(read_only.first().is_some_and(|value| value == "off"))
 }
 
-pub(crate) async fn identify(stream: &mut Stream) -> io::Result<Identity> {
+pub(crate) async fn identify(stream: &mut ReplicationClient) -> io::Result<SystemIdentity> {
     let row = stream.row("IDENTIFY_SYSTEM").await?;
     let read = || {
         let [system, timeline, end, ..] = row.as_slice() else { return None };
-        Some(Identity {
+        Some(SystemIdentity {
             system_identifier: system.parse().ok()?,
             timeline: timeline.parse().ok()?,
             end: end.parse().ok()?,
         })
     };
-    read().ok_or_else(unreadable)
+    read().ok_or_else(parse_error)
 }
 
 /// The history of the first timeline is empty.
-pub(crate) async fn history(stream: &mut Stream, timeline: u32) -> io::Result<String> {
+pub(crate) async fn history(stream: &mut ReplicationClient, timeline: u32) -> io::Result<String> {
     if timeline <= 1 {
         return Ok(String::new());
     }
     let file = stream.row(&format!("TIMELINE_HISTORY {timeline}")).await?;
-    file.into_iter().nth(1).ok_or_else(unreadable)
+    file.into_iter().nth(1).ok_or_else(parse_error)
 }

@@ -20,94 +20,97 @@ use tokio::time::{Instant, sleep};
 use tokio_postgres::types::PgLsn;
 
 use crate::error::{ChangeError, DiskError, SqlError};
-use crate::orders::Source;
-use crate::postgres::connection::link::{For, Link, config, get};
+use crate::orders::SourceServer;
+use crate::postgres::connection::link::{SessionPurpose, SqlSession, config, get};
 use crate::postgres::connection::observe::lsn;
-use crate::postgres::instance::{Draft, Postgres};
-use crate::postgres::names::REPLICATION;
-use crate::postgres::options::Options;
+use crate::postgres::instance::{Postgres, TemporarySlot};
+use crate::postgres::names::REPLICATION_ROLE;
+use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::durable;
 
 /// The version for which Regent copies slots.
-const COPIED: u32 = 16;
+const SLOT_COPY_VERSION: u32 = 16;
 /// The primary is asked this often for a list of its transactions, until a standby can decode.
-const ASK_AGAIN: Duration = Duration::from_millis(500);
+const SNAPSHOT_REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A slot at the primary.
-struct Wanted {
+struct PrimarySlot {
     name: String,
     plugin: String,
     database: String,
-    confirmed: Lsn,
+    confirmed_lsn: Lsn,
 }
 
 /// A slot here.
-struct Here {
-    confirmed: Lsn,
+struct LocalSlot {
+    confirmed_lsn: Lsn,
     is_active: bool,
     is_lost: bool,
 }
 
-fn record(options: &Options) -> PathBuf {
+fn record_path(options: &PostgresOptions) -> PathBuf {
     options.state_dir.join("logical-slots")
 }
 
-fn recorded(options: &Options) -> Result<BTreeSet<String>, DiskError> {
-    let text = durable::read(&record(options))?.unwrap_or_default();
+fn recorded_copies(options: &PostgresOptions) -> Result<BTreeSet<String>, DiskError> {
+    let text = durable::read(&record_path(options))?.unwrap_or_default();
     Ok(text.lines().map(str::to_owned).collect())
 }
 
-async fn note(pg: &Postgres, copies: BTreeSet<String>) -> Result<(), DiskError> {
-    pg.change(move |options, programs| {
+async fn record_copies(pg: &Postgres, copies: BTreeSet<String>) -> Result<(), DiskError> {
+    pg.modify_files(move |options, programs| {
         durable::make_dir(&options.state_dir, programs.owner)?;
         let text: String = copies.iter().map(|name| format!("{name}\n")).collect();
-        durable::write_if_other(&record(options), &text, programs.owner)
+        durable::write_if_changed(&record_path(options), &text, programs.owner)
     })
     .await
 }
 
 /// The slots of the primary. Those that PostgreSQL makes for the first copy of a table last for moments. A
 /// copy of a slot cannot say that it decodes prepared transactions.
-async fn at_primary(there: &Link, by: Instant) -> Result<Vec<Wanted>, SqlError> {
+async fn primary_slots(primary: &SqlSession, by: Instant) -> Result<Vec<PrimarySlot>, SqlError> {
     let sql = "SELECT slot_name::text, plugin::text, database::text, confirmed_flush_lsn
       FROM pg_replication_slots
       WHERE slot_type = 'logical' AND NOT temporary AND NOT two_phase
         AND confirmed_flush_lsn IS NOT NULL AND wal_status IS DISTINCT FROM 'lost'
         AND slot_name !~ '^pg_[0-9]+_sync_'";
-    let rows = there.rows("read the logical slots", sql, by).await?;
+    let rows = primary.rows("read the logical slots", sql, by).await?;
     let read = |row| {
-        Ok(Wanted {
+        Ok(PrimarySlot {
             name: get(row, "slot_name")?,
             plugin: get(row, "plugin")?,
             database: get(row, "database")?,
-            confirmed: lsn(get::<PgLsn>(row, "confirmed_flush_lsn")?),
+            confirmed_lsn: lsn(get::<PgLsn>(row, "confirmed_flush_lsn")?),
         })
     };
     rows.iter().map(read).collect()
 }
 
-async fn here(link: &Link, by: Instant) -> Result<BTreeMap<String, Here>, SqlError> {
+async fn local_slots(
+    link: &SqlSession,
+    by: Instant,
+) -> Result<BTreeMap<String, LocalSlot>, SqlError> {
     let sql = "SELECT slot_name::text, coalesce(confirmed_flush_lsn, '0/0') AS confirmed, active,
         coalesce(wal_status = 'lost', false) OR coalesce(conflicting, false) AS is_lost
       FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary";
     let rows = link.rows("read the synchronized logical slots", sql, by).await?;
     let read = |row| {
-        let confirmed = lsn(get::<PgLsn>(row, "confirmed")?);
+        let confirmed_lsn = lsn(get::<PgLsn>(row, "confirmed")?);
         let (is_active, is_lost) = (get(row, "active")?, get(row, "is_lost")?);
-        Ok((get(row, "slot_name")?, Here { confirmed, is_active, is_lost }))
+        Ok((get(row, "slot_name")?, LocalSlot { confirmed_lsn, is_active, is_lost }))
     };
     rows.iter().map(read).collect()
 }
 
 /// A session with a database of this server: a logical slot belongs to one.
-async fn session(
-    options: &Options,
+async fn connect_to_database(
+    options: &PostgresOptions,
     database: &str,
     within: Duration,
     by: Instant,
-) -> Result<Link, SqlError> {
-    let mut config = config(options, REPLICATION, For::Commits)?;
-    let link = Link::connect(config.dbname(database), by).await?;
+) -> Result<SqlSession, SqlError> {
+    let mut config = config(options, REPLICATION_ROLE, SessionPurpose::Commits)?;
+    let link = SqlSession::connect(config.dbname(database), by).await?;
     // A server that still looks for a beginning does not notice that its client has gone.
     let sql = format!("SET statement_timeout = {}", within.as_millis());
     link.execute("set a session timeout", &sql).await?;
@@ -116,23 +119,23 @@ async fn session(
 
 /// On a standby of version 16: one step further with the copies of the primary's logical slots. Returns
 /// the slots that have no copy yet.
-pub(crate) async fn copy(
+pub(crate) async fn sync_slots(
     pg: &Postgres,
-    source: &Source,
+    source: &SourceServer,
     within: Duration,
 ) -> Result<Vec<String>, ChangeError> {
-    if pg.programs().version != COPIED || !pg.options.logical_wal {
+    if pg.programs().version != SLOT_COPY_VERSION || !pg.options.logical_wal {
         return Ok(Vec::new());
     }
     let by = Instant::now() + within;
-    let there = Link::reach(&pg.options, source, within, by).await?;
-    let wanted = at_primary(&there, by).await?;
+    let primary = SqlSession::connect_remote(&pg.options, source, within, by).await?;
+    let slots_to_copy = primary_slots(&primary, by).await?;
     let link = pg.slots.link(&pg.options, by).await?;
-    let mut copies = here(&link, by).await?;
-    let was = pg.disk(|options, _| recorded(options)).await?;
-    let names: BTreeSet<String> = wanted.iter().map(|slot| slot.name.clone()).collect();
+    let mut copies = local_slots(&link, by).await?;
+    let was = pg.run_file_io(|options, _| recorded_copies(options)).await?;
+    let names: BTreeSet<String> = slots_to_copy.iter().map(|slot| slot.name.clone()).collect();
     // Recorded before it is made, so that no copy is forgotten and keeps WAL for ever.
-    note(pg, was.union(&names).cloned().collect()).await?;
+    record_copies(pg, was.union(&names).cloned().collect()).await?;
     let mut gone = BTreeSet::new();
     for (name, copy) in &copies {
         let is_over = was.contains(name) && !names.contains(name);
@@ -148,32 +151,33 @@ pub(crate) async fn copy(
         }
     }
     copies.retain(|name, _| !gone.contains(name));
-    let mut drafts = pg.drafts.0.lock().await;
-    drafts.retain(|name, draft| names.contains(name) && !draft.link.is_closed());
+    let mut temporary_slots = pg.temporary_slots.0.lock().await;
+    temporary_slots.retain(|name, temporary| names.contains(name) && !temporary.link.is_closed());
     let mut missing = Vec::new();
-    for slot in wanted {
+    for slot in slots_to_copy {
         match copies.get(&slot.name) {
-            Some(copy) if copy.is_active || copy.confirmed >= slot.confirmed => {}
+            Some(copy) if copy.is_active || copy.confirmed_lsn >= slot.confirmed_lsn => {}
             Some(_) => {
-                let link = session(&pg.options, &slot.database, within, by).await?;
+                let link = connect_to_database(&pg.options, &slot.database, within, by).await?;
                 let sql = format!(
                     "SELECT end_lsn::text FROM pg_replication_slot_advance({}, '{}')",
                     escape_literal(&slot.name),
-                    slot.confirmed
+                    slot.confirmed_lsn
                 );
                 link.rows("advance a synchronized slot", &sql, by).await?;
             }
             None => {
-                if !drafts.contains_key(&slot.name) {
-                    let draft = begin(pg, &there, &slot, within, by).await?;
-                    drafts.insert(slot.name.clone(), draft);
+                if !temporary_slots.contains_key(&slot.name) {
+                    let temporary = create_temporary_slot(pg, &primary, &slot, within, by).await?;
+                    temporary_slots.insert(slot.name.clone(), temporary);
                 }
-                let is_ready = drafts.get(&slot.name).is_some_and(|it| slot.confirmed >= it.from);
-                match drafts.remove(&slot.name) {
-                    Some(draft) if is_ready => finish(&draft, &slot, by).await?,
-                    Some(draft) => {
+                let is_ready =
+                    temporary_slots.get(&slot.name).is_some_and(|it| slot.confirmed_lsn >= it.from);
+                match temporary_slots.remove(&slot.name) {
+                    Some(temporary) if is_ready => make_permanent(&temporary, &slot, by).await?,
+                    Some(temporary) => {
                         missing.push(slot.name.clone());
-                        drafts.insert(slot.name, draft);
+                        temporary_slots.insert(slot.name, temporary);
                     }
                     None => {}
                 }
@@ -181,19 +185,19 @@ pub(crate) async fn copy(
         }
     }
     // The names of slots that are gone at both places.
-    note(pg, names).await?;
+    record_copies(pg, names).await?;
     Ok(missing)
 }
 
 /// Finds a point from which this standby can decode.
-async fn begin(
+async fn create_temporary_slot(
     pg: &Postgres,
-    there: &Link,
-    slot: &Wanted,
+    primary: &SqlSession,
+    slot: &PrimarySlot,
     within: Duration,
     by: Instant,
-) -> Result<Draft, SqlError> {
-    let link = session(&pg.options, &slot.database, within, by).await?;
+) -> Result<TemporarySlot, SqlError> {
+    let link = connect_to_database(&pg.options, &slot.database, within, by).await?;
     let name = format!("regent_draft_{:016x}", rand::random::<u64>());
     let sql = format!(
         "SELECT lsn FROM pg_create_logical_replication_slot('{name}', {}, true, false)",
@@ -205,25 +209,29 @@ async fn begin(
         loop {
             tokio::select! {
                 row = &mut made => break lsn(get::<PgLsn>(&row?, "lsn")?),
-                () = sleep(ASK_AGAIN) => {
+                () = sleep(SNAPSHOT_REQUEST_INTERVAL) => {
                     // Without the right to ask, it comes by itself within 15 s.
                     let sql = "SELECT pg_log_standby_snapshot()::text";
-                    let _ = there.rows("ask for a list of transactions", sql, by).await;
+                    let _ = primary.rows("ask for a list of transactions", sql, by).await;
                 }
             }
         }
     };
-    Ok(Draft { link, name, from })
+    Ok(TemporarySlot { link, name, from })
 }
 
 /// The subscriber has everything before the draft begins: it becomes the copy.
-async fn finish(draft: &Draft, slot: &Wanted, by: Instant) -> Result<(), SqlError> {
+async fn make_permanent(
+    temporary: &TemporarySlot,
+    slot: &PrimarySlot,
+    by: Instant,
+) -> Result<(), SqlError> {
     let sql = format!(
         "SELECT lsn::text FROM pg_copy_logical_replication_slot('{}', {}, false)",
-        draft.name,
+        temporary.name,
         escape_literal(&slot.name)
     );
-    draft.link.rows("make a synchronized slot permanent", &sql, by).await?;
+    temporary.link.rows("make a synchronized slot permanent", &sql, by).await?;
     tracing::info!(slot = slot.name, "synchronized a logical slot to this standby");
     Ok(())
 }
@@ -232,22 +240,22 @@ async fn finish(draft: &Draft, slot: &Wanted, by: Instant) -> Result<(), SqlErro
 ///
 /// From version 17 on, PostgreSQL refuses to copy a slot to a standby that has one of this name already, as
 /// every former primary has. Such a slot is dropped if the primary has it, too.
-pub(crate) async fn cared_for(
+pub(crate) async fn synchronized_slots(
     pg: &Postgres,
-    source: &Source,
-    link: &Link,
+    source: &SourceServer,
+    link: &SqlSession,
     by: Instant,
 ) -> Result<BTreeSet<String>, ChangeError> {
-    if pg.programs().version < COPIED || !pg.options.logical_wal {
+    if pg.programs().version < SLOT_COPY_VERSION || !pg.options.logical_wal {
         return Ok(BTreeSet::new());
     }
-    if pg.programs().version == COPIED {
-        let mut cared = pg.disk(|options, _| recorded(options)).await?;
-        if here(link, by).await?.keys().any(|name| !cared.contains(name)) {
+    if pg.programs().version == SLOT_COPY_VERSION {
+        let mut cared = pg.run_file_io(|options, _| recorded_copies(options)).await?;
+        if local_slots(link, by).await?.keys().any(|name| !cared.contains(name)) {
             // The slots of a former primary become copies.
             let patience = by.saturating_duration_since(Instant::now());
-            let there = Link::reach(&pg.options, source, patience, by).await?;
-            cared.extend(at_primary(&there, by).await?.into_iter().map(|slot| slot.name));
+            let primary = SqlSession::connect_remote(&pg.options, source, patience, by).await?;
+            cared.extend(primary_slots(&primary, by).await?.into_iter().map(|slot| slot.name));
         }
         return Ok(cared);
     }
@@ -264,10 +272,10 @@ pub(crate) async fn cared_for(
     }
     if !former.is_empty() {
         let patience = by.saturating_duration_since(Instant::now());
-        let there = Link::reach(&pg.options, source, patience, by).await?;
+        let primary = SqlSession::connect_remote(&pg.options, source, patience, by).await?;
         let sql = "SELECT slot_name::text FROM pg_replication_slots
           WHERE slot_type = 'logical' AND failover AND NOT pg_is_in_recovery()";
-        let rows = there.rows("read the logical slots", sql, by).await?;
+        let rows = primary.rows("read the logical slots", sql, by).await?;
         let theirs: BTreeSet<String> =
             rows.iter().map(|row| get(row, "slot_name")).collect::<Result<_, _>>()?;
         for name in former.into_iter().filter(|name| theirs.contains(name)) {

@@ -2,9 +2,9 @@
 
 pub(super) mod canary;
 pub(crate) mod early_logins;
+pub(super) mod external_primary;
 pub(super) mod identify_system;
 pub(super) mod logical_slots;
-pub(super) mod outside;
 pub(super) mod protocol;
 mod relayed;
 pub(super) mod replay;

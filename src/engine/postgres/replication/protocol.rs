@@ -15,32 +15,32 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 
-use crate::orders::{Secret, Source};
+use crate::orders::{Secret, SourceServer};
 use crate::postgres::auth::passfile;
-use crate::postgres::auth::ssl::Secure;
-use crate::postgres::auth::unchecked::unchecked;
+use crate::postgres::auth::ssl::VerifyingConnector;
+use crate::postgres::auth::unchecked::unverified_connector;
 use crate::postgres::connection::link;
-use crate::postgres::names::REPLICATION;
-use crate::postgres::options::Options;
+use crate::postgres::names::REPLICATION_ROLE;
+use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::pg_control;
 
-const PROTOCOL: i32 = 3 << 16;
+const PROTOCOL_VERSION: i32 = 3 << 16;
 pub(crate) const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 /// Longer than any answer here; WAL comes in messages of 128 KiB.
-const LONGEST: usize = 1 << 20;
+const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
-trait Bytes: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
-impl<T: AsyncRead + AsyncWrite + Unpin + Send + Sync> Bytes for T {}
+trait DuplexIo: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send + Sync> DuplexIo for T {}
 
 /// One session.
-pub(crate) struct Stream(Box<dyn Bytes>);
+pub(crate) struct ReplicationClient(Box<dyn DuplexIo>);
 
-fn refused(what: &str) -> io::Error {
+fn protocol_error(what: &str) -> io::Error {
     io::Error::other(what.to_owned())
 }
 
 /// An error message: fields, each a letter and a text that ends with a zero.
-fn error(body: &[u8]) -> io::Error {
+fn parse_error_response(body: &[u8]) -> io::Error {
     let field = |letter| body.split(|byte| *byte == 0).find_map(|it| it.strip_prefix(&[letter]));
     let kind = match field(b'C') {
         Some(b"42710") => io::ErrorKind::AlreadyExists,
@@ -53,7 +53,7 @@ fn error(body: &[u8]) -> io::Error {
 }
 
 /// The columns of a row: how many, and of each its length and its text; a null has none.
-fn columns(body: &[u8]) -> Option<Vec<String>> {
+fn parse_data_row(body: &[u8]) -> Option<Vec<String>> {
     let (_, mut rest) = body.split_first_chunk::<2>()?;
     let mut columns = Vec::new();
     while let Some((length, after)) = rest.split_first_chunk::<4>() {
@@ -65,14 +65,14 @@ fn columns(body: &[u8]) -> Option<Vec<String>> {
     Some(columns)
 }
 
-impl Stream {
+impl ReplicationClient {
     /// Logs in at another instance. Where TLS is configured, that instance has to prove its
     /// identity.
-    pub(crate) async fn open(options: &Options, source: &Source) -> io::Result<Self> {
+    pub(crate) async fn open(options: &PostgresOptions, source: &SourceServer) -> io::Result<Self> {
         Self::open_on(Self::connect(source).await?, options, source).await
     }
 
-    pub(crate) async fn connect(source: &Source) -> io::Result<TcpStream> {
+    pub(crate) async fn connect(source: &SourceServer) -> io::Result<TcpStream> {
         let tcp = regent_names::connect(&format!("{}:{}", source.host, source.port)).await?;
         tcp.set_nodelay(true)?;
         Ok(tcp)
@@ -81,11 +81,11 @@ impl Stream {
     /// The same over an open connection. An outside primary gets its own login.
     pub(crate) async fn open_on(
         tcp: TcpStream,
-        options: &Options,
-        source: &Source,
+        options: &PostgresOptions,
+        source: &SourceServer,
     ) -> io::Result<Self> {
-        let outside = options.outside(&source.host, source.port);
-        let role = outside.as_ref().map_or(REPLICATION, |it| &it.user);
+        let outside = options.external_source_at(&source.host, source.port);
+        let role = outside.as_ref().map_or(REPLICATION_ROLE, |it| &it.user);
         let password = passfile::password(&options.passfile, role).map_err(io::Error::other)?;
         let words = ["replication", "true", "options", "-c default_transaction_read_only=off"];
         Self::log_in(tcp, options, source, (role, &password), &words).await
@@ -93,59 +93,59 @@ impl Stream {
 
     /// The same for one database: such a session takes SQL too, and the commands for logical slots.
     pub(crate) async fn open_database(
-        options: &Options,
-        source: &Source,
+        options: &PostgresOptions,
+        source: &SourceServer,
         login: (&str, &Secret),
         database: &str,
     ) -> io::Result<Self> {
         let version = pg_control::data_version(&options.data_dir).map_err(io::Error::other)?;
-        let settings = link::settings(version.unwrap_or(0));
+        let settings = link::session_options(version.unwrap_or(0));
         let words = ["replication", "database", "database", database, "options", &settings];
         Self::log_in(Self::connect(source).await?, options, source, login, &words).await
     }
 
     /// Begins TLS, where the options or the server want it. Returns whether the session has it.
-    async fn secure(
+    async fn negotiate_tls(
         mut tcp: TcpStream,
-        options: &Options,
-        source: &Source,
+        options: &PostgresOptions,
+        source: &SourceServer,
     ) -> io::Result<(Self, bool)> {
-        let outside = options.outside(&source.host, source.port);
+        let outside = options.external_source_at(&source.host, source.port);
         let ca =
             outside.as_ref().map_or(options.tls.as_ref().map(|it| &it.ca), |it| it.ca.as_ref());
         if ca.is_none() && outside.is_none() {
             return Ok((Self(Box::new(tcp)), false));
         }
         tcp.write_all(&SSL_REQUEST).await?;
-        let wire: Box<dyn Bytes> = match (tcp.read_u8().await?, ca) {
+        let wire: Box<dyn DuplexIo> = match (tcp.read_u8().await?, ca) {
             (b'S', Some(ca)) => {
-                let mut secure = Secure::trusting(ca).map_err(io::Error::other)?;
+                let mut secure = VerifyingConnector::trusting(ca).map_err(io::Error::other)?;
                 let shake =
                     MakeTlsConnect::<TcpStream>::make_tls_connect(&mut secure, &source.host)?;
                 Box::new(shake.connect(tcp).await?)
             }
             (b'S', None) => {
-                Box::new(unchecked()?.connect(tcp.peer_addr()?.ip().into(), tcp).await?)
+                Box::new(unverified_connector()?.connect(tcp.peer_addr()?.ip().into(), tcp).await?)
             }
             (b'N', None) => return Ok((Self(Box::new(tcp)), false)),
-            _ => return Err(refused("the server does not support TLS")),
+            _ => return Err(protocol_error("the server does not support TLS")),
         };
         Ok((Self(wire), true))
     }
 
     async fn log_in(
         tcp: TcpStream,
-        options: &Options,
-        source: &Source,
+        options: &PostgresOptions,
+        source: &SourceServer,
         (role, password): (&str, &Secret),
         words: &[&str],
     ) -> io::Result<Self> {
-        let (mut stream, has_tls) = Self::secure(tcp, options, source).await?;
-        let is_outside = options.outside(&source.host, source.port).is_some();
+        let (mut stream, has_tls) = Self::negotiate_tls(tcp, options, source).await?;
+        let is_outside = options.external_source_at(&source.host, source.port).is_some();
         let words = [&["user", role, "application_name", "regent"], words, &[""]].concat();
         let words: Vec<u8> = words.iter().flat_map(|word| word.bytes().chain([0])).collect();
         let length = i32::try_from(8 + words.len()).map_err(io::Error::other)?;
-        let head = [length.to_be_bytes(), PROTOCOL.to_be_bytes()].concat();
+        let head = [length.to_be_bytes(), PROTOCOL_VERSION.to_be_bytes()].concat();
         stream.0.write_all(&[head, words].concat()).await?;
         stream.authenticate((role, password.reveal()), is_outside, has_tls).await?;
         Ok(stream)
@@ -158,21 +158,21 @@ impl Stream {
     }
 
     /// Says goodbye: the server logs an error for each session that just ends.
-    pub(crate) async fn leave(mut self) {
+    pub(crate) async fn close(mut self) {
         // The session is over in either case.
         let _ = self.send(b'X', &[]).await;
     }
 
     /// The next message; an error of the server is one here.
-    async fn next(&mut self) -> io::Result<(u8, Vec<u8>)> {
+    async fn read_message(&mut self) -> io::Result<(u8, Vec<u8>)> {
         let tag = self.0.read_u8().await?;
         let length = usize::try_from(self.0.read_i32().await?).unwrap_or(0);
-        if !(4..=LONGEST).contains(&length) {
-            return Err(refused("the response is not in PostgreSQL's protocol"));
+        if !(4..=MAX_MESSAGE_BYTES).contains(&length) {
+            return Err(protocol_error("the response is not in PostgreSQL's protocol"));
         }
         let mut body = vec![0; length - 4];
         self.0.read_exact(&mut body).await?;
-        if tag == b'E' { Err(error(&body)) } else { Ok((tag, body)) }
+        if tag == b'E' { Err(parse_error_response(&body)) } else { Ok((tag, body)) }
     }
 
     /// Only an outside primary may ask for less than SCRAM.
@@ -184,7 +184,7 @@ impl Stream {
     ) -> io::Result<()> {
         let mut scram = ScramSha256::new(password.as_bytes(), ChannelBinding::unsupported());
         loop {
-            let (tag, body) = self.next().await?;
+            let (tag, body) = self.read_message().await?;
             let (kind, data) = body.split_at(body.len().min(4));
             match (tag, kind) {
                 (b'Z', _) => return Ok(()),
@@ -211,7 +211,7 @@ impl Stream {
                     self.send(b'p', &[password.as_bytes(), &[0]].concat()).await?;
                 }
                 (b'R', _) => {
-                    return Err(refused(
+                    return Err(protocol_error(
                         "the server requires an authentication method other than SCRAM",
                     ));
                 }
@@ -223,7 +223,7 @@ impl Stream {
     /// One command, to its end.
     pub(crate) async fn command(&mut self, text: &str) -> io::Result<()> {
         self.send(b'Q', &[text.as_bytes(), &[0]].concat()).await?;
-        while self.next().await?.0 != b'Z' {}
+        while self.read_message().await?.0 != b'Z' {}
         Ok(())
     }
 
@@ -232,8 +232,8 @@ impl Stream {
         self.send(b'Q', &[text.as_bytes(), &[0]].concat()).await?;
         let mut row = Vec::new();
         loop {
-            match self.next().await? {
-                (b'D', body) if row.is_empty() => row = columns(&body).unwrap_or_default(),
+            match self.read_message().await? {
+                (b'D', body) if row.is_empty() => row = parse_data_row(&body).unwrap_or_default(),
                 (b'Z', _) => return Ok(row),
                 _ => {}
             }
@@ -243,19 +243,19 @@ impl Stream {
     /// Begins a command, and returns at its first row. The session is of no further use.
     pub(crate) async fn until_first_row(&mut self, text: &str) -> io::Result<()> {
         self.send(b'Q', &[text.as_bytes(), &[0]].concat()).await?;
-        while self.next().await?.0 != b'D' {}
+        while self.read_message().await?.0 != b'D' {}
         Ok(())
     }
 
     /// Returns at the first WAL from `at` on, and confirms none. The session is of no further use.
-    pub(crate) async fn first_wal(&mut self, at: Lsn, timeline: u32) -> io::Result<()> {
+    pub(crate) async fn wait_for_first_wal(&mut self, at: Lsn, timeline: u32) -> io::Result<()> {
         self.send(
             b'Q',
             format!("START_REPLICATION PHYSICAL {at} TIMELINE {timeline}\0").as_bytes(),
         )
         .await?;
         loop {
-            let (tag, body) = self.next().await?;
+            let (tag, body) = self.read_message().await?;
             if matches!((tag, body.first()), (b'Z' | b'c', _) | (b'd', Some(b'w'))) {
                 return Ok(());
             }
@@ -263,14 +263,21 @@ impl Stream {
     }
 
     /// Makes a slot keep WAL from `at` on, which lies on `timeline`. An error if that WAL is gone.
-    pub(crate) async fn hold(&mut self, slot: &str, at: Lsn, timeline: u32) -> io::Result<()> {
+    pub(crate) async fn set_slot_position(
+        &mut self,
+        slot: &str,
+        at: Lsn,
+        timeline: u32,
+    ) -> io::Result<()> {
         let begin = format!("START_REPLICATION SLOT \"{slot}\" PHYSICAL {at} TIMELINE {timeline}");
         self.send(b'Q', &[begin.as_bytes(), &[0]].concat()).await?;
         loop {
-            match self.next().await?.0 {
+            match self.read_message().await?.0 {
                 b'W' => break,
                 // That timeline ends there: nothing is streamed, and nothing confirmed.
-                b'Z' => return Err(refused("the server has no WAL to stream from that LSN")),
+                b'Z' => {
+                    return Err(protocol_error("the server has no WAL to stream from that LSN"));
+                }
                 _ => {}
             }
         }
@@ -279,7 +286,7 @@ impl Stream {
         let status = [&b"r"[..], &position, &position, &position, &[0; 9]].concat();
         self.send(b'd', &status).await?;
         self.send(b'c', &[]).await?;
-        while self.next().await?.0 != b'Z' {}
+        while self.read_message().await?.0 != b'Z' {}
         Ok(())
     }
 }

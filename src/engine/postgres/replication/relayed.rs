@@ -9,18 +9,22 @@ use tokio::time::Instant;
 use tokio_postgres::types::PgLsn;
 
 use crate::error::SqlError;
-use crate::orders::Source;
-use crate::postgres::connection::link::{Link, get};
+use crate::orders::SourceServer;
+use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::instance::Postgres;
 use crate::postgres::names::slot_name;
 
-const WITHIN: Duration = Duration::from_secs(4);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Postgres {
     /// See [`crate::Slots::advance_slot`].
-    pub async fn advance_slot(&self, instance: &str, standby: &Source) -> Result<(), SqlError> {
-        let by = Instant::now() + WITHIN;
-        let there = Link::reach(&self.options, standby, WITHIN, by).await?;
+    pub async fn advance_slot(
+        &self,
+        instance: &str,
+        standby: &SourceServer,
+    ) -> Result<(), SqlError> {
+        let by = Instant::now() + QUERY_TIMEOUT;
+        let there = SqlSession::connect_remote(&self.options, standby, QUERY_TIMEOUT, by).await?;
         let sql = "SELECT pg_last_wal_receive_lsn() AS at";
         let row = there.row("read a standby's LSN", sql, by).await?;
         let Some(at) = get::<Option<PgLsn>>(&row, "at")? else { return Ok(()) };
@@ -55,7 +59,7 @@ impl Postgres {
             "SELECT count(*) > 0 AS has FROM pg_replication_slots
              WHERE slot_type = 'logical' AND NOT temporary AND {kept}"
         );
-        let by = Instant::now() + WITHIN;
+        let by = Instant::now() + QUERY_TIMEOUT;
         get(&self.monitor(by).await?.row("look for logical slots", &sql, by).await?, "has")
     }
 }

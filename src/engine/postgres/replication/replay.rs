@@ -12,30 +12,34 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::checks::Replay;
+use crate::checks::WalReplayState;
 use crate::error::SqlError;
 use crate::postgres::config::standby_minimums;
-use crate::postgres::connection::link::{Link, get};
+use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::instance::Postgres;
 
-const PAUSED: &str = "SELECT CASE WHEN pg_is_in_recovery()
+const PAUSED_SQL: &str = "SELECT CASE WHEN pg_is_in_recovery()
   THEN pg_get_wal_replay_pause_state() = 'paused' ELSE false END AS paused";
 /// Below version 14 only an operator pauses replay.
-const PAUSED_BELOW_14: &str = "SELECT CASE WHEN pg_is_in_recovery()
+const PAUSED_BELOW_14_SQL: &str = "SELECT CASE WHEN pg_is_in_recovery()
   THEN pg_is_wal_replay_paused() ELSE false END AS paused";
 
-pub(crate) async fn state(pg: &Postgres, link: &Link, by: Instant) -> Result<Replay, SqlError> {
+pub(crate) async fn state(
+    pg: &Postgres,
+    link: &SqlSession,
+    by: Instant,
+) -> Result<WalReplayState, SqlError> {
     let old = pg.programs().version < 14;
-    let sql = if old { PAUSED_BELOW_14 } else { PAUSED };
-    let row = link.row_again("ask whether replay is paused", sql, by).await?;
+    let sql = if old { PAUSED_BELOW_14_SQL } else { PAUSED_SQL };
+    let row = link.prepared_row("ask whether replay is paused", sql, by).await?;
     if !get::<bool>(&row, "paused")? {
-        return Ok(Replay::GoesOn);
+        return Ok(WalReplayState::GoesOn);
     }
     if old {
-        return Ok(Replay::Paused);
+        return Ok(WalReplayState::Paused);
     }
-    let low = standby_minimums::lacking(&pg.options, pg.programs(), link, by).await?;
-    Ok(if low.is_empty() { Replay::Paused } else { Replay::TooLow(low) })
+    let low = standby_minimums::too_low_settings(&pg.options, pg.programs(), link, by).await?;
+    Ok(if low.is_empty() { WalReplayState::Paused } else { WalReplayState::TooLow(low) })
 }
 
 impl Postgres {
@@ -48,7 +52,7 @@ impl Postgres {
     /// Whether this is such a standby, and its replay waits for the delay now.
     pub async fn waits_for_delay(&self, within: Duration) -> bool {
         let is_declared =
-            self.options.declared.now().parameters.contains_key("recovery_min_apply_delay");
+            self.options.declared.current().parameters.contains_key("recovery_min_apply_delay");
         if !is_declared || !self.options.shared.keeps_delay.load(Ordering::Relaxed) {
             return false;
         }
@@ -57,7 +61,7 @@ impl Postgres {
             Instant::now() + within,
         );
         let rows = async {
-            self.monitor(by).await?.rows_again("ask whether replay is delayed", sql, by).await
+            self.monitor(by).await?.prepared_rows("ask whether replay is delayed", sql, by).await
         };
         rows.await.is_ok_and(|rows| !rows.is_empty())
     }

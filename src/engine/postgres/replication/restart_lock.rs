@@ -10,46 +10,52 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::error::SqlError;
-use crate::orders::Source;
+use crate::orders::SourceServer;
 use crate::postgres::config::standby_minimums;
-use crate::postgres::connection::link::{Link, get};
-use crate::postgres::options::Options;
+use crate::postgres::connection::link::{SqlSession, get};
+use crate::postgres::options::PostgresOptions;
 use crate::postgres::programs::Programs;
 
 /// A primary that does not answer is not waited for.
-const REACH: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A standby can start with a lowered setting only after it has replayed the primary's start with it. A
 /// standby that needs longer for that restarts with the old value.
-const REPLAYS_WITHIN: Duration = Duration::from_secs(10);
-const AGAIN: Duration = Duration::from_millis(100);
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// No application's lock: "regent" in ASCII, and a number.
-const SQL: &str = "SELECT pg_try_advisory_lock(x'726567656e740001'::bigint) AS mine";
+const TRY_LOCK_SQL: &str = "SELECT pg_try_advisory_lock(x'726567656e740001'::bigint) AS mine";
 
 /// The right to restart, for as long as it is kept.
-pub struct Turn {
-    _session: Link,
+pub struct RestartLock {
+    _session: SqlSession,
 }
 
 /// Waits for it until `by`.
-pub(crate) async fn take(
-    options: &Options,
+pub(crate) async fn acquire(
+    options: &PostgresOptions,
     programs: &Programs,
-    source: &Source,
+    source: &SourceServer,
     by: Instant,
-) -> Result<Turn, SqlError> {
-    let link = Link::reach(options, source, REACH, by.min(Instant::now() + REACH)).await?;
-    let replayed_by = by.min(Instant::now() + REPLAYS_WITHIN);
+) -> Result<RestartLock, SqlError> {
+    let link = SqlSession::connect_remote(
+        options,
+        source,
+        CONNECT_TIMEOUT,
+        by.min(Instant::now() + CONNECT_TIMEOUT),
+    )
+    .await?;
+    let replayed_by = by.min(Instant::now() + REPLAY_TIMEOUT);
     while Instant::now() < replayed_by
-        && standby_minimums::are_outdated(options, programs, &link, by).await
+        && standby_minimums::are_minimums_outdated(options, programs, &link, by).await
     {
-        sleep(AGAIN).await;
+        sleep(RETRY_INTERVAL).await;
     }
     loop {
-        let row = link.row("wait for this standby's turn to restart", SQL, by).await?;
+        let row = link.row("wait for this standby's turn to restart", TRY_LOCK_SQL, by).await?;
         if get::<bool>(&row, "mine")? {
-            return Ok(Turn { _session: link });
+            return Ok(RestartLock { _session: link });
         }
-        let waited = timeout_at(by, sleep(AGAIN)).await;
+        let waited = timeout_at(by, sleep(RETRY_INTERVAL)).await;
         waited.map_err(|_| {
             SqlError::TimedOut("get this standby's turn to restart (another standby is restarting)")
         })?;

@@ -8,90 +8,98 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use regent_core::agent::slots::{Slot, changes};
+use regent_core::agent::slots::{SlotStatus, plan_slot_changes};
 use regent_core::role::Lsn;
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::PgLsn;
 
-use super::protocol::Stream;
+use super::protocol::ReplicationClient;
 use super::{identify_system, logical_slots};
 use crate::error::{ChangeError, DiskError, SqlError};
-use crate::orders::Source;
-use crate::postgres::connection::link::{Link, get};
+use crate::orders::SourceServer;
+use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::connection::observe::lsn;
 use crate::postgres::instance::Postgres;
-use crate::postgres::names::{PREFIX, slot_name};
-use crate::postgres::options::Options;
-use crate::postgres::pgdata::durable::{self, Owner};
-use crate::postgres::wal::timeline_history::Line;
+use crate::postgres::names::{SLOT_PREFIX, slot_name};
+use crate::postgres::options::PostgresOptions;
+use crate::postgres::pgdata::durable::{self, FileOwner};
+use crate::postgres::wal::timeline_history::TimelineHistory;
 
 /// PostgreSQL 19 keeps this slot for `retain_dead_tuples`. The name is reserved, so the slot cannot move.
-const OF_CONFLICTS: &str = "pg_conflict_detection";
+const CONFLICT_DETECTION_SLOT: &str = "pg_conflict_detection";
 
-fn record(options: &Options) -> PathBuf {
+fn record_path(options: &PostgresOptions) -> PathBuf {
     options.state_dir.join("slots")
 }
 
 /// The slots that Regent made here; `None`: there is no record.
-pub(super) fn recorded(options: &Options) -> Result<Option<BTreeSet<String>>, DiskError> {
-    let text = durable::read(&record(options))?;
+pub(super) fn recorded_slots(
+    options: &PostgresOptions,
+) -> Result<Option<BTreeSet<String>>, DiskError> {
+    let text = durable::read(&record_path(options))?;
     Ok(text.map(|text| text.lines().map(str::to_owned).collect()))
 }
 
 /// Writes the record. A slot is recorded before it is made, so that none is ever forgotten.
-pub(crate) fn note(
-    options: &Options,
+pub(crate) fn record_slots(
+    options: &PostgresOptions,
     made: &BTreeSet<String>,
-    owner: Owner,
+    owner: FileOwner,
 ) -> Result<(), DiskError> {
     durable::make_dir(&options.state_dir, owner)?;
     let text: String = made.iter().map(|name| format!("{name}\n")).collect();
-    durable::write_if_other(&record(options), &text, owner)
+    durable::write_if_changed(&record_path(options), &text, owner)
 }
 
 /// A slot, and from where on it keeps WAL.
-struct Seen {
-    slot: Slot,
-    from: Option<Lsn>,
+struct ObservedSlot {
+    slot: SlotStatus,
+    restart_lsn: Option<Lsn>,
 }
 
-const SLOTS: &str = "SELECT r.in_recovery, s.slot_name::text AS slot_name,
+const SLOTS_SQL: &str = "SELECT r.in_recovery, s.slot_name::text AS slot_name,
     s.slot_type = 'physical' AS is_physical, s.active,
     coalesce(s.wal_status = 'lost', false) AS is_lost, s.restart_lsn
   FROM (SELECT pg_is_in_recovery() AS in_recovery) r LEFT JOIN pg_replication_slots s ON true";
 
 /// The slots of this server, and whether it is a standby.
-async fn look_here(link: &Link, by: Instant) -> Result<(bool, Vec<Seen>), SqlError> {
-    read(link.rows_again("read the slots", SLOTS, by).await?)
+async fn read_local_slots(
+    link: &SqlSession,
+    by: Instant,
+) -> Result<(bool, Vec<ObservedSlot>), SqlError> {
+    parse_slots(link.prepared_rows("read the slots", SLOTS_SQL, by).await?)
 }
 
 /// The same of another server, in one round trip.
-async fn look(link: &Link, by: Instant) -> Result<(bool, Vec<Seen>), SqlError> {
-    read(link.rows("read the slots", SLOTS, by).await?)
+async fn read_remote_slots(
+    link: &SqlSession,
+    by: Instant,
+) -> Result<(bool, Vec<ObservedSlot>), SqlError> {
+    parse_slots(link.rows("read the slots", SLOTS_SQL, by).await?)
 }
 
-fn read(rows: Vec<tokio_postgres::Row>) -> Result<(bool, Vec<Seen>), SqlError> {
+fn parse_slots(rows: Vec<tokio_postgres::Row>) -> Result<(bool, Vec<ObservedSlot>), SqlError> {
     let (mut in_recovery, mut slots) = (false, Vec::new());
     for row in rows {
         in_recovery = get(&row, "in_recovery")?;
         let Some(name) = get::<Option<String>>(&row, "slot_name")? else { continue };
-        let from = get::<Option<PgLsn>>(&row, "restart_lsn")?.map(lsn);
-        let slot = Slot {
+        let restart_lsn = get::<Option<PgLsn>>(&row, "restart_lsn")?.map(lsn);
+        let slot = SlotStatus {
             name,
             is_physical: get(&row, "is_physical")?,
             is_active: get(&row, "active")?,
-            is_lost: get(&row, "is_lost")?,
-            holds_wal: from.is_some(),
+            is_invalidated: get(&row, "is_lost")?,
+            retains_wal: restart_lsn.is_some(),
         };
-        slots.push(Seen { slot, from });
+        slots.push(ObservedSlot { slot, restart_lsn });
     }
     Ok((in_recovery, slots))
 }
 
 /// Makes one change. It is no error if another process was faster, or uses the slot again.
-async fn change(
-    link: &Link,
+async fn change_slot(
+    link: &SqlSession,
     what: &'static str,
     sql: &str,
     by: Instant,
@@ -114,34 +122,35 @@ pub(crate) async fn ensure(
     instances: &[String],
     by: Instant,
 ) -> Result<(), ChangeError> {
-    let wanted: BTreeSet<_> = instances.iter().map(|instance| slot_name(instance)).collect();
+    let desired: BTreeSet<_> = instances.iter().map(|instance| slot_name(instance)).collect();
     let link = pg.slots.link(&pg.options, by).await?;
-    let (in_recovery, seen) = look_here(&link, by).await?;
+    let (in_recovery, seen) = read_local_slots(&link, by).await?;
     let slots: Vec<_> = seen.into_iter().map(|it| it.slot).collect();
-    let recorded = pg.disk(|options, _| recorded(options)).await?;
+    let recorded = pg.run_file_io(|options, _| recorded_slots(options)).await?;
     // An earlier release kept no record. It surely made those slots that are wanted now.
     let is_there = |name: &String| slots.iter().any(|slot| slot.is_physical && slot.name == *name);
-    let mut made = recorded.clone().unwrap_or_else(|| wanted.clone());
+    let mut made = recorded.clone().unwrap_or_else(|| desired.clone());
     made.retain(is_there);
-    let changes = changes(&wanted, &made, in_recovery, &slots);
-    made.extend(changes.make.iter().cloned());
+    let changes = plan_slot_changes(&desired, &made, in_recovery, &slots);
+    made.extend(changes.to_create.iter().cloned());
     if recorded.as_ref() != Some(&made) {
-        pg.change(move |options, programs| note(options, &made, programs.owner)).await?;
+        pg.modify_files(move |options, programs| record_slots(options, &made, programs.owner))
+            .await?;
     }
-    for name in &changes.drop {
+    for name in &changes.to_drop {
         tracing::info!(
             slot = name,
             "dropping a replication slot that is obsolete or unusable; Regent creates it again if \
              it is still needed"
         );
         let sql = format!("SELECT pg_drop_replication_slot('{name}')::text");
-        change(&link, "drop a slot", &sql, by).await?;
+        change_slot(&link, "drop a slot", &sql, by).await?;
     }
-    for name in &changes.make {
+    for name in &changes.to_create {
         let sql = format!("SELECT pg_create_physical_replication_slot('{name}')::text");
-        change(&link, "create a slot", &sql, by).await?;
+        change_slot(&link, "create a slot", &sql, by).await?;
     }
-    match changes.taken.first() {
+    match changes.name_conflicts.first() {
         None => Ok(()),
         Some(name) => {
             let why = format!(
@@ -154,19 +163,19 @@ pub(crate) async fn ensure(
 }
 
 /// Why the slot of the instance `me` at `source` is of no use to it; `None`: it is.
-pub(crate) async fn defect(
+pub(crate) async fn upstream_slot_problem(
     pg: &Postgres,
-    source: &Source,
+    source: &SourceServer,
     me: &str,
     by: Instant,
 ) -> Result<Option<String>, ChangeError> {
     let name = slot_name(me);
     let patience = by.saturating_duration_since(Instant::now());
-    let link = Link::reach(&pg.options, source, patience, by).await?;
-    let (_, slots) = look(&link, by).await?;
+    let link = SqlSession::connect_remote(&pg.options, source, patience, by).await?;
+    let (_, slots) = read_remote_slots(&link, by).await?;
     Ok(match slots.iter().find(|seen| seen.slot.name == name) {
         None => Some(format!("the upstream server has no replication slot {name}")),
-        Some(seen) if seen.slot.is_lost => {
+        Some(seen) if seen.slot.is_invalidated => {
             Some(format!("replication slot {name} on the upstream server is invalidated"))
         }
         Some(seen) if !seen.slot.is_physical => Some(format!(
@@ -177,7 +186,7 @@ pub(crate) async fn defect(
 }
 
 /// The timeline on which a position lies.
-fn timeline_of(line: &Line, at: Lsn) -> u32 {
+fn timeline_of(line: &TimelineHistory, at: Lsn) -> u32 {
     let older = line.ancestors.iter().find(|ancestor| at < ancestor.end);
     older.map_or(line.timeline, |ancestor| ancestor.timeline)
 }
@@ -189,38 +198,53 @@ fn timeline_of(line: &Line, at: Lsn) -> u32 {
 /// The clients of these slots come back to the primary, so no client would ever release the WAL
 /// that is kept here. A slot that the primary has at a later position stays here: perhaps no other
 /// instance has the WAL between the two positions.
-pub(crate) async fn hand_over(
+pub(crate) async fn move_to_primary(
     pg: &Postgres,
-    source: &Source,
+    source: &SourceServer,
     by: Instant,
 ) -> Result<Vec<String>, ChangeError> {
     let link = pg.slots.link(&pg.options, by).await?;
-    let (in_recovery, seen) = look_here(&link, by).await?;
+    let (in_recovery, seen) = read_local_slots(&link, by).await?;
     // Without a record it is not known yet which slots are Regent's.
-    let Some(made) = pg.disk(|options, _| recorded(options)).await? else { return Ok(Vec::new()) };
+    let Some(made) = pg.run_file_io(|options, _| recorded_slots(options)).await? else {
+        return Ok(Vec::new());
+    };
     let has_logical = in_recovery && seen.iter().any(|it| !it.slot.is_physical);
     let cared = match has_logical {
-        true => logical_slots::cared_for(pg, source, &link, by).await?,
+        true => logical_slots::synchronized_slots(pg, source, &link, by).await?,
         false => BTreeSet::new(),
     };
     let is_ours = |name: &String| made.contains(name) || cared.contains(name);
-    let is_foreign =
-        |it: &Seen| !is_ours(&it.slot.name) && !it.slot.is_active && it.slot.name != OF_CONFLICTS;
+    let is_foreign = |it: &ObservedSlot| {
+        !is_ours(&it.slot.name) && !it.slot.is_active && it.slot.name != CONFLICT_DETECTION_SLOT
+    };
     // An earlier release may have made a slot with such a name, for an instance that was taken out.
-    let may_move = |it: &Seen| it.slot.is_physical && !it.slot.name.starts_with(PREFIX);
+    let may_move =
+        |it: &ObservedSlot| it.slot.is_physical && !it.slot.name.starts_with(SLOT_PREFIX);
     let (physical, mut left): (Vec<_>, Vec<_>) = seen
         .into_iter()
-        .filter(|it| in_recovery && is_foreign(it) && !it.slot.is_lost && it.from.is_some())
+        .filter(|it| {
+            in_recovery && is_foreign(it) && !it.slot.is_invalidated && it.restart_lsn.is_some()
+        })
         .partition(may_move);
     if !physical.is_empty() {
         let patience = by.saturating_duration_since(Instant::now());
-        let now = identify_system::line(&pg.options, source, patience).await?.history;
-        let line = Line::parse(now.timeline, &now.text);
-        let there = Link::reach(&pg.options, source, patience, by).await?;
+        let now =
+            identify_system::fetch_source_history(&pg.options, source, patience).await?.history;
+        let line = TimelineHistory::parse(now.timeline, &now.text);
+        let primary = SqlSession::connect_remote(&pg.options, source, patience, by).await?;
         for slot in physical {
-            let Some(from) = slot.from else { continue };
+            let Some(from) = slot.restart_lsn else { continue };
             let name = &slot.slot.name;
-            if is_held(pg, source, &there, (name, from, timeline_of(&line, from)), by).await? {
+            if ensure_slot_on_primary(
+                pg,
+                source,
+                &primary,
+                (name, from, timeline_of(&line, from)),
+                by,
+            )
+            .await?
+            {
                 tracing::info!(
                     slot = name,
                     %from,
@@ -228,7 +252,7 @@ pub(crate) async fn hand_over(
                      slot of the same name"
                 );
                 let sql = format!("SELECT pg_drop_replication_slot('{name}')::text");
-                change(&link, "drop a slot", &sql, by).await?;
+                change_slot(&link, "drop a slot", &sql, by).await?;
             } else {
                 left.push(slot);
             }
@@ -238,27 +262,29 @@ pub(crate) async fn hand_over(
 }
 
 /// Whether `source` keeps WAL for a slot from this position on; it is made there if it is not there.
-async fn is_held(
+async fn ensure_slot_on_primary(
     pg: &Postgres,
-    source: &Source,
-    there: &Link,
+    source: &SourceServer,
+    primary: &SqlSession,
     (name, from, timeline): (&str, Lsn, u32),
     by: Instant,
 ) -> Result<bool, ChangeError> {
     let find = async || {
-        let (_, slots) = look(there, by).await?;
+        let (_, slots) = read_remote_slots(primary, by).await?;
         Ok::<_, ChangeError>(slots.into_iter().find(|it| it.slot.name == name))
     };
-    let keeps = |it: &Seen| {
-        it.slot.is_physical && !it.slot.is_lost && it.from.is_some_and(|there| there <= from)
+    let keeps = |it: &ObservedSlot| {
+        it.slot.is_physical
+            && !it.slot.is_invalidated
+            && it.restart_lsn.is_some_and(|primary| primary <= from)
     };
     if let Some(found) = find().await? {
         return Ok(keeps(&found));
     }
     let make = async {
-        let mut stream = Stream::open(&pg.options, source).await?;
+        let mut stream = ReplicationClient::open(&pg.options, source).await?;
         stream.command(&format!("CREATE_REPLICATION_SLOT \"{name}\" PHYSICAL")).await?;
-        stream.hold(name, from, timeline).await
+        stream.set_slot_position(name, from, timeline).await
     };
     let made = timeout_at(by, make)
         .await
@@ -275,7 +301,7 @@ async fn is_held(
         );
         // One at another position would hide that something is missing.
         let drop = async {
-            let mut stream = Stream::open(&pg.options, source).await?;
+            let mut stream = ReplicationClient::open(&pg.options, source).await?;
             stream.command(&format!("DROP_REPLICATION_SLOT \"{name}\"")).await
         };
         let _ = timeout_at(by, drop).await;
@@ -298,7 +324,7 @@ mod tests {
 
     #[test]
     fn a_position_lies_on_the_timeline_that_had_not_ended_there() {
-        let line = Line::parse(4, "1\t0/5000000\tx\n3\t0/7000000\tx\n");
+        let line = TimelineHistory::parse(4, "1\t0/5000000\tx\n3\t0/7000000\tx\n");
         for (at, timeline) in [(0x4ff_ffff, 1), (0x500_0000, 3), (0x700_0000, 4)] {
             assert_eq!(timeline_of(&line, Lsn(at)), timeline);
         }

@@ -35,29 +35,29 @@
 use regent_core::mutant::{Mutant, leaves_out};
 use tokio::time::{Instant, timeout_at};
 
-use super::canary::{CANARY, PROBE, PROBE_NAME};
+use super::canary::{CANARY_SQL, PROBE_NAME, PROBE_SQL};
 use crate::engine::ServerProcess;
 use crate::error::{ChangeError, CommitError, DiskError};
 use crate::orders::{self, SyncNames};
-use crate::postgres::config::managed::Managed;
+use crate::postgres::config::managed::ManagedSettings;
 use crate::postgres::config::reload;
-use crate::postgres::connection::link::{Link, get, pause};
+use crate::postgres::connection::link::{SqlSession, get, wait_for_next_poll};
 use crate::postgres::instance::Postgres;
-use crate::postgres::names::NAMES;
+use crate::postgres::names::SYNC_NAMES_SETTING;
 
 /// Walsenders that may still act under old names: those of priority above 0, and those older than
 /// the reload that have no answer yet, whose priority does not show.
-const UNSETTLED: &str = "SELECT pid, sync_priority FROM pg_stat_replication
+const STALE_SENDERS_SQL: &str = "SELECT pid, sync_priority FROM pg_stat_replication
   WHERE state <> 'backup' AND (sync_priority > 0 OR (flush_lsn IS NULL AND backend_start < ";
 
-const NUDGE: &str = "BEGIN; SET LOCAL synchronous_commit = local;
+const LOCAL_COMMIT_SQL: &str = "BEGIN; SET LOCAL synchronous_commit = local;
   UPDATE regent.canary SET n = n + 1 WHERE id = 3; COMMIT";
 
 /// Fails if the probe would wait for a lock. The two statements form a transaction, which `LOCK` requires.
-const PROBE_CAN_RUN: &str = "SELECT; LOCK TABLE regent.canary IN ROW EXCLUSIVE MODE NOWAIT";
+const PROBE_LOCK_CHECK_SQL: &str = "SELECT; LOCK TABLE regent.canary IN ROW EXCLUSIVE MODE NOWAIT";
 
 /// Writes the names, and returns when the postmaster has read them. Subscribers wait for the `coming` set.
-async fn put(
+async fn write_names(
     pg: &Postgres,
     (names, coming): (&SyncNames, &SyncNames),
     postmaster: &dyn ServerProcess,
@@ -65,39 +65,41 @@ async fn put(
 ) -> Result<(), ChangeError> {
     let text = orders::names_text(names);
     let (names, coming) = (names.clone(), coming.clone());
-    pg.change(move |options, programs| {
-        let mut managed = Managed::load(&options.data_dir, programs.owner)?;
-        managed.names(&names);
-        managed.hold_subscribers_for(&coming);
+    pg.modify_files(move |options, programs| {
+        let mut managed = ManagedSettings::load(&options.data_dir, programs.owner)?;
+        managed.set_sync_standbys(&names);
+        managed.set_synchronized_slots(&coming);
         managed.store()
     })
     .await?;
-    in_use(pg, &text, postmaster, by).await
+    ensure_loaded(pg, &text, postmaster, by).await
 }
 
 /// Has the postmaster read `names`, which are on disk. A session that shows them is no proof that it did.
 ///
 /// A standby that [`set`] told before is not told again: each process of the server would read all files once
 /// more, in the middle of a promotion.
-pub(crate) async fn in_use(
+pub(crate) async fn ensure_loaded(
     pg: &Postgres,
     names: &str,
     postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<(), ChangeError> {
-    let told = match pg.told_names.lock().await.take() {
-        Some(told) if reload::is_newest(pg, &told).await? => told,
-        _ => reload::tell(pg, postmaster).await?,
+    let reload_request = match pg.unverified_names_reload.lock().await.take() {
+        Some(reload_request) if reload::are_files_unchanged(pg, &reload_request).await? => {
+            reload_request
+        }
+        _ => reload::request_reload(pg, postmaster).await?,
     };
-    reload::has_read(pg, postmaster, told, (NAMES, names), by).await
+    reload::wait_for_reload(pg, postmaster, reload_request, (SYNC_NAMES_SETTING, names), by).await
 }
 
-async fn now(link: &Link, by: Instant) -> Result<String, ChangeError> {
+async fn server_time(link: &SqlSession, by: Instant) -> Result<String, ChangeError> {
     let row = link.row("read the time", "SELECT clock_timestamp()::text AS now", by).await?;
     Ok(get(&row, "now")?)
 }
 
-async fn probe_waits(link: &Link, by: Instant) -> Result<bool, ChangeError> {
+async fn is_probe_waiting(link: &SqlSession, by: Instant) -> Result<bool, ChangeError> {
     let sql = format!(
         "SELECT count(*) AS waiting FROM pg_stat_activity WHERE wait_event = 'SyncRep'
          AND usename = 'regent_agent' AND application_name = '{PROBE_NAME}'"
@@ -106,25 +108,25 @@ async fn probe_waits(link: &Link, by: Instant) -> Result<bool, ChangeError> {
 }
 
 /// Returns when no walsender holds the old names and a commit is seen waiting.
-async fn block(
+async fn block_commits(
     pg: &Postgres,
-    link: &Link,
+    link: &SqlSession,
     coming: &SyncNames,
     postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<(), ChangeError> {
-    put(pg, (&SyncNames::Blocked, coming), postmaster, by).await?;
+    write_names(pg, (&SyncNames::Blocked, coming), postmaster, by).await?;
     // What is forked from here on has read the new names.
-    let reloaded = now(link, by).await?;
-    let unsettled = format!("{UNSETTLED}'{reloaded}'))");
+    let reloaded = server_time(link, by).await?;
+    let unsettled = format!("{STALE_SENDERS_SQL}'{reloaded}'))");
     let patience = Instant::now() + by.saturating_duration_since(Instant::now()) / 2;
     let mut ended = false;
     loop {
         if !pg.probe.is_running().await {
-            pg.probe.begin(&pg.options, PROBE, by).await?;
+            pg.probe.begin(&pg.options, PROBE_SQL, by).await?;
         }
         let old = link.rows("check the WAL senders", &unsettled, by).await?;
-        if old.is_empty() && probe_waits(link, by).await? {
+        if old.is_empty() && is_probe_waiting(link, by).await? {
             return Ok(());
         }
         if !old.is_empty() && !ended && Instant::now() > patience {
@@ -135,23 +137,30 @@ async fn block(
             }
             ended = true;
         }
-        pause(by, "all WAL senders to apply the new synchronous_standby_names").await?;
+        wait_for_next_poll(by, "all WAL senders to apply the new synchronous_standby_names")
+            .await?;
     }
 }
 
 /// Writes some WAL, which makes each standby answer.
-pub(crate) async fn nudge(link: &Link, by: Instant) -> Result<(), ChangeError> {
-    let done = timeout_at(by, link.execute("write WAL to make the standbys reply", NUDGE)).await;
+pub(crate) async fn prompt_standby_replies(
+    link: &SqlSession,
+    by: Instant,
+) -> Result<(), ChangeError> {
+    let done =
+        timeout_at(by, link.execute("write WAL to make the standbys reply", LOCAL_COMMIT_SQL))
+            .await;
     Ok(done.map_err(|_| ChangeError::TimedOut("a local commit to complete"))??)
 }
 
 /// Waits until the probe has returned. A walsender that has read new names releases no commit
 /// before the next answer of its standby. An idle standby answers once a second, so small commits
 /// make it answer.
-async fn released(pg: &Postgres, link: &Link, by: Instant) -> Result<(), ChangeError> {
+async fn wait_for_probe(pg: &Postgres, link: &SqlSession, by: Instant) -> Result<(), ChangeError> {
     while pg.probe.is_running().await {
-        nudge(link, by).await?;
-        pause(by, "a test commit to complete with the new synchronous_standby_names").await?;
+        prompt_standby_replies(link, by).await?;
+        wait_for_next_poll(by, "a test commit to complete with the new synchronous_standby_names")
+            .await?;
     }
     match pg.probe.wait(by).await {
         // The probe's session was ended from outside. The canary is the proof anyway.
@@ -184,38 +193,40 @@ pub(crate) async fn set(
         // releases no commit.
         // Until the promotion syncs the file (`standby::promote`), nothing relies on it.
         let names = names.clone();
-        pg.change(move |options, programs| {
-            let mut managed = Managed::load(&options.data_dir, programs.owner)?;
-            managed.names(&names);
-            managed.store_whole()
+        pg.modify_files(move |options, programs| {
+            let mut managed = ManagedSettings::load(&options.data_dir, programs.owner)?;
+            managed.set_sync_standbys(&names);
+            managed.store_atomically()
         })
         .await?;
-        *pg.told_names.lock().await = Some(reload::tell(pg, postmaster).await?);
+        *pg.unverified_names_reload.lock().await =
+            Some(reload::request_reload(pg, postmaster).await?);
         return Ok(());
     }
     // From here on commits of clients wait, and connections may run out. So the sessions that are
     // needed are opened first.
-    for lane in [&pg.probe, &pg.canary] {
-        lane.open(&pg.options, by).await?;
+    for session in [&pg.probe, &pg.canary] {
+        session.open(&pg.options, by).await?;
     }
     // Without the probe the change cannot finish, and all commits would wait for as long as the lock is held.
     // A block must not wait for anything (H7).
     if matches!(names, SyncNames::Any { .. }) {
         let checked =
-            timeout_at(by, link.execute("lock the table for test commits", PROBE_CAN_RUN)).await;
+            timeout_at(by, link.execute("lock the table for test commits", PROBE_LOCK_CHECK_SQL))
+                .await;
         checked.map_err(|_| ChangeError::TimedOut("a lock on the table for test commits"))??;
     }
     let passes = leaves_out(Mutant::NamesThroughNobody) && *names != SyncNames::Blocked;
     if *names != SyncNames::Unprotected && !passes {
-        block(pg, &link, names, postmaster, by).await?;
+        block_commits(pg, &link, names, postmaster, by).await?;
     }
     if *names == SyncNames::Blocked {
         return Ok(());
     }
-    put(pg, (names, names), postmaster, by).await?;
+    write_names(pg, (names, names), postmaster, by).await?;
     if *names != SyncNames::Unprotected {
-        released(pg, &link, by).await?;
+        wait_for_probe(pg, &link, by).await?;
     }
-    pg.canary.run(&pg.options, CANARY, by).await?;
+    pg.canary.run(&pg.options, CANARY_SQL, by).await?;
     Ok(())
 }

@@ -13,15 +13,15 @@ use regent_core::role::Lsn;
 use tokio::time::{Instant, timeout_at};
 
 use super::identify_system;
-use super::protocol::Stream;
-use super::standby::{self, is_to};
+use super::protocol::ReplicationClient;
+use super::standby::{self, points_to_upstream};
 use crate::engine::ServerProcess;
 use crate::error::{ChangeError, SqlError};
-use crate::orders::{Source, Upstream};
-use crate::postgres::config::managed::{self, Managed};
+use crate::orders::{SourceServer, Upstream};
+use crate::postgres::config::managed::{self, ManagedSettings};
 use crate::postgres::instance::Postgres;
 use crate::postgres::pgdata::pg_control;
-use crate::postgres::wal::timeline_history::{self, Line};
+use crate::postgres::wal::timeline_history::{self, TimelineHistory};
 use crate::postgres::wal::{pg_wal, waldump};
 
 /// Whether `upstream` has all WAL of this running standby. A stream from another instance ends first.
@@ -31,17 +31,18 @@ pub(crate) async fn may_follow(
     postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<bool, ChangeError> {
-    let load = pg.disk(|options, programs| Managed::load(&options.data_dir, programs.owner));
-    let on_disk = load.await?.get(managed::CONNINFO).to_owned();
-    if is_to(&on_disk, upstream, pg) {
+    let load = pg
+        .run_file_io(|options, programs| ManagedSettings::load(&options.data_dir, programs.owner));
+    let on_disk = load.await?.get(managed::PRIMARY_CONNINFO).to_owned();
+    if points_to_upstream(&on_disk, upstream, pg) {
         return Ok(true);
     }
-    let source = Source { host: upstream.host.clone(), port: upstream.port };
+    let source = SourceServer { host: upstream.host.clone(), port: upstream.port };
     let open = async {
         let opened = timeout_at(by, pg.early_logins.take(&pg.options, &source)).await;
         opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     };
-    let ended = standby::end_of_stream(pg, !on_disk.is_empty(), postmaster, by);
+    let ended = standby::stop_and_read_lsn(pg, !on_disk.is_empty(), postmaster, by);
     let (stream, received) = tokio::join!(open, ended);
     let (received, stream) = (received?, stream.map_err(ChangeError::Upstream)?);
     let compared = timeout_at(by, compare(pg, stream, received)).await;
@@ -51,21 +52,22 @@ pub(crate) async fn may_follow(
 
 async fn compare(
     pg: &Postgres,
-    mut stream: Stream,
+    mut stream: ReplicationClient,
     received: Option<Lsn>,
 ) -> Result<bool, ChangeError> {
     let theirs = identify_system::identify(&mut stream).await.map_err(ChangeError::Upstream)?;
-    let own = pg
-        .disk(|o, _| timeline_history::line(&o.data_dir, pg_wal::newest_timeline(&o.data_dir, 1)?));
+    let own = pg.run_file_io(|o, _| {
+        timeline_history::read_history(&o.data_dir, pg_wal::newest_timeline(&o.data_dir, 1)?)
+    });
     let own = own.await?;
     // An absent copy may have followed its source to the number that a takeover has chosen.
     let line = if theirs.timeline == own.timeline && pg.options.borrowed().is_none() {
         own.clone()
     } else {
         let text = identify_system::history(&mut stream, theirs.timeline).await;
-        Line::parse(theirs.timeline, &text.map_err(ChangeError::Upstream)?)
+        TimelineHistory::parse(theirs.timeline, &text.map_err(ChangeError::Upstream)?)
     };
-    let has = |end: Lsn| end <= theirs.end && own.parts_from(end, &line) == Some(end);
+    let has = |end: Lsn| end <= theirs.end && own.last_common_lsn(end, &line) == Some(end);
     if received.is_some_and(has) {
         return Ok(true);
     }
@@ -74,7 +76,7 @@ async fn compare(
     let cluster = pg_control::read(dir, pg.programs()).await?;
     // PostgreSQL refuses another cluster by itself, and says so.
     if cluster.system_identifier != theirs.system_identifier
-        || has(waldump::end(dir, pg.programs(), &cluster).await?.0)
+        || has(waldump::end_of_wal(dir, pg.programs(), &cluster).await?.0)
     {
         return Ok(true);
     }

@@ -3,12 +3,12 @@
 use tokio::time::Instant;
 
 use crate::error::SqlError;
-use crate::facts::Cause;
-use crate::postgres::connection::link::{Link, get};
+use crate::facts::CommitWaitCause;
+use crate::postgres::connection::link::{SqlSession, get};
 
 /// The canary's session, and the holders of the lock that it waits for. A prepared transaction has
 /// no process: the server numbers its holder 0.
-const WAITS: &str = "SELECT coalesce(a.wait_event_type, '') AS kind, coalesce(a.wait_event, '') AS event,
+const WAIT_EVENT_SQL: &str = "SELECT coalesce(a.wait_event_type, '') AS kind, coalesce(a.wait_event, '') AS event,
   CASE WHEN a.wait_event_type = 'Lock' THEN concat_ws(', ',
     (SELECT string_agg(format('process %s (%s, %s)', b.pid, coalesce(b.usename::text, b.backend_type),
          coalesce(nullif(b.application_name, ''), 'without a name')), ', ')
@@ -23,29 +23,32 @@ const WAITS: &str = "SELECT coalesce(a.wait_event_type, '') AS kind, coalesce(a.
 
 /// Locks inside the server that are held while WAL is written and synced. Older versions end the names
 /// with `Lock`.
-const OF_WAL: [&str; 2] = ["WALWrite", "ControlFile"];
+const WAL_LWLOCKS: [&str; 2] = ["WALWrite", "ControlFile"];
 
 /// Asks once; `None`: no such session waits.
-pub(crate) async fn ask(link: &Link, by: Instant) -> Result<Option<Cause>, SqlError> {
-    let rows = link.rows_again("check the agent's test commit", WAITS, by).await?;
+pub(crate) async fn canary_wait_cause(
+    link: &SqlSession,
+    by: Instant,
+) -> Result<Option<CommitWaitCause>, SqlError> {
+    let rows = link.prepared_rows("check the agent's test commit", WAIT_EVENT_SQL, by).await?;
     let Some(row) = rows.first() else { return Ok(None) };
     let holder: Option<String> = get(row, "holder")?;
-    Ok(Some(cause(&get::<String>(row, "kind")?, &get::<String>(row, "event")?, holder)))
+    Ok(Some(classify_wait(&get::<String>(row, "kind")?, &get::<String>(row, "event")?, holder)))
 }
 
-fn cause(kind: &str, event: &str, holder: Option<String>) -> Cause {
+fn classify_wait(kind: &str, event: &str, holder: Option<String>) -> CommitWaitCause {
     match kind {
-        "IO" => Cause::Disk(event.to_owned()),
-        "LWLock" if OF_WAL.contains(&event.trim_end_matches("Lock")) => {
-            Cause::Disk(event.to_owned())
+        "IO" => CommitWaitCause::Disk(event.to_owned()),
+        "LWLock" if WAL_LWLOCKS.contains(&event.trim_end_matches("Lock")) => {
+            CommitWaitCause::Disk(event.to_owned())
         }
         "Lock" => {
             let holder = holder.filter(|holder| !holder.is_empty());
-            Cause::Lock(holder.unwrap_or_else(|| "a process that has exited".to_owned()))
+            CommitWaitCause::Lock(holder.unwrap_or_else(|| "a process that has exited".to_owned()))
         }
-        _ if event == "SyncRep" => Cause::Standbys,
-        "" => Cause::Other("nothing (it is running)".to_owned()),
-        kind => Cause::Other(format!("{kind}: {event}")),
+        _ if event == "SyncRep" => CommitWaitCause::Standbys,
+        "" => CommitWaitCause::Other("nothing (it is running)".to_owned()),
+        kind => CommitWaitCause::Other(format!("{kind}: {event}")),
     }
 }
 
@@ -55,20 +58,24 @@ mod tests {
 
     #[test]
     fn each_wait_event_is_one_cause() {
-        let disk = |event: &str| Cause::Disk(event.to_owned());
-        let other = |event: &str| Cause::Other(event.to_owned());
+        let disk = |event: &str| CommitWaitCause::Disk(event.to_owned());
+        let other = |event: &str| CommitWaitCause::Other(event.to_owned());
         for (kind, event, want) in [
             ("IO", "WALSync", disk("WALSync")),
             ("IO", "DataFileExtend", disk("DataFileExtend")),
             ("LWLock", "WALWrite", disk("WALWrite")),
             ("LWLock", "WALWriteLock", disk("WALWriteLock")),
             ("LWLock", "BufferContent", other("LWLock: BufferContent")),
-            ("IPC", "SyncRep", Cause::Standbys),
-            ("Lock", "tuple", Cause::Lock("process 7".to_owned())),
+            ("IPC", "SyncRep", CommitWaitCause::Standbys),
+            ("Lock", "tuple", CommitWaitCause::Lock("process 7".to_owned())),
             ("Timeout", "PgSleep", other("Timeout: PgSleep")),
             ("", "", other("nothing (it is running)")),
         ] {
-            assert_eq!(cause(kind, event, Some("process 7".to_owned())), want, "{kind} {event}");
+            assert_eq!(
+                classify_wait(kind, event, Some("process 7".to_owned())),
+                want,
+                "{kind} {event}"
+            );
         }
     }
 }

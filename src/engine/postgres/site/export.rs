@@ -9,25 +9,25 @@ use std::io;
 use futures::TryStreamExt as _;
 use regent_core::id::Epoch;
 use regent_core::role::Lsn;
-use regent_core::site::judge::unheard_from;
-use regent_core::site::{Export, Heard};
+use regent_core::site::checks::first_unreplicated_lsn;
+use regent_core::site::{AppliedPosition, LostTransactionExport};
 use serde_json::{Map, Value, json};
 use tokio::io::{AsyncWriteExt as _, BufWriter};
 
-use super::Session;
+use super::PostgresSiteSession;
 use crate::capability::SiteError;
 use crate::error::{DiskError, SqlError};
 use crate::postgres::connection::link::get;
 use crate::postgres::pgdata::durable;
-use crate::postgres::wal::timeline_history::Line;
+use crate::postgres::wal::timeline_history::TimelineHistory;
 
 /// From 1970 to 2000, where PostgreSQL's times begin.
 const EPOCH_OF_POSTGRES_MS: i64 = 946_684_800_000;
 
 /// The rest of a message.
-struct Fields<'a>(&'a [u8]);
+struct MessageReader<'a>(&'a [u8]);
 
-impl Fields<'_> {
+impl MessageReader<'_> {
     fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (head, rest) = self.0.split_first_chunk()?;
         self.0 = rest;
@@ -40,7 +40,7 @@ impl Fields<'_> {
         Some(String::from_utf8_lossy(text).into_owned())
     }
 
-    fn name(&mut self) -> Option<String> {
+    fn c_string(&mut self) -> Option<String> {
         let name = self.text(self.0.iter().position(|byte| *byte == 0)?)?;
         self.take::<1>().map(|_| name)
     }
@@ -64,22 +64,22 @@ impl Fields<'_> {
 
 /// Turns messages into lines, and counts.
 #[derive(Default)]
-struct Decoder {
+struct ChangeDecoder {
     /// Transactions that commit before this position have reached the other site.
     after: Lsn,
     /// The name and the columns of each table.
     tables: BTreeMap<[u8; 4], (String, Vec<String>)>,
     /// The present transaction: where it commits, and when.
     commit: (Lsn, i64),
-    counted: Option<Lsn>,
+    last_counted_commit: Option<Lsn>,
     transaction_count: u64,
     row_count: u64,
 }
 
-impl Decoder {
+impl ChangeDecoder {
     /// The line for a message, if it has one; `None`: the message is malformed.
     fn read(&mut self, message: &[u8]) -> Option<Option<Value>> {
-        let mut fields = Fields(message);
+        let mut fields = MessageReader(message);
         let action = match fields.take()? {
             [b'B'] => {
                 let (at, time) =
@@ -87,7 +87,7 @@ impl Decoder {
                 self.commit = (Lsn(at), time / 1_000 + EPOCH_OF_POSTGRES_MS);
                 return Some(None);
             }
-            [b'R'] => return self.table(fields).map(|()| None),
+            [b'R'] => return self.read_relation(fields).map(|()| None),
             [b'I'] => "insert",
             [b'U'] => "update",
             [b'D'] => "delete",
@@ -102,18 +102,19 @@ impl Decoder {
         while let Some([kind]) = fields.take() {
             line[if kind == b'N' { "new" } else { "old" }] = fields.tuple(columns, kind == b'K')?;
         }
-        self.transaction_count += u64::from(self.counted.replace(commit) != Some(commit));
+        self.transaction_count +=
+            u64::from(self.last_counted_commit.replace(commit) != Some(commit));
         self.row_count += 1;
         Some(Some(line))
     }
 
-    fn table(&mut self, mut fields: Fields<'_>) -> Option<()> {
+    fn read_relation(&mut self, mut fields: MessageReader<'_>) -> Option<()> {
         let (id, schema, name, _identity) =
-            (fields.take()?, fields.name()?, fields.name()?, fields.take::<1>()?);
+            (fields.take()?, fields.c_string()?, fields.c_string()?, fields.take::<1>()?);
         let mut columns = Vec::new();
         for _ in 0..u16::from_be_bytes(fields.take()?) {
             let (_flags, column, _type) =
-                (fields.take::<1>()?, fields.name()?, fields.take::<8>()?);
+                (fields.take::<1>()?, fields.c_string()?, fields.take::<8>()?);
             columns.push(column);
         }
         self.tables.insert(id, (format!("{schema}.{name}"), columns));
@@ -121,14 +122,15 @@ impl Decoder {
     }
 }
 
-impl Session {
+impl PostgresSiteSession {
     /// The timelines of this primary, with their ends.
     async fn history(&self) -> Result<Vec<(u32, Lsn)>, SiteError> {
         let sql = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8) AS line";
         let name: String = get(&self.row("read the timeline", sql).await?, "line")?;
         let path = self.options.data_dir.join(format!("pg_wal/{name}.history"));
         let own = u32::from_str_radix(&name, 16).unwrap_or_default();
-        let ancestors = Line::parse(own, &durable::read(&path)?.unwrap_or_default()).ancestors;
+        let ancestors =
+            TimelineHistory::parse(own, &durable::read(&path)?.unwrap_or_default()).ancestors;
         let ancestors = ancestors.iter().map(|it| (it.timeline, it.end));
         Ok(ancestors.chain([(own, Lsn(u64::MAX))]).collect())
     }
@@ -138,10 +140,14 @@ impl Session {
     ///
     /// # Errors
     /// [`SiteError`], also if this server has not kept all of them.
-    pub async fn export(&self, heard: Heard, epoch: Epoch) -> Result<Export, SiteError> {
-        let after = unheard_from(heard, &self.history().await?);
-        self.forget().await?;
-        self.acknowledged("record the loss", "UPDATE regent.site SET is_whole = false").await?;
+    pub async fn export(
+        &self,
+        heard: AppliedPosition,
+        epoch: Epoch,
+    ) -> Result<LostTransactionExport, SiteError> {
+        let after = first_unreplicated_lsn(heard, &self.history().await?);
+        self.drop_subscription().await?;
+        self.run_acknowledged("record the loss", "UPDATE regent.site SET is_whole = false").await?;
         let dir = self.options.state_dir.join("lost");
         let path = dir.join(format!("{epoch}.jsonl"));
         let disk = |source: io::Error| DiskError::Io { what: "write", path: path.clone(), source };
@@ -159,8 +165,10 @@ impl Session {
             .mode(0o600)
             .open(&path)
             .await;
-        let (mut file, mut decoder) =
-            (BufWriter::new(file.map_err(disk)?), Decoder { after, ..Decoder::default() });
+        let (mut file, mut decoder) = (
+            BufWriter::new(file.map_err(disk)?),
+            ChangeDecoder { after, ..ChangeDecoder::default() },
+        );
         while let Some(row) = next {
             let line = decoder.read(row.try_get(0).map_err(sql)?);
             let line = line.ok_or_else(|| {
@@ -174,7 +182,7 @@ impl Session {
         file.flush().await.map_err(disk)?;
         file.get_ref().sync_all().await.map_err(disk)?;
         durable::sync_dir(&dir)?;
-        let Decoder { transaction_count, row_count, .. } = decoder;
-        Ok(Export { transaction_count, row_count, file: path.display().to_string() })
+        let ChangeDecoder { transaction_count, row_count, .. } = decoder;
+        Ok(LostTransactionExport { transaction_count, row_count, file: path.display().to_string() })
     }
 }

@@ -2,20 +2,22 @@
 
 use regent_core::id::{Epoch, Revision, ServiceName};
 use regent_core::role::{HolderInstant, MachineBoot};
-use regent_core::site::judge::BeforeShut;
-use regent_core::site::{Beat, Gate, Heard, Recorded, SiteOrder, Survey};
+use regent_core::site::checks::HandoverReadiness;
+use regent_core::site::{
+    AppliedPosition, RecordedAssignment, SiteHeartbeat, SiteInventory, SiteOrder, WriteGate,
+};
 use tokio::time::Instant;
 use tokio_postgres::Row;
 
-use super::{Session, WITHIN, literal};
-use crate::capability::{Gates, Pulse, SiteError};
+use super::{PostgresSiteSession, STEP_TIMEOUT, literal};
+use crate::capability::{ReceivedHeartbeats, SiteError, WriteGateOutcome};
 use crate::postgres::connection::link::get;
 
-const OWN: &str = "number = (SELECT number FROM regent.site)";
-const OTHER: &str = "number <> (SELECT number FROM regent.site)";
+const OWN_SITE_FILTER: &str = "number = (SELECT number FROM regent.site)";
+const OTHER_SITE_FILTER: &str = "number <> (SELECT number FROM regent.site)";
 
 /// The statement for one sentence about the rows `name, why` of a view; empty: it has none.
-pub(super) fn problems(view: &str) -> String {
+pub(super) fn problem_summary_sql(view: &str) -> String {
     format!(
         "SELECT concat(string_agg(concat('table ' || array_to_string(names[:5], ', ')
              || CASE WHEN cardinality(names) > 5 THEN format(' and %s more', \
@@ -27,52 +29,60 @@ pub(super) fn problems(view: &str) -> String {
 }
 
 /// `bigint` holds the bits of an unsigned number.
-fn beat_in(row: &Row, boot: &'static str, at: &'static str) -> Result<Option<Beat>, SiteError> {
+fn heartbeat_from_row(
+    row: &Row,
+    boot: &'static str,
+    at: &'static str,
+) -> Result<Option<SiteHeartbeat>, SiteError> {
     let both = get::<Option<i64>>(row, boot)?.zip(get::<Option<i64>>(row, at)?);
-    Ok(both.map(|(boot, at)| Beat {
+    Ok(both.map(|(boot, at)| SiteHeartbeat {
         boot: MachineBoot(boot.cast_unsigned()),
         at: HolderInstant(at.cast_unsigned()),
     }))
 }
 
-fn gate_out(gate: &Gate) -> String {
+fn gate_to_sql(gate: &WriteGate) -> String {
     let owner = match &gate.owner {
         Some((site, Epoch { incarnation, revision })) => {
             format!("{}, {incarnation}, {revision}", literal(site.as_str()))
         }
         None => "NULL, NULL, NULL".to_owned(),
     };
-    let Gate { value, name, barrier: Epoch { incarnation, revision }, is_open, .. } = gate;
+    let WriteGate { value, name, barrier: Epoch { incarnation, revision }, is_open, .. } = gate;
     let name = literal(name.as_str());
     format!("({value}, {name}, {owner}, {is_open}, '{{{incarnation}, {revision}}}')")
 }
 
 /// Each function returns a [`SiteError`] if the server refuses, or does not answer in time.
 #[allow(clippy::missing_errors_doc)]
-impl Session {
+impl PostgresSiteSession {
     /// Records the order, and sets the gates.
-    pub async fn obey(&self, me: &ServiceName, order: &SiteOrder) -> Result<Gates, SiteError> {
+    pub async fn apply_order(
+        &self,
+        me: &ServiceName,
+        order: &SiteOrder,
+    ) -> Result<WriteGateOutcome, SiteError> {
         let Epoch { incarnation, revision } = order.epoch;
-        let gates: Vec<_> = order.gates.iter().map(gate_out).collect();
+        let gates: Vec<_> = order.gates.iter().map(gate_to_sql).collect();
         let (me, gates) = (literal(me.as_str()), gates.join(", "));
         let sql = format!(
             "SELECT regent.obey({me}, {incarnation}, {revision}, {}, ARRAY[{gates}]::regent.gate[]) AS gates",
             order.is_closed
         );
-        let rows = self.acknowledged("set which partitions accept writes", &sql).await?;
+        let rows = self.run_acknowledged("set which partitions accept writes", &sql).await?;
         if order.gates.iter().any(|gate| gate.is_open) {
             let sql = format!("SELECT regent.open_gates({incarnation}, {revision})::text");
             self.rows("allow writes to this site's partitions", &sql).await?;
         }
         Ok(match rows.first().map(|row| get(row, "gates")).transpose()? {
-            Some("set") => Gates::Set,
-            Some("lacking") => Gates::Lacking,
-            _ => Gates::Unfit,
+            Some("set") => WriteGateOutcome::Set,
+            Some("lacking") => WriteGateOutcome::Lacking,
+            _ => WriteGateOutcome::Unfit,
         })
     }
 
     /// The partitions that have this flag in `regent.partition`.
-    pub(super) async fn partitions(&self, flag: &str) -> Result<Vec<u32>, SiteError> {
+    pub(super) async fn partitions_with_flag(&self, flag: &str) -> Result<Vec<u32>, SiteError> {
         let sql =
             format!("SELECT ARRAY(SELECT value FROM regent.partition WHERE {flag}) AS values");
         let values: Vec<i32> = get(&self.row("read the partition owners", &sql).await?, "values")?;
@@ -80,7 +90,11 @@ impl Session {
     }
 
     /// Refuses a database that was installed as another site, or that knows partitions which the order lacks.
-    pub async fn belongs_to(&self, me: &ServiceName, order: &SiteOrder) -> Result<(), SiteError> {
+    pub async fn check_site_identity(
+        &self,
+        me: &ServiceName,
+        order: &SiteOrder,
+    ) -> Result<(), SiteError> {
         let sql = "SELECT pair, name, ARRAY(SELECT value FROM regent.partition) AS values FROM regent.site";
         let row = self.row("read the site's state", sql).await?;
         let (pair, name): (String, String) = (get(&row, "pair")?, get(&row, "name")?);
@@ -103,24 +117,27 @@ impl Session {
     }
 
     /// What is wrong with the tables; empty: nothing.
-    pub async fn unguarded(&self) -> Result<String, SiteError> {
+    pub async fn guard_problems(&self) -> Result<String, SiteError> {
         let sql = "SELECT to_regclass('regent.outdated') IS NOT NULL AS is_there";
         let views = match get(&self.row("check the tables' write guards", sql).await?, "is_there")?
         {
             true => "(TABLE regent.unguarded UNION TABLE regent.outdated) both_views",
             false => "regent.unguarded",
         };
-        Ok(get(&self.row("check the tables' write guards", &problems(views)).await?, "problems")?)
+        Ok(get(
+            &self.row("check the tables' write guards", &problem_summary_sql(views)).await?,
+            "problems",
+        )?)
     }
 
     /// What the database has recorded.
-    pub async fn survey(&self) -> Result<Survey, SiteError> {
+    pub async fn read_recorded_state(&self) -> Result<SiteInventory, SiteError> {
         let sql = "SELECT value, p.incarnation, p.revision, owner = s.name AS is_own
           FROM regent.partition p, regent.site s";
         let mut grants = Vec::new();
         for row in self.rows("read the partition owners", sql).await? {
             let number = |column| get::<i64>(&row, column).map(i64::cast_unsigned);
-            grants.push(Recorded {
+            grants.push(RecordedAssignment {
                 value: get::<i32>(&row, "value")?.cast_unsigned(),
                 epoch: Epoch {
                     incarnation: number("incarnation")?,
@@ -132,22 +149,22 @@ impl Session {
         let row = self
             .row("read the site's state", "SELECT is_whole, is_pledged FROM regent.site")
             .await?;
-        let pledged = get::<bool>(&row, "is_pledged")?.then_some(self.heard().await?);
+        let promised = get::<bool>(&row, "is_pledged")?.then_some(self.received_position().await?);
         self.commit().await?;
-        Ok(Survey { grants, is_whole: get(&row, "is_whole")?, pledged })
+        Ok(SiteInventory { grants, is_whole: get(&row, "is_whole")?, detached_at: promised })
     }
 
     /// The writers of a partition, and the guards. The caller adds the echo.
-    pub async fn before_shut(&self, value: u32) -> Result<BeforeShut, SiteError> {
+    pub async fn check_before_closing(&self, value: u32) -> Result<HandoverReadiness, SiteError> {
         let sql = format!(
             "SELECT coalesce(bool_or(pid IS NULL), false) AS has_prepared,
                coalesce(max(extract(epoch FROM clock_timestamp() - xact_start) * 1000), 0)::bigint AS ms
              FROM regent.writers({value}) LEFT JOIN pg_stat_activity USING (pid)"
         );
-        let problem = self.unguarded().await?;
+        let problem = self.guard_problems().await?;
         let row = self.row("check which sessions write the partition", &sql).await?;
         let oldest_writer_ms = u64::try_from(get::<i64>(&row, "ms")?).unwrap_or(0);
-        Ok(BeforeShut {
+        Ok(HandoverReadiness {
             oldest_writer_ms,
             has_prepared: get(&row, "has_prepared")?,
             echo_ms: None,
@@ -169,9 +186,11 @@ impl Session {
     ) -> Result<(), SiteError> {
         let sql = format!(
             "UPDATE regent.beat SET barrier_incarnation = {incarnation}, barrier_revision = {revision}
-              WHERE {OWN}"
+              WHERE {OWN_SITE_FILTER}"
         );
-        self.acknowledged("commit the marker that ends this site's writes", &sql).await.map(drop)
+        self.run_acknowledged("commit the marker that ends this site's writes", &sql)
+            .await
+            .map(drop)
     }
 
     /// Whether this barrier of the other site has arrived, and with it all of that site's earlier commits.
@@ -182,10 +201,10 @@ impl Session {
           FROM regent.beat WHERE number <> (SELECT number FROM regent.site)";
         let row = self
             .link
-            .row_again(
+            .prepared_row(
                 "look for the marker that ends the other site's writes",
                 sql,
-                Instant::now() + WITHIN,
+                Instant::now() + STEP_TIMEOUT,
             )
             .await?;
         let number = |column| get::<i64>(&row, column).map(i64::cast_unsigned);
@@ -193,7 +212,7 @@ impl Session {
     }
 
     /// A barrier says nothing of a table that the subscription does not have.
-    pub async fn receives_all(&self) -> Result<(), SiteError> {
+    pub async fn check_all_tables_subscribed(&self) -> Result<(), SiteError> {
         let sql = "SELECT (SELECT array_to_string(lacks, ', ') FROM regent.subscription) AS lacks";
         match get::<Option<String>>(&self.row("check the subscription", sql).await?, "lacks")? {
             Some(lacks) if lacks.is_empty() => Ok(()),
@@ -208,30 +227,35 @@ impl Session {
     }
 
     /// Commits a beat, which the caller has read from its clock before.
-    pub async fn beat(&self, Beat { boot, at }: Beat) -> Result<Pulse, SiteError> {
+    pub async fn commit_heartbeat(
+        &self,
+        SiteHeartbeat { boot, at }: SiteHeartbeat,
+    ) -> Result<ReceivedHeartbeats, SiteError> {
         let sql = format!(
             "UPDATE regent.beat own SET boot = {}, at = {}, echo_boot = other.boot, echo_at = other.at
-             FROM regent.beat other WHERE own.{OWN} AND other.{OTHER}
+             FROM regent.beat other WHERE own.{OWN_SITE_FILTER} AND other.{OTHER_SITE_FILTER}
              RETURNING other.boot, other.at, other.echo_boot, other.echo_at",
             boot.0.cast_signed(),
             at.0.cast_signed()
         );
-        let Some(row) = self.acknowledged("commit a heartbeat", &sql).await?.pop() else {
+        let Some(row) = self.run_acknowledged("commit a heartbeat", &sql).await?.pop() else {
             return Err(SiteError::Unfit(
                 "a row of regent.beat, Regent's table for heartbeats \
                 between the sites, is missing"
                     .to_owned(),
             ));
         };
-        Ok(Pulse {
-            beat: beat_in(&row, "boot", "at")?,
-            echo: beat_in(&row, "echo_boot", "echo_at")?,
+        Ok(ReceivedHeartbeats {
+            heartbeat: heartbeat_from_row(&row, "boot", "at")?,
+            echo: heartbeat_from_row(&row, "echo_boot", "echo_at")?,
         })
     }
 
     /// Ends the stream from the other site for good, and drops the slots that this site kept for it. Returns
     /// how far the stream had come.
-    pub async fn pledge(&self) -> Result<(Heard, Option<Beat>), SiteError> {
+    pub async fn detach_permanently(
+        &self,
+    ) -> Result<(AppliedPosition, Option<SiteHeartbeat>), SiteError> {
         // An approved loss can undo the refill that the log knows of.
         let row = self.row("read the site's state", "SELECT is_whole FROM regent.site").await?;
         if !get::<bool>(&row, "is_whole")? {
@@ -239,16 +263,16 @@ impl Session {
                  partitions";
             return Err(SiteError::Unfit(why.to_owned()));
         }
-        self.forget().await?;
+        self.drop_subscription().await?;
         let sql = format!("SELECT regent.drop_slots({0}, {0}, true)::text", i64::MAX);
         self.rows("drop the slots for the lost site", &sql).await?;
-        self.acknowledged(
+        self.run_acknowledged(
             "record that this site applies no more changes from the other site",
             "UPDATE regent.site SET is_pledged = true",
         )
         .await?;
-        let sql = format!("SELECT boot, at FROM regent.beat WHERE {OTHER}");
+        let sql = format!("SELECT boot, at FROM regent.beat WHERE {OTHER_SITE_FILTER}");
         let row = self.row("read the latest heartbeat", &sql).await?;
-        Ok((self.heard().await?, beat_in(&row, "boot", "at")?))
+        Ok((self.received_position().await?, heartbeat_from_row(&row, "boot", "at")?))
     }
 }

@@ -9,78 +9,78 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use postgres_protocol::escape::escape_identifier;
-use regent_core::site::Side;
+use regent_core::site::PairSide;
 use regent_core::spec::PairSpec;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Row};
 
-pub use super::migrated::Unsettled;
-use super::{FORMAT, literal, migrated, shape};
+pub use super::migrated::PendingSiteSync;
+use super::{SCHEMA_VERSION, literal, migrated, shape};
 use crate::capability::SiteError;
 use crate::error::SqlError;
 use crate::orders::Secret;
 use crate::postgres::auth::scram;
-use crate::postgres::connection::dsn::{Connection, Login};
+use crate::postgres::connection::dsn::{ConnectionTask, DsnLogin};
 use crate::postgres::connection::link::get;
-use crate::postgres::names::LINK;
-use crate::postgres::partitions::{Catalog, Kind, SEARCH_PATH, check};
+use crate::postgres::names::SITE_LINK_ROLE;
+use crate::postgres::partitions::{SEARCH_PATH_RULE, SchemaCatalog, TableKind, check};
 
 /// How often the command looks for a stopped stream, ten times a second.
-const STREAM_LOOKS: u32 = 100;
+const SUBSCRIPTION_POLLS: u32 = 100;
 const SCHEMA: &str = include_str!("schema.sql");
 /// Clients queue behind a statement that waits for a table's lock, so it gives up soon and tries again.
-const SETTINGS: &str = "SET search_path = pg_catalog; SET standard_conforming_strings = on;
+const SESSION_SETTINGS_SQL: &str = "SET search_path = pg_catalog; SET standard_conforming_strings = on;
   SET lock_timeout = '200ms'; SET statement_timeout = 0; SET row_security = off; SET synchronous_commit = on;
   SET default_transaction_isolation = 'read committed'; SET password_encryption = 'scram-sha-256'";
 const LOCK_TRIES: u32 = 40;
-const LOCK_AGAIN: Duration = Duration::from_millis(300);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// What the command is asked to do.
-pub struct Wish<'a> {
+pub struct AddTablesRequest<'a> {
     /// The declaration.
     pub spec: &'a PairSpec,
     /// A superuser of each site, and the address of its primary; `None`: the site is lost.
-    pub sites: [Option<(Login, String)>; 2],
+    pub sites: [Option<(DsnLogin, String)>; 2],
     /// The site that owns all partitions, if one does.
-    pub sole_owner: Option<Side>,
+    pub sole_owner: Option<PairSide>,
     /// Rows of the other site in new tables may be replaced.
     pub discard: bool,
 }
 
 /// What it has done.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Added {
+pub struct AddTablesOutcome {
     /// The tables that are replicated from now on.
     pub tables: Vec<String>,
     /// The tables whose guards were put back.
-    pub mended: Vec<String>,
+    pub repaired_tables: Vec<String>,
     /// The site that is refilled for it.
-    pub refills: Option<Side>,
+    pub site_to_refill: Option<PairSide>,
     /// Set if the rows of migrated tables are not equal yet. The command must be repeated after the refills.
-    pub unsettled: Option<Unsettled>,
+    pub pending_sync: Option<PendingSiteSync>,
 }
 
 /// One site's database as it was found.
-pub(super) struct Found {
-    pub side: Side,
+pub(super) struct SiteDatabase {
+    pub side: PairSide,
     pub name: String,
     /// The login and the address of its primary.
-    pub way: (Login, String),
+    pub login_and_address: (DsnLogin, String),
     client: Client,
-    _connection: Connection,
+    _connection: ConnectionTask,
     /// Whether each table that must be replicated is shared.
-    wanted: BTreeMap<String, bool>,
-    locals: Vec<String>,
+    desired_tables: BTreeMap<String, bool>,
+    local_tables: Vec<String>,
     /// `None`: the schema `regent` is missing.
-    installed: Option<Installed>,
+    installed: Option<InstalledSchema>,
 }
 
-struct Installed {
+struct InstalledSchema {
     password: String,
     is_ready: bool,
     /// It has the data, and has never had an order.
-    is_first: bool,
-    listens: bool,
+    is_initial_source: bool,
+    is_subscribed: bool,
     published: BTreeMap<String, bool>,
     /// Published tables that the subscription lacks, or that still refuse all writes.
     unfinished: BTreeSet<String>,
@@ -91,11 +91,11 @@ fn unfit<T>(why: String) -> Result<T, SiteError> {
     Err(SiteError::Unfit(why))
 }
 
-impl Found {
+impl SiteDatabase {
     async fn read(
         spec: &PairSpec,
-        side: Side,
-        login: Login,
+        side: PairSide,
+        login: DsnLogin,
         address: &str,
         say: &(dyn Fn(String) + Sync),
     ) -> Result<Self, SiteError> {
@@ -105,14 +105,16 @@ impl Found {
         );
         let (client, _connection) = match login.connect(address).await {
             Ok(connected) => connected,
-            Err(error) => return unfit(format!("{name}, at {address}: {}", error.words())),
+            Err(error) => {
+                return unfit(format!("{name}, at {address}: {}", error.server_message()));
+            }
         };
-        let catalog = Catalog::read_with(&client, &spec.column).await?;
+        let catalog = SchemaCatalog::read_with(&client, &spec.column).await?;
         let report = check(&catalog, &spec.shared, &spec.local)
             .or_else(|why| unfit(format!("{name}: {why}")))?;
         let (warned, refused): (Vec<_>, Vec<_>) = report
             .findings()
-            .partition(|(table, it)| it.rule == SEARCH_PATH && catalog.replicates(table));
+            .partition(|(table, it)| it.rule == SEARCH_PATH_RULE && catalog.is_replicated(table));
         for (table, it) in warned {
             say(format!("warning: {name}: {table}: {}", it.problem));
         }
@@ -129,22 +131,33 @@ impl Found {
                 "{name} is not ready: {first} (`regent partitions check` shows all {count})"
             ));
         }
-        let (mut wanted, mut locals) = (BTreeMap::new(), Vec::new());
+        let (mut desired, mut local_tables) = (BTreeMap::new(), Vec::new());
         for (table, (kind, _)) in report.tables {
             match kind {
-                Kind::Local => locals.push(table),
-                kind => drop(wanted.insert(table, kind == Kind::Shared)),
+                TableKind::Local => local_tables.push(table),
+                kind => drop(desired.insert(table, kind == TableKind::Shared)),
             }
         }
-        let way = (login, address.to_owned());
-        let mut found =
-            Self { side, name, way, client, _connection, wanted, locals, installed: None };
-        found.run("set up the session", SETTINGS).await?;
-        found.installed = found.installed(spec).await?;
+        let login_and_address = (login, address.to_owned());
+        let mut found = Self {
+            side,
+            name,
+            login_and_address,
+            client,
+            _connection,
+            desired_tables: desired,
+            local_tables,
+            installed: None,
+        };
+        found.run("set up the session", SESSION_SETTINGS_SQL).await?;
+        found.installed = found.read_installed_schema(spec).await?;
         Ok(found)
     }
 
-    async fn installed(&self, spec: &PairSpec) -> Result<Option<Installed>, SiteError> {
+    async fn read_installed_schema(
+        &self,
+        spec: &PairSpec,
+    ) -> Result<Option<InstalledSchema>, SiteError> {
         let sql = "SELECT current_setting('is_superuser') = 'on' AS may,
           to_regrole('regent_agent') IS NOT NULL AS is_run,
           to_regnamespace('regent') IS NOT NULL AS has_schema,
@@ -180,7 +193,8 @@ impl Found {
           FROM regent.site, regent.secret";
         let row = self.row(sql).await?;
         let (pair, site): (&str, &str) = (get(&row, "pair")?, get(&row, "name")?);
-        if (pair, site, get(&row, "format")?) != (spec.name.as_str(), name.as_str(), FORMAT) {
+        if (pair, site, get(&row, "format")?) != (spec.name.as_str(), name.as_str(), SCHEMA_VERSION)
+        {
             return unfit(format!(
                 "{name} was already set up as site {site} of pair {pair}, or by a newer Regent \
                  release"
@@ -188,11 +202,11 @@ impl Found {
         }
         let set = |column| get::<Vec<String>>(&row, column).map(BTreeSet::from_iter);
         let shared = set("shared")?;
-        Ok(Some(Installed {
+        Ok(Some(InstalledSchema {
             password: get(&row, "password")?,
             is_ready: get(&row, "is_ready")?,
-            is_first: get(&row, "is_first")?,
-            listens: get(&row, "listens")?,
+            is_initial_source: get(&row, "is_first")?,
+            is_subscribed: get(&row, "listens")?,
             published: set("published")?
                 .into_iter()
                 .map(|it| (it.clone(), shared.contains(&it)))
@@ -204,14 +218,17 @@ impl Found {
 
     /// A migration stops the stream into the site that gets it last. The agent starts that stream again
     /// within seconds, so a command that follows the migration at once waits for it.
-    async fn comes_to_listen(&self, say: &(dyn Fn(String) + Sync)) -> Result<bool, SiteError> {
+    async fn wait_for_subscription(
+        &self,
+        say: &(dyn Fn(String) + Sync),
+    ) -> Result<bool, SiteError> {
         let Some(installed) = &self.installed else { return Ok(false) };
-        if installed.listens || !installed.is_ready {
-            return Ok(installed.listens);
+        if installed.is_subscribed || !installed.is_ready {
+            return Ok(installed.is_subscribed);
         }
         say(format!("waiting for replication to {}", self.name));
         let sql = "SELECT EXISTS (SELECT FROM regent.subscription WHERE is_enabled) AS listens";
-        for _ in 0..STREAM_LOOKS {
+        for _ in 0..SUBSCRIPTION_POLLS {
             tokio::time::sleep(Duration::from_millis(100)).await;
             if get(&self.row(sql).await?, "listens")? {
                 return Ok(true);
@@ -238,7 +255,7 @@ impl Found {
                     if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE)
                         && tries < LOCK_TRIES =>
                 {
-                    tokio::time::sleep(LOCK_AGAIN).await;
+                    tokio::time::sleep(LOCK_RETRY_DELAY).await;
                 }
                 Err(source) => {
                     return unfit(format!(
@@ -256,7 +273,7 @@ impl Found {
     }
 
     /// The first of these tables that has a row.
-    async fn with_rows<'t>(
+    async fn first_nonempty_table<'t>(
         &self,
         tables: impl Iterator<Item = &'t String>,
     ) -> Result<Option<&'t String>, SqlError> {
@@ -281,7 +298,7 @@ impl Found {
         sql += &format!(
             "INSERT INTO regent.site (pair, name, number, part_column, is_whole) VALUES ({}, {name},
               {}, quote_ident({}), {has_data});
-             ALTER ROLE {LINK} PASSWORD '{}';",
+             ALTER ROLE {SITE_LINK_ROLE} PASSWORD '{}';",
             literal(spec.name.as_str()),
             self.side as usize + 1,
             literal(&spec.column),
@@ -315,7 +332,7 @@ impl Found {
     }
 
     /// Guards these tables, and then the shared ones: their guards depend on the tables that refer to them.
-    async fn guard(
+    async fn add_write_guards(
         &self,
         spec: &PairSpec,
         tables: &BTreeSet<String>,
@@ -329,7 +346,7 @@ impl Found {
         let home =
             homes.first().filter(|_| !homes.contains(&1)).map_or("NULL".to_owned(), u32::to_string);
         let mut all: Vec<_> =
-            self.wanted.iter().map(|(table, is_shared)| (*is_shared, table)).collect();
+            self.desired_tables.iter().map(|(table, is_shared)| (*is_shared, table)).collect();
         all.retain(|(is_shared, table)| {
             tables.contains(*table) || *is_shared && !is_new && !tables.is_empty()
         });
@@ -350,11 +367,11 @@ fn regclasses<'t>(tables: impl Iterator<Item = &'t String>) -> String {
 }
 
 /// Refuses schemas that differ, and tables that would change their kind.
-async fn compare(sites: &[Found]) -> Result<(), SiteError> {
+async fn check_schemas_match(sites: &[SiteDatabase]) -> Result<(), SiteError> {
     let mut shapes = Vec::new();
     for site in sites {
-        let roots = format!("SELECT unnest({})::oid", regclasses(site.wanted.keys()));
-        shapes.push(get::<String>(&site.row(&shape::statement(&roots)).await?, "shape")?);
+        let roots = format!("SELECT unnest({})::oid", regclasses(site.desired_tables.keys()));
+        shapes.push(get::<String>(&site.row(&shape::description_sql(&roots)).await?, "shape")?);
     }
     if let ([one, other], [ours, theirs]) = (sites, &shapes[..])
         && let Some(why) = shape::difference([(&one.name, ours), (&other.name, theirs)])
@@ -364,7 +381,7 @@ async fn compare(sites: &[Found]) -> Result<(), SiteError> {
     for one in sites {
         let published = one.installed.iter().flat_map(|it| &it.published);
         for (table, is_shared) in published {
-            if one.wanted.get(table).is_none_or(|wanted| wanted != is_shared) {
+            if one.desired_tables.get(table).is_none_or(|desired| desired != is_shared) {
                 return unfit(format!(
                     "table {table} is already replicated as a different kind (shared or \
                      partitioned): keep its original declaration"
@@ -379,39 +396,45 @@ async fn compare(sites: &[Found]) -> Result<(), SiteError> {
 ///
 /// # Errors
 /// [`SiteError`]. What was done stays, and a second run does the rest.
-pub async fn add(wish: Wish<'_>, say: &(dyn Fn(String) + Sync)) -> Result<Added, SiteError> {
-    let (spec, mut sites) = (wish.spec, Vec::new());
-    for (side, site) in Side::BOTH.into_iter().zip(wish.sites) {
+pub async fn add(
+    request: AddTablesRequest<'_>,
+    say: &(dyn Fn(String) + Sync),
+) -> Result<AddTablesOutcome, SiteError> {
+    let (spec, mut sites) = (request.spec, Vec::new());
+    for (side, site) in PairSide::BOTH.into_iter().zip(request.sites) {
         let Some((login, address)) = site else { continue };
         say(format!("checking the schema in {}", spec.sites[side]));
-        sites.push(Found::read(spec, side, login, &address, say).await?);
+        sites.push(SiteDatabase::read(spec, side, login, &address, say).await?);
     }
-    compare(&sites).await?;
-    let is_done = |site: &Found, table: &String| {
+    check_schemas_match(&sites).await?;
+    let is_done = |site: &SiteDatabase, table: &String| {
         site.publishes(table)
             && site
                 .installed
                 .as_ref()
                 .is_some_and(|it| it.is_ready && !it.unfinished.contains(table))
     };
-    let all = sites.iter().flat_map(|site| site.wanted.keys());
+    let all = sites.iter().flat_map(|site| site.desired_tables.keys());
     let new: BTreeSet<_> =
         all.filter(|table| !sites.iter().all(|site| is_done(site, table))).cloned().collect();
     let mut are_empty = sites.len() == 2 && !new.is_empty();
     for site in &sites {
-        are_empty &= site.installed.is_some() && site.with_rows(new.iter()).await?.is_none();
+        are_empty &=
+            site.installed.is_some() && site.first_nonempty_table(new.iter()).await?.is_none();
     }
     for site in &sites {
-        are_empty = are_empty && site.comes_to_listen(say).await?;
+        are_empty = are_empty && site.wait_for_subscription(say).await?;
     }
-    let mut added = Added { tables: new.iter().cloned().collect(), ..Added::default() };
+    let mut added =
+        AddTablesOutcome { tables: new.iter().cloned().collect(), ..AddTablesOutcome::default() };
     if are_empty {
         say(format!("adding {} empty tables", new.len()));
         add_empty(spec, &sites, &new).await?;
     } else if !new.is_empty() {
         say(format!("adding write guards to {} tables", new.len()));
-        added.refills =
-            Some(add_with_rows(spec, &sites, &new, (wish.sole_owner, wish.discard)).await?.other());
+        added.site_to_refill = Some(
+            add_with_rows(spec, &sites, &new, (request.sole_owner, request.discard)).await?.other(),
+        );
     } else if sites.iter().any(|site| site.installed.is_none()) {
         return unfit(format!("database {} has no table to replicate", spec.database));
     }
@@ -419,42 +442,45 @@ pub async fn add(wish: Wish<'_>, say: &(dyn Fn(String) + Sync)) -> Result<Added,
         let unguarded = site.installed.iter().flat_map(|it| &it.unguarded);
         let mended: BTreeSet<_> =
             unguarded.filter(|it| site.publishes(it) && !new.contains(*it)).cloned().collect();
-        site.guard(spec, &mended, false).await?;
-        let renewed = migrated::renew(site).await?.into_iter().filter(|it| !new.contains(it));
+        site.add_write_guards(spec, &mended, false).await?;
+        let renewed =
+            migrated::refresh_guards(site).await?.into_iter().filter(|it| !new.contains(it));
         let mended: BTreeSet<_> = mended.into_iter().chain(renewed).collect();
-        added.mended.extend(mended.into_iter().map(|table| format!("{table} in {}", site.name)));
+        added
+            .repaired_tables
+            .extend(mended.into_iter().map(|table| format!("{table} in {}", site.name)));
         // New tables are empty. A refill from the only owner makes each table equal.
         let is_new =
             format!("coalesce(pg_partition_root(id), id) = ANY ({})", regclasses(new.iter()));
-        let is_filled = added.refills.is_some() || sites.len() == 1;
-        migrated::record(site, if is_filled { "true" } else { &is_new }).await?;
-        let locals: Vec<_> = site.locals.iter().map(|table| literal(table)).collect();
+        let is_filled = added.site_to_refill.is_some() || sites.len() == 1;
+        migrated::record_as_equal(site, if is_filled { "true" } else { &is_new }).await?;
+        let locals: Vec<_> = site.local_tables.iter().map(|table| literal(table)).collect();
         let sql = format!(
             "UPDATE regent.site SET is_ready = true, locals = ARRAY[{}]::text[]",
             locals.join(", ")
         );
         site.run("finish", &sql).await?;
     }
-    if added.refills.is_none() && sites.len() == 2 {
-        added.unsettled = migrated::compare(&sites, (&spec.database, &spec.column), say).await?;
+    if added.site_to_refill.is_none() && sites.len() == 2 {
+        added.pending_sync = migrated::compare(&sites, (&spec.database, &spec.column), say).await?;
     }
     Ok(added)
 }
 
 async fn add_empty(
     spec: &PairSpec,
-    sites: &[Found],
+    sites: &[SiteDatabase],
     new: &BTreeSet<String>,
 ) -> Result<(), SiteError> {
     for site in sites {
-        site.guard(spec, new, true).await?;
+        site.add_write_guards(spec, new, true).await?;
     }
     for site in sites {
         let sql = "ALTER SUBSCRIPTION regent_in REFRESH PUBLICATION WITH (copy_data = false)";
         site.run("refresh the subscription", sql).await?;
     }
     for site in sites {
-        site.guard(spec, new, false).await?;
+        site.add_write_guards(spec, new, false).await?;
     }
     Ok(())
 }
@@ -462,13 +488,14 @@ async fn add_empty(
 /// Returns the site whose rows count.
 async fn add_with_rows(
     spec: &PairSpec,
-    sites: &[Found],
+    sites: &[SiteDatabase],
     new: &BTreeSet<String>,
-    (sole_owner, discard): (Option<Side>, bool),
-) -> Result<Side, SiteError> {
-    let first = sites.iter().find(|site| site.installed.as_ref().is_some_and(|it| it.is_first));
+    (sole_owner, discard): (Option<PairSide>, bool),
+) -> Result<PairSide, SiteError> {
+    let first =
+        sites.iter().find(|site| site.installed.as_ref().is_some_and(|it| it.is_initial_source));
     let is_fresh = sites.len() == 2 && sites.iter().all(|site| site.installed.is_none());
-    let side = sole_owner.or(first.map(|site| site.side)).or(is_fresh.then_some(Side::First));
+    let side = sole_owner.or(first.map(|site| site.side)).or(is_fresh.then_some(PairSide::First));
     let source = sites
         .iter()
         .find(|site| Some(site.side) == side && (site.installed.is_some() || sole_owner.is_none()));
@@ -481,7 +508,8 @@ async fn add_with_rows(
     };
     let other = sites.iter().find(|site| site.side != source.side);
     if let Some(other) = other.filter(|_| !discard)
-        && let Some(table) = other.with_rows(new.iter().filter(|it| !other.publishes(it))).await?
+        && let Some(table) =
+            other.first_nonempty_table(new.iter().filter(|it| !other.publishes(it))).await?
     {
         let (name, source) = (&other.name, &source.name);
         return unfit(format!(
@@ -499,7 +527,7 @@ async fn add_with_rows(
     }
     // From here on the other site refuses hand-overs, because it does not receive these tables.
     if let Some(other) = other {
-        other.guard(spec, new, false).await?;
+        other.add_write_guards(spec, new, false).await?;
     }
     if !get::<bool>(
         &source.row("SELECT bool_and(is_open) AS owns_all FROM regent.partition").await?,
@@ -511,7 +539,7 @@ async fn add_with_rows(
             source.name
         ));
     }
-    source.guard(spec, new, false).await?;
+    source.add_write_guards(spec, new, false).await?;
     // An agent that finds no subscription asks for a refill.
     for site in sites {
         site.run("drop the subscription", "SELECT regent.forget()").await?;

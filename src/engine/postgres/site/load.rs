@@ -15,24 +15,25 @@ use tokio::time::Instant;
 use tokio_postgres::error::{DbError, SqlState};
 use tokio_postgres::types::{ToSql, Type};
 
-use super::{WITHIN, literal};
+use super::{STEP_TIMEOUT, literal};
 use crate::capability::SiteError;
 use crate::error::SqlError;
-use crate::postgres::connection::link::{Link, get};
+use crate::postgres::connection::link::{SqlSession, get};
 
 const LOCK_TRIES: u32 = 40;
-const LOCK_AGAIN: Duration = Duration::from_millis(300);
-const INCOMING: &str = "pg_temp.regent_incoming";
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(300);
+const INCOMING_TABLE: &str = "pg_temp.regent_incoming";
 
 /// Shared tables come last, because writers may wait for their changed rows until the commit.
-const TABLES: &str =
+const TABLES_SQL: &str =
     "SELECT id::text AS name, is_shared, columns FROM regent.tables ORDER BY is_shared, 1";
 /// Each value must read as it was printed, whatever the defaults of the two databases are.
-const SETTINGS: &str = "SET lc_monetary = 'C'; SET xmloption = content; SET array_nulls = on";
+const FORMAT_SETTINGS_SQL: &str =
+    "SET lc_monetary = 'C'; SET xmloption = content; SET array_nulls = on";
 /// The statistics know nothing of the rows that this transaction has loaded.
-const PLANS: &str = "SET LOCAL enable_nestloop = off";
+const PLANNER_SETTINGS_SQL: &str = "SET LOCAL enable_nestloop = off";
 /// The facts of the table `$table` in this site. Its owner's search path is the best guess of the writers'.
-const LOCAL: &str = r#"SELECT has_table_privilege(c.oid, 'UPDATE') AS may_update,
+const LOCAL_TABLE_SQL: &str = r#"SELECT has_table_privilege(c.oid, 'UPDATE') AS may_update,
     has_database_privilege(current_database(), 'TEMPORARY') AS may_merge,
     ARRAY(SELECT quote_ident(attname) FROM pg_index JOIN pg_attribute ON attrelid = indrelid
       WHERE indrelid = c.oid AND indisprimary AND attnum = ANY (indkey[0:indnkeyatts - 1])
@@ -50,7 +51,7 @@ const LOCAL: &str = r#"SELECT has_table_privilege(c.oid, 'UPDATE') AS may_update
   FROM pg_class c WHERE c.oid = $table::regclass"#;
 /// The constraint of an error's schema, domain, table, constraint and column.
 /// A leaf has it from its parent, and a domain perhaps from its base.
-const VIOLATED: &str = "WITH RECURSIVE domains (id) AS (
+const VIOLATED_CONSTRAINT_SQL: &str = "WITH RECURSIVE domains (id) AS (
       SELECT oid FROM pg_type WHERE (typnamespace, typname) = (to_regnamespace(quote_ident($1)), $2)
       UNION SELECT typbasetype FROM pg_type JOIN domains ON oid = id AND typtype = 'd'),
     leaf (id) AS (SELECT oid FROM pg_class
@@ -62,20 +63,20 @@ const VIOLATED: &str = "WITH RECURSIVE domains (id) AS (
       AND conkey[1] = (SELECT attnum FROM pg_attribute WHERE (attrelid, attname) = (conrelid, $5)))
   ORDER BY convalidated LIMIT 1";
 /// A constraint in words that are the same in both sites.
-const IDENTITY: &str = "format('%I of %s', conname,
+const CONSTRAINT_IDENTITY_SQL: &str = "format('%I of %s', conname,
   CASE conrelid WHEN 0 THEN contypid::regtype::text ELSE conrelid::regclass::text END)";
 
 /// A replicated table.
-pub(super) struct Table {
+pub(super) struct ReplicatedTable {
     pub name: String,
     pub is_shared: bool,
     columns: Vec<String>,
 }
 
-pub(super) async fn tables(link: &Link) -> Result<Vec<Table>, SqlError> {
-    let rows = link.rows("read the replicated tables", TABLES, soon()).await?;
+pub(super) async fn replicated_tables(link: &SqlSession) -> Result<Vec<ReplicatedTable>, SqlError> {
+    let rows = link.rows("read the replicated tables", TABLES_SQL, step_deadline()).await?;
     let table = |row| {
-        Ok(Table {
+        Ok(ReplicatedTable {
             name: get(row, "name")?,
             is_shared: get(row, "is_shared")?,
             columns: get(row, "columns")?,
@@ -85,24 +86,24 @@ pub(super) async fn tables(link: &Link) -> Result<Vec<Table>, SqlError> {
 }
 
 /// A table as this site has it.
-struct Local {
+struct LocalTableInfo {
     /// A site that an earlier release has installed may lack these two rights.
     may_update: bool,
     may_merge: bool,
-    key: Vec<String>,
+    primary_key: Vec<String>,
     /// The columns of unique indexes. An update that names one of them makes key checks wait.
-    in_keys: Vec<String>,
+    unique_columns: Vec<String>,
     /// No update can set these.
-    fixed: Vec<String>,
+    identity_columns: Vec<String>,
     /// The search path for the functions of its checks, domains, generated columns and indexes.
-    path: String,
+    search_path: String,
 }
 
-fn soon() -> Instant {
-    Instant::now() + WITHIN
+fn step_deadline() -> Instant {
+    Instant::now() + STEP_TIMEOUT
 }
 
-fn refusal(error: &SqlError) -> Option<&DbError> {
+fn db_error(error: &SqlError) -> Option<&DbError> {
     match error {
         SqlError::Statement { source, .. } => source.as_db_error(),
         _ => None,
@@ -110,7 +111,7 @@ fn refusal(error: &SqlError) -> Option<&DbError> {
 }
 
 /// The condition that these columns print alike in `old` and `new`. Not each type has an equality.
-fn same<'c>(columns: impl Iterator<Item = &'c String> + Clone) -> String {
+fn equal_as_text<'c>(columns: impl Iterator<Item = &'c String> + Clone) -> String {
     let [old, new] = ["old_", "new_"].map(|row| {
         let all: Vec<_> = columns.clone().map(|it| format!("{row}.{it}")).collect();
         format!("ROW({})::pg_catalog.text", all.join(", "))
@@ -119,40 +120,47 @@ fn same<'c>(columns: impl Iterator<Item = &'c String> + Clone) -> String {
 }
 
 /// Loads tables from `reader`, at the other site, into the open transaction of `writer`.
-pub(super) struct Loader<'l> {
-    reader: &'l Link,
-    writer: &'l Link,
+pub(super) struct TableLoader<'l> {
+    reader: &'l SqlSession,
+    writer: &'l SqlSession,
     /// The encoding in which rows travel. Not each stored byte has a character in UTF-8.
     encoding: String,
-    has_lifted: bool,
+    has_dropped_constraints: bool,
 }
 
-impl<'l> Loader<'l> {
-    pub async fn new(reader: &'l Link, writer: &'l Link) -> Result<Self, SqlError> {
+impl<'l> TableLoader<'l> {
+    pub async fn new(reader: &'l SqlSession, writer: &'l SqlSession) -> Result<Self, SqlError> {
         let mut encodings = Vec::<String>::new();
         for link in [reader, writer] {
-            link.execute("set up the refill", SETTINGS).await?;
+            link.execute("set up the refill", FORMAT_SETTINGS_SQL).await?;
             let sql = "SELECT current_setting('server_encoding') AS encoding";
-            encodings.push(get(&link.row("read the encoding", sql, soon()).await?, "encoding")?);
+            encodings.push(get(
+                &link.row("read the encoding", sql, step_deadline()).await?,
+                "encoding",
+            )?);
         }
-        writer.execute("set up the refill", PLANS).await?;
+        writer.execute("set up the refill", PLANNER_SETTINGS_SQL).await?;
         if encodings[1] == "SQL_ASCII" {
             // A violation quotes its row, and would otherwise arrive as an error of the encoding.
             writer.execute("set up the refill", "SET LOCAL client_encoding = SQL_ASCII").await?;
         }
         let encoding = literal(if encodings[0] == encodings[1] { &encodings[0] } else { "UTF8" });
-        Ok(Self { reader, writer, encoding, has_lifted: false })
+        Ok(Self { reader, writer, encoding, has_dropped_constraints: false })
     }
 
     /// Makes the rows that meet `condition` equal to the other site's. Returns their number.
-    pub async fn load(&mut self, table: &Table, condition: &str) -> Result<u64, SiteError> {
-        let local = self.local(table).await?;
-        let can_merge = local.may_merge && !local.key.is_empty();
+    pub async fn load(
+        &mut self,
+        table: &ReplicatedTable,
+        condition: &str,
+    ) -> Result<u64, SiteError> {
+        let local = self.read_local_info(table).await?;
+        let can_merge = local.may_merge && !local.primary_key.is_empty();
         let mut merges = can_merge && table.is_shared;
         loop {
             let begin = format!(
                 "SAVEPOINT load; SELECT set_config('search_path', {}, true)",
-                literal(&local.path)
+                literal(&local.search_path)
             );
             self.writer.execute("begin to load a table", &begin).await?;
             let loaded = match merges {
@@ -168,7 +176,7 @@ impl<'l> Loader<'l> {
                 Err(error) => error,
             };
             let violations = [SqlState::CHECK_VIOLATION, SqlState::NOT_NULL_VIOLATION];
-            let Some(violation) = refusal(&error).filter(|it| violations.contains(it.code()))
+            let Some(violation) = db_error(&error).filter(|it| violations.contains(it.code()))
             else {
                 return Err(error.into());
             };
@@ -177,7 +185,7 @@ impl<'l> Loader<'l> {
                 .await?;
             if can_merge && !merges {
                 merges = true;
-            } else if !self.lift(violation).await? {
+            } else if !self.drop_violated_constraint(violation).await? {
                 return Err(error.into());
             }
         }
@@ -185,7 +193,7 @@ impl<'l> Loader<'l> {
 
     /// Puts the lifted constraints back. It must precede the commit.
     pub async fn finish(self) -> Result<(), SqlError> {
-        match self.has_lifted {
+        match self.has_dropped_constraints {
             true => {
                 self.writer.execute("restore the constraints", "SELECT regent.put_back()").await
             }
@@ -193,20 +201,25 @@ impl<'l> Loader<'l> {
         }
     }
 
-    async fn local(&self, table: &Table) -> Result<Local, SqlError> {
-        let sql = LOCAL.replace("$table", &literal(&table.name));
-        let row = self.writer.row("read a table's keys", &sql, soon()).await?;
-        Ok(Local {
+    async fn read_local_info(&self, table: &ReplicatedTable) -> Result<LocalTableInfo, SqlError> {
+        let sql = LOCAL_TABLE_SQL.replace("$table", &literal(&table.name));
+        let row = self.writer.row("read a table's keys", &sql, step_deadline()).await?;
+        Ok(LocalTableInfo {
             may_update: get(&row, "may_update")?,
             may_merge: get(&row, "may_merge")?,
-            key: get(&row, "key")?,
-            in_keys: get(&row, "in_keys")?,
-            fixed: get(&row, "fixed")?,
-            path: get(&row, "path")?,
+            primary_key: get(&row, "key")?,
+            unique_columns: get(&row, "in_keys")?,
+            identity_columns: get(&row, "fixed")?,
+            search_path: get(&row, "path")?,
         })
     }
 
-    async fn copy(&self, table: &Table, condition: &str, into: &str) -> Result<u64, SqlError> {
+    async fn copy(
+        &self,
+        table: &ReplicatedTable,
+        condition: &str,
+        into: &str,
+    ) -> Result<u64, SqlError> {
         let (name, columns, encoding) = (&table.name, table.columns.join(", "), &self.encoding);
         let copy = async {
             let select = format!("SELECT {columns} FROM {name} WHERE {condition}");
@@ -223,38 +236,44 @@ impl<'l> Loader<'l> {
         copy.await.map_err(|source| SqlError::Statement { what: "copy a table", source })
     }
 
-    async fn replace(&self, table: &Table, condition: &str) -> Result<u64, SqlError> {
+    async fn replace(&self, table: &ReplicatedTable, condition: &str) -> Result<u64, SqlError> {
         let delete = format!("DELETE FROM {} WHERE {condition}", table.name);
         self.writer.execute("delete the old rows", &delete).await?;
         self.copy(table, condition, &table.name).await
     }
 
-    async fn merge(&self, table: &Table, local: &Local, condition: &str) -> Result<u64, SqlError> {
+    async fn merge(
+        &self,
+        table: &ReplicatedTable,
+        local: &LocalTableInfo,
+        condition: &str,
+    ) -> Result<u64, SqlError> {
         let (name, columns) = (&table.name, table.columns.join(", "));
         let create =
-            format!("CREATE TABLE {INCOMING} AS SELECT {columns} FROM {name} WITH NO DATA");
+            format!("CREATE TABLE {INCOMING_TABLE} AS SELECT {columns} FROM {name} WITH NO DATA");
         self.writer.execute("create a temporary table", &create).await?;
-        let row_count = self.copy(table, condition, INCOMING).await?;
-        let (same_key, same_row) = (same(local.key.iter()), same(table.columns.iter()));
+        let row_count = self.copy(table, condition, INCOMING_TABLE).await?;
+        let (same_key, same_row) =
+            (equal_as_text(local.primary_key.iter()), equal_as_text(table.columns.iter()));
         // Both tables have the partition column, so the condition needs the name of its row.
         let theirs =
             if condition == "true" { "true".to_owned() } else { format!("old_.{condition}") };
         let pairs = format!("{theirs} AND {same_key}");
         let sift = format!(
-            "ANALYZE {INCOMING};
+            "ANALYZE {INCOMING_TABLE};
              DELETE FROM {name} old_ WHERE {theirs}
-               AND NOT EXISTS (SELECT FROM {INCOMING} new_ WHERE {same_key});
-             DELETE FROM {INCOMING} new_ USING {name} old_ WHERE {pairs} AND {same_row}"
+               AND NOT EXISTS (SELECT FROM {INCOMING_TABLE} new_ WHERE {same_key});
+             DELETE FROM {INCOMING_TABLE} new_ USING {name} old_ WHERE {pairs} AND {same_row}"
         );
         self.writer.execute("find the rows that differ", &sift).await?;
         if local.may_update {
             self.update(table, local, &pairs).await?;
         }
         let rest = format!(
-            "DELETE FROM {name} old_ USING {INCOMING} new_ WHERE {pairs} AND NOT {same_row};
-             INSERT INTO {name} ({columns}) OVERRIDING SYSTEM VALUE SELECT {columns} FROM {INCOMING} new_
+            "DELETE FROM {name} old_ USING {INCOMING_TABLE} new_ WHERE {pairs} AND NOT {same_row};
+             INSERT INTO {name} ({columns}) OVERRIDING SYSTEM VALUE SELECT {columns} FROM {INCOMING_TABLE} new_
                WHERE NOT EXISTS (SELECT FROM {name} old_ WHERE {pairs});
-             DROP TABLE {INCOMING}"
+             DROP TABLE {INCOMING_TABLE}"
         );
         self.writer.execute("insert the missing rows", &rest).await?;
         Ok(row_count)
@@ -262,8 +281,16 @@ impl<'l> Loader<'l> {
 
     /// Updates the rows that differ: first those that keep all their keys, which makes no key check wait.
     /// Rows that have exchanged unique values cannot be updated, and are left to the caller.
-    async fn update(&self, table: &Table, local: &Local, pairs: &str) -> Result<(), SqlError> {
-        for kept in [[&local.in_keys, &local.fixed], [&local.key, &local.fixed]] {
+    async fn update(
+        &self,
+        table: &ReplicatedTable,
+        local: &LocalTableInfo,
+        pairs: &str,
+    ) -> Result<(), SqlError> {
+        for kept in [
+            [&local.unique_columns, &local.identity_columns],
+            [&local.primary_key, &local.identity_columns],
+        ] {
             let is_kept = |column: &&String| kept.iter().any(|all| all.contains(column));
             let set = table.columns.iter().filter(|it| !is_kept(it));
             let values: Vec<_> = set.clone().map(|it| format!("{it} = new_.{it}")).collect();
@@ -271,16 +298,16 @@ impl<'l> Loader<'l> {
                 continue;
             }
             let sql = format!(
-                "SAVEPOINT change; UPDATE {} old_ SET {} FROM {INCOMING} new_
+                "SAVEPOINT change; UPDATE {} old_ SET {} FROM {INCOMING_TABLE} new_
                    WHERE {pairs} AND {} AND NOT {}; RELEASE change",
                 table.name,
                 values.join(", "),
-                same(table.columns.iter().filter(is_kept)),
-                same(set)
+                equal_as_text(table.columns.iter().filter(is_kept)),
+                equal_as_text(set)
             );
             let conflicts = [SqlState::UNIQUE_VIOLATION, SqlState::EXCLUSION_VIOLATION];
             match self.writer.execute("update the rows that differ", &sql).await {
-                Err(error) if refusal(&error).is_some_and(|it| conflicts.contains(it.code())) => {
+                Err(error) if db_error(&error).is_some_and(|it| conflicts.contains(it.code())) => {
                     self.writer
                         .execute("undo an update", "ROLLBACK TO change; RELEASE change")
                         .await?;
@@ -293,28 +320,33 @@ impl<'l> Loader<'l> {
 
     /// Drops the constraint of a violation until [`Self::finish`]. Returns false for a valid one that only
     /// this site has: the schemas differ then, and an operator must say which is right.
-    async fn lift(&mut self, violation: &DbError) -> Result<bool, SiteError> {
+    async fn drop_violated_constraint(&mut self, violation: &DbError) -> Result<bool, SiteError> {
         let it = violation;
         let names = [it.schema(), it.datatype(), it.table(), it.constraint(), it.column()];
         let names = names.each_ref().map(|name| (name as &(dyn ToSql + Sync), Type::TEXT));
-        let sql = VIOLATED.replace("$identity", IDENTITY);
+        let sql = VIOLATED_CONSTRAINT_SQL.replace("$identity", CONSTRAINT_IDENTITY_SQL);
         let found = self.writer.client().query_typed(&sql, &names).await;
         let found =
             found.map_err(|source| SqlError::Statement { what: "find a constraint", source });
         let Some(row) = found?.pop() else { return Ok(false) };
         let (id, constraint): (i64, &str) = (get(&row, "id")?, get(&row, "identity")?);
         let was_valid: bool = get(&row, "is_valid")?;
-        let sql = format!("SELECT FROM pg_constraint WHERE {IDENTITY} = {}", literal(constraint));
+        let sql = format!(
+            "SELECT FROM pg_constraint WHERE {CONSTRAINT_IDENTITY_SQL} = {}",
+            literal(constraint)
+        );
         // The reader may first have to pass the rest of an interrupted copy.
         self.reader.execute("end a copy", "SELECT").await?;
-        if was_valid && self.reader.rows("find a constraint", &sql, soon()).await?.is_empty() {
+        if was_valid
+            && self.reader.rows("find a constraint", &sql, step_deadline()).await?.is_empty()
+        {
             return Ok(false);
         }
         let mut tries = 0;
         let sql = format!("SAVEPOINT lift; SELECT regent.lift({id}); RELEASE lift");
         while let Err(error) = self.writer.execute("temporarily drop a constraint", &sql).await {
             tries += 1;
-            match refusal(&error).map(DbError::code) {
+            match db_error(&error).map(DbError::code) {
                 Some(&SqlState::LOCK_NOT_AVAILABLE) if tries < LOCK_TRIES => {}
                 Some(&SqlState::UNDEFINED_FUNCTION) => {
                     return Err(SiteError::Unfit(format!(
@@ -326,7 +358,7 @@ impl<'l> Loader<'l> {
                 _ => return Err(error.into()),
             }
             self.writer.execute("wait for a lock", "ROLLBACK TO lift; RELEASE lift").await?;
-            tokio::time::sleep(LOCK_AGAIN).await;
+            tokio::time::sleep(LOCK_RETRY_DELAY).await;
         }
         tracing::warn!(
             constraint,
@@ -334,7 +366,7 @@ impl<'l> Loader<'l> {
             "rows from the other site violate a constraint; dropping the constraint to load the \
              rows, then adding it again as NOT VALID"
         );
-        self.has_lifted = true;
+        self.has_dropped_constraints = true;
         Ok(true)
     }
 }

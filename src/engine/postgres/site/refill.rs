@@ -8,28 +8,29 @@ use std::time::Duration;
 
 use regent_core::id::Epoch;
 use regent_core::role::Lsn;
-use regent_core::site::Source;
+use regent_core::site::PeerPrimary;
 use tokio::time::Instant;
 
-use super::load::{Loader, Table, tables};
-use super::stream::{REACH_WITHIN, slot_name};
-use super::{Session, WITHIN, literal};
+use super::load::{ReplicatedTable, TableLoader, replicated_tables};
+use super::stream::{CONNECT_TIMEOUT, slot_name};
+use super::{PostgresSiteSession, STEP_TIMEOUT, literal};
 use crate::capability::SiteError;
-use crate::postgres::connection::link::{Link, get};
-use crate::postgres::names::LINK;
+use crate::postgres::connection::link::{SqlSession, get};
+use crate::postgres::names::SITE_LINK_ROLE;
 
 /// A new slot waits for all transactions that are open at the other site.
-const SLOT_WITHIN: Duration = Duration::from_secs(3_600);
+const SLOT_CREATION_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Keeps migrations away from the tables. One that was rewritten since the snapshot would look empty.
-async fn pin(reader: &Link, tables: &[Table]) -> Result<(), SiteError> {
-    for Table { name, .. } in tables {
+async fn lock_tables(reader: &SqlSession, tables: &[ReplicatedTable]) -> Result<(), SiteError> {
+    for ReplicatedTable { name, .. } in tables {
         reader.execute("lock a table", &format!("LOCK {name} IN ACCESS SHARE MODE")).await?;
     }
     let sql = "SELECT id::text AS name FROM regent.tables
       JOIN pg_class c ON id = coalesce(pg_partition_root(c.oid), c.oid)
       WHERE relkind = 'r' AND relfilenode IS DISTINCT FROM pg_relation_filenode(c.oid)";
-    let Some(row) = reader.rows("look for rewrites", sql, Instant::now() + WITHIN).await?.pop()
+    let Some(row) =
+        reader.rows("look for rewrites", sql, Instant::now() + STEP_TIMEOUT).await?.pop()
     else {
         return Ok(());
     };
@@ -41,20 +42,24 @@ async fn pin(reader: &Link, tables: &[Table]) -> Result<(), SiteError> {
 }
 
 /// The rows of `table` that belong to these partitions; `None`: it has none.
-fn condition(table: &Table, column: &str, values: Option<&[u32]>) -> Option<String> {
+fn partition_filter(
+    table: &ReplicatedTable,
+    column: &str,
+    values: Option<&[u32]>,
+) -> Option<String> {
     match values {
         None => Some("true".to_owned()),
         Some([]) => None,
         Some(values) if table.is_shared => values.contains(&0).then(|| "true".to_owned()),
-        Some(values) => Some(format!("{column} IN ({})", list(values))),
+        Some(values) => Some(format!("{column} IN ({})", comma_separated(values))),
     }
 }
 
-fn list(values: &[u32]) -> String {
+fn comma_separated(values: &[u32]) -> String {
     values.iter().map(u32::to_string).collect::<Vec<_>>().join(", ")
 }
 
-impl Session {
+impl PostgresSiteSession {
     /// Loads these partitions, or with `None` everything, and subscribes. Returns the number of rows.
     /// `progress` hears of each table with the rows before it.
     ///
@@ -65,35 +70,42 @@ impl Session {
     pub async fn refill(
         self,
         role: Epoch,
-        source: &Source,
+        source: &PeerPrimary,
         values: Option<&[u32]>,
         progress: &(dyn Fn(&str, u64) + Sync),
     ) -> Result<u64, SiteError> {
-        self.forget().await?;
-        let lacking = self.partitions("is_lacking").await?;
+        self.drop_subscription().await?;
+        let lacking = self.partitions_with_flag("is_lacking").await?;
         let values = values.map(|values| [values, &lacking].concat());
         let values = values.as_deref();
-        let (mut there, slot) = (self.reach(source).await?, slot_name(role, source));
-        if !there.is_whole && values != Some(&[]) {
+        let (mut remote, slot) =
+            (self.connect_to_other_site(source).await?, slot_name(role, source));
+        if !remote.has_complete_data && values != Some(&[]) {
             return Err(SiteError::Unfit(
                 "the other site does not have a complete copy of the data to load".to_owned(),
             ));
         }
         // A site that was given up without a proof may not have heard of it yet.
-        if there.writes_any(&list(&self.partitions("is_open").await?)).await? {
+        if remote.writes_any(&comma_separated(&self.partitions_with_flag("is_open").await?)).await?
+        {
             return Err(SiteError::Unfit(
                 "the other site still accepts writes for partitions that this site owns".to_owned(),
             ));
         }
-        let login = (LINK, &there.password, self.database.as_str());
-        let reader =
-            Link::reach_as(&self.options, &there.at, login, REACH_WITHIN, Instant::now() + WITHIN)
-                .await?;
-        there.drop_slots(role, true).await?;
+        let login = (SITE_LINK_ROLE, &remote.password, self.database.as_str());
+        let reader = SqlSession::connect_remote_as(
+            &self.options,
+            &remote.endpoint,
+            login,
+            CONNECT_TIMEOUT,
+            Instant::now() + STEP_TIMEOUT,
+        )
+        .await?;
+        remote.drop_slots(role, true).await?;
         let create = format!(
             "CREATE_REPLICATION_SLOT {slot} LOGICAL pgoutput (SNAPSHOT 'export', FAILOVER true)"
         );
-        let made = there.row(SLOT_WITHIN, &create).await?;
+        let made = remote.row(SLOT_CREATION_TIMEOUT, &create).await?;
         let Some((point, snapshot)) =
             made.get(1).and_then(|it| it.parse::<Lsn>().ok()).zip(made.get(2))
         else {
@@ -106,11 +118,11 @@ impl Session {
             literal(snapshot)
         );
         reader.execute("take the snapshot of the slot", &begin).await?;
-        there.trail(&slot, point).await?;
+        remote.advance_trailing_slot(&slot, point).await?;
 
-        let theirs = tables(&reader).await?;
-        self.has_the_same(&theirs).await?;
-        pin(&reader, &theirs).await?;
+        let theirs = replicated_tables(&reader).await?;
+        self.check_same_tables(&theirs).await?;
+        lock_tables(&reader, &theirs).await?;
         let column: String = get(
             &self.row("read the site's state", "SELECT part_column FROM regent.site").await?,
             "part_column",
@@ -119,9 +131,9 @@ impl Session {
         let begin =
             "BEGIN; SET LOCAL ROLE regent_refill; SET LOCAL session_replication_role = replica";
         self.link.execute("begin the refill", begin).await?;
-        let (mut loader, mut row_count) = (Loader::new(&reader, &self.link).await?, 0);
+        let (mut loader, mut row_count) = (TableLoader::new(&reader, &self.link).await?, 0);
         for table in &theirs {
-            let Some(condition) = condition(table, &column, values) else { continue };
+            let Some(condition) = partition_filter(table, &column, values) else { continue };
             progress(&table.name, row_count);
             row_count += loader.load(table, &condition).await?;
         }
@@ -129,19 +141,20 @@ impl Session {
         drop(reader);
         self.link.execute("end the refill", "SET LOCAL ROLE NONE").await?;
         // A table that was added meanwhile would count as received, and lack its rows.
-        self.has_the_same(&theirs).await?;
-        let arguments = self.admit(&there, &slot).await?;
-        let loaded = values.map_or("NULL".to_owned(), |values| format!("'{{{}}}'", list(values)));
+        self.check_same_tables(&theirs).await?;
+        let arguments = self.authorize_apply_worker(&remote, &slot).await?;
+        let loaded =
+            values.map_or("NULL".to_owned(), |values| format!("'{{{}}}'", comma_separated(values)));
         let end = format!("SELECT regent.end_refill({arguments}, '{point}', {loaded})");
         self.link.execute("subscribe", &end).await?;
-        self.link.take_cancelled();
+        self.link.take_cancel_warnings();
         self.link.execute("commit the refill", "COMMIT").await?;
-        self.unwarned().map(|()| row_count)
+        self.check_wait_not_cancelled().map(|()| row_count)
     }
 
-    async fn has_the_same(&self, theirs: &[Table]) -> Result<(), SiteError> {
-        let own = tables(&self.link).await?;
-        let lacks = |all: &[Table], one: &Table| {
+    async fn check_same_tables(&self, theirs: &[ReplicatedTable]) -> Result<(), SiteError> {
+        let own = replicated_tables(&self.link).await?;
+        let lacks = |all: &[ReplicatedTable], one: &ReplicatedTable| {
             !all.iter().any(|it| (&it.name, it.is_shared) == (&one.name, one.is_shared))
         };
         match theirs
@@ -150,7 +163,7 @@ impl Session {
             .or_else(|| own.iter().find(|it| lacks(theirs, it)))
         {
             None => Ok(()),
-            Some(Table { name, .. }) => Err(SiteError::Unfit(format!(
+            Some(ReplicatedTable { name, .. }) => Err(SiteError::Unfit(format!(
                 "only one site replicates table {name}: apply the same schema migration at both \
                  sites, and run `regent partitions add`"
             ))),

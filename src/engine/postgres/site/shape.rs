@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 
 /// So many differences of each site are named.
-const NAMED: usize = 3;
+const MAX_LISTED: usize = 3;
 
 /// The statement for the shape of the tables that `roots` selects, as one text with a line for each part.
-pub(super) fn statement(roots: &str) -> String {
+pub(super) fn description_sql(roots: &str) -> String {
     format!(
         "WITH roots (id) AS ({roots}), columns AS (SELECT id, attname, atttypid, atttypmod, attgenerated
            FROM roots JOIN pg_attribute ON attrelid = id WHERE attnum > 0 AND NOT attisdropped)
@@ -27,8 +27,8 @@ pub(super) fn statement(roots: &str) -> String {
 }
 
 /// The statement for the shape of the replicated tables.
-pub(super) fn of_replicated() -> String {
-    statement("SELECT id::oid FROM regent.tables")
+pub(super) fn replicated_tables_sql() -> String {
+    description_sql("SELECT id::oid FROM regent.tables")
 }
 
 /// How the shapes of two named sites differ; `None`: they are the same.
@@ -38,9 +38,9 @@ pub(super) fn difference(sites: [(&str, &str); 2]) -> Option<String> {
         let mut all: Vec<_> = lines[own].difference(&lines[1 - own]).copied().collect();
         // A table says more than its columns.
         all.sort_by_key(|line| !line.starts_with("table"));
-        let more = all.len().saturating_sub(NAMED);
+        let more = all.len().saturating_sub(MAX_LISTED);
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-        all.truncate(NAMED);
+        all.truncate(MAX_LISTED);
         (!all.is_empty()).then(|| format!("only {} has {}{more}", sites[own].0, all.join(", ")))
     };
     let parts: Vec<_> = [only(0), only(1)].into_iter().flatten().collect();

@@ -12,63 +12,63 @@ use regent_core::time::WallMs;
 use tokio::time::{Instant, timeout};
 
 use super::error::refused;
-use super::feed::Feed;
-use super::place::Copy;
+use super::feed::WalFeed;
 use super::recover;
-use super::sandbox::{self, Reach};
-use super::server::Server;
-use crate::capability::{CloneOrder, StageError};
+use super::sandbox::{self, NetworkAccess};
+use super::server::StagedServer;
+use super::staged_copy::StagedCopy;
+use crate::capability::{CloneRequest, StageError};
 use crate::error::{DiskError, RebuildError, SqlError};
-use crate::facts::{Copied, GenerationId, SourceLine};
+use crate::facts::{CopiedBytes, GenerationId, SourceTimeline};
 use crate::postgres::archive::backup::segment_of;
-use crate::postgres::archive::route::Route;
-use crate::postgres::basebackup::mark::{self, Mark};
+use crate::postgres::archive::route::RestoreRoute;
+use crate::postgres::basebackup::freshness::{self, CloneCheckpoint};
 use crate::postgres::basebackup::paths::bytes_below;
-use crate::postgres::basebackup::{self, Begun, layout, origin, watch, writeback};
+use crate::postgres::basebackup::{self, PreparedClone, layout, origin, watch, writeback};
 use crate::postgres::config::host_files;
 use crate::postgres::config::primary_files::PrimaryFiles;
-use crate::postgres::connection::link::{Link, get};
-use crate::postgres::instance::{Postgres, Setbacks};
-use crate::postgres::options::{Archive, Options};
+use crate::postgres::connection::link::{SqlSession, get};
+use crate::postgres::instance::{CloneFailures, Postgres};
+use crate::postgres::options::{Archive, PostgresOptions};
 use crate::postgres::pgdata::{durable, lock_files, pg_rewind};
-use crate::postgres::wal::timeline_history::Line;
+use crate::postgres::wal::timeline_history::TimelineHistory;
 
 /// In the clone: its files are restored, and it replays this history. After a failover it may have other WAL,
 /// and after the repair of a difference its backup may no longer be trusted.
-const REPLAYS: &str = "regent.replays";
+const RESTORED_MARKER: &str = "regent.replays";
 /// After so many attempts in a row without progress, the instance takes a base backup.
-const MAX_FUTILE: u32 = 3;
-const QUESTION: Duration = Duration::from_secs(5);
+const MAX_STALLED_ATTEMPTS: u32 = 3;
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A replay that takes longer is followed by another one, so that the primary need not keep much WAL.
-const NEAR: Duration = Duration::from_secs(30);
-const LOCAL_COPY: Duration = Duration::from_secs(7 * 24 * 3600);
+const CAUGHT_UP_TIME: Duration = Duration::from_secs(30);
+const LOCAL_COPY_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// One attempt.
-struct Attempt<'a> {
+struct ArchiveCloneAttempt<'a> {
     live: &'a Postgres,
-    order: &'a CloneOrder,
+    order: &'a CloneRequest,
     archive: &'a Archive,
-    copy: Copy,
-    route: Route,
+    copy: StagedCopy,
+    route: RestoreRoute,
     /// The backup must have ended after this time.
     newer_than: Option<WallMs>,
-    progress: &'a (dyn Fn(Copied) + Sync),
+    progress: &'a (dyn Fn(CopiedBytes) + Sync),
 }
 
 impl Postgres {
     /// See [`crate::Rebuilds::clone_by`].
     pub(crate) async fn clone_archive(
         &self,
-        order: &CloneOrder,
+        order: &CloneRequest,
         newer_than: Option<WallMs>,
-        progress: &(dyn Fn(Copied) + Sync),
+        progress: &(dyn Fn(CopiedBytes) + Sync),
     ) -> Result<Option<GenerationId>, RebuildError> {
-        let has_hope = self.setbacks.lock().futile_count < MAX_FUTILE;
+        let has_hope = self.clone_failures.lock().no_progress_count < MAX_STALLED_ATTEMPTS;
         let Some(archive) = self.options.archive.as_ref().filter(|_| has_hope) else {
             return Ok(None);
         };
         let line =
-            match self.source_line(&order.primary, QUESTION).await {
+            match self.source_line(&order.primary, QUERY_TIMEOUT).await {
                 Ok(line) => line,
                 // A base backup needs only the login for replication.
                 Err(
@@ -78,12 +78,12 @@ impl Postgres {
                 Err(error) => return Err(error.into()),
             };
         let reached = AtomicU64::new(0);
-        let progress = |copied: Copied| {
+        let progress = |copied: CopiedBytes| {
             reached.fetch_max(copied.bytes, Relaxed);
             progress(copied);
         };
         let error = match self.restore_beside((archive, newer_than), order, line, &progress).await {
-            Ok(Ok(begun)) => return basebackup::finish(self, begun).await.map(Some),
+            Ok(Ok(begun)) => return basebackup::install_clone(self, begun).await.map(Some),
             Ok(Err(why)) => {
                 tracing::info!(
                     why,
@@ -94,16 +94,17 @@ impl Postgres {
             }
             Err(StageError::Rebuild(
                 error @ (RebuildError::NotOurs { .. }
-                | RebuildError::NoRoom { .. }
+                | RebuildError::InsufficientSpace { .. }
                 | RebuildError::LastCopy { .. }),
             )) => return Err(error),
             Err(error) => error.with_causes(),
         };
-        let (Setbacks { futile_count, furthest, .. }, reached) =
-            (&mut *self.setbacks.lock(), reached.load(Relaxed));
-        *futile_count = if reached > *furthest + (64 << 20) { 1 } else { *futile_count + 1 };
+        let (CloneFailures { no_progress_count, furthest, .. }, reached) =
+            (&mut *self.clone_failures.lock(), reached.load(Relaxed));
+        *no_progress_count =
+            if reached > *furthest + (64 << 20) { 1 } else { *no_progress_count + 1 };
         *furthest = reached.max(*furthest);
-        if *futile_count >= MAX_FUTILE {
+        if *no_progress_count >= MAX_STALLED_ATTEMPTS {
             tracing::warn!(
                 error,
                 "the clone from the archive fails repeatedly; taking a base backup from a running \
@@ -118,27 +119,35 @@ impl Postgres {
     async fn restore_beside(
         &self,
         (archive, newer_than): (&Archive, Option<WallMs>),
-        order: &CloneOrder,
-        SourceLine { system_identifier, history, oldest_segment }: SourceLine,
-        progress: &(dyn Fn(Copied) + Sync),
-    ) -> Result<Result<Begun, String>, StageError> {
+        order: &CloneRequest,
+        SourceTimeline { system_identifier, history, oldest_segment }: SourceTimeline,
+        progress: &(dyn Fn(CopiedBytes) + Sync),
+    ) -> Result<Result<PreparedClone, String>, StageError> {
         let options = &self.options;
-        let listed = timeout(options.copy_stall, archive.list(options, self.programs())).await;
+        let listed =
+            timeout(options.copy_stall_timeout, archive.list(options, self.programs())).await;
         let catalog = match listed
             .map_err(|_| refused("the backup program does not respond"))
             .and_then(|it| Ok(it?))
         {
-            Err(error) if self.setbacks.lock().furthest == 0 => {
+            Err(error) if self.clone_failures.lock().furthest == 0 => {
                 return Ok(Err(error.with_causes()));
             }
             listed => listed?,
         };
-        let link =
-            Link::reach(options, &order.primary, QUESTION, Instant::now() + QUESTION).await?;
-        let size = Mark::read(&link).await?.segment_bytes;
-        let refused_segment = refused_segment(&link).await?;
+        let link = SqlSession::connect_remote(
+            options,
+            &order.primary,
+            QUERY_TIMEOUT,
+            Instant::now() + QUERY_TIMEOUT,
+        )
+        .await?;
+        let size = CloneCheckpoint::read(&link).await?.segment_bytes;
+        let refused_segment = failing_segment(&link).await?;
         drop(link);
-        if let Some(name) = refused_segment.filter(|name| catalog.has(system_identifier, name)) {
+        if let Some(name) =
+            refused_segment.filter(|name| catalog.has_segment(system_identifier, name))
+        {
             return Ok(Err(format!(
                 "the archive may have another server's WAL in place of {name}: the primary fails \
                  to archive that segment, yet the archive already has it"
@@ -147,24 +156,29 @@ impl Postgres {
         let Some(oldest) = segment_of(&format!("00000000{oldest_segment}"), size) else {
             return Ok(Err("the primary's oldest WAL segment is unknown".to_owned()));
         };
-        let line = Line::parse(history.timeline, &history.text);
+        let line = TimelineHistory::parse(history.timeline, &history.text);
         let catalog = catalog.without_reused_timelines(system_identifier, &line);
         let route =
             match catalog.route_to_primary((system_identifier, line), size, oldest, newer_than) {
                 Ok(route) => route,
                 Err(why) => return Ok(Err(why)),
             };
-        let origin = origin::ask(options, &order.primary).await?;
-        if !origin.spaces.is_empty() {
+        let origin = origin::inspect_source(options, &order.primary).await?;
+        if !origin.tablespaces.is_empty() {
             return Ok(Err("the database has tablespaces".to_owned()));
         }
         let primary_files = PrimaryFiles::read(options, &order.primary).await?;
-        let begun = basebackup::begin(self, order, origin, Some(primary_files), true).await?;
-        let (data_dir, wal_dir) = (begun.layout.new.clone(), begun.layout.wal.clone());
-        let options =
-            Options { data_dir, wal_dir, shared: Arc::default(), ..Options::clone(options) };
-        let copy = Copy { options, programs: self.programs().clone() };
-        Attempt { live: self, order, archive, copy, route, newer_than, progress }
+        let begun =
+            basebackup::prepare_clone(self, order, origin, Some(primary_files), true).await?;
+        let (data_dir, wal_dir) = (begun.layout.staging_dir.clone(), begun.layout.wal.clone());
+        let options = PostgresOptions {
+            data_dir,
+            wal_dir,
+            shared: Arc::default(),
+            ..PostgresOptions::clone(options)
+        };
+        let copy = StagedCopy { options, programs: self.programs().clone() };
+        ArchiveCloneAttempt { live: self, order, archive, copy, route, newer_than, progress }
             .run(catalog.can_update)
             .await?;
         Ok(Ok(begun))
@@ -172,27 +186,35 @@ impl Postgres {
 }
 
 /// The file that the primary's archiver is failing to store.
-async fn refused_segment(primary: &Link) -> Result<Option<String>, SqlError> {
+async fn failing_segment(primary: &SqlSession) -> Result<Option<String>, SqlError> {
     let sql = "SELECT CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity')
         THEN last_failed_wal END AS failed FROM pg_stat_archiver";
-    get(&primary.row("read the archiver's status", sql, Instant::now() + QUESTION).await?, "failed")
+    get(
+        &primary.row("read the archiver's status", sql, Instant::now() + QUERY_TIMEOUT).await?,
+        "failed",
+    )
 }
 
-impl Attempt<'_> {
+impl ArchiveCloneAttempt<'_> {
     fn dir(&self) -> &Path {
         &self.copy.options.data_dir
     }
 
-    fn tell(&self, bytes: u64) {
-        let Route { backup, segments: (first, last), segment_bytes, .. } = &self.route;
-        (self.progress)(Copied { bytes, total: backup.bytes + (last + 1 - first) * segment_bytes });
+    fn report_progress(&self, bytes: u64) {
+        let RestoreRoute { backup, segments: (first, last), segment_bytes, .. } = &self.route;
+        (self.progress)(CopiedBytes {
+            bytes,
+            total: backup.bytes + (last + 1 - first) * segment_bytes,
+        });
     }
 
     async fn run(&self, can_update: bool) -> Result<(), StageError> {
-        let (Route { backup, line, .. }, since) = (&self.route, Instant::now());
+        let (RestoreRoute { backup, line, .. }, since) = (&self.route, Instant::now());
         let repair = self.newer_than.map(|at| format!(" {}", at.0)).unwrap_or_default();
-        let (record, history) =
-            (self.dir().join(REPLAYS), format!("{} {}{repair}\n", backup.system, line.timeline));
+        let (record, history) = (
+            self.dir().join(RESTORED_MARKER),
+            format!("{} {}{repair}\n", backup.system, line.timeline),
+        );
         if durable::read(&record)?.as_ref() != Some(&history) {
             durable::remove(&record)?;
             self.restore(can_update).await?;
@@ -200,30 +222,34 @@ impl Attempt<'_> {
         }
         let mut before = Duration::MAX;
         loop {
-            let (begun, mark) =
-                (Instant::now(), Mark::write(&self.live.options, &self.order.primary).await?);
-            mark::reserve_wal(&self.live.options, self.order, since).await;
+            let (begun, mark) = (
+                Instant::now(),
+                CloneCheckpoint::write(&self.live.options, &self.order.primary).await?,
+            );
+            freshness::reserve_wal(&self.live.options, self.order, since).await;
             self.replay_to(mark).await?;
-            mark.demand(self.dir(), &self.copy.programs).await?;
-            if !(NEAR..std::mem::replace(&mut before, begun.elapsed())).contains(&begun.elapsed()) {
+            mark.ensure_reached(self.dir(), &self.copy.programs).await?;
+            if !(CAUGHT_UP_TIME..std::mem::replace(&mut before, begun.elapsed()))
+                .contains(&begun.elapsed())
+            {
                 break;
             }
         }
         // The server may not have synced the segments from the archive.
         self.copy.programs.sync(self.dir()).await?;
-        sandbox::unlock(self.dir())?;
+        sandbox::allow_tablespaces(self.dir())?;
         Ok(durable::remove(&record)?)
     }
 
     /// Watches a program that fills the directory.
-    async fn write<T>(
+    async fn run_monitored<T>(
         &self,
         work: impl Future<Output = T>,
         measure: impl Fn() -> (u64, u64) + Clone + Send + 'static,
         progress: &(dyn Fn(u64) + Sync),
     ) -> Result<T, RebuildError> {
-        let watched = watch::watched(self.live, work, measure, progress);
-        writeback::during(vec![self.dir().to_owned()], watched).await?
+        let watched = watch::run_with_stall_detection(self.live, work, measure, progress);
+        writeback::with_periodic_sync(vec![self.dir().to_owned()], watched).await?
     }
 
     /// Makes the directory fit for `update`. Returns the bytes that it may save.
@@ -237,17 +263,22 @@ impl Attempt<'_> {
             );
             let args =
                 ["-an".as_ref(), "--reflink=auto".as_ref(), old.as_os_str(), dir.as_os_str()];
-            let env = [(watch::WRITES_TO, dir.as_os_str())];
+            let env = [(watch::CLONE_DIR_ENV, dir.as_os_str())];
             // A file that cannot be read is fetched.
-            let copy =
-                programs.run_alone(self.live.turn().await, "/bin/cp", &args, &env, LOCAL_COPY);
+            let copy = programs.run_exclusive(
+                self.live.lock_data_dir().await,
+                "/bin/cp",
+                &args,
+                &env,
+                LOCAL_COPY_TIMEOUT,
+            );
             let dir = dir.clone();
             let measure = move || [bytes_below(&dir); 2].into();
-            self.write(copy, measure, &|bytes| self.tell(bytes)).await??;
+            self.run_monitored(copy, measure, &|bytes| self.report_progress(bytes)).await??;
         }
-        let prepare = self.live.change(move |_, programs| {
+        let prepare = self.live.modify_files(move |_, programs| {
             let bytes = if can_update { bytes_below(&dir.join("base")) } else { 0 };
-            lock_files::clear_data(&dir)?;
+            lock_files::remove_stale_pid_file(&dir)?;
             layout::remove_tree(&if bytes == 0 { dir.clone() } else { dir.join("pg_wal") })?;
             durable::make_dir(&dir, programs.owner)?;
             if bytes > 0 {
@@ -263,7 +294,7 @@ impl Attempt<'_> {
     }
 
     async fn restore(&self, can_update: bool) -> Result<(), StageError> {
-        let (Copy { options, programs }, backup) = (&self.copy, &self.route.backup);
+        let (StagedCopy { options, programs }, backup) = (&self.copy, &self.route.backup);
         let (present, dir) = (self.seed(can_update).await?, self.dir().to_owned());
         tracing::info!(
             backup = backup.id,
@@ -283,53 +314,60 @@ impl Attempt<'_> {
             // A program that only waits reads a few bytes too.
             (written.saturating_sub(present) + read.min(present), written + (read >> 20))
         };
-        for warning in self.write(work, measure, &|it| self.tell(it.min(backup.bytes))).await?? {
+        for warning in self
+            .run_monitored(work, measure, &|it| self.report_progress(it.min(backup.bytes)))
+            .await??
+        {
             tracing::warn!(warning, "the backup program printed a warning; continuing the clone");
         }
         self.copy.make_wal_dir()?;
-        host_files::put_back(options, programs, self.dir()).await?;
-        pg_rewind::close_copy(options, programs)?;
+        host_files::restore_saved(options, programs, self.dir()).await?;
+        pg_rewind::finalize_copy(options, programs)?;
         Ok(())
     }
 
     /// Replays the archive, streams the rest, and shuts down after the checkpoint of `mark`.
-    async fn replay_to(&self, mark: Mark) -> Result<(), StageError> {
-        let (Copy { options, programs }, primary) = (&self.copy, &self.order.primary);
+    async fn replay_to(&self, mark: CloneCheckpoint) -> Result<(), StageError> {
+        let (StagedCopy { options, programs }, primary) = (&self.copy, &self.order.primary);
         tracing::info!(to = %mark.checkpoint, "replaying archived WAL in the clone");
-        let mut feed = Feed::new(&self.copy, (self.archive, &self.route), None)?;
-        let mut settings = recover::replay_settings(feed.command(), self.route.line.timeline);
-        settings.extend(self.copy.stream_from(primary));
+        let mut feed = WalFeed::new(&self.copy, (self.archive, &self.route), None)?;
+        let mut settings =
+            recover::replay_settings(feed.restore_command(), self.route.line.timeline);
+        settings.extend(self.copy.streaming_settings(primary));
         settings.extend([
             ("recovery_target_lsn", mark.checkpoint.to_string()),
             ("recovery_target_inclusive", "on".to_owned()),
             ("recovery_target_action", "shutdown".to_owned()),
         ]);
         let mut server =
-            Server::start(options, programs, Reach::Upstream(primary.port), settings).await?;
+            StagedServer::start(options, programs, NetworkAccess::Upstream(primary.port), settings)
+                .await?;
         let seen = Arc::new(parking_lot::Mutex::new((0, 0)));
-        let tell = |server: &Server, stall: Option<String>| {
+        let tell = |server: &StagedServer, stall: Option<String>| {
             let (bytes, sign) = *seen.lock();
             *seen.lock() = (
-                recover::replayed(server, &self.route).0.max(bytes),
+                recover::replay_progress(server, &self.route).0.max(bytes),
                 sign + u64::from(stall.is_none()),
             );
         };
         let work = async {
             tokio::select! {
-                ended = server.wait("false", tell) => ended,
+                ended = server.wait_with_callback("false", tell) => ended,
                 error = feed.serve() => Err(error),
             }
         };
         let (shared, restored) = (Arc::clone(&seen), self.route.backup.bytes);
         let ended =
-            watch::watched(self.live, work, move || *shared.lock(), &|it| self.tell(restored + it))
-                .await;
+            watch::run_with_stall_detection(self.live, work, move || *shared.lock(), &|it| {
+                self.report_progress(restored + it)
+            })
+            .await;
         if !server.has_shut_down() {
             ended
                 .map_err(StageError::from)
                 .flatten()
                 .map_err(|error| feed.failure().unwrap_or(error))?;
         }
-        Ok(feed.remove_twins()?)
+        Ok(feed.remove_duplicates()?)
     }
 }

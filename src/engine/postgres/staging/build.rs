@@ -2,27 +2,27 @@
 
 use std::time::Duration;
 
-use regent_core::cutover::{CutoverOrder, Depth, Goal, Staged, Way};
+use regent_core::cutover::{CutoverGoal, CutoverMode, CutoverOrder, StagedCopyInfo, UpgradeMethod};
 use regent_core::role::Lsn;
 use tokio::time::Instant;
 
-use super::check::{SLOT_IS_LOST, unknown_loss};
+use super::check::{SLOT_LOST_NOTE, unknown_loss_note};
 use super::error::refused;
 use super::logical;
-use super::sandbox::Reach;
-use super::server::{Server, Settings};
+use super::sandbox::NetworkAccess;
+use super::server::{CommandLineSettings, StagedServer};
 use super::{Staging, dirs, recover, upgrade};
-use crate::capability::{Built, Progress, StageError};
+use crate::capability::{ProgressCallback, StageError, StagedBuildResult};
 use crate::engine::Engine as _;
-use crate::orders::{Secrets, Source};
+use crate::orders::{Secrets, SourceServer};
 use crate::postgres::auth::passfile;
-use crate::postgres::names::{AGENT, REPLICATION, REWIND};
+use crate::postgres::names::{AGENT_ROLE, REPLICATION_ROLE, REWIND_ROLE};
 use crate::postgres::pgdata::initdb;
 use crate::postgres::wal::pg_wal;
 
 /// The longest wait for a standby to replay what a stopped primary has written.
-const REPLAY: Duration = Duration::from_secs(120);
-const CHECKPOINT: Duration = Duration::from_secs(600);
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(120);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Staging {
     /// Makes the staged copy while the service goes on.
@@ -32,29 +32,31 @@ impl Staging {
     pub async fn build(
         &mut self,
         order: &CutoverOrder,
-        delayed: Option<&Source>,
-        progress: Progress<'_>,
-    ) -> Result<Built, StageError> {
+        delayed: Option<&SourceServer>,
+        progress: ProgressCallback<'_>,
+    ) -> Result<StagedBuildResult, StageError> {
         self.expect_swap(order)?;
         let begun = Instant::now();
         let mut notes = match &order.goal {
-            Goal::Restore { of, to, .. } => {
+            CutoverGoal::Restore { of, to, .. } => {
                 self.restore(order, (of.as_str(), delayed), *to, progress).await?
             }
-            Goal::Upgrade { version, way } => self.upgrade(order, *version, *way, progress).await?,
-            Goal::Back | Goal::Discard => return Ok(Built::default()),
+            CutoverGoal::Upgrade { version, way } => {
+                self.upgrade(order, *version, *way, progress).await?
+            }
+            CutoverGoal::Back | CutoverGoal::Discard => return Ok(StagedBuildResult::default()),
         };
         let mut staged = self.describe().await?;
-        if matches!(order.goal, Goal::Upgrade { way: Way::Physical, .. })
-            && order.depth == Depth::Whole
+        if matches!(order.goal, CutoverGoal::Upgrade { way: UpgradeMethod::Physical, .. })
+            && order.depth == CutoverMode::Whole
         {
             // That was a trial: what can fail in `pg_upgrade` has failed before anything stops.
             self.discard().await?;
-            self.followed = order.prepares_standbys.then(|| (self.free_port(), 0));
-            self.follow(order, progress).await?;
-            staged = match self.followed {
+            self.downstream_copies = order.prepares_standbys.then(|| (self.free_port(), 0));
+            self.start_following_copy(order, progress).await?;
+            staged = match self.downstream_copies {
                 Some((port, _)) => self.describe_unconverted(port).await?,
-                None => Staged { port: 0, ..staged },
+                None => StagedCopyInfo { port: 0, ..staged },
             };
         }
         notes.insert(0, format!("preparing the copy took {:.1} s", begun.elapsed().as_secs_f64()));
@@ -64,30 +66,37 @@ impl Staging {
     }
 
     /// Makes a copy that follows the primary as a standby. No commit waits for it.
-    pub(super) async fn follow(
+    pub(super) async fn start_following_copy(
         &mut self,
         order: &CutoverOrder,
-        progress: Progress<'_>,
+        progress: ProgressCallback<'_>,
     ) -> Result<(), StageError> {
-        let copy = self.copy_of(order, self.live.programs().version)?;
-        let (plain, source) = copy.clone_own(progress).await?;
-        let reach = match self.followed {
-            Some((port, _)) => Reach::Between(source.port, port),
-            None => Reach::Upstream(source.port),
+        let copy = self.new_copy(order, self.live.programs().version)?;
+        let (plain, source) = copy.clone_local_server(progress).await?;
+        let reach = match self.downstream_copies {
+            Some((port, _)) => NetworkAccess::Between(source.port, port),
+            None => NetworkAccess::Upstream(source.port),
         };
-        let server = copy.follow((&plain, &source), (reach, Settings::new()), progress).await?;
+        let server =
+            copy.follow((&plain, &source), (reach, CommandLineSettings::new()), progress).await?;
         self.staged = Some((copy, server));
         Ok(())
     }
 
     /// Gives a copy Regent's roles with this service's passwords. Its epochs may be of another cluster.
-    pub(super) async fn own(&self, server: &Server) -> Result<(), StageError> {
+    pub(super) async fn install_regent_roles(
+        &self,
+        server: &StagedServer,
+    ) -> Result<(), StageError> {
         let of = |role| passfile::password(&self.live.options.passfile, role);
-        let secrets =
-            Secrets { agent: of(AGENT)?, replication: of(REPLICATION)?, rewind: of(REWIND)? };
+        let secrets = Secrets {
+            agent: of(AGENT_ROLE)?,
+            replication: of(REPLICATION_ROLE)?,
+            rewind: of(REWIND_ROLE)?,
+        };
         let quiet = "SET log_statement = 'none'; SET log_min_duration_statement = -1;
                      SET log_min_error_statement = 'panic';\n";
-        let roles = initdb::roles(&secrets, server.psql.programs.version);
+        let roles = initdb::create_roles_sql(&secrets, server.psql.programs.version);
         server
             .psql
             .run("postgres", &format!("{quiet}{roles}DELETE FROM regent.epoch"))
@@ -96,14 +105,14 @@ impl Staging {
     }
 
     /// The copy as it is now. A commit follows its end, so that standbys replay beyond that.
-    async fn describe(&mut self) -> Result<Staged, StageError> {
-        let (copy, server) = self.staged.as_ref().ok_or_else(gone)?;
-        let end = logical::position(&server.psql).await?;
-        server.psql.run("postgres", crate::postgres::replication::canary::CANARY).await?;
+    async fn describe(&mut self) -> Result<StagedCopyInfo, StageError> {
+        let (copy, server) = self.staged.as_ref().ok_or_else(copy_missing_error)?;
+        let end = logical::insert_lsn(&server.psql).await?;
+        server.psql.run("postgres", crate::postgres::replication::canary::CANARY_SQL).await?;
         if self.extensions.is_empty() {
             self.extensions = upgrade::extensions(&server.psql).await?;
         }
-        Ok(Staged {
+        Ok(StagedCopyInfo {
             port: server.psql.port,
             version: copy.programs.version,
             timeline: pg_wal::newest_timeline(&copy.options.data_dir, 1)?,
@@ -120,26 +129,26 @@ impl Staging {
     pub async fn get_ready(
         &mut self,
         order: &CutoverOrder,
-        progress: Progress<'_>,
+        progress: ProgressCallback<'_>,
     ) -> Result<(), StageError> {
         self.expect_swap(order)?;
-        if order.goal == Goal::Back {
+        if order.goal == CutoverGoal::Back {
             return Ok(());
         }
-        self.renew_files().await?;
+        self.refresh_config_files().await?;
         match order.goal {
-            Goal::Upgrade { .. } => self.is_still_fit().await?,
+            CutoverGoal::Upgrade { .. } => self.check_before_write_pause().await?,
             _ => {
-                self.notes = match self.live.logical_slots(SLOT_IS_LOST).await {
+                self.notes = match self.live.logical_slot_notes(SLOT_LOST_NOTE).await {
                     Ok(slots) => slots,
-                    Err(_) => {
-                        Vec::from_iter(self.tally.is_some().then(|| unknown_loss("logical slots")))
-                    }
+                    Err(_) => Vec::from_iter(
+                        self.tally.is_some().then(|| unknown_loss_note("logical slots")),
+                    ),
                 };
             }
         }
-        let (_, server) = self.staged.as_mut().ok_or_else(gone)?;
-        match (&self.follower, &mut self.tally) {
+        let (_, server) = self.staged.as_mut().ok_or_else(copy_missing_error)?;
+        match (&self.logical_follower, &mut self.tally) {
             (Some(follower), _) => follower.catch_up(server, progress).await?,
             (None, Some(tally)) => tally.read(&self.live.options, self.live.programs()).await?,
             (None, None) => {}
@@ -148,10 +157,10 @@ impl Staging {
         // A restore also runs beside a server that is dead.
         let (staged, _) = tokio::join!(
             server.psql.run("postgres", "CHECKPOINT"),
-            self.live.checkpoint(CHECKPOINT)
+            self.live.checkpoint(CHECKPOINT_TIMEOUT)
         );
         staged?;
-        match &self.follower {
+        match &self.logical_follower {
             Some(follower) => follower.catch_up(server, progress).await,
             None => self.await_prepared_copies(progress).await,
         }
@@ -164,24 +173,26 @@ impl Staging {
     pub async fn complete(
         &mut self,
         order: &CutoverOrder,
-        progress: Progress<'_>,
-    ) -> Result<Built, StageError> {
+        progress: ProgressCallback<'_>,
+    ) -> Result<StagedBuildResult, StageError> {
         self.expect_swap(order)?;
         let (options, programs) = (self.live.options.clone(), self.live.programs().clone());
         if let Some(tally) = &mut self.tally {
             tally.read(&options, &programs).await?;
         }
-        self.renew_files().await?;
+        self.refresh_config_files().await?;
         let notes = match (&order.goal, &self.tally) {
-            (Goal::Back | Goal::Discard, _) => return Ok(Built::default()),
-            (Goal::Restore { .. }, tally) => {
+            (CutoverGoal::Back | CutoverGoal::Discard, _) => {
+                return Ok(StagedBuildResult::default());
+            }
+            (CutoverGoal::Restore { .. }, tally) => {
                 tally.iter().flat_map(|it| it.summary("discarded")).collect()
             }
-            (Goal::Upgrade { way: Way::Logical, .. }, tally) => {
-                let end = self.clean_end().await?;
-                let tally = tally.as_ref().ok_or_else(gone)?;
-                StageError::unless(Vec::from_iter(tally.unread()))?;
-                if let Some(table) = tally.changed().first() {
+            (CutoverGoal::Upgrade { way: UpgradeMethod::Logical, .. }, tally) => {
+                let end = self.clean_shutdown_lsn().await?;
+                let tally = tally.as_ref().ok_or_else(copy_missing_error)?;
+                StageError::fail_if_any(Vec::from_iter(tally.incomplete_reason()))?;
+                if let Some(table) = tally.changed_tables().first() {
                     return Err(refused(format!(
                         "a background worker wrote to {table} after the last change was sent to \
                          the copy, so the upgraded copy would miss that write"
@@ -192,16 +203,16 @@ impl Staging {
                      the later WAL up to {end} changes no table"
                 )]
             }
-            (Goal::Upgrade { version, .. }, _) => {
-                let end = self.clean_end().await?;
+            (CutoverGoal::Upgrade { version, .. }, _) => {
+                let end = self.clean_shutdown_lsn().await?;
                 self.replay_to(end, progress).await?;
-                let notes = self.upgrade_in_the_pause(*version, progress).await?;
+                let notes = self.upgrade_during_write_pause(*version, progress).await?;
                 let proof =
                     format!("proof: the copy has replayed the primary's WAL to its end at {end}");
                 [vec![proof], notes].concat()
             }
         };
-        let aside = dirs::before(&options, order.id);
+        let aside = dirs::previous_data_dir(&options, order.id);
         let kept = format!(
             "the previous data is kept in {} until you run `regent database discard`",
             aside.display()
@@ -209,7 +220,7 @@ impl Staging {
         Ok(([notes, std::mem::take(&mut self.notes), vec![kept]].concat(), self.describe().await?))
     }
 
-    async fn clean_end(&self) -> Result<Lsn, StageError> {
+    async fn clean_shutdown_lsn(&self) -> Result<Lsn, StageError> {
         let stop = self.live.clean_stop().await?;
         Ok(stop
             .ok_or_else(|| {
@@ -223,24 +234,30 @@ impl Staging {
 
     /// The stop of the primary does not wait for a standby that lags, so the rest may have to come from
     /// files.
-    async fn replay_to(&mut self, end: Lsn, progress: Progress<'_>) -> Result<(), StageError> {
-        let (copy, mut server) = self.staged.take().ok_or_else(gone)?;
+    async fn replay_to(
+        &mut self,
+        end: Lsn,
+        progress: ProgressCallback<'_>,
+    ) -> Result<(), StageError> {
+        let (copy, mut server) = self.staged.take().ok_or_else(copy_missing_error)?;
         let has = |what: &str| format!("pg_last_wal_{what}_lsn() >= '{end}'");
         if server.psql.run("postgres", &format!("SELECT {}", has("receive"))).await? != "t" {
             server.stop().await?;
-            let own = recover::from_dir(&self.live.options.data_dir.join("pg_wal"));
-            let settings = Settings::from([("restore_command", own)]);
-            let reach = self.followed.map_or(Reach::Nothing, |(port, _)| Reach::Port(port));
-            server = Server::start(&copy.options, &copy.programs, reach, settings).await?;
+            let own = recover::restore_command_for_dir(&self.live.options.data_dir.join("pg_wal"));
+            let settings = CommandLineSettings::from([("restore_command", own)]);
+            let reach = self
+                .downstream_copies
+                .map_or(NetworkAccess::Nothing, |(port, _)| NetworkAccess::Port(port));
+            server = StagedServer::start(&copy.options, &copy.programs, reach, settings).await?;
         }
         let late = format!("the copy has not replayed the primary's WAL up to {end}");
-        server.within(REPLAY, &has("replay"), &late, progress).await?;
+        server.wait_with_timeout(REPLAY_TIMEOUT, &has("replay"), &late, progress).await?;
         self.staged = Some((copy, server));
         Ok(())
     }
 
-    pub(super) fn server(&mut self) -> Result<&mut Server, StageError> {
-        self.staged.as_mut().map(|(_, server)| server).ok_or_else(gone)
+    pub(super) fn server(&mut self) -> Result<&mut StagedServer, StageError> {
+        self.staged.as_mut().map(|(_, server)| server).ok_or_else(copy_missing_error)
     }
 
     /// The configured port, or any free one if none is configured and the usual one is taken.
@@ -252,6 +269,6 @@ impl Staging {
     }
 }
 
-pub(super) fn gone() -> StageError {
+pub(super) fn copy_missing_error() -> StageError {
     refused("the staged copy of the data no longer exists")
 }

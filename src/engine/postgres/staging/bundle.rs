@@ -15,17 +15,17 @@ use serde::{Deserialize, Serialize};
 use crate::error::DiskError;
 use crate::facts::Cluster;
 use crate::postgres::basebackup::layout::remove_tree;
-use crate::postgres::basebackup::paths::{beside, failed};
-use crate::postgres::pgdata::durable::{self, Owner};
+use crate::postgres::basebackup::paths::{io_error_at, sibling_path};
+use crate::postgres::pgdata::durable::{self, FileOwner};
 
 /// The ending of the directory beside a copy that holds its bundle.
-pub(super) const PACKED: &str = ".bundle";
+pub(super) const BUNDLE_DIR_SUFFIX: &str = ".bundle";
 /// Where the standbys read it. A clone leaves the file out, and the next start of the server removes it.
-pub(super) const PUBLISHED: &str = "base/pgsql_tmp/pgsql_tmp.regent";
+pub(super) const PUBLISHED_PATH: &str = "base/pgsql_tmp/pgsql_tmp.regent";
 
 /// The last checkpoint of a cluster that is down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Stop {
+pub(super) struct FinalCheckpoint {
     system: u64,
     timeline: u32,
     checkpoint: u64,
@@ -33,7 +33,7 @@ pub(super) struct Stop {
     is_clean: bool,
 }
 
-impl Stop {
+impl FinalCheckpoint {
     pub fn of(cluster: &Cluster) -> Self {
         Self {
             system: cluster.system_identifier,
@@ -45,8 +45,8 @@ impl Stop {
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Entry {
-    Stop(Stop),
+enum BundleEntry {
+    Stop(FinalCheckpoint),
     Dir(PathBuf),
     File {
         path: PathBuf,
@@ -61,14 +61,14 @@ enum Entry {
     End,
 }
 
-pub(super) fn file(dir: &Path) -> PathBuf {
-    beside(dir, PACKED).join("bundle")
+pub(super) fn bundle_path(dir: &Path) -> PathBuf {
+    sibling_path(dir, BUNDLE_DIR_SUFFIX).join("bundle")
 }
 
-type Visit<'v> = &'v mut dyn FnMut(PathBuf, &fs::Metadata) -> io::Result<()>;
+type EntryVisitor<'v> = &'v mut dyn FnMut(PathBuf, &fs::Metadata) -> io::Result<()>;
 
 /// Visits each entry below `root/below`, a directory before its content. It follows only the link to the WAL.
-fn walk(root: &Path, below: &Path, visit: Visit<'_>) -> io::Result<()> {
+fn walk(root: &Path, below: &Path, visit: EntryVisitor<'_>) -> io::Result<()> {
     for entry in fs::read_dir(root.join(below))? {
         let entry = entry?;
         let path = below.join(entry.file_name());
@@ -85,9 +85,10 @@ fn walk(root: &Path, below: &Path, visit: Visit<'_>) -> io::Result<()> {
     Ok(())
 }
 
-fn write(stop: Stop, (old, new): (&Path, &Path), out: &mut dyn Write) -> io::Result<()> {
-    let say =
-        |out: &mut dyn Write, entry: &Entry| writeln!(out, "{}", serde_json::to_string(entry)?);
+fn write(stop: FinalCheckpoint, (old, new): (&Path, &Path), out: &mut dyn Write) -> io::Result<()> {
+    let say = |out: &mut dyn Write, entry: &BundleEntry| {
+        writeln!(out, "{}", serde_json::to_string(entry)?)
+    };
     let mut linked = HashMap::new();
     walk(old, Path::new("base"), &mut |path, meta| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -99,54 +100,62 @@ fn write(stop: Stop, (old, new): (&Path, &Path), out: &mut dyn Write) -> io::Res
         }
         Ok(())
     })?;
-    say(out, &Entry::Stop(stop))?;
+    say(out, &BundleEntry::Stop(stop))?;
     walk(new, Path::new(""), &mut |path, meta| match linked.remove(&(meta.dev(), meta.ino())) {
         Some(old) if meta.len() > 0 => {
             let is_needed = !old.to_string_lossy().contains('_');
-            say(out, &Entry::Link { path, old, is_needed })
+            say(out, &BundleEntry::Link { path, old, is_needed })
         }
-        _ if meta.is_dir() => say(out, &Entry::Dir(path)),
+        _ if meta.is_dir() => say(out, &BundleEntry::Dir(path)),
         _ if meta.is_file() => {
             let content = File::open(new.join(&path))?;
-            say(out, &Entry::File { path, bytes: meta.len() })?;
+            say(out, &BundleEntry::File { path, bytes: meta.len() })?;
             io::copy(&mut content.take(meta.len()), out).map(drop)
         }
         _ => Ok(()),
     })?;
-    say(out, &Entry::End)?;
+    say(out, &BundleEntry::End)?;
     out.flush()
 }
 
 /// Packs the cluster `new` before its first start. `old` has stopped at `stop`.
-pub(super) fn pack(stop: Stop, (old, new): (&Path, &Path), owner: Owner) -> Result<(), DiskError> {
-    let to = file(new);
+pub(super) fn pack(
+    stop: FinalCheckpoint,
+    (old, new): (&Path, &Path),
+    owner: FileOwner,
+) -> Result<(), DiskError> {
+    let to = bundle_path(new);
     durable::make_dir(durable::parent(&to), owner)?;
     let written =
         create(&to, owner).and_then(|out| write(stop, (old, new), &mut BufWriter::new(out)));
-    written.map_err(failed("write", &to))
+    written.map_err(io_error_at("write", &to))
 }
 
 /// Lets the standbys read the bundle from the server that runs in `dir`.
-pub(super) fn publish(dir: &Path, owner: Owner) -> Result<(), DiskError> {
-    let to = dir.join(PUBLISHED);
+pub(super) fn publish(dir: &Path, owner: FileOwner) -> Result<(), DiskError> {
+    let to = dir.join(PUBLISHED_PATH);
     durable::make_dir(durable::parent(&to), owner)?;
-    fs::rename(file(dir), &to).map_err(failed("move", &to))?;
-    remove_tree(&beside(dir, PACKED))
+    fs::rename(bundle_path(dir), &to).map_err(io_error_at("move", &to))?;
+    remove_tree(&sibling_path(dir, BUNDLE_DIR_SUFFIX))
 }
 
-fn create(path: &Path, owner: Owner) -> io::Result<File> {
+fn create(path: &Path, owner: FileOwner) -> io::Result<File> {
     let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
     chown(path, owner.unzip().0, owner.unzip().1).map(|()| file)
 }
 
 /// Makes the cluster `new` from its bundle and the relation files of `old`, which has stopped at `stop`.
 /// Returns the linked bytes. Nothing is synced.
-pub(super) fn unpack(stop: Stop, (old_dir, new): (&Path, &Path), owner: Owner) -> io::Result<u64> {
-    let mut from = BufReader::new(File::open(file(new))?);
+pub(super) fn unpack(
+    stop: FinalCheckpoint,
+    (old_dir, new): (&Path, &Path),
+    owner: FileOwner,
+) -> io::Result<u64> {
+    let mut from = BufReader::new(File::open(bundle_path(new))?);
     let next = |from: &mut BufReader<File>| {
         let mut line = String::new();
         from.read_line(&mut line)?;
-        Ok::<Entry, io::Error>(serde_json::from_str(&line)?)
+        Ok::<BundleEntry, io::Error>(serde_json::from_str(&line)?)
     };
     let below = |dir: &Path, path: &Path| match path
         .components()
@@ -158,7 +167,7 @@ pub(super) fn unpack(stop: Stop, (old_dir, new): (&Path, &Path), owner: Owner) -
             path.display()
         ))),
     };
-    if (next(&mut from)? != Entry::Stop(stop) || !stop.is_clean)
+    if (next(&mut from)? != BundleEntry::Stop(stop) || !stop.is_clean)
         && !leaves_out(Mutant::LinksAtCheckpoint)
     {
         return Err(io::Error::other(
@@ -169,15 +178,15 @@ pub(super) fn unpack(stop: Stop, (old_dir, new): (&Path, &Path), owner: Owner) -
     let mut linked_bytes = 0;
     loop {
         match next(&mut from)? {
-            Entry::Dir(path) => {
+            BundleEntry::Dir(path) => {
                 let dir = below(new, &path)?;
                 fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
                 chown(dir, owner.unzip().0, owner.unzip().1)?;
             }
-            Entry::File { path, bytes } => {
+            BundleEntry::File { path, bytes } => {
                 io::copy(&mut from.by_ref().take(bytes), &mut create(&below(new, &path)?, owner)?)?;
             }
-            Entry::Link { path, old, is_needed } => {
+            BundleEntry::Link { path, old, is_needed } => {
                 let to = below(new, &path)?;
                 match fs::hard_link(below(old_dir, &old)?, &to) {
                     Ok(()) => linked_bytes += fs::metadata(to)?.len(),
@@ -190,8 +199,8 @@ pub(super) fn unpack(stop: Stop, (old_dir, new): (&Path, &Path), owner: Owner) -
                     }
                 }
             }
-            Entry::End => return Ok(linked_bytes),
-            Entry::Stop(_) => {
+            BundleEntry::End => return Ok(linked_bytes),
+            BundleEntry::Stop(_) => {
                 return Err(io::Error::other(
                     "the upgraded files sent by the upgrading instance have a duplicate header",
                 ));
@@ -205,15 +214,19 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    const STOP: Stop = Stop { system: 7, timeline: 2, checkpoint: 4096, is_clean: true };
+    const STOP: FinalCheckpoint =
+        FinalCheckpoint { system: 7, timeline: 2, checkpoint: 4096, is_clean: true };
 
     /// The files of the new cluster that a standby with the files `own` gets, without the last `cut` bytes.
-    fn unpacked(stop: Stop, own: &[&str], cut: usize) -> Result<Vec<String>, String> {
+    fn unpacked(stop: FinalCheckpoint, own: &[&str], cut: usize) -> Result<Vec<String>, String> {
         let home = std::env::temp_dir().join(format!("regent-bundle-{}", rand::random::<u64>()));
         let [old, new, mine, made] = ["old", "new", "mine", "made"].map(|it| home.join(it));
-        for dir in
-            [old.join("base/1"), new.join("base/2"), mine.join("base/1"), beside(&made, PACKED)]
-        {
+        for dir in [
+            old.join("base/1"),
+            new.join("base/2"),
+            mine.join("base/1"),
+            sibling_path(&made, BUNDLE_DIR_SUFFIX),
+        ] {
             fs::create_dir_all(dir).unwrap();
         }
         for (was, now) in [("10", "20"), ("10.1", "20.1"), ("10_fsm", "20_fsm"), ("11", "21")] {
@@ -225,10 +238,10 @@ mod tests {
         own.iter().for_each(|name| fs::write(mine.join("base/1").join(name), name).unwrap());
         let mut bytes = Vec::new();
         write(STOP, (&old, &new), &mut bytes).unwrap();
-        fs::write(file(&made), &bytes[..bytes.len() - cut]).unwrap();
+        fs::write(bundle_path(&made), &bytes[..bytes.len() - cut]).unwrap();
         let (done, dir) = (unpack(stop, (&mine, &made), None), made.join("base/2"));
         let read = |name| format!("{name}={}", fs::read_to_string(dir.join(&name)).unwrap());
-        let mut all = Vec::from_iter(durable::names(&dir).unwrap().into_iter().map(read));
+        let mut all = Vec::from_iter(durable::list_dir(&dir).unwrap().into_iter().map(read));
         all.sort();
         fs::remove_dir_all(home).unwrap();
         done.map(|_| all).map_err(|error| error.to_string())
@@ -242,10 +255,10 @@ mod tests {
             ["1259=catalog", "20.1=10.1", "20=10", "21=builder"]
         );
         for other in [
-            Stop { checkpoint: 4000, ..STOP },
-            Stop { timeline: 1, ..STOP },
-            Stop { system: 8, ..STOP },
-            Stop { is_clean: false, ..STOP },
+            FinalCheckpoint { checkpoint: 4000, ..STOP },
+            FinalCheckpoint { timeline: 1, ..STOP },
+            FinalCheckpoint { system: 8, ..STOP },
+            FinalCheckpoint { is_clean: false, ..STOP },
         ] {
             assert!(unpacked(other, own, 0).unwrap_err().contains("shutdown checkpoint"));
         }
@@ -255,29 +268,29 @@ mod tests {
 
     #[test]
     fn without_its_rule_a_copy_at_an_earlier_checkpoint_links_its_files() {
-        let earlier = || unpacked(Stop { checkpoint: 4000, ..STOP }, &["10", "10.1"], 0);
+        let earlier = || unpacked(FinalCheckpoint { checkpoint: 4000, ..STOP }, &["10", "10.1"], 0);
         assert!(regent_core::mutant::with(Some(Mutant::LinksAtCheckpoint), earlier).is_ok());
     }
 
     #[test]
     fn formats_of_the_entries_stay_readable() {
-        let encode = |entry: &Entry| serde_json::to_vec(entry).unwrap();
+        let encode = |entry: &BundleEntry| serde_json::to_vec(entry).unwrap();
         let decode =
             |bytes: &[u8]| serde_json::from_slice(bytes).map_err(|error| error.to_string());
         regent_formats::Format::new(env!("CARGO_MANIFEST_DIR"), "bundle", &encode, &decode)
             .check_cases(vec![
-                ("stop", Entry::Stop(STOP)),
-                ("dir", Entry::Dir("base".into())),
-                ("file", Entry::File { path: "PG_VERSION".into(), bytes: 3 }),
+                ("stop", BundleEntry::Stop(STOP)),
+                ("dir", BundleEntry::Dir("base".into())),
+                ("file", BundleEntry::File { path: "PG_VERSION".into(), bytes: 3 }),
                 (
                     "link",
-                    Entry::Link {
+                    BundleEntry::Link {
                         path: "base/2/20".into(),
                         old: "base/1/10".into(),
                         is_needed: true,
                     },
                 ),
-                ("end", Entry::End),
+                ("end", BundleEntry::End),
             ]);
     }
 }

@@ -2,49 +2,51 @@
 
 use regent_core::cutover::CutoverOrder;
 
-use crate::capability::{Built, Differences, Progress, StageError, Stager};
-use crate::orders::Source;
+use crate::capability::{
+    KnownDifferences, ProgressCallback, StageError, StagedBuildResult, Stager,
+};
+use crate::orders::SourceServer;
 use crate::postgres::staging::Staging;
 
 #[regent_boxed::boxed]
 impl Stager for Staging {
-    fn note_differences(&mut self, differences: Differences) {
+    fn note_differences(&mut self, differences: KnownDifferences) {
         self.differences = differences;
     }
 
     async fn check(
         &self,
         order: &CutoverOrder,
-        delayed: Option<&Source>,
+        delayed: Option<&SourceServer>,
     ) -> Result<Vec<String>, StageError>;
     async fn build(
         &mut self,
         order: &CutoverOrder,
-        delayed: Option<&Source>,
-        progress: Progress<'_>,
-    ) -> Result<Built, StageError>;
+        delayed: Option<&SourceServer>,
+        progress: ProgressCallback<'_>,
+    ) -> Result<StagedBuildResult, StageError>;
     async fn copy(
         &mut self,
         order: &CutoverOrder,
-        source: &Source,
-        progress: Progress<'_>,
+        source: &SourceServer,
+        progress: ProgressCallback<'_>,
     ) -> Result<(), StageError>;
     async fn get_ready(
         &mut self,
         order: &CutoverOrder,
-        progress: Progress<'_>,
+        progress: ProgressCallback<'_>,
     ) -> Result<(), StageError>;
     async fn drain(&mut self) -> Result<(), StageError>;
     async fn complete(
         &mut self,
         order: &CutoverOrder,
-        progress: Progress<'_>,
-    ) -> Result<Built, StageError>;
+        progress: ProgressCallback<'_>,
+    ) -> Result<StagedBuildResult, StageError>;
     async fn seal(
         &mut self,
         order: &CutoverOrder,
-        source: &Source,
-        progress: Progress<'_>,
+        source: &SourceServer,
+        progress: ProgressCallback<'_>,
     ) -> Result<(), StageError>;
 
     fn take_notes(&mut self) -> Vec<String> {
@@ -52,8 +54,8 @@ impl Stager for Staging {
     }
 
     async fn swap(&mut self, order: &CutoverOrder) -> Result<bool, StageError>;
-    async fn look(&mut self) -> Result<(), StageError>;
-    async fn tidy(&mut self) -> Result<(), StageError>;
+    async fn check_staged_copy(&mut self) -> Result<(), StageError>;
+    async fn clean_up(&mut self) -> Result<(), StageError>;
     async fn unpublish(&mut self) -> Result<(), StageError>;
     async fn discard_kept(&self) -> Result<(), StageError>;
 }

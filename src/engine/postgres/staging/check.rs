@@ -2,37 +2,37 @@
 
 use std::time::Duration;
 
-use regent_core::calendar::utc;
-use regent_core::cutover::{CutoverOrder, Goal, Way};
+use regent_core::calendar::format_utc;
+use regent_core::cutover::{CutoverGoal, CutoverOrder, UpgradeMethod};
 use regent_core::time::WallMs;
 use tokio::time::Instant;
 
 use super::error::refused;
 use super::newest_commit::NewestCommit;
-use super::sandbox::Kernel;
-use super::{Staging, dirs, foresight, logical, subscriptions};
-use crate::capability::{Differences, StageError};
+use super::sandbox::KernelSupport;
+use super::{Staging, dirs, logical, preflight, subscriptions};
+use crate::capability::{KnownDifferences, StageError};
 use crate::error::{DiskError, SqlError};
-use crate::orders::Source;
-use crate::postgres::archive::backup::Backup;
-use crate::postgres::archive::catalog::Live;
-use crate::postgres::archive::route::{Route, Wanted};
+use crate::orders::SourceServer;
+use crate::postgres::archive::backup::ArchivedBackup;
+use crate::postgres::archive::catalog::LiveCluster;
+use crate::postgres::archive::route::{RestoreRoute, RestoreTargetSpec};
 use crate::postgres::basebackup::{self, layout, paths};
 use crate::postgres::config::trial_start;
 use crate::postgres::connection::link::get;
 use crate::postgres::options::Archive;
 use crate::postgres::pgdata::{durable, pg_control};
-use crate::postgres::wal::timeline_history::Line;
+use crate::postgres::wal::timeline_history::TimelineHistory;
 
-const QUESTION: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Room that a copy needs beside its files: its WAL, and a tenth for what the instance writes meanwhile.
 const SPARE_BYTES: u64 = 256 << 20;
 /// A transaction that is prepared for longer is forgotten, and would hold an upgrade up.
-const FORGOTTEN: Duration = Duration::from_secs(60);
-pub(super) const SLOT_IS_LOST: &str = "is lost: its subscriber must copy the tables again";
+const ABANDONED_TRANSACTION_AGE: Duration = Duration::from_secs(60);
+pub(super) const SLOT_LOST_NOTE: &str = "is lost: its subscriber must copy the tables again";
 
 /// The note for objects that a cutover loses, if the server cannot list them.
-pub(super) fn unknown_loss(kinds: &str) -> String {
+pub(super) fn unknown_loss_note(kinds: &str) -> String {
     format!(
         "PostgreSQL does not respond, so Regent cannot list which of these will be lost: {kinds}"
     )
@@ -47,29 +47,35 @@ impl Staging {
     }
 
     /// The way through the archive, and the line of the instance's own data if that is of the same system.
-    pub(super) async fn route(
+    pub(super) async fn plan_restore_route(
         &self,
         archive: &Archive,
         to: Option<WallMs>,
         order: &CutoverOrder,
-    ) -> Result<(Route, Option<Line>), StageError> {
+    ) -> Result<(RestoreRoute, Option<TimelineHistory>), StageError> {
         let (options, programs) = (&self.live.options, self.live.programs());
         let is_own = options.archive.as_ref() == Some(archive);
-        let live = Live::read(options, programs).await?.filter(|_| is_own);
-        let wanted = Wanted { to, history: order.history, backup: order.backup.as_deref() };
-        let route = archive.route((options, programs), live.as_ref(), wanted).await;
+        let live = LiveCluster::read(options, programs).await?.filter(|_| is_own);
+        let requested =
+            RestoreTargetSpec { to, history: order.history, backup: order.backup.as_deref() };
+        let route = archive.route((options, programs), live.as_ref(), requested).await;
         // A repository that is not mounted only seems to lack a backup.
         if route.is_err()
             && is_own
-            && let Err(error @ DiskError::Setting(_)) = self.live.demand_own_archive().await
+            && let Err(error @ DiskError::Setting(_)) = self.live.ensure_own_archive().await
         {
             return Err(error.into());
         }
         let mut route = route?;
         if is_own {
-            self.live.refuse_foreign(&mut route, order.history.is_some()).await.map_err(refused)?;
+            self.live
+                .reject_foreign_wal(&mut route, order.history.is_some())
+                .await
+                .map_err(refused)?;
         }
-        let own = live.filter(|live| live.system == route.backup.system).map(|live| live.line());
+        let own = live
+            .filter(|live| live.system == route.backup.system)
+            .map(|live| live.timeline_history());
         Ok((route, own))
     }
 
@@ -80,19 +86,22 @@ impl Staging {
     pub async fn check(
         &self,
         order: &CutoverOrder,
-        delayed: Option<&Source>,
+        delayed: Option<&SourceServer>,
     ) -> Result<Vec<String>, StageError> {
         let (options, is_builder) = (&self.live.options, order.builder == self.me);
-        if order.goal != Goal::Discard {
+        if order.goal != CutoverGoal::Discard {
             self.check_swap(order).await?;
             self.check_memory().await?;
         }
-        if matches!(order.goal, Goal::Restore { .. } | Goal::Upgrade { way: Way::Logical, .. }) {
-            self.open_state_dir(is_builder).await?;
+        if matches!(
+            order.goal,
+            CutoverGoal::Restore { .. } | CutoverGoal::Upgrade { way: UpgradeMethod::Logical, .. }
+        ) {
+            self.ensure_state_dir_access(is_builder).await?;
         }
         let plan = match &order.goal {
-            Goal::Discard => {
-                let all = dirs::kept(options)?.into_iter();
+            CutoverGoal::Discard => {
+                let all = dirs::retained_dirs(options)?.into_iter();
                 let one = |dir: std::path::PathBuf| {
                     format!(
                         "{} deletes {} ({} MiB)",
@@ -103,15 +112,17 @@ impl Staging {
                 };
                 return Ok(all.map(one).collect());
             }
-            Goal::Back => [self.check_back(order)?, self.outrun_subscriptions().await].concat(),
-            Goal::Upgrade { version, way } => {
+            CutoverGoal::Back => {
+                [self.check_rollback(order)?, self.subscription_warnings().await].concat()
+            }
+            CutoverGoal::Upgrade { version, way } => {
                 self.check_upgrade(*version, *way, is_builder).await?
             }
-            Goal::Restore { of, to, delayed: None } => {
+            CutoverGoal::Restore { of, to, delayed: None } => {
                 self.check_restore(of.as_str(), *to, order).await?
             }
-            Goal::Restore { to, .. } => {
-                self.has_room(self.size().await)?;
+            CutoverGoal::Restore { to, .. } => {
+                self.check_free_space(self.data_size_bytes().await)?;
                 match delayed.filter(|_| is_builder) {
                     Some(source) => vec![self.check_delayed(source, *to).await?],
                     None => Vec::new(),
@@ -122,12 +133,16 @@ impl Staging {
             let path = options.passfile.display();
             return Err(refused(format!("{path} is missing: copy it from a host of the service")));
         }
-        let mut notes =
-            if is_builder { [plan, self.losses(&order.goal).await].concat() } else { Vec::new() };
+        let mut notes = if is_builder {
+            [plan, self.loss_notes(&order.goal).await].concat()
+        } else {
+            Vec::new()
+        };
         if is_builder {
             notes.extend(self.live.archive_writer_note(order).await?);
         }
-        let caveat = Kernel::here().caveat().filter(|_| order.goal != Goal::Back);
+        let caveat =
+            KernelSupport::detect().isolation_warning().filter(|_| order.goal != CutoverGoal::Back);
         notes.extend(caveat.map(|caveat| format!("on {}, {caveat}", self.me)));
         Ok(notes)
     }
@@ -140,14 +155,14 @@ impl Staging {
         order: &CutoverOrder,
     ) -> Result<Vec<String>, StageError> {
         let options = &self.live.options;
-        let (route, _) = self.route(&self.archive(of)?, to, order).await?;
-        let Route { backup, segments: (first, last), segment_bytes, .. } = &route;
+        let (route, _) = self.plan_restore_route(&self.archive(of)?, to, order).await?;
+        let RestoreRoute { backup, segments: (first, last), segment_bytes, .. } = &route;
         options.programs(backup.version)?;
-        self.has_room(backup.bytes)?;
+        self.check_free_space(backup.bytes)?;
         let mut plan = vec![format!(
             "backup {} of {} (PostgreSQL {}, {} MiB), and {} MiB of archived WAL on timeline {}",
             backup.id,
-            utc(backup.ended),
+            format_utc(backup.finished_at),
             backup.version,
             backup.bytes >> 20,
             ((last + 1 - first) * segment_bytes) >> 20,
@@ -159,22 +174,31 @@ impl Staging {
                 format!("the service changes from PostgreSQL {now} to {}", backup.version)
             }),
         );
-        plan.extend(self.suspect_backup(of, backup));
-        plan.extend(route.why.into_iter().chain(route.caveats));
+        plan.extend(self.suspect_backup_warning(of, backup));
+        plan.extend(route.history_reason.into_iter().chain(route.caveats));
         Ok(plan)
     }
 
     /// What the service loses beside commits.
-    async fn losses(&self, goal: &Goal) -> Vec<String> {
-        let slots = self.live.logical_slots(&SLOT_IS_LOST.replacen("is", "will be", 1)).await;
+    async fn loss_notes(&self, goal: &CutoverGoal) -> Vec<String> {
+        let slots =
+            self.live.logical_slot_notes(&SLOT_LOST_NOTE.replacen("is", "will be", 1)).await;
         let prepared = match goal {
-            Goal::Upgrade { .. } => {
-                self.live.prepared(Duration::ZERO, "must be committed or rolled back first").await
+            CutoverGoal::Upgrade { .. } => {
+                self.live
+                    .prepared_transaction_notes(
+                        Duration::ZERO,
+                        "must be committed or rolled back first",
+                    )
+                    .await
             }
-            _ => self.live.prepared(Duration::ZERO, "will be discarded").await,
+            _ => self.live.prepared_transaction_notes(Duration::ZERO, "will be discarded").await,
         };
-        let unlogged =
-            if *goal == Goal::Back { Ok(Vec::new()) } else { self.live.unlogged().await };
+        let unlogged = if *goal == CutoverGoal::Back {
+            Ok(Vec::new())
+        } else {
+            self.live.unlogged_table_notes().await
+        };
         let answers = [
             ("logical slots", slots),
             ("prepared transactions", prepared),
@@ -186,25 +210,28 @@ impl Staging {
             answers.into_iter().flat_map(|(_, answer)| answer).flatten().collect();
         // A new service has no data yet, and so nothing to lose.
         if !unanswered.is_empty() && self.live.options.data_dir.join("PG_VERSION").exists() {
-            notes.push(unknown_loss(&unanswered.join(", ")));
+            notes.push(unknown_loss_note(&unanswered.join(", ")));
         }
         notes
     }
 
     /// What no upgrade can carry. It is asked for again before the pause.
-    pub(super) async fn uncarried(&self) -> Result<Vec<String>, StageError> {
+    pub(super) async fn upgrade_obstacles(&self) -> Result<Vec<String>, StageError> {
         let slots = self
             .live
-            .logical_slots("would be lost: drop it, and create it again afterwards")
+            .logical_slot_notes("would be lost: drop it, and create it again afterwards")
             .await?;
         let prepared = self
             .live
-            .prepared(FORGOTTEN, "has been open for too long: commit it or roll it back")
+            .prepared_transaction_notes(
+                ABANDONED_TRANSACTION_AGE,
+                "has been open for too long: commit it or roll it back",
+            )
             .await?;
         let mut all = [slots, prepared].concat();
         // The archive takes no WAL of the old version once it is prepared for the new one.
         if self.live.options.archive.is_some()
-            && let Err(error) = self.live.demand_own_archive().await
+            && let Err(error) = self.live.ensure_own_archive().await
         {
             all.push(format!(
                 "archiving must work before the upgrade, or the archive would permanently miss the \
@@ -215,12 +242,12 @@ impl Staging {
     }
 
     /// PostgreSQL's programs read WAL in the state directory. Release 0.2.0 could leave that to root.
-    async fn open_state_dir(&self, is_builder: bool) -> Result<(), StageError> {
+    async fn ensure_state_dir_access(&self, is_builder: bool) -> Result<(), StageError> {
         let (dir, programs) = (&self.live.options.state_dir, self.live.programs());
         durable::make_dir(dir, programs.owner)?;
-        durable::give_dir(dir, programs.owner)?;
+        durable::chown_root_dir(dir, programs.owner)?;
         let args = ["-c".as_ref(), "cd \"$0\"".as_ref(), dir.as_os_str()];
-        if !is_builder || programs.run("/bin/sh", &args, &[], "", QUESTION).await?.ok {
+        if !is_builder || programs.run("/bin/sh", &args, &[], "", QUERY_TIMEOUT).await?.ok {
             return Ok(());
         }
         Err(refused(format!(
@@ -233,7 +260,7 @@ impl Staging {
     /// A cutover starts all servers at once, so no standby tries a changed setting first. A server that is
     /// down has nothing to compare, and must not hold a restore up.
     async fn check_memory(&self) -> Result<(), StageError> {
-        let by = Instant::now() + QUESTION;
+        let by = Instant::now() + QUERY_TIMEOUT;
         let sql = "SELECT setting, current_setting('huge_pages') AS pages FROM pg_settings
             WHERE name = 'shared_buffers'";
         let ask = async {
@@ -242,8 +269,9 @@ impl Staging {
         };
         let Ok(running) = ask.await else { return Ok(()) };
         let why =
-            trial_start::lacks_memory(&self.live.options, self.live.programs(), running).await?;
-        StageError::unless(Vec::from_iter(why.map(|why| {
+            trial_start::memory_allocation_error(&self.live.options, self.live.programs(), running)
+                .await?;
+        StageError::fail_if_any(Vec::from_iter(why.map(|why| {
             format!(
                 "shared_buffers or huge_pages has changed, and a test start with the new value \
                  fails: {why}. Revert the change, or run `regent restart` first"
@@ -255,31 +283,32 @@ impl Staging {
     async fn check_swap(&self, order: &CutoverOrder) -> Result<(), StageError> {
         let (options, programs) = (&self.live.options, self.live.programs());
         dirs::can_swap(options, order)?;
-        basebackup::owned::is_replaceable(options, programs, None, true).await?;
+        basebackup::owned::ensure_replaceable(options, programs, None, true).await?;
         if paths::is_mount(&options.data_dir) {
-            layout::fit_mount(&options.data_dir, programs.owner)?;
+            layout::fix_mount_permissions(&options.data_dir, programs.owner)?;
         }
-        let dir = &paths::cutover_stem(&options.data_dir);
-        match layout::has_room_beside(dir, programs.owner) {
+        let dir = &paths::cutover_base_path(&options.data_dir);
+        match layout::can_create_sibling(dir, programs.owner) {
             true => Ok(()),
             false => Err(refused(format!("cannot create a directory next to {}", dir.display()))),
         }
     }
 
-    async fn size(&self) -> u64 {
+    async fn data_size_bytes(&self) -> u64 {
         self.live.data_bytes().await.unwrap_or(0)
     }
 
     /// Fails unless a copy of this size fits beside the data.
-    fn has_room(&self, bytes: u64) -> Result<(), StageError> {
-        self.has_no_tablespace()?;
+    fn check_free_space(&self, bytes: u64) -> Result<(), StageError> {
+        self.check_no_tablespaces()?;
         let data = &self.live.options.data_dir;
         let parent = if paths::is_mount(data) { data } else { durable::parent(data) };
-        let (needs, (_, free)) = (bytes + bytes / 10 + SPARE_BYTES, basebackup::free(parent)?);
+        let (needs, (_, free)) =
+            (bytes + bytes / 10 + SPARE_BYTES, basebackup::device_and_free_bytes(parent)?);
         if needs <= free {
             return Ok(());
         }
-        let kept = match dirs::kept(&self.live.options)?.is_empty() {
+        let kept = match dirs::retained_dirs(&self.live.options)?.is_empty() {
             true => "",
             false => {
                 "; `regent database discard` deletes the data kept from earlier restores and \
@@ -291,8 +320,8 @@ impl Staging {
     }
 
     /// A staged copy would write into the instance's own tablespace directories.
-    pub(super) fn has_no_tablespace(&self) -> Result<(), StageError> {
-        match durable::names(&self.live.options.data_dir.join("pg_tblspc"))?.is_empty() {
+    pub(super) fn check_no_tablespaces(&self) -> Result<(), StageError> {
+        match durable::list_dir(&self.live.options.data_dir.join("pg_tblspc"))?.is_empty() {
             true => Ok(()),
             false => Err(refused(
                 "the database has tablespaces, which Regent's restore and upgrade do not support",
@@ -301,18 +330,24 @@ impl Staging {
     }
 
     /// The subscriptions that have confirmed changes which the kept data lacks.
-    async fn outrun_subscriptions(&self) -> Vec<String> {
+    async fn subscription_warnings(&self) -> Vec<String> {
         let (sql, by) =
-            ("SELECT subname::text AS name FROM pg_subscription", Instant::now() + QUESTION);
+            ("SELECT subname::text AS name FROM pg_subscription", Instant::now() + QUERY_TIMEOUT);
         let rows = async { self.live.monitor(by).await?.rows("list subscriptions", sql, by).await };
-        let Ok(rows) = rows.await else { return vec![unknown_loss("changes from subscriptions")] };
+        let Ok(rows) = rows.await else {
+            return vec![unknown_loss_note("changes from subscriptions")];
+        };
         let names = rows.into_iter().filter_map(|row| get(&row, "name").ok());
-        names.map(|name: String| format!("subscription {name} {}", subscriptions::OUTRUN)).collect()
+        names
+            .map(|name: String| {
+                format!("subscription {name} {}", subscriptions::MISSED_CHANGES_WARNING)
+            })
+            .collect()
     }
 
-    fn check_back(&self, order: &CutoverOrder) -> Result<Vec<String>, StageError> {
+    fn check_rollback(&self, order: &CutoverOrder) -> Result<Vec<String>, StageError> {
         let options = &self.live.options;
-        let kept = dirs::incoming(options, order);
+        let kept = dirs::incoming_dir(options, order);
         let Some(version) = pg_control::data_version(&kept)? else {
             // An instance that came later is cloned.
             return match order.builder == self.me {
@@ -324,7 +359,7 @@ impl Staging {
             };
         };
         options.programs(version)?;
-        let aside = dirs::before(options, order.id);
+        let aside = dirs::previous_data_dir(options, order.id);
         Ok(vec![
             format!("{} (PostgreSQL {version}) becomes the data directory", kept.display()),
             format!(
@@ -337,30 +372,33 @@ impl Staging {
 
     async fn check_delayed(
         &self,
-        source: &Source,
+        source: &SourceServer,
         to: Option<WallMs>,
     ) -> Result<String, StageError> {
         let to =
             to.ok_or_else(|| refused("a restore from a delayed standby needs a target time"))?;
         let newest = NewestCommit::of_standby(&self.live.options, source).await?;
-        newest.demand_not_after(to, "the delayed standby")?;
+        newest.require_not_after(to, "the delayed standby")?;
         Ok(match newest {
-            NewestCommit::At(at) => format!("the delayed standby has replayed up to {}", utc(at)),
+            NewestCommit::At(at) => {
+                format!("the delayed standby has replayed up to {}", format_utc(at))
+            }
             NewestCommit::NotAfter(at) => {
                 format!(
                     "the delayed standby has not replayed any commit, and its data has no commit \
                      later than {}",
-                    utc(at)
+                    format_utc(at)
                 )
             }
         })
     }
 
     /// A warning if a restore would bring back a difference that a verification has found.
-    fn suspect_backup(&self, of: &str, backup: &Backup) -> Option<String> {
-        let Differences { are_known, backups_suspect_until } = self.differences;
+    fn suspect_backup_warning(&self, of: &str, backup: &ArchivedBackup) -> Option<String> {
+        let KnownDifferences { are_known, backups_suspect_until } = self.differences;
         let is_own = self.live.options.archive.as_ref().is_some_and(|own| own.service == of);
-        let is_suspect = are_known || backups_suspect_until.is_some_and(|at| backup.ended <= at);
+        let is_suspect =
+            are_known || backups_suspect_until.is_some_and(|at| backup.finished_at <= at);
         (is_own && is_suspect).then(|| {
             format!(
                 "backup {} may contain a data difference that `regent verify` found; if so, the \
@@ -373,7 +411,7 @@ impl Staging {
     async fn check_upgrade(
         &self,
         version: u32,
-        way: Way,
+        way: UpgradeMethod,
         is_builder: bool,
     ) -> Result<Vec<String>, StageError> {
         let (options, now) = (&self.live.options, self.live.programs().version);
@@ -382,15 +420,15 @@ impl Staging {
                 "the database already runs PostgreSQL {now}: specify a later version"
             )));
         }
-        let (new, bytes) = (options.programs(version)?, self.size().await);
-        self.has_room(bytes)?;
+        let (new, bytes) = (options.programs(version)?, self.data_size_bytes().await);
+        self.check_free_space(bytes)?;
         let mut plan = vec![format!(
             "PostgreSQL {now} to {version} ({}), on a copy of {} MiB next to each data directory",
             new.bin.display(),
             bytes >> 20
         )];
         plan.extend(new.untested());
-        let empty = foresight::Empty::make(options, &new).await?;
+        let empty = preflight::EmptyCluster::create(options, &new).await?;
         if !is_builder {
             return Ok(plan);
         }
@@ -401,21 +439,21 @@ impl Staging {
                 self.me
             ));
         }
-        let mut obstacles = self.uncarried().await?;
+        let mut obstacles = self.upgrade_obstacles().await?;
         let primary = match (&options.socket_dir, way) {
-            (None, Way::Physical) => None,
-            _ => Some(self.superuser().await?),
+            (None, UpgradeMethod::Physical) => None,
+            _ => Some(self.superuser_psql().await?),
         };
-        let mut catalogs = foresight::Catalogs::new(&self.live, primary.as_ref());
+        let mut catalogs = preflight::CatalogReader::new(&self.live, primary.as_ref());
         obstacles.extend(catalogs.obstacles(&empty).await?);
         plan.extend(catalogs.notes());
-        if let (Some(primary), Way::Logical) = (&primary, way) {
+        if let (Some(primary), UpgradeMethod::Logical) = (&primary, way) {
             obstacles.extend(logical::obstacles(primary).await?);
             plan.push(
                 "changing a schema, role or database during the upgrade aborts it".to_owned(),
             );
         }
-        StageError::unless(obstacles)?;
+        StageError::fail_if_any(obstacles)?;
         if let Some(primary) = &primary {
             plan.extend(subscriptions::read(primary).await?.notes);
         }

@@ -11,60 +11,69 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use regent_core::cutover::{CutoverOrder, Goal};
+use regent_core::cutover::{CutoverGoal, CutoverOrder};
 use regent_core::id::Revision;
 
 use crate::error::DiskError;
 use crate::postgres::basebackup::layout;
-use crate::postgres::basebackup::owned::{self, BEFORE, STAGED};
-use crate::postgres::basebackup::paths::{beside, cutover_stem, is_mount, is_nothing};
-use crate::postgres::basebackup::swap::{move_all, move_down};
-use crate::postgres::options::Options;
-use crate::postgres::pgdata::durable::{self, Owner};
+use crate::postgres::basebackup::owned::{self, PRE_CUTOVER_INFIX, STAGED_COPY_INFIX};
+use crate::postgres::basebackup::paths::{
+    cutover_base_path, is_mount, is_non_data_entry, sibling_path,
+};
+use crate::postgres::basebackup::swap::{move_all, move_into_subdir};
+use crate::postgres::options::PostgresOptions;
+use crate::postgres::pgdata::durable::{self, FileOwner};
 use crate::postgres::pgdata::{marker, pg_control};
 
 /// A server that was told to quit is gone after so many looks, unless its disk hangs.
-const LOOKS: u32 = 500;
+const QUIT_POLLS: u32 = 500;
 
-pub(super) fn staged(options: &Options, id: Revision) -> PathBuf {
-    beside(&cutover_stem(&options.data_dir), &format!("{STAGED}{id}"))
+pub(super) fn staged_dir(options: &PostgresOptions, id: Revision) -> PathBuf {
+    sibling_path(&cutover_base_path(&options.data_dir), &format!("{STAGED_COPY_INFIX}{id}"))
 }
 
-pub(super) fn before(options: &Options, id: Revision) -> PathBuf {
-    beside(&cutover_stem(&options.data_dir), &format!("{BEFORE}{id}"))
+pub(super) fn previous_data_dir(options: &PostgresOptions, id: Revision) -> PathBuf {
+    sibling_path(&cutover_base_path(&options.data_dir), &format!("{PRE_CUTOVER_INFIX}{id}"))
 }
 
 /// The data that cutovers have kept.
-pub(super) fn kept(options: &Options) -> Result<Vec<PathBuf>, DiskError> {
-    Ok(owned::recorded(options, BEFORE)?.into_iter().filter(|dir| dir.exists()).collect())
+pub(super) fn retained_dirs(options: &PostgresOptions) -> Result<Vec<PathBuf>, DiskError> {
+    Ok(owned::recorded_dirs(options, PRE_CUTOVER_INFIX)?
+        .into_iter()
+        .filter(|dir| dir.exists())
+        .collect())
 }
 
 /// Where the staged copy keeps its records. Nothing that tidies up after it knows of the instance's WAL.
-pub(super) fn state(options: &Options) -> PathBuf {
+pub(super) fn staged_state_dir(options: &PostgresOptions) -> PathBuf {
     options.state_dir.join("staged")
 }
 
 /// Removes each staged copy, and the WAL directories that were made for it. Call it only when no cutover
 /// needs a copy.
-pub(super) fn remove_staged(options: &Options, owner: Owner) -> Result<(), DiskError> {
-    for dir in owned::recorded(options, STAGED)? {
+pub(super) fn remove_staged(options: &PostgresOptions, owner: FileOwner) -> Result<(), DiskError> {
+    for dir in owned::recorded_dirs(options, STAGED_COPY_INFIX)? {
         // A clone and `pg_upgrade` work beside the copy.
-        for ending in ["", ".old", ".old-1", ".regent-copy", super::bundle::PACKED] {
-            remove(&beside(&dir, ending))?;
+        for ending in ["", ".old", ".old-1", ".regent-copy", super::bundle::BUNDLE_DIR_SUFFIX] {
+            remove(&sibling_path(&dir, ending))?;
         }
         owned::forget(options, &dir, owner)?;
     }
-    if state(options).exists() {
-        layout::tidy(&Options { state_dir: state(options), ..options.clone() }, owner)?;
+    if staged_state_dir(options).exists() {
+        layout::remove_unlinked_dirs(
+            &PostgresOptions { state_dir: staged_state_dir(options), ..options.clone() },
+            owner,
+        )?;
     }
-    layout::remove_tree(&state(options))
+    layout::remove_tree(&staged_state_dir(options))
 }
 
 /// Removes a copy, and follows none of its links. A server that `pg_upgrade` has started outlives that
 /// program, so it is ended.
 pub(super) fn remove(dir: &Path) -> Result<(), DiskError> {
-    for _ in 0..LOOKS {
-        let running = pg_control::running(dir)?.filter(|it| pg_control::works_here(it.pid, dir));
+    for _ in 0..QUIT_POLLS {
+        let running = pg_control::running_server(dir)?
+            .filter(|it| pg_control::runs_in_own_namespace(it.pid, dir));
         let Some(running) = running else { break };
         let _ = kill(Pid::from_raw(running.pid), Signal::SIGQUIT);
         std::thread::sleep(Duration::from_millis(20));
@@ -74,21 +83,21 @@ pub(super) fn remove(dir: &Path) -> Result<(), DiskError> {
 
 /// Fails if [`swap`] is known to fail. After the first host has swapped there is no way back, so each stage
 /// before that asks.
-pub(super) fn can_swap(options: &Options, order: &CutoverOrder) -> Result<(), DiskError> {
-    owned::is_free(options, &staged(options, order.id))?;
-    owned::is_free(options, &before(options, order.id))?;
-    let (data, mut moved) = (&options.data_dir, vec![incoming(options, order)]);
+pub(super) fn can_swap(options: &PostgresOptions, order: &CutoverOrder) -> Result<(), DiskError> {
+    owned::ensure_path_available(options, &staged_dir(options, order.id))?;
+    owned::ensure_path_available(options, &previous_data_dir(options, order.id))?;
+    let (data, mut moved) = (&options.data_dir, vec![incoming_dir(options, order)]);
     match is_mount(data) {
         true => {
-            let entries = durable::names(data)?
+            let entries = durable::list_dir(data)?
                 .into_iter()
-                .filter(|it| !is_nothing(it))
+                .filter(|it| !is_non_data_entry(it))
                 .map(|it| data.join(it));
             moved.extend(entries.filter(|it| !it.is_symlink()));
         }
         false => moved.push(data.clone()),
     }
-    let stuck = moved.iter().rev().find_map(|it| layout::why_stuck(it));
+    let stuck = moved.iter().rev().find_map(|it| layout::rename_blocker(it));
     stuck.map_or(Ok(()), |why| Err(DiskError::Setting(why)))
 }
 
@@ -102,28 +111,28 @@ pub(super) fn rename(from: &Path, to: &Path) -> Result<(), DiskError> {
 }
 
 /// The directory that takes the place of the data.
-pub(super) fn incoming(options: &Options, order: &CutoverOrder) -> PathBuf {
-    match order.kept.filter(|_| order.goal == Goal::Back) {
-        Some(kept) => before(options, kept),
-        None => staged(options, order.id),
+pub(super) fn incoming_dir(options: &PostgresOptions, order: &CutoverOrder) -> PathBuf {
+    match order.kept.filter(|_| order.goal == CutoverGoal::Back) {
+        Some(kept) => previous_data_dir(options, kept),
+        None => staged_dir(options, order.id),
     }
 }
 
 /// Returns whether anything was left to do.
 pub(super) fn swap(
-    options: &Options,
+    options: &PostgresOptions,
     order: &CutoverOrder,
-    owner: Owner,
+    owner: FileOwner,
 ) -> Result<bool, DiskError> {
     let (incoming, data, before) =
-        (incoming(options, order), &options.data_dir, before(options, order.id));
+        (incoming_dir(options, order), &options.data_dir, previous_data_dir(options, order.id));
     if !incoming.exists() {
         if before.exists() {
             return Ok(false);
         }
         return Err(DiskError::Setting(format!("{} no longer exists", incoming.display())));
     }
-    super::sandbox::unlock(&incoming)?;
+    super::sandbox::allow_tablespaces(&incoming)?;
     if !before.exists() {
         // What an interrupted rewind has left must not return as a database.
         if marker::interrupted(options)?.is_some() {
@@ -132,8 +141,8 @@ pub(super) fn swap(
         owned::claim(options, &before, owner)?;
         durable::make_dir(data, owner)?;
         if is_mount(data) {
-            let partial = beside(&before, ".partial");
-            move_down(data, &partial, owner)?;
+            let partial = sibling_path(&before, ".partial");
+            move_into_subdir(data, &partial, owner)?;
             rename(&partial, &before)?;
         } else {
             rename(data, &before)?;
@@ -154,24 +163,24 @@ pub(super) fn swap(
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use regent_core::cutover::{Depth, Stage, Staged, Way};
+    use regent_core::cutover::{CutoverMode, CutoverPhase, StagedCopyInfo, UpgradeMethod};
 
     use super::*;
 
     #[test]
     fn a_swap_that_was_interrupted_between_its_renames_ends_whole_and_can_be_undone() {
         let home = std::env::temp_dir().join(format!("regent-swap-{}", rand::random::<u64>()));
-        let options = Options::new(home.join("data"), 5432);
+        let options = PostgresOptions::new(home.join("data"), 5432);
         let order = CutoverOrder {
             id: Revision(4),
-            goal: Goal::Upgrade { version: 17, way: Way::Physical },
-            depth: Depth::Whole,
-            stage: Stage::Swap,
+            goal: CutoverGoal::Upgrade { version: 17, way: UpgradeMethod::Physical },
+            depth: CutoverMode::Whole,
+            stage: CutoverPhase::Swap,
             builder: "pg1".parse().unwrap(),
             is_due: true,
             is_over: false,
             halts: true,
-            staged: Staged::default(),
+            staged: StagedCopyInfo::default(),
             timeline: 1,
             kept: None,
             history: None,
@@ -179,9 +188,10 @@ mod tests {
             prepares_standbys: false,
             had_primary: None,
         };
-        for (dir, text) in
-            [(before(&options, order.id), "old"), (staged(&options, order.id), "new")]
-        {
+        for (dir, text) in [
+            (previous_data_dir(&options, order.id), "old"),
+            (staged_dir(&options, order.id), "new"),
+        ] {
             std::fs::create_dir_all(&dir).unwrap();
             std::fs::write(dir.join("is"), text).unwrap();
         }
@@ -194,12 +204,12 @@ mod tests {
         );
         let back = CutoverOrder {
             id: Revision(9),
-            goal: Goal::Back,
+            goal: CutoverGoal::Back,
             kept: Some(order.id),
             ..order.clone()
         };
         assert_eq!([swapped(&back), swapped(&back)], [(true, "old".into()), (false, "old".into())]);
-        assert_eq!(is(&before(&options, back.id)), "new");
+        assert_eq!(is(&previous_data_dir(&options, back.id)), "new");
         std::fs::remove_dir_all(home).unwrap();
     }
 }

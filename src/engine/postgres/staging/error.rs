@@ -13,7 +13,7 @@ impl StageError {
         all.map(ToString::to_string).collect::<Vec<_>>().join(": ")
     }
 
-    pub(crate) fn unless(obstacles: Vec<String>) -> Result<(), Self> {
+    pub(crate) fn fail_if_any(obstacles: Vec<String>) -> Result<(), Self> {
         if obstacles.is_empty() { Ok(()) } else { Err(Self::Refused(obstacles)) }
     }
 }

@@ -16,23 +16,23 @@ use regent_core::role::Lsn;
 use tokio::time::Instant;
 
 use super::error::refused;
-use super::publication::{self, quietly};
-use super::server::{LOOK, Psql, Server};
-use crate::capability::{Progress, StageError};
+use super::publication::{self, without_event_triggers};
+use super::server::{POLL_INTERVAL, Psql, StagedServer};
+use crate::capability::{ProgressCallback, StageError};
 use crate::postgres::compare;
 use crate::postgres::config::quoting::conn_value;
 
 /// The copy is near enough for the stop if a mark reaches it within this time.
-const NEAR: Duration = Duration::from_millis(700);
+const CAUGHT_UP_LAG: Duration = Duration::from_millis(700);
 /// A worker tries again after an error. More errors than this are of a change that it cannot apply.
 const MAX_ERRORS: u32 = 3;
 /// The statements for so many sequences fit into one answer of `psql`.
-const SEQUENCE_PAGE: usize = 2_000;
+const SEQUENCE_BATCH_SIZE: usize = 2_000;
 /// A sender that stays connected to it would make the application's `CREATE DATABASE` fail. So it is not
 /// followed, and is compared as a whole while clients wait.
-pub(super) const UNFOLLOWED: &str = "template1";
+pub(super) const UNREPLICATED_DATABASE: &str = "template1";
 
-const OBSTACLES: &str = "SELECT format('table %s has no primary key or replica identity', c.oid::regclass)
+const OBSTACLES_SQL: &str = "SELECT format('table %s has no primary key or replica identity', c.oid::regclass)
   FROM pg_class c WHERE relkind = 'r' AND relpersistence = 'p' AND c.oid >= 16384 AND relreplident <> 'f'
     AND relnamespace::regnamespace::text <> 'regent_upgrade'
     AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indimmediate AND indisvalid
@@ -57,7 +57,7 @@ SELECT format('subscription %I would go on writing', subname) FROM pg_subscripti
 ///   the wrong row.
 ///
 /// A table that has only had inserts is refused too, because nothing prevents a `DELETE` during the upgrade.
-const INCOMPARABLE: &str = "DO $$ DECLARE it record; found text[] := '{}'; BEGIN
+const INCOMPARABLE_COLUMNS_SQL: &str = "DO $$ DECLARE it record; found text[] := '{}'; BEGIN
   FOR it IN WITH RECURSIVE parts (name, declared, type, coll) AS (
       SELECT format('%I of %s', attname, c.oid::regclass), atttypid, atttypid, attcollation
         FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped
@@ -84,7 +84,7 @@ const INCOMPARABLE: &str = "DO $$ DECLARE it record; found text[] := '{}'; BEGIN
 END $$;
 SELECT format('column %s, so its table needs a primary key', it)
   FROM unnest(current_setting('regent.found')::text[]) it;";
-const DROP_SLOTS: &str = "DO $$ BEGIN LOOP
+const DROP_SLOTS_SQL: &str = "DO $$ BEGIN LOOP
   PERFORM pg_terminate_backend(active_pid) FROM pg_replication_slots
     WHERE slot_name LIKE 'regent\\_upgrade\\_%';
   BEGIN
@@ -95,33 +95,36 @@ const DROP_SLOTS: &str = "DO $$ BEGIN LOOP
   END;
 END LOOP; END $$";
 /// The common changes that no event trigger sees.
-const SHARED: &str = "SELECT md5(string_agg(it, ',' ORDER BY it)) FROM (
+const SHARED_CATALOGS_HASH_SQL: &str = "SELECT md5(string_agg(it, ',' ORDER BY it)) FROM (
   SELECT a::text FROM pg_authid a UNION ALL SELECT m::text FROM pg_auth_members m
   UNION ALL SELECT s::text FROM pg_db_role_setting s UNION ALL SELECT t::text FROM pg_tablespace t
   UNION ALL SELECT (datname, datdba, datacl, datconnlimit, datallowconn)::text FROM pg_database) a (it)";
-const SEQUENCES: &str =
+const SEQUENCE_VALUES_SQL: &str =
     "SELECT format($f$SELECT format('SELECT pg_catalog.setval(%%L, %%s, %%L);', %L,
   last_value, is_called) FROM %s$f$, oid::regclass, oid::regclass)
   FROM pg_class WHERE relkind = 'S' AND relpersistence <> 't' ORDER BY oid";
 /// Transactions of the server's own workers, which the end of the clients' sessions has not ended.
-const WRITERS: &str = "SELECT count(*) FROM pg_stat_activity
+const WRITER_COUNT_SQL: &str = "SELECT count(*) FROM pg_stat_activity
   WHERE backend_xid IS NOT NULL AND usename <> 'regent_agent' AND backend_type <> 'autovacuum worker'";
 
 /// The transactions that a new slot waits for.
-const OPEN: &str = "SELECT format('the prepared transaction %L', gid) FROM pg_prepared_xacts
+const OPEN_TRANSACTIONS_SQL: &str =
+    "SELECT format('the prepared transaction %L', gid) FROM pg_prepared_xacts
   UNION ALL SELECT format('the transaction of session %s (%s)', pid, usename) FROM pg_stat_activity
   WHERE backend_xid IS NOT NULL AND xact_start < now() - interval '1 s' LIMIT 3";
 
 /// The publications of one upgrade.
-pub(super) struct Follower {
+pub(super) struct UpgradeReplication {
     primary: Psql,
     databases: Vec<(u32, String)>,
-    shared: String,
+    shared_catalogs_hash: String,
 }
 
 /// Why this primary cannot be followed.
 pub(super) async fn obstacles(primary: &Psql) -> Result<Vec<String>, StageError> {
-    let mut all: Vec<_> = primary.in_each(&format!("{OBSTACLES}\n{INCOMPARABLE}")).await?;
+    let mut all: Vec<_> = primary
+        .run_in_each_database(&format!("{OBSTACLES_SQL}\n{INCOMPARABLE_COLUMNS_SQL}"))
+        .await?;
     let sql = "SELECT 'it needs more of max_worker_processes or postgres.max_senders: one for each database'
       FROM (SELECT count(*) AS n FROM pg_database WHERE datallowconn) d
       WHERE n + 2 > current_setting('max_worker_processes')::int OR n + 4
@@ -139,29 +142,32 @@ pub(super) async fn obstacles(primary: &Psql) -> Result<Vec<String>, StageError>
 
 /// Removes all that an upgrade has made in a server.
 pub(super) async fn remove(server: &Psql) -> Result<(), StageError> {
-    server.run("postgres", DROP_SLOTS).await?;
+    server.run("postgres", DROP_SLOTS_SQL).await?;
     if server.run("postgres", "SELECT pg_is_in_recovery()").await? == "f" {
-        server.in_each(&publication::remove()).await?;
+        server.run_in_each_database(&publication::remove()).await?;
     }
     Ok(())
 }
 
 /// The position up to which a server has inserted WAL.
-pub(super) async fn position(server: &Psql) -> Result<Lsn, StageError> {
+pub(super) async fn insert_lsn(server: &Psql) -> Result<Lsn, StageError> {
     let text = server.run("postgres", "SELECT pg_current_wal_insert_lsn()").await?;
     text.parse().map_err(|_| refused(format!("{text:?} is not a valid LSN")))
 }
 
-impl Follower {
+impl UpgradeReplication {
     /// Makes publications and slots. The copy must replay the primary's present WAL before it is promoted.
-    pub async fn publish(primary: Psql, progress: Progress<'_>) -> Result<Self, StageError> {
+    pub async fn publish(
+        primary: Psql,
+        progress: ProgressCallback<'_>,
+    ) -> Result<Self, StageError> {
         remove(&primary).await?;
-        primary.run("postgres", &compare::rights(primary.programs.version)).await?;
-        let shared = primary.run("postgres", SHARED).await?;
+        primary.run("postgres", &compare::grant_privileges_sql(primary.programs.version)).await?;
+        let shared_catalogs_hash = primary.run("postgres", SHARED_CATALOGS_HASH_SQL).await?;
         // A table without a key may be newer than the plan.
-        StageError::unless(obstacles(&primary).await?)?;
+        StageError::fail_if_any(obstacles(&primary).await?)?;
         let mut databases = primary.databases().await?;
-        databases.retain(|(_, name)| name != UNFOLLOWED);
+        databases.retain(|(_, name)| name != UNREPLICATED_DATABASE);
         for (oid, name) in &databases {
             let slot = format!(
                 "SELECT pg_create_logical_replication_slot('regent_upgrade_{oid}', 'pgoutput')"
@@ -169,7 +175,8 @@ impl Follower {
             let tell = async {
                 loop {
                     tokio::time::sleep(Duration::from_secs(2)).await;
-                    let open = primary.run("postgres", OPEN).await.unwrap_or_default();
+                    let open =
+                        primary.run("postgres", OPEN_TRANSACTIONS_SQL).await.unwrap_or_default();
                     let open = open.lines().collect::<Vec<_>>().join(", ");
                     if !open.is_empty() {
                         progress(format!(
@@ -185,12 +192,12 @@ impl Follower {
                 () = tell => {}
             }
         }
-        Ok(Self { primary, databases, shared })
+        Ok(Self { primary, databases, shared_catalogs_hash })
     }
 
     /// Takes out of the promoted copy what only the primary needs.
     pub async fn unpublish(&self, copy: &Psql) -> Result<(), StageError> {
-        copy.in_each(&publication::unpublish()).await.map(drop)
+        copy.run_in_each_database(&publication::unpublish()).await.map(drop)
     }
 
     /// The count of workers that the copy's server needs.
@@ -219,21 +226,21 @@ impl Follower {
                  ALTER SUBSCRIPTION regent_upgrade ENABLE",
                 postgres_protocol::escape::escape_literal(&to)
             );
-            copy.run(name, &quietly(&sql)).await?;
+            copy.run(name, &without_event_triggers(&sql)).await?;
         }
         Ok(())
     }
 
     /// Fails if the primary has a change that the copy will never get.
-    pub async fn is_sound(&self) -> Result<(), StageError> {
+    pub async fn check_replicable(&self) -> Result<(), StageError> {
         let each = self.databases.iter().map(async |(_, name)| {
-            let found = self.primary.run(name, &publication::uncarried()).await?;
-            StageError::unless(
+            let found = self.primary.run(name, &publication::unreplicated_changes_sql()).await?;
+            StageError::fail_if_any(
                 found.lines().map(|it| format!("in database {name}, {it}")).collect(),
             )
         });
         let sql = format!(
-            "{SHARED}; SELECT 'the copy is so far behind that the primary has removed its WAL'
+            "{SHARED_CATALOGS_HASH_SQL}; SELECT 'the copy is so far behind that the primary has removed its WAL'
                FROM pg_replication_slots WHERE slot_name LIKE 'regent\\_upgrade\\_%'
                AND wal_status IS DISTINCT FROM 'lost' HAVING count(*) < {}",
             self.databases.len()
@@ -241,13 +248,13 @@ impl Follower {
         let (_, whole) = tokio::try_join!(try_join_all(each), self.primary.run("postgres", &sql))?;
         match whole.split_once('\n') {
             Some((_, why)) => Err(refused(why)),
-            None if whole == self.shared => Ok(()),
+            None if whole == self.shared_catalogs_hash => Ok(()),
             None => Err(refused("a role or a database was changed during the upgrade")),
         }
     }
 
     /// Commits a mark in each database, and waits until the copy has all marks.
-    pub async fn round(&self, copy: &Psql) -> Result<(), StageError> {
+    pub async fn sync_with_markers(&self, copy: &Psql) -> Result<(), StageError> {
         let mark = rand::random::<u64>();
         let each = self.databases.iter().map(async |(_, name)| {
             let insert = format!("INSERT INTO regent_upgrade.event VALUES ('{mark}', true)");
@@ -263,7 +270,7 @@ impl Follower {
 
     /// Uses up transaction numbers on the copy until it has passed the primary. Rollbacks and savepoints take
     /// numbers that replication never uses, and applications order rows by a stored `xid8`.
-    async fn count_up(&self, copy: &Psql) -> Result<(), StageError> {
+    async fn advance_xid_counter(&self, copy: &Psql) -> Result<(), StageError> {
         let now = self.primary.run("postgres", "SELECT pg_current_xact_id()").await?;
         let sql = format!(
             "DO $$ BEGIN WHILE pg_current_xact_id() <= '{now}'::xid8 LOOP ROLLBACK; END LOOP; END $$"
@@ -274,40 +281,49 @@ impl Follower {
     /// Returns when the copy is near enough for a short stop.
     pub async fn catch_up(
         &self,
-        copy: &mut Server,
-        progress: Progress<'_>,
+        copy: &mut StagedServer,
+        progress: ProgressCallback<'_>,
     ) -> Result<(), StageError> {
         let psql = copy.psql.clone();
         loop {
             let begun = Instant::now();
-            let looks = async {
+            let monitor = async {
                 loop {
                     tokio::time::sleep(Duration::from_secs(2)).await;
-                    if let Err(error) = self.look(copy, progress).await {
+                    if let Err(error) = self.check_progress(copy, progress).await {
                         return error;
                     }
                 }
             };
             tokio::select! {
-                done = async { tokio::try_join!(self.round(&psql), self.count_up(&psql)) } => drop(done?),
-                error = looks => return Err(error),
+                done = async { tokio::try_join!(self.sync_with_markers(&psql), self.advance_xid_counter(&psql)) } => drop(done?),
+                error = monitor => return Err(error),
             }
             // Each database costs two processes, whatever the lag.
-            if begun.elapsed() < NEAR + LOOK * 5 * u32::try_from(self.databases.len()).unwrap_or(1)
+            if begun.elapsed()
+                < CAUGHT_UP_LAG
+                    + POLL_INTERVAL * 5 * u32::try_from(self.databases.len()).unwrap_or(1)
             {
-                return self.is_sound().await;
+                return self.check_replicable().await;
             }
         }
     }
 
     /// Says how far the copy is behind, and fails if it cannot catch up.
-    pub async fn look(&self, copy: &mut Server, progress: Progress<'_>) -> Result<(), StageError> {
-        self.is_sound().await?;
-        copy.is_alive()?;
+    pub async fn check_progress(
+        &self,
+        copy: &mut StagedServer,
+        progress: ProgressCallback<'_>,
+    ) -> Result<(), StageError> {
+        self.check_replicable().await?;
+        copy.ensure_running()?;
         let errors =
             format!("SELECT max(apply_error_count) > {MAX_ERRORS} FROM pg_stat_subscription_stats");
         if copy.psql.programs.version >= 15 && copy.psql.run("postgres", &errors).await? == "t" {
-            return Err(refused(format!("the copy cannot apply a change: {}", copy.errors())));
+            return Err(refused(format!(
+                "the copy cannot apply a change: {}",
+                copy.recent_errors()
+            )));
         }
         let sql = "SELECT pg_size_pretty(max(pg_current_wal_lsn() - confirmed_flush_lsn))
             FROM pg_replication_slots WHERE slot_name LIKE 'regent\\_upgrade\\_%'";
@@ -317,15 +333,17 @@ impl Follower {
 
     /// With the clients shut out: waits until no transaction writes. Returns the position from which on the
     /// primary must have no change of a table.
-    pub async fn quiet(&self) -> Result<Lsn, StageError> {
+    pub async fn wait_for_writers(&self) -> Result<Lsn, StageError> {
         let sql = format!(
-            "SELECT pg_current_wal_insert_lsn(); SELECT ({WRITERS}), count(*) FROM pg_prepared_xacts"
+            "SELECT pg_current_wal_insert_lsn(); SELECT ({WRITER_COUNT_SQL}), count(*) FROM pg_prepared_xacts"
         );
         loop {
             let found = self.primary.run("postgres", &sql).await?;
             match found.split_once('\n').map(|(at, counts)| (at.parse(), counts)) {
                 Some((Ok(at), "0|0")) => return Ok(at),
-                Some((_, counts)) if counts.ends_with("|0") => tokio::time::sleep(LOOK).await,
+                Some((_, counts)) if counts.ends_with("|0") => {
+                    tokio::time::sleep(POLL_INTERVAL).await
+                }
                 _ => return Err(refused("a prepared transaction is open")),
             }
         }
@@ -333,9 +351,13 @@ impl Follower {
 
     /// Brings the last changes, the sequences and the transaction counter over, and ends the replication.
     pub async fn drain(&self, copy: &Psql) -> Result<(), StageError> {
-        tokio::try_join!(self.round(copy), self.is_sound(), self.count_up(copy))?;
+        tokio::try_join!(
+            self.sync_with_markers(copy),
+            self.check_replicable(),
+            self.advance_xid_counter(copy)
+        )?;
         let each = self.databases.iter().map(async |(_, name)| {
-            let unsubscribe = quietly(&format!(
+            let unsubscribe = without_event_triggers(&format!(
                 "ALTER SUBSCRIPTION regent_upgrade DISABLE;
                  ALTER SUBSCRIPTION regent_upgrade SET (slot_name = NONE);
                  DROP SUBSCRIPTION regent_upgrade;
@@ -344,20 +366,22 @@ impl Follower {
             ));
             copy.run(name, &unsubscribe).await?;
             let unpublish = publication::remove();
-            tokio::try_join!(self.carry_sequences(copy, name), self.primary.run(name, &unpublish))
+            tokio::try_join!(self.copy_sequences(copy, name), self.primary.run(name, &unpublish))
         });
         try_join_all(each).await?;
-        self.primary.run("postgres", DROP_SLOTS).await.map(drop)
+        self.primary.run("postgres", DROP_SLOTS_SQL).await.map(drop)
     }
 
-    async fn carry_sequences(&self, copy: &Psql, database: &str) -> Result<(), StageError> {
-        for first in (0..).step_by(SEQUENCE_PAGE) {
-            let sql = format!("{SEQUENCES} OFFSET {first} LIMIT {SEQUENCE_PAGE} \\gexec\n");
+    async fn copy_sequences(&self, copy: &Psql, database: &str) -> Result<(), StageError> {
+        for first in (0..).step_by(SEQUENCE_BATCH_SIZE) {
+            let sql = format!(
+                "{SEQUENCE_VALUES_SQL} OFFSET {first} LIMIT {SEQUENCE_BATCH_SIZE} \\gexec\n"
+            );
             let values = self.primary.run(database, &sql).await?;
             if !values.is_empty() {
                 copy.run(database, &format!("\\o /dev/null\nBEGIN;\n{values}\nCOMMIT")).await?;
             }
-            if values.lines().count() < SEQUENCE_PAGE {
+            if values.lines().count() < SEQUENCE_BATCH_SIZE {
                 break;
             }
         }

@@ -32,29 +32,29 @@ mod dirs;
 mod equal;
 mod error;
 mod feed;
-mod foresight;
 mod logical;
 mod newest_commit;
-mod pace;
-mod place;
+mod preflight;
 mod prepared;
+mod progress_estimate;
 mod publication;
 mod recover;
 mod remains;
 mod restore;
+mod restore_drill;
 mod sandbox;
 mod server;
+mod staged_copy;
 mod subscriptions;
 mod tally;
-mod trial;
 mod upgrade;
-mod upgrading;
+mod upgrade_steps;
 mod wait;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_core::cutover::{CutoverOrder, Goal};
+use regent_core::cutover::{CutoverGoal, CutoverOrder};
 use regent_core::id::InstanceName;
 use tokio::time::Instant;
 
@@ -63,66 +63,75 @@ use super::basebackup::{layout, owned};
 use super::config::{host_files, managed};
 use super::connection::link::get;
 use super::instance::Postgres;
-use super::options::{Options, Purpose};
+use super::options::{PostgresOptions, SuperuserAccessPurpose};
 use super::pgdata::durable;
 use super::programs::Programs;
-use super::replication::protocol::Stream;
-use crate::capability::Differences;
-pub use crate::capability::Progress;
+use super::replication::protocol::ReplicationClient;
+use crate::capability::KnownDifferences;
+pub use crate::capability::ProgressCallback;
 use crate::engine::ServerProcess;
-use crate::facts::Copied;
-use crate::orders::{MemberName, Source, Upstream};
+use crate::facts::CopiedBytes;
+use crate::orders::{MemberName, SourceServer, Upstream};
 use error::refused;
-use place::Copy;
-use sandbox::Reach;
-use server::{Psql, Server, Settings};
+use sandbox::NetworkAccess;
+use server::{CommandLineSettings, Psql, StagedServer};
+use staged_copy::StagedCopy;
 
 pub use crate::capability::StageError;
 
-pub use self::trial::{Recipe, Trial};
+pub use self::restore_drill::{RestoreDrillResult, RestoreDrillSpec};
 
 /// A server has read its access rules within this time.
-const RELOAD: Duration = Duration::from_secs(10);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Copy {
-    async fn clone_from(&self, source: &Source, progress: Progress<'_>) -> Result<(), StageError> {
+impl StagedCopy {
+    async fn clone_from(
+        &self,
+        source: &SourceServer,
+        progress: ProgressCallback<'_>,
+    ) -> Result<(), StageError> {
         // A cutover has no second attempt with more patience, and the source's checkpoint may take minutes.
-        let copy_stall = self.options.copy_stall.max(Duration::from_secs(900));
-        let options = Options {
+        let copy_stall_timeout = self.options.copy_stall_timeout.max(Duration::from_secs(900));
+        let options = PostgresOptions {
             bin_dir: Some(self.programs.bin.clone()),
-            copy_stall,
+            copy_stall_timeout,
             ..self.options.clone()
         };
-        let (pace, copy) = (pace::Pace::begin(), Postgres::new(options)?);
-        let tell =
-            |Copied { bytes, total }| progress(format!("copying: {}", pace.at(bytes, total)));
+        let (estimator, copy) =
+            (progress_estimate::ProgressEstimator::begin(), Postgres::new(options)?);
+        let tell = |CopiedBytes { bytes, total }| {
+            progress(format!("copying: {}", estimator.update(bytes, total)))
+        };
         let mut work = std::pin::pin!(copy.clone_from(source, false, &tell));
         loop {
-            match tokio::time::timeout(pace::STALLED_AFTER, &mut work).await {
+            match tokio::time::timeout(progress_estimate::STALLED_AFTER, &mut work).await {
                 Ok(done) => return Ok(done.map(drop)?),
-                Err(_) => progress(format!("copying: {}", pace.text(Instant::now()))),
+                Err(_) => progress(format!("copying: {}", estimator.describe(Instant::now()))),
             }
         }
     }
 
     /// Clones the instance's own server. The certificate does not name the loopback address.
-    async fn clone_own(&self, progress: Progress<'_>) -> Result<(Self, Source), StageError> {
-        let source = Source { host: "127.0.0.1".to_owned(), port: self.options.port };
-        let options = Options { tls: None, copy_compression: None, ..self.options.clone() };
+    async fn clone_local_server(
+        &self,
+        progress: ProgressCallback<'_>,
+    ) -> Result<(Self, SourceServer), StageError> {
+        let source = SourceServer { host: "127.0.0.1".to_owned(), port: self.options.port };
+        let options = PostgresOptions { tls: None, copy_compression: None, ..self.options.clone() };
         let plain = Self { options, programs: self.programs.clone() };
         plain.clone_from(&source, progress).await?;
-        super::pgdata::start::lay_closed(&self.options, &self.programs)?;
+        super::pgdata::start::write_lockout_config(&self.options, &self.programs)?;
         Ok((plain, source))
     }
 
     /// The settings of a stream under a name that no sync set has. Its slot ends with the stream.
-    fn stream_from(&self, source: &Source) -> Settings {
+    fn streaming_settings(&self, source: &SourceServer) -> CommandLineSettings {
         let me = MemberName::parse("regent_staged").expect("it is a name");
         let upstream = Upstream { host: source.host.clone(), port: source.port, me, slot: None };
         // A source that is busy with a copy must not end the stream, and with it the slot.
         let patient = managed::conninfo(&upstream, &self.options)
             + " tcp_user_timeout=60000 keepalives_count=60 options='-c wal_sender_timeout=60000'";
-        Settings::from([
+        CommandLineSettings::from([
             ("primary_conninfo", patient),
             ("wal_receiver_create_temp_slot", "on".into()),
         ])
@@ -131,25 +140,29 @@ impl Copy {
     /// Starts it as a standby, and waits for its stream. The stream has the certificates of `login`.
     async fn follow(
         &self,
-        (login, source): (&Self, &Source),
-        (reach, mut settings): (Reach, Settings),
-        progress: Progress<'_>,
-    ) -> Result<Server, StageError> {
+        (login, source): (&Self, &SourceServer),
+        (reach, mut settings): (NetworkAccess, CommandLineSettings),
+        progress: ProgressCallback<'_>,
+    ) -> Result<StagedServer, StageError> {
         // The WAL of a long clone takes long to replay, and the stream's own slot begins only after that.
         let hold = async {
-            let mut session = Stream::open(&login.options, source).await.ok()?;
+            let mut session = ReplicationClient::open(&login.options, source).await.ok()?;
             let name = format!("regent_staged_{:08x}", rand::random::<u32>());
             let command = format!("CREATE_REPLICATION_SLOT {name} TEMPORARY PHYSICAL RESERVE_WAL");
             session.command(&command).await.ok().map(|_| session)
         };
-        let hold = tokio::time::timeout(RELOAD, hold).await;
-        settings.extend(login.stream_from(source));
-        let mut server = Server::start(&self.options, &self.programs, reach, settings).await?;
+        let hold = tokio::time::timeout(RELOAD_TIMEOUT, hold).await;
+        settings.extend(login.streaming_settings(source));
+        let mut server =
+            StagedServer::start(&self.options, &self.programs, reach, settings).await?;
         server
-            .until("EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming')", progress)
+            .wait_until(
+                "EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming')",
+                progress,
+            )
             .await?;
         if let Ok(Some(session)) = hold {
-            session.leave().await;
+            session.close().await;
         }
         Ok(server)
     }
@@ -160,24 +173,24 @@ pub struct Staging {
     live: Arc<Postgres>,
     postmaster: Arc<dyn ServerProcess>,
     me: InstanceName,
-    staged: Option<(Copy, Server)>,
-    follower: Option<logical::Follower>,
-    tally: Option<tally::Tally>,
+    staged: Option<(StagedCopy, StagedServer)>,
+    logical_follower: Option<logical::UpgradeReplication>,
+    tally: Option<tally::CommitTally>,
     /// Of a logical upgrade: the catalogs from which the copy began, and the rows that are left for the
     /// pause.
-    forked: Option<equal::Witness>,
-    busy: Vec<super::compare::Busy>,
+    initial_catalogs: Option<equal::DataFingerprint>,
+    busy_rows: Vec<super::compare::BusyRows>,
     /// Notes of earlier steps for the report of the stop.
     notes: Vec<String>,
     extensions: Vec<String>,
     /// The cutover whose swap is still to come.
-    coming: Option<CutoverOrder>,
+    pending_cutover: Option<CutoverOrder>,
     /// Of a physical upgrade, on the builder: the port at which the standbys' copies follow its copy, and how
     /// many did before the pause.
-    followed: Option<(u16, u32)>,
+    downstream_copies: Option<(u16, u32)>,
     /// The same on a standby: `staged` is such a copy, and still of the old version.
     is_prepared: bool,
-    differences: Differences,
+    differences: KnownDifferences,
     /// That of the server whose backup was restored.
     archive_timeout: Option<Duration>,
 }
@@ -190,45 +203,45 @@ impl Staging {
             postmaster,
             me,
             staged: None,
-            follower: None,
+            logical_follower: None,
             tally: None,
-            forked: None,
-            busy: Vec::new(),
+            initial_catalogs: None,
+            busy_rows: Vec::new(),
             notes: Vec::new(),
             extensions: Vec::new(),
-            coming: None,
-            followed: None,
+            pending_cutover: None,
+            downstream_copies: None,
             is_prepared: false,
-            differences: Differences::default(),
+            differences: KnownDifferences::default(),
             archive_timeout: None,
         }
     }
 
     /// Fails if the swap of this cutover would fail. [`Self::look`] asks again from here on.
     fn expect_swap(&mut self, order: &CutoverOrder) -> Result<(), StageError> {
-        self.coming = Some(order.clone());
+        self.pending_cutover = Some(order.clone());
         Ok(dirs::can_swap(&self.live.options, order)?)
     }
 
     /// An empty copy with this host's settings.
-    fn copy_of(&self, order: &CutoverOrder, version: u32) -> Result<Copy, StageError> {
+    fn new_copy(&self, order: &CutoverOrder, version: u32) -> Result<StagedCopy, StageError> {
         let (live, programs) = (&self.live.options, self.live.options.programs(version)?);
-        let options = Options {
-            data_dir: dirs::staged(live, order.id),
-            state_dir: dirs::state(live),
-            wal_dir: host_files::wal_link(live)?.or_else(|| live.wal_dir.clone()),
+        let options = PostgresOptions {
+            data_dir: dirs::staged_dir(live, order.id),
+            state_dir: dirs::staged_state_dir(live),
+            wal_dir: host_files::wal_link_target(live)?.or_else(|| live.wal_dir.clone()),
             shared: Arc::default(),
-            ..Options::clone(live)
+            ..PostgresOptions::clone(live)
         };
         owned::claim(live, &options.data_dir, programs.owner)?;
-        host_files::lend(live, &options, programs.owner)?;
-        Ok(Copy { options, programs })
+        host_files::copy_for_staging(live, &options, programs.owner)?;
+        Ok(StagedCopy { options, programs })
     }
 
     /// The way to the instance's own server as its superuser. Only PostgreSQL's user of this host gets in,
     /// and that user owns the files anyway.
-    async fn superuser(&self) -> Result<Psql, StageError> {
-        let (options, by) = (&self.live.options, Instant::now() + RELOAD);
+    async fn superuser_psql(&self) -> Result<Psql, StageError> {
+        let (options, by) = (&self.live.options, Instant::now() + RELOAD_TIMEOUT);
         let missing = || {
             refused(
                 "an upgrade by logical replication needs postgres.socket_dir: set it, or use \
@@ -239,22 +252,22 @@ impl Staging {
         let sql = "SELECT rolname::text AS name FROM pg_roles WHERE oid = 10";
         let row = self.live.monitor(by).await?.row("ask for the superuser", sql, by).await?;
         let user: String = get(&row, "name")?;
-        self.admit(Some(user.clone())).await?;
+        self.set_superuser_access(Some(user.clone())).await?;
         let psql =
             Psql { programs: self.live.programs().clone(), socket_dir, port: options.port, user };
         loop {
             match psql.run("postgres", "").await {
-                Err(_) if Instant::now() < by => tokio::time::sleep(server::LOOK).await,
+                Err(_) if Instant::now() < by => tokio::time::sleep(server::POLL_INTERVAL).await,
                 other => return other.map(|_| psql),
             }
         }
     }
 
-    async fn admit(&self, user: Option<String>) -> Result<(), StageError> {
-        let change = move |options: &Options, it: &Programs| {
-            pg_hba::admit(options, Purpose::Upgrade, user.as_deref(), it.owner)
+    async fn set_superuser_access(&self, user: Option<String>) -> Result<(), StageError> {
+        let change = move |options: &PostgresOptions, it: &Programs| {
+            pg_hba::admit(options, SuperuserAccessPurpose::Upgrade, user.as_deref(), it.owner)
         };
-        if self.live.change(change).await? {
+        if self.live.modify_files(change).await? {
             // A server that does not run reads the rules when it starts.
             let _ = self.postmaster.reload().await;
         }
@@ -268,33 +281,34 @@ impl Staging {
     pub async fn copy(
         &mut self,
         order: &CutoverOrder,
-        source: &Source,
-        progress: Progress<'_>,
+        source: &SourceServer,
+        progress: ProgressCallback<'_>,
     ) -> Result<(), StageError> {
         self.expect_swap(order)?;
-        let copy = self.copy_of(order, order.staged.version)?;
+        let copy = self.new_copy(order, order.staged.version)?;
         let new = match order.goal {
-            Goal::Upgrade { version, .. } => self.live.options.programs(version)?,
+            CutoverGoal::Upgrade { version, .. } => self.live.options.programs(version)?,
             _ => copy.programs.clone(),
         };
-        StageError::unless(upgrade::lacking(&new, &order.staged.extensions).await)?;
+        StageError::fail_if_any(upgrade::missing_extensions(&new, &order.staged.extensions).await)?;
         self.is_prepared = new.version != copy.programs.version;
         if source.port != 0 {
             let is_cloned = self.is_prepared && self.clone_locally(&copy, order, progress).await;
             if !is_cloned && let Err(error) = copy.clone_from(source, progress).await {
-                return Err(self.clone_failure(order, error).await);
+                return Err(self.explain_clone_failure(order, error).await);
             }
             // The stream ends with the builder's old server. Each try for another one costs a process.
             let patience =
                 self.is_prepared.then(|| ("wal_retrieve_retry_interval", "500".to_owned()));
-            let plain = (Reach::Upstream(source.port), Settings::from_iter(patience));
+            let plain =
+                (NetworkAccess::Upstream(source.port), CommandLineSettings::from_iter(patience));
             let mut server = copy.follow((&copy, source), plain, progress).await?;
             progress(
                 "replaying the WAL that the staged copy's source has written in the meantime"
                     .to_owned(),
             );
             let is_near = "pg_last_wal_receive_lsn() - pg_last_wal_replay_lsn() < 1048576";
-            server.until(is_near, progress).await?;
+            server.wait_until(is_near, progress).await?;
             self.staged = Some((copy, server));
         }
         Ok(())
@@ -307,12 +321,12 @@ impl Staging {
     pub async fn seal(
         &mut self,
         order: &CutoverOrder,
-        source: &Source,
-        progress: Progress<'_>,
+        source: &SourceServer,
+        progress: ProgressCallback<'_>,
     ) -> Result<(), StageError> {
         self.expect_swap(order)?;
-        if order.goal == Goal::Back {
-            let kept = dirs::incoming(&self.live.options, order);
+        if order.goal == CutoverGoal::Back {
+            let kept = dirs::incoming_dir(&self.live.options, order);
             return Ok(durable::make_dir(&kept, self.live.programs().owner)?);
         }
         if std::mem::take(&mut self.is_prepared) {
@@ -324,18 +338,18 @@ impl Staging {
         let has_all = format!("pg_last_wal_replay_lsn() >= '{}'", order.staged.end);
         let late =
             "this instance's copy did not receive the last WAL from its source within a minute";
-        self.server()?.within(Duration::from_secs(60), &has_all, late, progress).await?;
-        self.renew_files().await?;
+        self.server()?.wait_with_timeout(Duration::from_secs(60), &has_all, late, progress).await?;
+        self.refresh_config_files().await?;
         self.stop_server().await
     }
 
     /// Gives the copy this host's files again, if they have changed since it was made, as by `ALTER SYSTEM`.
-    async fn renew_files(&self) -> Result<(), StageError> {
-        let Some((Copy { options, programs }, _)) = &self.staged else { return Ok(()) };
-        if !host_files::differ(&self.live.options, options)? {
+    async fn refresh_config_files(&self) -> Result<(), StageError> {
+        let Some((StagedCopy { options, programs }, _)) = &self.staged else { return Ok(()) };
+        if !host_files::has_changed_since_staging(&self.live.options, options)? {
             return Ok(());
         }
-        host_files::lend(&self.live.options, options, programs.owner)?;
+        host_files::copy_for_staging(&self.live.options, options, programs.owner)?;
         host_files::carry_over(options, programs, &options.data_dir).await?.map_err(|why| {
             refused(format!(
                 "PostgreSQL {} rejects this host's new settings: {why}",
@@ -347,28 +361,28 @@ impl Staging {
     async fn stop_server(&mut self) -> Result<(), StageError> {
         let Some((copy, server)) = self.staged.take() else { return Ok(()) };
         server.stop().await?;
-        Ok(crate::postgres::pgdata::start::after(&copy.options)?)
+        Ok(crate::postgres::pgdata::start::remove_start_options(&copy.options)?)
     }
 
     /// Fails if a copy that waits for its next stage can no longer be used.
     ///
     /// # Errors
     /// Why not.
-    pub async fn look(&mut self) -> Result<(), StageError> {
+    pub async fn check_staged_copy(&mut self) -> Result<(), StageError> {
         if self.staged.is_some() {
-            self.has_no_tablespace()?;
+            self.check_no_tablespaces()?;
         }
-        if let Some(order) = &self.coming {
+        if let Some(order) = &self.pending_cutover {
             dirs::can_swap(&self.live.options, order)?;
         }
-        match (&mut self.staged, &self.follower) {
-            (Some((_, server)), Some(follower)) => follower.look(server, &drop).await,
+        match (&mut self.staged, &self.logical_follower) {
+            (Some((_, server)), Some(follower)) => follower.check_progress(server, &drop).await,
             // A restartpoint now shortens the stop in the pause. It does nothing without a new checkpoint.
             (Some((_, server)), None) if self.is_prepared => {
                 let _ = server.psql.run("postgres", "CHECKPOINT").await;
-                server.is_alive()
+                server.ensure_running()
             }
-            (Some((_, server)), None) => server.is_alive(),
+            (Some((_, server)), None) => server.ensure_running(),
             (None, _) => Ok(()),
         }
     }
@@ -378,7 +392,7 @@ impl Staging {
     /// # Errors
     /// When a directory cannot be renamed; the same call goes on.
     pub async fn swap(&mut self, order: &CutoverOrder) -> Result<bool, StageError> {
-        self.coming = None;
+        self.pending_cutover = None;
         if let Err(error) = self.stop_server().await {
             tracing::warn!(
                 %error,
@@ -389,26 +403,27 @@ impl Staging {
         let order = order.clone();
         Ok(self
             .live
-            .change(move |options, programs| dirs::swap(options, &order, programs.owner))
+            .modify_files(move |options, programs| dirs::swap(options, &order, programs.owner))
             .await?)
     }
 
     /// Removes the staged copy.
     async fn discard(&mut self) -> Result<(), StageError> {
         self.staged = None;
-        Ok(self.live.disk(|options, it| dirs::remove_staged(options, it.owner)).await?)
+        Ok(self.live.run_file_io(|options, it| dirs::remove_staged(options, it.owner)).await?)
     }
 
     /// Removes all that a cutover has left on this host, except kept data.
     ///
     /// # Errors
     /// When a file cannot be removed.
-    pub async fn tidy(&mut self) -> Result<(), StageError> {
-        (self.follower, self.tally, self.extensions, self.coming) = (None, None, Vec::new(), None);
-        (self.forked, self.busy, self.notes) = (None, Vec::new(), Vec::new());
-        (self.followed, self.is_prepared) = (None, false);
+    pub async fn clean_up(&mut self) -> Result<(), StageError> {
+        (self.logical_follower, self.tally, self.extensions, self.pending_cutover) =
+            (None, None, Vec::new(), None);
+        (self.initial_catalogs, self.busy_rows, self.notes) = (None, Vec::new(), Vec::new());
+        (self.downstream_copies, self.is_prepared) = (None, false);
         self.discard().await?;
-        self.admit(None).await
+        self.set_superuser_access(None).await
     }
 
     /// Removes the slots and publications of a logical upgrade that was given up, from the running server.
@@ -416,12 +431,12 @@ impl Staging {
     /// # Errors
     /// When the server does not answer.
     pub async fn unpublish(&mut self) -> Result<(), StageError> {
-        (self.staged, self.follower) = (None, None);
+        (self.staged, self.logical_follower) = (None, None);
         if self.live.options.socket_dir.is_none() {
             return Ok(());
         }
-        let removed = async { logical::remove(&self.superuser().await?).await }.await;
-        self.admit(None).await.and(removed)
+        let removed = async { logical::remove(&self.superuser_psql().await?).await }.await;
+        self.set_superuser_access(None).await.and(removed)
     }
 
     /// Removes the data that cutovers have kept.
@@ -437,11 +452,12 @@ impl Staging {
                  restore or upgrade; deleting that directory anyway"
             );
         }
-        let all = |options: &Options, programs: &Programs| {
-            let remove =
-                |dir: &std::path::PathBuf| layout::remove_beside(options, dir, programs.owner);
-            dirs::kept(options)?.iter().try_for_each(remove)
+        let all = |options: &PostgresOptions, programs: &Programs| {
+            let remove = |dir: &std::path::PathBuf| {
+                layout::remove_sibling_cluster(options, dir, programs.owner)
+            };
+            dirs::retained_dirs(options)?.iter().try_for_each(remove)
         };
-        Ok(self.live.disk(all).await?)
+        Ok(self.live.run_file_io(all).await?)
     }
 }

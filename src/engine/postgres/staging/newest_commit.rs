@@ -5,21 +5,21 @@
 
 use std::time::Duration;
 
-use regent_core::calendar::utc;
+use regent_core::calendar::format_utc;
 use regent_core::time::WallMs;
 use tokio::time::Instant;
 
 use super::error::refused;
-use super::place::Copy;
-use super::server::Server;
+use super::server::StagedServer;
+use super::staged_copy::StagedCopy;
 use crate::capability::StageError;
-use crate::orders::Source;
-use crate::postgres::connection::link::{Link, get};
-use crate::postgres::options::Options;
+use crate::orders::SourceServer;
+use crate::postgres::connection::link::{SqlSession, get};
+use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::pg_control;
 use crate::postgres::times;
 
-const QUESTION: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// NULL if the server has replayed no commit since its start.
 const LAST_COMMIT_MS: &str =
     "ceil(extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint";
@@ -43,9 +43,12 @@ impl NewestCommit {
     }
 
     /// Of a running standby.
-    pub async fn of_standby(options: &Options, standby: &Source) -> Result<Self, StageError> {
-        let by = Instant::now() + QUESTION;
-        let link = Link::reach(options, standby, QUESTION, by).await?;
+    pub async fn of_standby(
+        options: &PostgresOptions,
+        standby: &SourceServer,
+    ) -> Result<Self, StageError> {
+        let by = Instant::now() + QUERY_TIMEOUT;
+        let link = SqlSession::connect_remote(options, standby, QUERY_TIMEOUT, by).await?;
         let sql = format!(
             "SELECT pg_is_in_recovery() AS is_standby, {LAST_COMMIT_MS} AS commit_ms,
                (extract(epoch FROM checkpoint_time) * 1000)::bigint AS checkpoint_ms
@@ -67,7 +70,7 @@ impl NewestCommit {
 
     /// Of a backup that has been written into `copy` and is not replayed yet. The backup program's time may
     /// come from another host's clock, so the checkpoint in the control file counts too.
-    pub async fn of_backup(copy: &Copy, ended: WallMs) -> Result<Self, StageError> {
+    pub async fn of_backup(copy: &StagedCopy, ended: WallMs) -> Result<Self, StageError> {
         let fields = pg_control::fields(&copy.options.data_dir, &copy.programs).await?;
         let checkpoint = fields
             .get("Time of latest checkpoint")
@@ -77,7 +80,7 @@ impl NewestCommit {
     }
 
     /// Of a copy that was in this state, and that `server` has replayed since.
-    pub async fn after_replay(self, server: &Server) -> Result<Self, StageError> {
+    pub async fn after_replay(self, server: &StagedServer) -> Result<Self, StageError> {
         let answer = server.psql.run("postgres", &format!("SELECT {LAST_COMMIT_MS}")).await?;
         if answer.is_empty() {
             return Ok(self);
@@ -87,8 +90,8 @@ impl NewestCommit {
     }
 
     /// Fails unless `what`, such as "the delayed standby", is known to have no commit after `target`.
-    pub fn demand_not_after(self, target: WallMs, what: &str) -> Result<(), StageError> {
-        let (at, target_text) = (utc(self.bound()), utc(target));
+    pub fn require_not_after(self, target: WallMs, what: &str) -> Result<(), StageError> {
+        let (at, target_text) = (format_utc(self.bound()), format_utc(target));
         match self {
             _ if self.bound() <= target => Ok(()),
             Self::At(_) => Err(refused(format!(
@@ -110,7 +113,7 @@ mod tests {
     #[test]
     fn a_copy_passes_only_if_its_last_commit_or_its_start_is_not_after_the_target() {
         for state in [NewestCommit::At, NewestCommit::NotAfter] {
-            let passes = |ms| state(WallMs(ms)).demand_not_after(WallMs(5_000), "it").is_ok();
+            let passes = |ms| state(WallMs(ms)).require_not_after(WallMs(5_000), "it").is_ok();
             assert_eq!([4_999, 5_000, 5_001].map(passes), [true, true, false]);
         }
     }

@@ -3,42 +3,42 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use regent_core::calendar::utc;
+use regent_core::calendar::format_utc;
 use regent_core::role::Lsn;
 use regent_core::time::WallMs;
 use tokio::time::Instant;
 
 use super::error::refused;
-use super::feed::Feed;
+use super::feed::WalFeed;
 use super::newest_commit::NewestCommit;
-use super::pace::Pace;
-use super::place::Copy;
-use super::sandbox::Reach;
-use super::server::{Server, Settings};
-use crate::capability::{Progress, StageError};
-use crate::orders::Source;
+use super::progress_estimate::ProgressEstimator;
+use super::sandbox::NetworkAccess;
+use super::server::{CommandLineSettings, StagedServer};
+use super::staged_copy::StagedCopy;
+use crate::capability::{ProgressCallback, StageError};
+use crate::orders::SourceServer;
 use crate::postgres::archive::backup::segment_of;
-use crate::postgres::archive::route::Route;
-use crate::postgres::archive::{word, writer};
+use crate::postgres::archive::route::RestoreRoute;
+use crate::postgres::archive::{shell_quote, writer};
 use crate::postgres::basebackup::{layout, paths, writeback};
 use crate::postgres::config::host_files;
-use crate::postgres::connection::link::{Link, get};
+use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::options::Archive;
 use crate::postgres::pgdata::{durable, pg_control, pg_rewind};
 use crate::postgres::wal::timeline_history;
 
-const TELL: Duration = Duration::from_millis(250);
-const QUESTION: Duration = Duration::from_secs(60);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An older backup does not help against this failure.
-const WAL_ENDS: &str = "the WAL ends before";
+const WAL_ENDS_PREFIX: &str = "the WAL ends before";
 
 /// The WAL that a copy keeps of its replay, for a look at the transactions that were open at its end.
-const KEPT_WAL: &str = "256MB";
+const WAL_KEEP_SIZE: &str = "256MB";
 
 /// Where a replay ends.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Target {
+pub(super) struct ReplayTarget {
     /// The last moment whose commits are replayed; `None`: the end of the WAL.
     pub to: Option<WallMs>,
     /// An earlier record before which it stops instead.
@@ -46,42 +46,43 @@ pub(super) struct Target {
 }
 
 /// The server of a copy whose replay has ended, and not after its target.
-pub(super) struct Recovered {
-    pub server: Server,
+pub(super) struct RecoveredCopy {
+    pub server: StagedServer,
     /// Where the replay has begun and ended.
     pub redo: Lsn,
     pub fork: Lsn,
-    pub newest: NewestCommit,
+    pub newest_commit: NewestCommit,
 }
 
-impl Copy {
+impl StagedCopy {
     /// Has the backup program write a backup, and closes the copy. Returns the program's warnings, and the
     /// backup's `archive_timeout`.
     pub(super) async fn restore(
         &self,
         archive: &Archive,
-        route: &Route,
-        progress: Progress<'_>,
+        route: &RestoreRoute,
+        progress: ProgressCallback<'_>,
     ) -> Result<(Vec<String>, Option<Duration>), StageError> {
         let (options, programs, backup) = (&self.options, &self.programs, &route.backup);
         let dir = &options.data_dir;
         durable::make_dir(dir, programs.owner)?;
         let work = archive.restore(options, programs, &backup.id);
-        let (pace, work) = (Pace::begin(), writeback::during(vec![dir.clone()], work));
+        let (estimator, work) =
+            (ProgressEstimator::begin(), writeback::with_periodic_sync(vec![dir.clone()], work));
         tokio::pin!(work);
         let warnings = loop {
             tokio::select! {
-                done = &mut work => break done?.map_err(|error| advised(&error.into(), route))?,
-                bytes = measure(dir) => {
-                    let so_far = pace.at(bytes, backup.bytes);
+                done = &mut work => break done?.map_err(|error| with_backup_advice(&error.into(), route))?,
+                bytes = poll_dir_size(dir) => {
+                    let so_far = estimator.update(bytes, backup.bytes);
                     progress(format!("restoring backup {}: {so_far}", backup.id));
                 }
             }
         };
         let archive_timeout = writer::timeout_in_backup(dir)?;
         self.make_wal_dir()?;
-        host_files::put_back(options, programs, dir).await?;
-        pg_rewind::close_copy(options, programs)?;
+        host_files::restore_saved(options, programs, dir).await?;
+        pg_rewind::finalize_copy(options, programs)?;
         let warnings = warnings.iter().map(|it| format!("warning from the backup program: {it}"));
         Ok((warnings.collect(), archive_timeout))
     }
@@ -95,7 +96,7 @@ impl Copy {
             durable::remove(&link)?;
             durable::make_dir(&link, programs.owner)?;
         }
-        if let Some(wal) = layout::first_wal_dir(options, programs.owner)? {
+        if let Some(wal) = layout::create_initial_wal_dir(options, programs.owner)? {
             layout::remove_tree(&link)?;
             std::os::unix::fs::symlink(&wal, &link).map_err(|source| crate::DiskError::Io {
                 what: "link",
@@ -110,19 +111,23 @@ impl Copy {
     /// Also returns a warning if the replay has ended with the backup's WAL, before the target.
     pub(super) async fn recover_archived(
         &self,
-        (archive, route, recent): (&Archive, &Route, Option<PathBuf>),
-        (target, least): (Target, u32),
-        reach: Reach,
-        progress: Progress<'_>,
-    ) -> Result<(Recovered, Option<String>), StageError> {
-        let start = NewestCommit::of_backup(self, route.backup.ended).await?;
-        let (mut feed, pace) = (Feed::new(self, (archive, route), recent)?, Pace::begin());
+        (archive, route, recent): (&Archive, &RestoreRoute, Option<PathBuf>),
+        (target, least): (ReplayTarget, u32),
+        reach: NetworkAccess,
+        progress: ProgressCallback<'_>,
+    ) -> Result<(RecoveredCopy, Option<String>), StageError> {
+        let start = NewestCommit::of_backup(self, route.backup.finished_at).await?;
+        let (mut feed, estimator) =
+            (WalFeed::new(self, (archive, route), recent)?, ProgressEstimator::begin());
         let (from, timeline) =
-            ((feed.command(), route.line.timeline), least.max(route.newest_timeline + 1));
-        let tell = |server: &Server, stall: Option<String>| {
-            let (bytes, total) = replayed(server, route);
-            progress(stall.unwrap_or_else(|| format!("replaying WAL: {}", pace.at(bytes, total))));
-        };
+            ((feed.restore_command(), route.line.timeline), least.max(route.newest_timeline + 1));
+        let tell =
+            |server: &StagedServer, stall: Option<String>| {
+                let (bytes, total) = replay_progress(server, route);
+                progress(stall.unwrap_or_else(|| {
+                    format!("replaying WAL: {}", estimator.update(bytes, total))
+                }));
+            };
         let replay = async {
             match (
                 self.recover(start, from.clone(), (target, timeline), reach, tell).await,
@@ -132,9 +137,9 @@ impl Copy {
                 // start finds the WAL replayed, and ends the recovery there.
                 (Err(error), Some(to)) if route.may_end_with_backup && is_end_of_wal(&error) => {
                     let done = self
-                        .recover(start, from, (Target::default(), timeline), reach, tell)
+                        .recover(start, from, (ReplayTarget::default(), timeline), reach, tell)
                         .await?;
-                    done.newest.demand_not_after(to, "the restored copy")?;
+                    done.newest_commit.require_not_after(to, "the restored copy")?;
                     Ok((done, true))
                 }
                 (done, _) => Ok((done?, false)),
@@ -147,17 +152,17 @@ impl Copy {
         let (done, ends_with_backup) = done.map_err(|error| match feed.failure() {
             Some(failure) => failure,
             None if is_end_of_wal(&error) => error,
-            None => advised(&error, route),
+            None => with_backup_advice(&error, route),
         })?;
-        feed.remove_twins()?;
+        feed.remove_duplicates()?;
         if target.to.is_none() || ends_with_backup {
-            feed.is_exhausted()?;
+            feed.check_fully_replayed()?;
         }
         let shortfall = ends_with_backup.then(|| {
             format!(
                 "the WAL ends with backup {}, so commits of the last seconds before {} may be missing",
                 route.backup.id,
-                utc(route.backup.ended)
+                format_utc(route.backup.finished_at)
             )
         });
         Ok((done, shortfall))
@@ -169,10 +174,10 @@ impl Copy {
         &self,
         start: NewestCommit,
         (command, line): (String, u32),
-        (Target { to, before }, timeline): (Target, u32),
-        reach: Reach,
-        tell: impl Fn(&Server, Option<String>),
-    ) -> Result<Recovered, StageError> {
+        (ReplayTarget { to, before }, timeline): (ReplayTarget, u32),
+        reach: NetworkAccess,
+        tell: impl Fn(&StagedServer, Option<String>),
+    ) -> Result<RecoveredCopy, StageError> {
         let (dir, owner) = (&self.options.data_dir, self.programs.owner);
         durable::remove(&dir.join("standby.signal"))?;
         durable::write(&dir.join("recovery.signal"), "", owner)?;
@@ -185,34 +190,42 @@ impl Copy {
                 ("recovery_target_inclusive", "off".to_owned()),
             ]),
             (None, Some(to)) => settings.extend([
-                ("recovery_target_time", utc(to).replace('T', " ").replace('Z', "+00")),
-                ("wal_keep_size", KEPT_WAL.to_owned()),
+                ("recovery_target_time", format_utc(to).replace('T', " ").replace('Z', "+00")),
+                ("wal_keep_size", WAL_KEEP_SIZE.to_owned()),
             ]),
             (None, None) => {}
         }
         // The new timeline's files wait for the archiver of the instance's own server.
         settings.extend([("archive_mode", "on".to_owned()), ("archive_command", String::new())]);
-        let mut server = Server::start(&self.options, &self.programs, reach, settings).await?;
-        server.wait("true", tell).await.map_err(|error| explained(error, to))?;
-        timeline_history::unreserve(dir, 0)?;
+        let mut server =
+            StagedServer::start(&self.options, &self.programs, reach, settings).await?;
+        server
+            .wait_with_callback("true", tell)
+            .await
+            .map_err(|error| explain_unreached_target(error, to))?;
+        timeline_history::remove_placeholders(dir, 0)?;
         let begun = pg_control::read(dir, &self.programs).await?.timeline;
         let begun = crate::postgres::wal::pg_wal::newest_timeline(dir, begun)?;
         // Only the replay finds the timeline that holds the moment: the times of commits need not rise.
-        let line = timeline_history::correct(dir, begun, owner)?;
+        let line = timeline_history::correct_history_file(dir, begun, owner)?;
         let parent = line.ancestors.last();
         let fork =
             parent.ok_or_else(|| refused("the restored copy did not start a new timeline"))?.end;
-        let newest = start.after_replay(&server).await?;
+        let newest_commit = start.after_replay(&server).await?;
         if let Some(to) = to {
-            newest.demand_not_after(to, "the restored copy")?;
+            newest_commit.require_not_after(to, "the restored copy")?;
         }
-        Ok(Recovered { server, redo, fork, newest })
+        Ok(RecoveredCopy { server, redo, fork, newest_commit })
     }
 
     /// Copies the WAL that a delayed standby has received into `into`, and returns its newest timeline.
-    pub(super) async fn take_wal(&self, source: &Source, into: &Path) -> Result<u32, StageError> {
-        let by = || Instant::now() + QUESTION;
-        let link = Link::reach(&self.options, source, QUESTION, by()).await?;
+    pub(super) async fn fetch_standby_wal(
+        &self,
+        source: &SourceServer,
+        into: &Path,
+    ) -> Result<u32, StageError> {
+        let by = || Instant::now() + QUERY_TIMEOUT;
+        let link = SqlSession::connect_remote(&self.options, source, QUERY_TIMEOUT, by()).await?;
         let cluster = pg_control::read(&self.options.data_dir, &self.programs).await?;
         let sql = "SELECT name FROM pg_ls_dir('pg_wal', true, false) name
             WHERE name ~ '^([0-9A-F]{24}|[0-9A-F]{8}\\.history)$' ORDER BY name";
@@ -238,8 +251,8 @@ impl Copy {
 }
 
 /// Settings for a replay along the timeline `line`. Without readers it needs no setting as high as it was.
-pub(super) fn replay_settings(command: String, line: u32) -> Settings {
-    Settings::from([
+pub(super) fn replay_settings(command: String, line: u32) -> CommandLineSettings {
+    CommandLineSettings::from([
         ("restore_command", command),
         ("recovery_target_timeline", line.to_string()),
         ("recovery_target_action", "promote".to_owned()),
@@ -248,42 +261,42 @@ pub(super) fn replay_settings(command: String, line: u32) -> Settings {
 }
 
 /// A `restore_command` that reads a directory.
-pub(super) fn from_dir(dir: &Path) -> String {
-    format!("cp {}/%f %p 2>/dev/null", word(&dir.display().to_string()))
+pub(super) fn restore_command_for_dir(dir: &Path) -> String {
+    format!("cp {}/%f %p 2>/dev/null", shell_quote(&dir.display().to_string()))
 }
 
 /// The bytes of the segments of `route` that a server has replayed, and their total.
-pub(super) fn replayed(server: &Server, route: &Route) -> (u64, u64) {
-    let (tail, size, (first, last)) = (server.tail(), route.segment_bytes, route.segments);
+pub(super) fn replay_progress(server: &StagedServer, route: &RestoreRoute) -> (u64, u64) {
+    let (tail, size, (first, last)) = (server.log_tail(), route.segment_bytes, route.segments);
     let names = tail.split("restored log file \"").skip(1);
     let at = names.filter_map(|rest| segment_of(rest.get(..24)?, size)).last().unwrap_or(first);
     (at.saturating_sub(first) * size, (last + 1 - first) * size)
 }
 
-async fn measure(dir: &Path) -> u64 {
+async fn poll_dir_size(dir: &Path) -> u64 {
     let (dir, begun) = (dir.to_owned(), Instant::now());
     let bytes = regent_tasks::spawn_blocking(move || paths::bytes_below(&dir)).await;
     // A directory with a million files is looked at less often.
-    tokio::time::sleep(TELL.max(begun.elapsed() * 10)).await;
+    tokio::time::sleep(PROGRESS_INTERVAL.max(begun.elapsed() * 10)).await;
     bytes.unwrap_or(0)
 }
 
 fn is_end_of_wal(error: &StageError) -> bool {
-    error.to_string().starts_with(WAL_ENDS)
+    error.to_string().starts_with(WAL_ENDS_PREFIX)
 }
 
-fn explained(error: StageError, to: Option<WallMs>) -> StageError {
+fn explain_unreached_target(error: StageError, to: Option<WallMs>) -> StageError {
     match to.filter(|_| error.to_string().contains("before configured recovery target")) {
         Some(to) => refused(format!(
-            "{WAL_ENDS} {}: a segment is missing, or nothing has committed since (PostgreSQL needs \
+            "{WAL_ENDS_PREFIX} {}: a segment is missing, or nothing has committed since (PostgreSQL needs \
              a later commit to recognize the target time)",
-            utc(to)
+            format_utc(to)
         )),
         None => error,
     }
 }
 
 /// A failure that the backup may have caused, with the next backup to try.
-pub(super) fn advised(error: &StageError, route: &Route) -> StageError {
+pub(super) fn with_backup_advice(error: &StageError, route: &RestoreRoute) -> StageError {
     StageError::Refused(vec![error.with_causes(), route.advice()])
 }

@@ -2,36 +2,36 @@
 
 use std::time::Duration;
 
-use regent_core::calendar::utc;
-use regent_core::cutover::{CutoverOrder, Goal};
+use regent_core::calendar::format_utc;
+use regent_core::cutover::{CutoverGoal, CutoverOrder};
 use regent_core::role::Lsn;
 use regent_core::time::WallMs;
 
 use super::error::refused;
 use super::newest_commit::NewestCommit;
-use super::place::Copy;
-use super::recover::{self, Recovered, Target};
-use super::sandbox::Reach;
-use super::server::Server;
-use super::tally::{self, Tally};
+use super::recover::{self, RecoveredCopy, ReplayTarget};
+use super::sandbox::NetworkAccess;
+use super::server::StagedServer;
+use super::staged_copy::StagedCopy;
+use super::tally::{self, CommitTally};
 use super::{Staging, remains, subscriptions};
-use crate::capability::{Progress, StageError};
-use crate::orders::Source;
+use crate::capability::{ProgressCallback, StageError};
+use crate::orders::SourceServer;
 use crate::postgres::archive::owner;
 use crate::postgres::pgdata::pg_control;
 use crate::postgres::wal::pg_wal;
 
 /// `DROP DATABASE` marks the database and removes its files before it commits. `xmax` is that transaction.
-const HALF_DROPPED: &str = "SELECT xmax, datname FROM pg_database WHERE datconnlimit = -2";
+const INVALID_DATABASES_SQL: &str = "SELECT xmax, datname FROM pg_database WHERE datconnlimit = -2";
 
 /// A copy that has replayed to its target.
-struct Replayed {
-    copy: Copy,
-    server: Server,
+struct ReplayedCopy {
+    copy: StagedCopy,
+    server: StagedServer,
     /// Where its replay has begun and ended.
     redo: Lsn,
     fork: Lsn,
-    newest: NewestCommit,
+    newest_commit: NewestCommit,
     /// From where on the instance's own commits are given up; `None`: its data is of another system.
     lost_from: Option<Lsn>,
     warnings: Vec<String>,
@@ -42,23 +42,25 @@ impl Staging {
     pub(super) async fn restore(
         &mut self,
         order: &CutoverOrder,
-        (of, delayed): (&str, Option<&Source>),
+        (of, delayed): (&str, Option<&SourceServer>),
         to: Option<WallMs>,
-        progress: Progress<'_>,
+        progress: ProgressCallback<'_>,
     ) -> Result<Vec<String>, StageError> {
         let mut done =
-            self.replay(order, (of, delayed), Target { to, before: None }, progress).await?;
+            self.replay(order, (of, delayed), ReplayTarget { to, before: None }, progress).await?;
         let mut notes = Vec::new();
-        if let Some((before, database)) = half_dropped(&done).await?.filter(|_| to.is_some()) {
+        if let Some((before, database)) =
+            find_unfinished_drop(&done).await?.filter(|_| to.is_some())
+        {
             progress(format!(
                 "restarting the restore, because the target time is within DROP DATABASE {database}"
             ));
             drop(done);
             self.discard().await?;
             done = self
-                .replay(order, (of, delayed), Target { to, before: Some(before) }, progress)
+                .replay(order, (of, delayed), ReplayTarget { to, before: Some(before) }, progress)
                 .await?;
-            let invalid = done.server.psql.run("postgres", HALF_DROPPED).await?;
+            let invalid = done.server.psql.run("postgres", INVALID_DATABASES_SQL).await?;
             if invalid.lines().any(|line| line.split_once('|').is_some_and(|it| it.1 == database)) {
                 let why = format!(
                     "DROP DATABASE {database} was in progress: choose an earlier target time"
@@ -71,37 +73,39 @@ impl Staging {
             ));
         }
         self.archive_timeout = done.archive_timeout;
-        let (options, Replayed { copy, server, redo, fork, newest, lost_from, warnings, .. }) =
-            (self.live.options.clone(), done);
+        let (
+            options,
+            ReplayedCopy { copy, server, redo, fork, newest_commit, lost_from, warnings, .. },
+        ) = (self.live.options.clone(), done);
         notes.extend(warnings);
-        notes.push(match newest {
+        notes.push(match newest_commit {
             NewestCommit::At(at) => {
-                format!("the last restored commit is from {}, at LSN {fork}", utc(at))
+                format!("the last restored commit is from {}, at LSN {fork}", format_utc(at))
             }
             NewestCommit::NotAfter(at) => {
                 format!(
                     "replay ended at LSN {fork} without replaying a commit; the restored data has \
                      no commit later than {}",
-                    utc(at)
+                    format_utc(at)
                 )
             }
         });
-        self.own(&server).await?;
+        self.install_regent_roles(&server).await?;
         // The service's archive stays its own, whichever system the restored data is of.
         let known = self.live.archived_systems().await.unwrap_or_default();
         if let Some(own) = options.archive.as_ref().filter(|_| !known.is_empty()) {
-            server.psql.run("postgres", &owner::record(&own.service, &known)).await?;
+            server.psql.run("postgres", &owner::record_systems_sql(&own.service, &known)).await?;
         }
-        if let Some(sql) = self.live.findings_for_copy().await {
+        if let Some(sql) = self.live.findings_sql_for_restore().await {
             server.psql.run("postgres", &sql).await?;
         }
         let is_other = options.archive.as_ref().is_some_and(|own| own.service != of);
-        notes.extend(subscriptions::restored(&server.psql, !is_other).await?);
-        notes.extend(remains::prepared_again(&server.psql).await?);
+        notes.extend(subscriptions::handle_restored_copy(&server.psql, !is_other).await?);
+        notes.extend(remains::restored_prepared_notes(&server.psql).await?);
         if let Some(from) = lost_from {
             progress("listing the commits after the target time".to_owned());
             let list = options.state_dir.join(format!("after-{}.txt", order.id));
-            let mut tally = Tally::new(&server.psql, Some(list.clone())).await?;
+            let mut tally = CommitTally::new(&server.psql, Some(list.clone())).await?;
             tally.read_after((redo.min(from), from), &options, self.live.programs()).await?;
             notes.extend(tally.summary("after the target time, so far"));
             notes.push(format!("{} lists every transaction in {}", self.me, list.display()));
@@ -123,68 +127,85 @@ impl Staging {
     async fn replay(
         &self,
         order: &CutoverOrder,
-        (of, delayed): (&str, Option<&Source>),
-        target: Target,
-        progress: Progress<'_>,
-    ) -> Result<Replayed, StageError> {
-        let (options, reach) = (&self.live.options, Reach::Port(self.free_port()));
+        (of, delayed): (&str, Option<&SourceServer>),
+        target: ReplayTarget,
+        progress: ProgressCallback<'_>,
+    ) -> Result<ReplayedCopy, StageError> {
+        let (options, reach) = (&self.live.options, NetworkAccess::Port(self.free_port()));
         if let Some(source) = delayed {
-            let copy = self.copy_of(order, self.live.programs().version)?;
+            let copy = self.new_copy(order, self.live.programs().version)?;
             copy.clone_from(source, progress).await?;
             // The standby may have moved on since the plan. Its state now is not earlier than the clone's.
             let start = NewestCommit::of_standby(options, source).await?;
             let wal = copy.options.state_dir.join("wal");
             let own = options.data_dir.join("pg_wal");
-            let line =
-                pg_wal::newest_timeline(&options.data_dir, copy.take_wal(source, &wal).await?)?;
+            let line = pg_wal::newest_timeline(
+                &options.data_dir,
+                copy.fetch_standby_wal(source, &wal).await?,
+            )?;
             // A standby that has not streamed since a failover lacks the newest WAL. Its slot keeps that
             // here.
-            let command = format!("{} || {}", recover::from_dir(&own), recover::from_dir(&wal));
+            let command = format!(
+                "{} || {}",
+                recover::restore_command_for_dir(&own),
+                recover::restore_command_for_dir(&wal)
+            );
             let (from, to) = ((command, line), (target, order.timeline.max(line + 1)));
-            let tell = |_: &Server, stall: Option<String>| {
+            let tell = |_: &StagedServer, stall: Option<String>| {
                 progress(stall.unwrap_or_else(|| "replaying the delayed standby's WAL".to_owned()));
             };
-            let Recovered { server, redo, fork, newest } =
+            let RecoveredCopy { server, redo, fork, newest_commit } =
                 copy.recover(start, from, to, reach, tell).await?;
             let (lost_from, warnings, archive_timeout) = (Some(fork), Vec::new(), None);
-            return Ok(Replayed {
+            return Ok(ReplayedCopy {
                 copy,
                 server,
                 redo,
                 fork,
-                newest,
+                newest_commit,
                 lost_from,
                 warnings,
                 archive_timeout,
             });
         }
         let archive = self.archive(of)?;
-        let (route, own) = self.route(&archive, target.to, order).await?;
-        let copy = self.copy_of(order, route.backup.version)?;
+        let (route, own) = self.plan_restore_route(&archive, target.to, order).await?;
+        let copy = self.new_copy(order, route.backup.version)?;
         let (mut warnings, archive_timeout) = copy.restore(&archive, &route, progress).await?;
         let wal = (&archive, &route, own.as_ref().map(|_| options.data_dir.join("pg_wal")));
-        let (Recovered { server, redo, fork, newest }, shortfall) =
+        let (RecoveredCopy { server, redo, fork, newest_commit }, shortfall) =
             copy.recover_archived(wal, (target, order.timeline), reach, progress).await?;
         warnings.extend(shortfall);
         // On another history, all that the instance has beyond the common part is given up. The replay may
         // have stopped before the two lines part.
-        let lost_from = own.map(|own| route.line.parts_from(fork, &own).unwrap_or(fork).min(fork));
-        Ok(Replayed { copy, server, redo, fork, newest, lost_from, warnings, archive_timeout })
+        let lost_from =
+            own.map(|own| route.line.last_common_lsn(fork, &own).unwrap_or(fork).min(fork));
+        Ok(ReplayedCopy {
+            copy,
+            server,
+            redo,
+            fork,
+            newest_commit,
+            lost_from,
+            warnings,
+            archive_timeout,
+        })
     }
 
     /// The failure of a standby's clone. A wrong page checksum in a restored copy comes from its backup.
-    pub(super) async fn clone_failure(
+    pub(super) async fn explain_clone_failure(
         &self,
         order: &CutoverOrder,
         error: StageError,
     ) -> StageError {
-        let Goal::Restore { of, to, delayed: None } = &order.goal else { return error };
+        let CutoverGoal::Restore { of, to, delayed: None } = &order.goal else { return error };
         if !error.with_causes().contains("checksum") {
             return error;
         }
-        let found = async { self.route(&self.archive(of.as_str())?, *to, order).await };
+        let found =
+            async { self.plan_restore_route(&self.archive(of.as_str())?, *to, order).await };
         match found.await {
-            Ok((route, _)) => recover::advised(&error, &route),
+            Ok((route, _)) => recover::with_backup_advice(&error, &route),
             Err(_) => error,
         }
     }
@@ -192,12 +213,13 @@ impl Staging {
 
 /// The first record of a `DROP DATABASE` that the replay has stopped within, and that database. A drop that
 /// was interrupted long before the moment has no record in the copy's WAL, and its database stays invalid.
-async fn half_dropped(done: &Replayed) -> Result<Option<(Lsn, String)>, StageError> {
+async fn find_unfinished_drop(done: &ReplayedCopy) -> Result<Option<(Lsn, String)>, StageError> {
     let mut all = Vec::new();
-    for line in done.server.psql.run("postgres", HALF_DROPPED).await?.lines() {
+    for line in done.server.psql.run("postgres", INVALID_DATABASES_SQL).await?.lines() {
         let (xid, name) =
             line.split_once('|').ok_or_else(|| refused("pg_database cannot be read"))?;
-        let first = tally::begin_of_drop(&done.copy, xid, (done.redo, done.fork)).await?;
+        let first =
+            tally::find_drop_database_start(&done.copy, xid, (done.redo, done.fork)).await?;
         all.extend(first.map(|first| (first, name.to_owned())));
     }
     Ok(all.into_iter().min())

@@ -26,7 +26,7 @@ use crate::postgres::programs::Programs;
 
 /// The network that a step needs. Each server also has its own socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reach {
+pub(super) enum NetworkAccess {
     /// None.
     Nothing,
     /// It streams from a server at this port.
@@ -39,7 +39,7 @@ pub(super) enum Reach {
 
 /// What this host's kernel can enforce.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Kernel {
+pub(super) struct KernelSupport {
     limits_files: bool,
     limits_ports: bool,
     has_namespaces: bool,
@@ -47,21 +47,21 @@ pub(super) struct Kernel {
     has_death_signal: bool,
 }
 
-const DEATH_SIGNAL: &str = "--pdeathsig=QUIT";
+const PARENT_DEATH_SIGNAL_FLAG: &str = "--pdeathsig=QUIT";
 
 /// The limits of one program and its children.
 pub(super) struct Sandbox {
-    pub kernel: Kernel,
+    pub kernel: KernelSupport,
     pub writable: Vec<PathBuf>,
-    pub reach: Reach,
+    pub network_access: NetworkAccess,
 }
 
 /// Keeps the thread that has started a program. The program gets `SIGQUIT` when that thread ends.
-pub(super) struct Parent {
+pub(super) struct ParentThreadGuard {
     _alive: mpsc::Sender<()>,
 }
 
-fn unshare() -> Vec<OsString> {
+fn unshare_command() -> Vec<OsString> {
     let mut words = vec!["unshare".into(), "--net".into()];
     if !rustix::process::geteuid().is_root() {
         words.push("--map-current-user".into());
@@ -69,28 +69,28 @@ fn unshare() -> Vec<OsString> {
     words
 }
 
-impl Kernel {
-    pub fn here() -> Self {
-        static FOUND: LazyLock<Kernel> = LazyLock::new(|| {
+impl KernelSupport {
+    pub fn detect() -> Self {
+        static DETECTED: LazyLock<KernelSupport> = LazyLock::new(|| {
             let strict = || Ruleset::default().set_compatibility(CompatLevel::HardRequirement);
             let works = |words: Vec<OsString>| {
                 let mut probe = std::process::Command::new(&words[0]);
                 probe.args(&words[1..]).arg("true").stdin(Stdio::null()).stderr(Stdio::null());
                 probe.status().is_ok_and(|status| status.success())
             };
-            Kernel {
+            KernelSupport {
                 // The first version of Landlock forbids each rename between two directories.
                 limits_files: strict().handle_access(AccessFs::from_write(ABI::V2)).is_ok(),
                 limits_ports: strict().handle_access(AccessNet::from_all(ABI::V4)).is_ok(),
-                has_namespaces: works(unshare()),
-                has_death_signal: works(vec!["setpriv".into(), DEATH_SIGNAL.into()]),
+                has_namespaces: works(unshare_command()),
+                has_death_signal: works(vec!["setpriv".into(), PARENT_DEATH_SIGNAL_FLAG.into()]),
             }
         });
-        *FOUND
+        *DETECTED
     }
 
     /// What settings and checks of paths must do alone on this host.
-    pub fn caveat(self) -> Option<String> {
+    pub fn isolation_warning(self) -> Option<String> {
         let lacks = [
             (!self.limits_files)
                 .then_some("from writing outside its directory (needs Landlock, Linux 5.19)"),
@@ -113,11 +113,11 @@ impl Kernel {
 impl Sandbox {
     /// The command for a program of PostgreSQL, as the owner of the data.
     pub fn command(&self, programs: &Programs, program: &str) -> Command {
-        let is_alone = self.reach == Reach::Nothing && self.kernel.has_namespaces;
-        let mut words = if is_alone { unshare() } else { Vec::new() };
+        let is_alone = self.network_access == NetworkAccess::Nothing && self.kernel.has_namespaces;
+        let mut words = if is_alone { unshare_command() } else { Vec::new() };
         // The agent's unit may give it capabilities for its hooks.
         words.extend(["setpriv", "--inh-caps=-all", "--ambient-caps=-all"].map(OsString::from));
-        words.extend(self.kernel.has_death_signal.then(|| DEATH_SIGNAL.into()));
+        words.extend(self.kernel.has_death_signal.then(|| PARENT_DEATH_SIGNAL_FLAG.into()));
         if let Some((uid, gid)) = programs.owner {
             let ids = [format!("--reuid={uid}"), format!("--regid={gid}"), "--init-groups".into()];
             words.extend(ids.map(OsString::from));
@@ -132,18 +132,18 @@ impl Sandbox {
     }
 
     /// Starts the command. Landlock restricts a thread for good, so each start has a thread of its own.
-    pub async fn spawn(self, mut command: Command) -> io::Result<(Child, Parent)> {
-        let (runtime, (tell, told)) =
+    pub async fn spawn(self, mut command: Command) -> io::Result<(Child, ParentThreadGuard)> {
+        let (runtime, (sender, receiver)) =
             (tokio::runtime::Handle::current(), tokio::sync::oneshot::channel());
         let (alive, until) = mpsc::channel();
         std::thread::Builder::new().name("sandbox".into()).spawn(move || {
             let _inside = runtime.enter();
             let child = self.restrict().map_err(io::Error::other).and_then(|()| command.spawn());
             drop(command);
-            let _ = tell.send(child);
+            let _ = sender.send(child);
             let _ = until.recv();
         })?;
-        Ok((told.await.map_err(io::Error::other)??, Parent { _alive: alive }))
+        Ok((receiver.await.map_err(io::Error::other)??, ParentThreadGuard { _alive: alive }))
     }
 
     fn restrict(&self) -> Result<(), RulesetError> {
@@ -158,11 +158,11 @@ impl Sandbox {
             path_beneath_rules(["/dev/null", "/proc"], AccessFs::WriteFile | AccessFs::Truncate);
         let connect = |port| NetPort::new(port, AccessNet::ConnectTcp);
         let bind = |port| NetPort::new(port, AccessNet::BindTcp);
-        let ports = match self.reach {
-            Reach::Nothing => vec![],
-            Reach::Upstream(port) => vec![connect(port)],
-            Reach::Port(port) => vec![bind(port)],
-            Reach::Between(upstream, own) => vec![connect(upstream), bind(own)],
+        let ports = match self.network_access {
+            NetworkAccess::Nothing => vec![],
+            NetworkAccess::Upstream(port) => vec![connect(port)],
+            NetworkAccess::Port(port) => vec![bind(port)],
+            NetworkAccess::Between(upstream, own) => vec![connect(upstream), bind(own)],
         };
         Ruleset::default()
             .handle_access(all)?
@@ -177,9 +177,9 @@ impl Sandbox {
 
 /// Checks that no link of a copy leads its server outside, and keeps the server from making one. Returns the
 /// directories of the copy.
-pub(super) fn lock(dir: &Path) -> Result<Vec<PathBuf>, StageError> {
+pub(super) fn confine_directory(dir: &Path) -> Result<Vec<PathBuf>, StageError> {
     let map = durable::read(&dir.join("tablespace_map"))?.unwrap_or_default();
-    if !map.trim().is_empty() || !durable::names(&dir.join("pg_tblspc"))?.is_empty() {
+    if !map.trim().is_empty() || !durable::list_dir(&dir.join("pg_tblspc"))?.is_empty() {
         return Err(refused(
             "the copy has tablespaces that point to the live service's directories",
         ));
@@ -190,8 +190,8 @@ pub(super) fn lock(dir: &Path) -> Result<Vec<PathBuf>, StageError> {
                 && !name.contains('.')
                 && !["pg_wal", "pg_log"].contains(&name.as_str())
     };
-    let top = durable::names(dir)?.into_iter().filter(is_data).map(|name| dir.join(name));
-    let databases = durable::names(&dir.join("base"))?.into_iter();
+    let top = durable::list_dir(dir)?.into_iter().filter(is_data).map(|name| dir.join(name));
+    let databases = durable::list_dir(&dir.join("base"))?.into_iter();
     if let Some(link) =
         top.chain(databases.map(|it| dir.join("base").join(it))).find(|it| it.is_symlink())
     {
@@ -202,7 +202,7 @@ pub(super) fn lock(dir: &Path) -> Result<Vec<PathBuf>, StageError> {
     }
     // A server that shared its WAL directory with the instance would destroy the instance's data.
     let (parent, wal) = (durable::parent(dir), |dir: &Path| dir.join("pg_wal").canonicalize().ok());
-    let beside = durable::names(parent)?.into_iter().map(|name| parent.join(name));
+    let beside = durable::list_dir(parent)?.into_iter().map(|name| parent.join(name));
     let mut others = beside.chain(parent.ancestors().map(Path::to_owned));
     if let Some(other) =
         others.find(|other| other != dir && wal(other).is_some() && wal(other) == wal(dir))
@@ -217,7 +217,7 @@ pub(super) fn lock(dir: &Path) -> Result<Vec<PathBuf>, StageError> {
 }
 
 /// Allows tablespaces again, before a copy becomes the data.
-pub(super) fn unlock(dir: &Path) -> Result<(), DiskError> {
+pub(super) fn allow_tablespaces(dir: &Path) -> Result<(), DiskError> {
     let Ok(meta) = std::fs::metadata(dir) else { return Ok(()) };
     set_tablespace_mode(dir, meta.permissions().mode() & 0o750)
 }
@@ -251,9 +251,13 @@ mod tests {
         (home, copy, live)
     }
 
-    async fn works(copy: &Path, reach: Reach, script: &str) -> bool {
-        let sandbox = Sandbox { kernel: Kernel::here(), writable: vec![copy.to_owned()], reach };
-        let environment = crate::postgres::Environment::default().whole(None);
+    async fn works(copy: &Path, network_access: NetworkAccess, script: &str) -> bool {
+        let sandbox = Sandbox {
+            kernel: KernelSupport::detect(),
+            writable: vec![copy.to_owned()],
+            network_access,
+        };
+        let environment = crate::postgres::Environment::default().with_inherited(None);
         let shell = Programs { bin: "/bin".into(), version: 15, owner: None, environment };
         let mut command = sandbox.command(&shell, "bash");
         command.args(["-c", script]).current_dir(copy).stderr(Stdio::null());
@@ -264,15 +268,19 @@ mod tests {
     /// On an older kernel this shows that the caveat is true.
     #[tokio::test]
     async fn a_program_writes_and_connects_only_where_its_step_needs_to() {
-        let ((home, copy, live), kernel) = (home(), Kernel::here());
+        let ((home, copy, live), kernel) = (home(), KernelSupport::detect());
         symlink(&live, copy.join("link")).unwrap();
         assert!(
-            works(&copy, Reach::Nothing, "echo >base/a && mv base/a pg_wal && echo >/dev/null")
-                .await
+            works(
+                &copy,
+                NetworkAccess::Nothing,
+                "echo >base/a && mv base/a pg_wal && echo >/dev/null"
+            )
+            .await
         );
         for script in ["echo >../live/a", "echo >link/b", "rmdir ../live/base/1", "ln -s / root"] {
             assert_eq!(
-                works(&copy, Reach::Nothing, script).await,
+                works(&copy, NetworkAccess::Nothing, script).await,
                 !kernel.limits_files,
                 "{script}"
             );
@@ -280,11 +288,14 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let connect = format!("echo >/dev/tcp/127.0.0.1/{port}");
-        assert!(works(&copy, Reach::Upstream(port), &connect).await);
-        assert_eq!(works(&copy, Reach::Port(port), &connect).await, !kernel.limits_ports);
+        assert!(works(&copy, NetworkAccess::Upstream(port), &connect).await);
+        assert_eq!(works(&copy, NetworkAccess::Port(port), &connect).await, !kernel.limits_ports);
         let is_cut = kernel.limits_ports || kernel.has_namespaces;
-        assert_eq!(works(&copy, Reach::Nothing, &connect).await, !is_cut);
-        assert_eq!(kernel.caveat().is_none(), kernel.limits_files && kernel.limits_ports);
+        assert_eq!(works(&copy, NetworkAccess::Nothing, &connect).await, !is_cut);
+        assert_eq!(
+            kernel.isolation_warning().is_none(),
+            kernel.limits_files && kernel.limits_ports
+        );
         fs::remove_dir_all(home).unwrap();
     }
 
@@ -294,16 +305,16 @@ mod tests {
             let (home, copy, live) = home();
             let _ = fs::remove_dir(copy.join(link));
             symlink(live.join("pg_wal"), copy.join(link)).unwrap();
-            assert!(lock(&copy).is_err(), "{link}");
+            assert!(confine_directory(&copy).is_err(), "{link}");
             fs::remove_dir_all(home).unwrap();
         }
         let (home, copy, _) = home();
         let can_write =
             || fs::metadata(copy.join("pg_tblspc")).unwrap().permissions().mode() & 0o200 != 0;
-        assert!(lock(&copy).is_ok() && !can_write());
-        assert!(unlock(&copy).is_ok() && can_write());
+        assert!(confine_directory(&copy).is_ok() && !can_write());
+        assert!(allow_tablespaces(&copy).is_ok() && can_write());
         fs::write(copy.join("tablespace_map"), "16400 /disk2\n").unwrap();
-        assert!(lock(&copy).is_err());
+        assert!(confine_directory(&copy).is_err());
         fs::remove_dir_all(home).unwrap();
     }
 }

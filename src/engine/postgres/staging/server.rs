@@ -17,29 +17,29 @@ use tokio::process::Child;
 
 use super::error::refused;
 use super::feed;
-use super::sandbox::{self, Kernel, Parent, Reach, Sandbox};
-use super::wait::{SILENT_LIMIT, Sight};
+use super::sandbox::{self, KernelSupport, NetworkAccess, ParentThreadGuard, Sandbox};
+use super::wait::{NO_PROGRESS_TIMEOUT, StagedServerStatus};
 use crate::capability::StageError;
 use crate::error::DiskError;
 use crate::postgres::auth::pg_hba;
 use crate::postgres::config::bypass;
 use crate::postgres::connection::link;
-use crate::postgres::names::AGENT;
-use crate::postgres::options::Options;
+use crate::postgres::names::AGENT_ROLE;
+use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::{durable, pg_control};
 use crate::postgres::programs::{MAX_OUTPUT, Programs};
 
 /// `ANALYZE` of a large database takes hours; beyond this a statement hangs.
-const STATEMENT: Duration = Duration::from_secs(24 * 3600);
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// A login and a question without work.
-const QUESTION: Duration = Duration::from_secs(30);
+const QUICK_QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Between two looks at a server.
-pub(super) const LOOK: Duration = Duration::from_millis(20);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// So much of the end of its log is read.
 const TAIL_BYTES: u64 = 16 << 10;
 
 /// Settings on the command line, which end with the server.
-pub(super) type Settings = BTreeMap<&'static str, String>;
+pub(super) type CommandLineSettings = BTreeMap<&'static str, String>;
 
 /// The way to a server as its superuser.
 #[derive(Clone, Debug)]
@@ -51,41 +51,48 @@ pub(super) struct Psql {
 }
 
 /// A directory for a socket and for access rules. It is below `/tmp`, because a socket's path must be short.
-pub(super) struct Home(pub PathBuf);
+pub(super) struct RuntimeDir(pub PathBuf);
 
 /// A running server. It is ended when this is dropped, and when the agent dies.
-pub(super) struct Server {
+pub(super) struct StagedServer {
     child: Child,
     data_dir: PathBuf,
     log: PathBuf,
     pub psql: Psql,
-    _home: Home,
-    _parent: Parent,
+    _runtime_dir: RuntimeDir,
+    _parent_thread: ParentThreadGuard,
 }
 
 impl Psql {
     /// The first superuser that may log in. It can have any name, so a known role asks for it, without the
     /// settings that only a superuser may send.
-    async fn superuser(&self) -> Result<String, String> {
+    async fn find_superuser(&self) -> Result<String, String> {
         let sql = "SELECT rolname FROM pg_catalog.pg_roles WHERE rolsuper AND rolcanlogin
             ORDER BY oid LIMIT 1";
-        let (plain, mut errors) = (link::settings(self.programs.version), Vec::new());
-        for user in ["postgres", AGENT] {
-            let (args, mut env) = Self { user: user.to_owned(), ..self.clone() }.words("postgres");
+        let (plain, mut errors) = (link::session_options(self.programs.version), Vec::new());
+        for user in ["postgres", AGENT_ROLE] {
+            let (args, mut env) =
+                Self { user: user.to_owned(), ..self.clone() }.args_and_env("postgres");
             env[0].1 = plain.clone().into();
             let args: Vec<_> =
                 args.iter().map(OsString::as_os_str).chain(["-c", sql].map(OsStr::new)).collect();
             let env: Vec<_> = env.iter().map(|(key, value)| (*key, value.as_os_str())).collect();
-            match self.programs.run("psql", &args, &env, "", QUESTION).await {
+            match self.programs.run("psql", &args, &env, "", QUICK_QUERY_TIMEOUT).await {
                 Ok(ended) if !ended.ok => {
                     errors.push(
-                        ended.err.rsplit("failed: ").next().unwrap_or_default().trim().to_owned(),
+                        ended
+                            .stderr
+                            .rsplit("failed: ")
+                            .next()
+                            .unwrap_or_default()
+                            .trim()
+                            .to_owned(),
                     );
                 }
-                Ok(ended) if ended.out.trim().is_empty() => {
+                Ok(ended) if ended.stdout.trim().is_empty() => {
                     return Err("the data has no superuser that may log in".to_owned());
                 }
-                Ok(ended) => return Ok(ended.out.trim_end_matches('\n').to_owned()),
+                Ok(ended) => return Ok(ended.stdout.trim_end_matches('\n').to_owned()),
                 Err(error) => errors.push(error.to_string()),
             }
         }
@@ -93,7 +100,7 @@ impl Psql {
     }
 
     /// No commit waits for a standby, and no ordinary event trigger of the application fires.
-    fn words(&self, database: &str) -> (Vec<OsString>, [(&'static str, OsString); 4]) {
+    fn args_and_env(&self, database: &str) -> (Vec<OsString>, [(&'static str, OsString); 4]) {
         let port = self.port.to_string();
         let args = ["-XqAtw", "-v", "ON_ERROR_STOP=1", "-p", &port, "-U", &self.user, "-h"];
         let mut args = args.map(OsString::from).to_vec();
@@ -102,7 +109,7 @@ impl Psql {
         let plain = format!(
             "{} -c synchronous_commit=local -c client_min_messages=error \
              -c session_replication_role=replica {}",
-            link::settings(version),
+            link::session_options(version),
             if version >= 17 { "-c event_triggers=off" } else { "" }
         );
         let env = [
@@ -115,36 +122,36 @@ impl Psql {
     }
 
     /// Passes each line that a query prints to `line`. The answer may be of any length.
-    pub async fn lines(
+    pub async fn for_each_line(
         &self,
         database: &str,
         query: &str,
         line: impl FnMut(&str),
     ) -> Result<(), StageError> {
-        let (args, env) = self.words(database);
+        let (args, env) = self.args_and_env(database);
         let args: Vec<_> =
             args.iter().map(OsString::as_os_str).chain(["-c", query].map(OsStr::new)).collect();
         let env: Vec<_> = env.iter().map(|(key, value)| (*key, value.as_os_str())).collect();
-        let ended = self.programs.run_lines("psql", &args, &env, STATEMENT, line).await?;
+        let ended = self.programs.run_lines("psql", &args, &env, STATEMENT_TIMEOUT, line).await?;
         if ended.ok { Ok(()) } else { Err(ended.failure("psql").into()) }
     }
 
     /// Runs a script, and returns what it prints.
     pub async fn run(&self, database: &str, sql: &str) -> Result<String, StageError> {
-        let (args, env) = self.words(database);
+        let (args, env) = self.args_and_env(database);
         let args: Vec<_> =
             args.iter().map(OsString::as_os_str).chain(["-f", "-"].map(OsStr::new)).collect();
         let env: Vec<_> = env.iter().map(|(key, value)| (*key, value.as_os_str())).collect();
-        let ended = self.programs.run("psql", &args, &env, sql, STATEMENT).await?;
+        let ended = self.programs.run("psql", &args, &env, sql, STATEMENT_TIMEOUT).await?;
         if !ended.ok {
             return Err(ended.failure("psql").into());
         }
-        if ended.out.len() as u64 >= MAX_OUTPUT {
+        if ended.stdout.len() as u64 >= MAX_OUTPUT {
             return Err(refused(format!(
                 "database {database} has more objects than Regent can list"
             )));
         }
-        Ok(ended.out.trim_end_matches('\n').to_owned())
+        Ok(ended.stdout.trim_end_matches('\n').to_owned())
     }
 
     /// The databases that take connections, with their numbers. An unfinished `DROP DATABASE` leaves the
@@ -161,7 +168,10 @@ impl Psql {
     }
 
     /// The lines that a script prints in each database, with the name of the database.
-    pub async fn in_each(&self, sql: &str) -> Result<Vec<(String, String)>, StageError> {
+    pub async fn run_in_each_database(
+        &self,
+        sql: &str,
+    ) -> Result<Vec<(String, String)>, StageError> {
         let mut all = Vec::new();
         for (_, name) in self.databases().await? {
             all.extend(self.run(&name, sql).await?.lines().map(|it| (name.clone(), it.to_owned())));
@@ -170,25 +180,25 @@ impl Psql {
     }
 }
 
-impl Home {
+impl RuntimeDir {
     pub fn new(programs: &Programs, rules: &str) -> Result<Self, DiskError> {
         let home = Self(format!("/tmp/regent-staged-{:016x}", rand::random::<u64>()).into());
         durable::make_dir(&home.0, programs.owner)?;
         durable::write_unsynced(
-            &home.rules(),
+            &home.hba_path(),
             &format!("local all all trust\n{rules}"),
             programs.owner,
         )?;
         Ok(home)
     }
 
-    fn rules(&self) -> PathBuf {
+    fn hba_path(&self) -> PathBuf {
         self.0.join("hba")
     }
 
     /// What each server on a staged copy needs. It takes little of the memory of the instance's own server.
-    pub fn settings(&self, dir: &Path, version: u32) -> Settings {
-        let mut all = Settings::from(
+    pub fn settings(&self, dir: &Path, version: u32) -> CommandLineSettings {
+        let mut all = CommandLineSettings::from(
             [
                 ("archive_cleanup_command", ""),
                 ("archive_mode", "off"),
@@ -214,32 +224,34 @@ impl Home {
         // The host's files may name the instance's own directory.
         all.insert("data_directory", dir.display().to_string());
         all.insert("external_pid_file", self.0.join("pid").display().to_string());
-        all.insert("hba_file", self.rules().display().to_string());
+        all.insert("hba_file", self.hba_path().display().to_string());
         all
     }
 }
 
-impl Drop for Home {
+impl Drop for RuntimeDir {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
-impl Server {
+impl StagedServer {
     /// Starts a server on the data directory of `options`. It may not answer yet.
     pub async fn start(
-        options: &Options,
+        options: &PostgresOptions,
         programs: &Programs,
-        reach: Reach,
-        more: Settings,
+        network_access: NetworkAccess,
+        more: CommandLineSettings,
     ) -> Result<Self, StageError> {
-        crate::postgres::pgdata::lock_files::clear_data(&options.data_dir)?;
-        let mut writable = sandbox::lock(&options.data_dir)?;
-        let home = Home::new(programs, &pg_hba::closed_rules(options))?;
-        writable.extend([home.0.clone(), feed::dir(options)]);
-        let (port, listen) = match reach {
-            Reach::Port(port) | Reach::Between(_, port) => (port, options.listen.join(",")),
-            Reach::Upstream(_) | Reach::Nothing => (options.port, String::new()),
+        crate::postgres::pgdata::lock_files::remove_stale_pid_file(&options.data_dir)?;
+        let mut writable = sandbox::confine_directory(&options.data_dir)?;
+        let home = RuntimeDir::new(programs, &pg_hba::rules_rejecting_clients(options))?;
+        writable.extend([home.0.clone(), feed::pipe_dir(options)]);
+        let (port, listen) = match network_access {
+            NetworkAccess::Port(port) | NetworkAccess::Between(_, port) => {
+                (port, options.listen.join(","))
+            }
+            NetworkAccess::Upstream(_) | NetworkAccess::Nothing => (options.port, String::new()),
         };
         let mut all = home.settings(&options.data_dir, programs.version);
         all.extend([
@@ -250,21 +262,21 @@ impl Server {
         ]);
         // The certificate of a backup may be on another host.
         all.extend(
-            (!matches!(reach, Reach::Port(_) | Reach::Between(..)))
+            (!matches!(network_access, NetworkAccess::Port(_) | NetworkAccess::Between(..)))
                 .then(|| ("ssl", "off".to_owned())),
         );
         if options.data_dir.join("standby.signal").exists() {
-            all.extend(demanded(&options.data_dir, programs).await?);
+            all.extend(standby_minimum_settings(&options.data_dir, programs).await?);
         }
         all.extend(more);
         let log = options.state_dir.with_extension("log");
         let failed =
             |source| DiskError::Io { what: "start a server with", path: log.clone(), source };
         let file = std::fs::File::create(&log).map_err(failed)?;
-        let sandbox = Sandbox { kernel: Kernel::here(), writable, reach };
+        let sandbox = Sandbox { kernel: KernelSupport::detect(), writable, network_access };
         let mut command = sandbox.command(programs, "postgres");
         command.arg("-D").arg(&options.data_dir);
-        let emptied = bypass::emptied(&options.data_dir).map(|key| (key, String::new()));
+        let emptied = bypass::settings_to_clear(&options.data_dir).map(|key| (key, String::new()));
         let pairs = emptied.chain(all).map(|(key, value)| format!("{key}={value}"));
         command.args(pairs.flat_map(|pair| ["-c".to_owned(), pair]));
         command.stdout(Stdio::null()).stderr(file);
@@ -275,18 +287,18 @@ impl Server {
             data_dir: options.data_dir.clone(),
             log,
             psql: Psql { programs, socket_dir, port, user: String::new() },
-            _home: home,
-            _parent: parent,
+            _runtime_dir: home,
+            _parent_thread: parent,
         })
     }
 
     /// The end of its log.
-    pub fn tail(&self) -> String {
-        self.tail_at().1
+    pub fn log_tail(&self) -> String {
+        self.log_tail_with_offset().1
     }
 
     /// The same, with its offset in the file.
-    fn tail_at(&self) -> (u64, String) {
+    fn log_tail_with_offset(&self) -> (u64, String) {
         let (mut offset, mut bytes) = (0, Vec::new());
         let _ = std::fs::File::open(&self.log).and_then(|mut file| {
             offset =
@@ -297,8 +309,8 @@ impl Server {
     }
 
     /// The last errors in its log.
-    pub fn errors(&self) -> String {
-        let tail = self.tail();
+    pub fn recent_errors(&self) -> String {
+        let tail = self.log_tail();
         let lines: Vec<_> = tail.lines().filter(is_error).collect();
         format!(
             "{} (see {})",
@@ -313,57 +325,65 @@ impl Server {
     }
 
     /// Fails if the server has ended.
-    pub fn is_alive(&mut self) -> Result<(), StageError> {
+    pub fn ensure_running(&mut self) -> Result<(), StageError> {
         match self.child.try_wait() {
             Ok(None) => Ok(()),
-            _ if self.tail().contains("for Tablespace/CREATE") => Err(refused(
+            _ if self.log_tail().contains("for Tablespace/CREATE") => Err(refused(
                 "the WAL creates a tablespace, but the copy is not allowed to write to that \
                  tablespace's directory",
             )),
-            _ => Err(refused(format!("PostgreSQL exited on the staged copy: {}", self.errors()))),
+            _ => Err(refused(format!(
+                "PostgreSQL exited on the staged copy: {}",
+                self.recent_errors()
+            ))),
         }
     }
 
     /// One look at the server: whether it takes sessions, and `condition` is true in SQL.
-    pub async fn look(&mut self, condition: &str) -> Result<Sight, StageError> {
-        self.is_alive()?;
-        let answer = match pg_control::says_ready(&self.data_dir)? {
-            true => self.ask(condition).await,
+    pub async fn poll_status(&mut self, condition: &str) -> Result<StagedServerStatus, StageError> {
+        self.ensure_running()?;
+        let answer = match pg_control::has_ready_status(&self.data_dir)? {
+            true => self.query_condition(condition).await,
             false => Ok(String::new()),
         };
-        let ((offset, tail), control) = (self.tail_at(), self.data_dir.join("global/pg_control"));
+        let ((offset, tail), control) =
+            (self.log_tail_with_offset(), self.data_dir.join("global/pg_control"));
         let restored = tail.lines().rfind(|line| line.contains("restored log file"));
         let written = std::fs::metadata(control).and_then(|it| it.modified()).ok();
         let logged = tail.lines().rfind(|line| is_error(line) || line.contains("WARNING:"));
         let place = |line: &str| offset + tail.rfind(line).unwrap_or(0) as u64;
-        Ok(Sight {
-            is_there: answer.as_ref().is_ok_and(|it| it.starts_with('t')),
-            sign: format!("{restored:?} {written:?} {}", answer.as_deref().unwrap_or_default()),
-            logged: logged.map(str::to_owned),
-            error_at: tail.lines().rfind(is_error).map(place),
-            failure: answer.err(),
+        Ok(StagedServerStatus {
+            is_condition_met: answer.as_ref().is_ok_and(|it| it.starts_with('t')),
+            progress_marker: format!(
+                "{restored:?} {written:?} {}",
+                answer.as_deref().unwrap_or_default()
+            ),
+            last_logged_problem: logged.map(str::to_owned),
+            last_error_offset: tail.lines().rfind(is_error).map(place),
+            query_error: answer.err(),
         })
     }
 
     /// The value of `condition`, and the position of the replay.
-    async fn ask(&mut self, condition: &str) -> Result<String, String> {
+    async fn query_condition(&mut self, condition: &str) -> Result<String, String> {
         if self.psql.user.is_empty() {
-            self.psql.user = self.psql.superuser().await?;
+            self.psql.user = self.psql.find_superuser().await?;
         }
         let sql = format!("SELECT {condition}, pg_last_wal_replay_lsn()");
-        let answer = tokio::time::timeout(QUESTION, self.psql.run("postgres", &sql)).await;
+        let answer =
+            tokio::time::timeout(QUICK_QUERY_TIMEOUT, self.psql.run("postgres", &sql)).await;
         answer.map_err(|_| "the server does not respond".to_owned())?.map_err(|it| it.with_causes())
     }
 
     /// Stops it in order.
     pub async fn stop(mut self) -> Result<(), StageError> {
-        self.is_alive()?;
+        self.ensure_running()?;
         self.signal(Signal::SIGINT);
-        match tokio::time::timeout(SILENT_LIMIT, self.child.wait()).await {
+        match tokio::time::timeout(NO_PROGRESS_TIMEOUT, self.child.wait()).await {
             Ok(Ok(status)) if status.success() => Ok(()),
             _ => Err(refused(format!(
                 "PostgreSQL did not shut down cleanly on the staged copy: {}",
-                self.errors()
+                self.recent_errors()
             ))),
         }
     }
@@ -375,7 +395,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for StagedServer {
     fn drop(&mut self) {
         self.signal(Signal::SIGQUIT);
     }
@@ -389,7 +409,7 @@ fn is_error(line: &&str) -> bool {
 }
 
 /// The settings that a standby needs at least as high as its primary, with their names in the control file.
-pub(super) const DEMANDED: [(&str, &str); 5] = [
+pub(super) const STANDBY_MINIMUM_SETTINGS: [(&str, &str); 5] = [
     ("max_connections", "max_connections"),
     ("max_worker_processes", "max_worker_processes"),
     ("max_wal_senders", "max_wal_senders"),
@@ -397,8 +417,14 @@ pub(super) const DEMANDED: [(&str, &str); 5] = [
     ("max_locks_per_transaction", "max_locks_per_xact"),
 ];
 
-async fn demanded(dir: &Path, programs: &Programs) -> Result<Settings, DiskError> {
+async fn standby_minimum_settings(
+    dir: &Path,
+    programs: &Programs,
+) -> Result<CommandLineSettings, DiskError> {
     let fields = pg_control::fields(dir, programs).await?;
     let value = |field| fields.get(&format!("{field} setting")).cloned();
-    Ok(DEMANDED.into_iter().filter_map(|(key, field)| Some((key, value(field)?))).collect())
+    Ok(STANDBY_MINIMUM_SETTINGS
+        .into_iter()
+        .filter_map(|(key, field)| Some((key, value(field)?)))
+        .collect())
 }

@@ -7,48 +7,50 @@ use super::server::Psql;
 use crate::capability::StageError;
 
 /// The first version from which `pg_upgrade` carries subscriptions over.
-const CARRIED_FROM: u32 = 17;
-const HERE: &str =
+const FIRST_VERSION_KEEPING_SUBSCRIPTIONS: u32 = 17;
+const FROM_LOCAL_SUBSCRIPTIONS: &str =
     "FROM pg_subscription s JOIN pg_database d ON d.oid = subdbid AND datname = current_database()";
 
 /// What becomes of a subscription when the service returns to earlier data.
-pub(super) const OUTRUN: &str =
+pub(super) const MISSED_CHANGES_WARNING: &str =
     "will be missing the changes that it received after the restored point: copy its tables again";
 
 /// What an upgrade must repeat in the new cluster.
 #[derive(Default)]
-pub(super) struct Carried {
+pub(super) struct SavedSubscriptions {
     /// A database and a script each.
     scripts: Vec<(String, String)>,
     /// What the operator has to do afterwards.
     pub notes: Vec<String>,
 }
 
-async fn has_any(server: &Psql) -> Result<bool, StageError> {
+async fn has_subscriptions(server: &Psql) -> Result<bool, StageError> {
     let sql = "SELECT count(*) FROM pg_subscription WHERE subname <> 'regent_upgrade'";
     Ok(server.run("postgres", sql).await? != "0")
 }
 
 /// Fails while a table is in its first copy, whose progress no upgrade can keep.
-async fn are_ready(server: &Psql) -> Result<(), StageError> {
+async fn ensure_tables_synced(server: &Psql) -> Result<(), StageError> {
     let sql = format!(
-        "SELECT format('subscription %I still copies %s', subname, srrelid::regclass) {HERE}
+        "SELECT format('subscription %I still copies %s', subname, srrelid::regclass) {FROM_LOCAL_SUBSCRIPTIONS}
            JOIN pg_subscription_rel ON srsubid = s.oid WHERE srsubstate <> 'r' LIMIT 5"
     );
     let sentence = |(database, it)| {
         format!("in database {database}, {it}: let it finish, or drop the subscription")
     };
-    StageError::unless(server.in_each(&sql).await?.into_iter().map(sentence).collect())
+    StageError::fail_if_any(
+        server.run_in_each_database(&sql).await?.into_iter().map(sentence).collect(),
+    )
 }
 
 /// Reads the subscriptions of a cluster before its upgrade.
-pub(super) async fn read(old: &Psql) -> Result<Carried, StageError> {
-    let mut carried = Carried::default();
-    if !has_any(old).await? {
+pub(super) async fn read(old: &Psql) -> Result<SavedSubscriptions, StageError> {
+    let mut carried = SavedSubscriptions::default();
+    if !has_subscriptions(old).await? {
         return Ok(carried);
     }
-    are_ready(old).await?;
-    if old.programs.version >= CARRIED_FROM {
+    ensure_tables_synced(old).await?;
+    if old.programs.version >= FIRST_VERSION_KEEPING_SUBSCRIPTIONS {
         return Ok(carried);
     }
     let own = "FROM pg_subscription WHERE subname = %L AND subdbid =
@@ -56,13 +58,14 @@ pub(super) async fn read(old: &Psql) -> Result<Carried, StageError> {
     let script = format!(
         "SELECT format($f$INSERT INTO pg_subscription_rel SELECT oid, %L::regclass, 'r', %L {own}$f$,
              srrelid::regclass, srsublsn, subname)
-           {HERE} JOIN pg_subscription_rel ON srsubid = s.oid;
+           {FROM_LOCAL_SUBSCRIPTIONS} JOIN pg_subscription_rel ON srsubid = s.oid;
          SELECT format($f$SELECT pg_replication_origin_advance('pg_' || oid, %L) {own}$f$,
              remote_lsn, subname)
-           {HERE} JOIN pg_replication_origin_status ON external_id = 'pg_' || s.oid"
+           {FROM_LOCAL_SUBSCRIPTIONS} JOIN pg_replication_origin_status ON external_id = 'pg_' || s.oid"
     );
-    let enabled =
-        format!("SELECT format('ALTER SUBSCRIPTION %I ENABLE', subname) {HERE} WHERE subenabled");
+    let enabled = format!(
+        "SELECT format('ALTER SUBSCRIPTION %I ENABLE', subname) {FROM_LOCAL_SUBSCRIPTIONS} WHERE subenabled"
+    );
     for (_, database) in old.databases().await? {
         for statement in old.run(&database, &enabled).await?.lines() {
             carried.notes.push(format!(
@@ -76,7 +79,7 @@ pub(super) async fn read(old: &Psql) -> Result<Carried, StageError> {
     Ok(carried)
 }
 
-impl Carried {
+impl SavedSubscriptions {
     /// Gives the subscriptions of the upgraded cluster their tables and positions.
     pub async fn write(&self, new: &Psql) -> Result<(), StageError> {
         for (database, script) in &self.scripts {
@@ -88,17 +91,25 @@ impl Carried {
 
 /// Notes for a restored copy. The copy of another service must not take that service's slots, so its
 /// subscriptions are disabled.
-pub(super) async fn restored(copy: &Psql, is_own: bool) -> Result<Vec<String>, StageError> {
-    if !has_any(copy).await? {
+pub(super) async fn handle_restored_copy(
+    copy: &Psql,
+    is_own: bool,
+) -> Result<Vec<String>, StageError> {
+    if !has_subscriptions(copy).await? {
         return Ok(Vec::new());
     }
-    let names = copy.in_each(&format!("SELECT subname {HERE} WHERE subenabled")).await?;
+    let names = copy
+        .run_in_each_database(&format!(
+            "SELECT subname {FROM_LOCAL_SUBSCRIPTIONS} WHERE subenabled"
+        ))
+        .await?;
     let what = if is_own {
-        OUTRUN
+        MISSED_CHANGES_WARNING
     } else {
-        let disable =
-            format!("SELECT format('ALTER SUBSCRIPTION %I DISABLE', subname) {HERE} \\gexec\n");
-        copy.in_each(&disable).await?;
+        let disable = format!(
+            "SELECT format('ALTER SUBSCRIPTION %I DISABLE', subname) {FROM_LOCAL_SUBSCRIPTIONS} \\gexec\n"
+        );
+        copy.run_in_each_database(&disable).await?;
         "is disabled, because its replication slot belongs to the original service"
     };
     Ok(names

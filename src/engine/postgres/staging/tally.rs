@@ -12,26 +12,26 @@ use std::time::Duration;
 
 use regent_core::role::Lsn;
 
-use super::place::Copy;
 use super::server::Psql;
+use super::staged_copy::StagedCopy;
 use crate::capability::StageError;
 use crate::error::DiskError;
-use crate::postgres::archive::catalog::Live;
+use crate::postgres::archive::catalog::LiveCluster;
 use crate::postgres::basebackup::layout;
-use crate::postgres::options::Options;
+use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::durable;
 use crate::postgres::programs::Programs;
-use crate::postgres::wal::timeline_history::Line;
+use crate::postgres::wal::timeline_history::TimelineHistory;
 
 /// So much WAL is fetched from the archive at a time.
 const CHUNK_BYTES: u64 = 1 << 30;
-const LOOK_BACK_BYTES: u64 = 64 << 20;
-const DUMP: Duration = Duration::from_secs(3600);
+const INITIAL_BACKTRACK_BYTES: u64 = 64 << 20;
+const WALDUMP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The most tables of a summary.
 const MAX_TABLES: usize = 20;
-const CATALOG: &str = "system catalogs";
+const CATALOG_LABEL: &str = "system catalogs";
 /// The files of tables. An empty name stands for Regent's own tables, for statistics, and for TOAST.
-const NAMES: &str = "SELECT (SELECT oid FROM pg_database WHERE datname = current_database()),
+const TABLE_NAMES_SQL: &str = "SELECT (SELECT oid FROM pg_database WHERE datname = current_database()),
     pg_relation_filenode(c.oid),
     CASE WHEN n.nspname IN ('regent', 'regent_upgrade', 'pg_toast')
       OR c.relname LIKE 'pg\\_statistic%' THEN ''
@@ -41,74 +41,80 @@ const NAMES: &str = "SELECT (SELECT oid FROM pg_database WHERE datname = current
   WHERE c.relkind IN ('r', 'm', 't', 'S') AND c.relpersistence = 'p'";
 
 /// Rows that were inserted, updated and deleted, by table.
-type Changes = BTreeMap<String, [u64; 3]>;
+type RowCountsByTable = BTreeMap<String, [u64; 3]>;
 
 /// What was committed so far.
 #[derive(Debug, Default)]
-pub(super) struct Tally {
+pub(super) struct CommitTally {
     /// Records from here on are still to be read.
-    next: Lsn,
+    next_lsn: Lsn,
     /// Commits from here on count.
-    from: Lsn,
+    count_from: Lsn,
     /// This transaction and all later ones began within the records that were read.
-    first_whole: Option<u32>,
+    first_complete_xid: Option<u32>,
     /// A transaction that counts began earlier, so some of its rows are not counted.
     is_partial: bool,
-    names: HashMap<(u32, u32), String>,
+    table_names: HashMap<(u32, u32), String>,
     databases: HashMap<u32, String>,
     /// The open transactions that have made a file. Such a one replaces the files that it removes.
-    makers: HashSet<u32>,
+    file_creating_xids: HashSet<u32>,
     /// The open transactions that drop a database.
-    droppers: HashMap<u32, String>,
+    pending_database_drops: HashMap<u32, String>,
     /// The objects that were truncated or dropped, each with the time.
     removed: Vec<String>,
     removed_count: usize,
-    open: HashMap<u32, Changes>,
-    tables: Changes,
-    count: u64,
-    times: Option<(String, String)>,
+    uncommitted_changes: HashMap<u32, RowCountsByTable>,
+    tables: RowCountsByTable,
+    commit_count: u64,
+    first_and_last_commit_time: Option<(String, String)>,
     /// One line for each transaction, until it is written to the list.
-    lines: String,
-    list: Option<PathBuf>,
+    pending_lines: String,
+    list_path: Option<PathBuf>,
     /// The WAL was read up to the last checkpoint.
-    is_whole: bool,
+    is_complete: bool,
     /// The last words of `pg_waldump`.
-    stop: String,
+    stop_reason: String,
 }
 
-fn after<'t>(line: &'t str, label: &str) -> Option<&'t str> {
+fn field_after<'t>(line: &'t str, label: &str) -> Option<&'t str> {
     line.split_once(label)?.1.trim_start().split([' ', ',']).next()
 }
 
-fn add(all: &mut Changes, more: Changes) {
+fn add_counts(all: &mut RowCountsByTable, more: RowCountsByTable) {
     for (table, counts) in more {
         let sum = all.entry(table).or_default();
         *sum = [0, 1, 2].map(|at| sum[at] + counts[at]);
     }
 }
 
-fn text(table: &str, [inserted, updated, deleted]: [u64; 3]) -> String {
+fn format_counts(table: &str, [inserted, updated, deleted]: [u64; 3]) -> String {
     format!("{table}: {inserted} inserted, {updated} updated, {deleted} deleted")
 }
 
-impl Tally {
+impl CommitTally {
     /// With the names that the server at `psql` has.
-    pub async fn new(psql: &Psql, list: Option<PathBuf>) -> Result<Self, StageError> {
+    pub async fn new(psql: &Psql, list_path: Option<PathBuf>) -> Result<Self, StageError> {
         let one = |line: &str| {
             let mut parts = line.splitn(3, '|');
             let key = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
             Some((key, parts.next()?.to_owned()))
         };
-        let (databases, mut names) = (psql.databases().await?, HashMap::new());
+        let (databases, mut table_names) = (psql.databases().await?, HashMap::new());
         for (_, database) in &databases {
-            psql.lines(database, NAMES, |line| names.extend(one(line))).await?;
+            psql.for_each_line(database, TABLE_NAMES_SQL, |line| table_names.extend(one(line)))
+                .await?;
         }
-        Ok(Self { names, databases: databases.into_iter().collect(), list, ..Self::default() })
+        Ok(Self {
+            table_names,
+            databases: databases.into_iter().collect(),
+            list_path,
+            ..Self::default()
+        })
     }
 
     /// Forgets what lies before `from`.
     pub fn begin_at(&mut self, from: Lsn) {
-        (self.next, self.from) = (from, from);
+        (self.next_lsn, self.count_from) = (from, from);
     }
 
     /// Reads the commits from `fork` on. Their rows can lie before it, as those of the `DELETE` at which a
@@ -116,87 +122,100 @@ impl Tally {
     pub async fn read_after(
         &mut self,
         (floor, fork): (Lsn, Lsn),
-        options: &Options,
+        options: &PostgresOptions,
         programs: &Programs,
     ) -> Result<(), StageError> {
-        let Some(live) = Live::read(options, programs).await? else { return Ok(()) };
-        let mut back = LOOK_BACK_BYTES;
+        let Some(live) = LiveCluster::read(options, programs).await? else { return Ok(()) };
+        let mut back = INITIAL_BACKTRACK_BYTES;
         loop {
             // A segment that was ended early has no record in its rest, and `pg_waldump` would find none.
             let earlier = fork.0.saturating_sub(back);
-            let next = Lsn(earlier - earlier % live.segment_bytes).max(floor);
-            let (names, list) = (std::mem::take(&mut self.names), self.list.take());
-            list.as_deref().map(durable::remove).transpose()?;
+            let next_lsn = Lsn(earlier - earlier % live.segment_bytes).max(floor);
+            let (table_names, list_path) =
+                (std::mem::take(&mut self.table_names), self.list_path.take());
+            list_path.as_deref().map(durable::remove).transpose()?;
             let databases = std::mem::take(&mut self.databases);
-            *self = Self { next, from: fork, names, databases, list, ..Self::default() };
+            *self = Self {
+                next_lsn,
+                count_from: fork,
+                table_names,
+                databases,
+                list_path,
+                ..Self::default()
+            };
             self.read(options, programs).await?;
-            if next == floor || !self.is_partial {
+            if next_lsn == floor || !self.is_partial {
                 return Ok(());
             }
             back = back.saturating_mul(8);
         }
     }
 
-    fn take(&mut self, line: &str) -> Option<()> {
-        let at: Lsn = after(line, "lsn:")?.parse().ok().filter(|at| *at >= self.next)?;
-        self.next = Lsn(at.0 + 1);
+    fn process_record(&mut self, line: &str) -> Option<()> {
+        let at: Lsn = field_after(line, "lsn:")?.parse().ok().filter(|at| *at >= self.next_lsn)?;
+        self.next_lsn = Lsn(at.0 + 1);
         let (xid, what): (u32, _) =
-            (after(line, "tx:")?.parse().ok()?, line.split_once("desc: ")?.1);
+            (field_after(line, "tx:")?.parse().ok()?, line.split_once("desc: ")?.1);
         let kind = what.split([' ', '+']).next()?;
-        let (column, count) = match (after(line, "rmgr:")?, kind) {
+        let (column, count) = match (field_after(line, "rmgr:")?, kind) {
             ("Heap", "INSERT") => (0, 1),
             ("Heap", "UPDATE" | "HOT_UPDATE") => (1, 1),
             ("Heap", "DELETE") => (2, 1),
             ("Heap2", "MULTI_INSERT") => {
-                (0, after(what, "ntuples:").or(what.split(' ').nth(1))?.parse().ok()?)
+                (0, field_after(what, "ntuples:").or(what.split(' ').nth(1))?.parse().ok()?)
             }
             ("Standby", "RUNNING_XACTS") => {
-                self.first_whole =
-                    self.first_whole.or(after(&what.replace(':', ""), "nextXid")?.parse().ok());
+                self.first_complete_xid =
+                    self.first_complete_xid
+                        .or(field_after(&what.replace(':', ""), "nextXid")?.parse().ok());
                 return None;
             }
             ("Storage", "CREATE") => {
-                self.makers.insert(xid);
+                self.file_creating_xids.insert(xid);
                 return None;
             }
             ("Database", "DROP") => {
                 let oid: u32 = what.rsplit('/').next()?.trim().parse().ok()?;
-                self.droppers.insert(xid, self.databases.get(&oid)?.clone());
+                self.pending_database_drops.insert(xid, self.databases.get(&oid)?.clone());
                 return None;
             }
-            ("Transaction", "COMMIT" | "ABORT") => return self.end(xid, what),
+            ("Transaction", "COMMIT" | "ABORT") => return self.end_transaction(xid, what),
             ("Transaction", "COMMIT_PREPARED" | "ABORT_PREPARED") => {
-                return self.end(after(what, kind)?.trim_end_matches(':').parse().ok()?, what);
+                return self.end_transaction(
+                    field_after(what, kind)?.trim_end_matches(':').parse().ok()?,
+                    what,
+                );
             }
             _ => return None,
         };
-        let mut parts = after(what, ": rel")?.split('/').skip(1).map(str::parse::<u32>);
+        let mut parts = field_after(what, ": rel")?.split('/').skip(1).map(str::parse::<u32>);
         let key = (parts.next()?.ok()?, parts.next()?.ok()?);
-        let name = match self.names.get(&key) {
+        let name = match self.table_names.get(&key) {
             Some(name) => name.clone(),
-            None if key.0 == 0 => CATALOG.to_owned(),
+            None if key.0 == 0 => CATALOG_LABEL.to_owned(),
             None => format!("a newer table (file {} of database {})", key.1, key.0),
         };
         if !name.is_empty() {
-            self.open.entry(xid).or_default().entry(name).or_default()[column] += count;
+            self.uncommitted_changes.entry(xid).or_default().entry(name).or_default()[column] +=
+                count;
         }
         Some(())
     }
 
-    fn end(&mut self, xid: u32, what: &str) -> Option<()> {
+    fn end_transaction(&mut self, xid: u32, what: &str) -> Option<()> {
         let inner = what.split_once("subxacts:").and_then(|(_, rest)| rest.split(';').next());
         let inner = inner.unwrap_or_default().split_whitespace().filter_map(|it| it.parse().ok());
-        let (mut changes, mut has_made) = (Changes::new(), false);
+        let (mut changes, mut has_made) = (RowCountsByTable::new(), false);
         for xid in inner.chain([xid]) {
-            add(&mut changes, self.open.remove(&xid).unwrap_or_default());
-            has_made |= self.makers.remove(&xid);
+            add_counts(&mut changes, self.uncommitted_changes.remove(&xid).unwrap_or_default());
+            has_made |= self.file_creating_xids.remove(&xid);
         }
-        let database = self.droppers.remove(&xid);
-        if what.starts_with("ABORT") || self.next <= self.from {
+        let database = self.pending_database_drops.remove(&xid);
+        if what.starts_with("ABORT") || self.next_lsn <= self.count_from {
             return None;
         }
         self.is_partial |=
-            self.first_whole.is_none_or(|first| xid.wrapping_sub(first).cast_signed() < 0);
+            self.first_complete_xid.is_none_or(|first| xid.wrapping_sub(first).cast_signed() < 0);
         if changes.is_empty() {
             return None;
         }
@@ -207,16 +226,17 @@ impl Tally {
         let mut all: Vec<_> =
             tables.chain(database.map(|name| format!("database {name}: dropped"))).collect();
         self.removed_count += all.len();
-        let room = MAX_TABLES.saturating_sub(self.removed.len());
-        self.removed.extend(all.iter().take(room).map(|it| format!("{it} at {time}")));
-        all.extend(changes.iter().map(|(table, counts)| text(table, *counts)));
-        if self.list.is_some() {
-            let _ = writeln!(self.lines, "{time} transaction {xid}: {}", all.join("; "));
+        let remaining = MAX_TABLES.saturating_sub(self.removed.len());
+        self.removed.extend(all.iter().take(remaining).map(|it| format!("{it} at {time}")));
+        all.extend(changes.iter().map(|(table, counts)| format_counts(table, *counts)));
+        if self.list_path.is_some() {
+            let _ = writeln!(self.pending_lines, "{time} transaction {xid}: {}", all.join("; "));
         }
-        let first = self.times.take().map_or_else(|| time.clone(), |(first, _)| first);
-        self.times = Some((first, time));
-        self.count += 1;
-        add(&mut self.tables, changes);
+        let first =
+            self.first_and_last_commit_time.take().map_or_else(|| time.clone(), |(first, _)| first);
+        self.first_and_last_commit_time = Some((first, time));
+        self.commit_count += 1;
+        add_counts(&mut self.tables, changes);
         Some(())
     }
 
@@ -226,7 +246,9 @@ impl Tally {
         let name = |path: &str| {
             let mut parts = path.rsplit('/').map(str::parse::<u32>);
             let (file, database) = (parts.next()?.ok()?, parts.next()?.ok()?);
-            self.names.get(&(database, file)).filter(|name| !["", CATALOG].contains(&name.as_str()))
+            self.table_names
+                .get(&(database, file))
+                .filter(|name| !["", CATALOG_LABEL].contains(&name.as_str()))
         };
         files
             .unwrap_or_default()
@@ -237,21 +259,26 @@ impl Tally {
     }
 
     /// Reads on to the end of the instance's WAL. What the instance has removed comes from the archive.
-    pub async fn read(&mut self, options: &Options, programs: &Programs) -> Result<(), StageError> {
-        let Some(live) = Live::read(options, programs).await? else {
+    pub async fn read(
+        &mut self,
+        options: &PostgresOptions,
+        programs: &Programs,
+    ) -> Result<(), StageError> {
+        let Some(live) = LiveCluster::read(options, programs).await? else {
             // What was read earlier says nothing about the commits since then.
-            (self.is_whole, self.stop) = (false, "the control file cannot be read".to_owned());
+            (self.is_complete, self.stop_reason) =
+                (false, "the control file cannot be read".to_owned());
             return Ok(());
         };
         let (dir, size) = (options.state_dir.join("staged/tally"), live.segment_bytes);
-        let mut has_read = self.is_whole;
+        let mut has_read = self.is_complete;
         loop {
-            let (from, first) = (self.next, self.next.0 / size);
+            let (from, first) = (self.next_lsn, self.next_lsn.0 / size);
             layout::remove_tree(&dir)?;
             durable::make_dir(&dir, programs.owner)?;
             let mut count = 0;
             while count * size < CHUNK_BYTES.max(3 * size)
-                && bring(options, programs, &live, first + count, &dir).await
+                && stage_segment(options, programs, &live, first + count, &dir).await
             {
                 count += 1;
             }
@@ -259,27 +286,27 @@ impl Tally {
             let args = ["-t", "1", "-s", &start, "-p"].map(OsStr::new);
             let args = [&args[..], &[dir.as_os_str()]].concat();
             // It ends with an error at the end of the files too, so only the position tells a failure.
-            let take = |line: &str| _ = self.take(line);
-            let ended = programs.run_lines("pg_waldump", &args, &[], DUMP, take).await?;
-            self.stop = ended.err.trim().lines().last().unwrap_or_default().to_owned();
-            self.write(programs)?;
-            has_read |= self.next > from;
-            if self.next == from
-                || self.next.0 / size + 2 < first + count
+            let take = |line: &str| _ = self.process_record(line);
+            let ended = programs.run_lines("pg_waldump", &args, &[], WALDUMP_TIMEOUT, take).await?;
+            self.stop_reason = ended.stderr.trim().lines().last().unwrap_or_default().to_owned();
+            self.flush_list(programs)?;
+            has_read |= self.next_lsn > from;
+            if self.next_lsn == from
+                || self.next_lsn.0 / size + 2 < first + count
                 || count * size < CHUNK_BYTES
             {
-                self.is_whole = has_read && self.next > live.checkpoint;
+                self.is_complete = has_read && self.next_lsn > live.checkpoint;
                 return Ok(layout::remove_tree(&dir)?);
             }
         }
     }
 
-    fn write(&mut self, programs: &Programs) -> Result<(), DiskError> {
-        let Some(path) = &self.list else { return Ok(()) };
+    fn flush_list(&mut self, programs: &Programs) -> Result<(), DiskError> {
+        let Some(path) = &self.list_path else { return Ok(()) };
         if !path.exists() {
             durable::write(path, "", programs.owner)?;
         }
-        let lines = std::mem::take(&mut self.lines);
+        let lines = std::mem::take(&mut self.pending_lines);
         let file = std::fs::File::options().append(true).open(path);
         file.and_then(|mut file| file.write_all(lines.as_bytes())).map_err(|source| DiskError::Io {
             what: "write",
@@ -289,22 +316,25 @@ impl Tally {
     }
 
     /// Why the WAL was not read to its end; `None`: it was.
-    pub fn unread(&self) -> Option<String> {
-        (!self.is_whole)
-            .then(|| format!("the WAL after {} cannot be read: {}", self.next, self.stop))
+    pub fn incomplete_reason(&self) -> Option<String> {
+        (!self.is_complete).then(|| {
+            format!("the WAL after {} cannot be read: {}", self.next_lsn, self.stop_reason)
+        })
     }
 
     /// The tables of applications that were changed.
-    pub fn changed(&self) -> Vec<&str> {
-        self.tables.keys().map(String::as_str).filter(|name| *name != CATALOG).collect()
+    pub fn changed_tables(&self) -> Vec<&str> {
+        self.tables.keys().map(String::as_str).filter(|name| *name != CATALOG_LABEL).collect()
     }
 
     /// A summary for people; each line begins with `title`.
     pub fn summary(&self, title: &str) -> Vec<String> {
-        let mut lines = vec![match &self.times {
-            Some((time, _)) if self.count == 1 => format!("1 transaction, at {time}"),
-            Some((first, last)) => format!("{} transactions, from {first} to {last}", self.count),
-            None if self.is_whole => "no transactions".to_owned(),
+        let mut lines = vec![match &self.first_and_last_commit_time {
+            Some((time, _)) if self.commit_count == 1 => format!("1 transaction, at {time}"),
+            Some((first, last)) => {
+                format!("{} transactions, from {first} to {last}", self.commit_count)
+            }
+            None if self.is_complete => "no transactions".to_owned(),
             None => "not known".to_owned(),
         }];
         lines.extend(self.removed.iter().cloned());
@@ -312,7 +342,9 @@ impl Tally {
         lines.extend((more > 0).then(|| format!("{more} more objects were truncated or dropped")));
         let mut tables: Vec<_> = self.tables.iter().collect();
         tables.sort_by_key(|(_, counts)| std::cmp::Reverse(counts.iter().sum::<u64>()));
-        lines.extend(tables.iter().take(MAX_TABLES).map(|(table, counts)| text(table, **counts)));
+        lines.extend(
+            tables.iter().take(MAX_TABLES).map(|(table, counts)| format_counts(table, **counts)),
+        );
         let more = tables.len().saturating_sub(MAX_TABLES);
         lines.extend((more > 0).then(|| format!("{more} more tables")));
         lines.extend(self.is_partial.then(|| {
@@ -320,26 +352,26 @@ impl Tally {
              earlier changes are not counted"
                 .to_owned()
         }));
-        lines.extend(self.unread().map(|why| format!("this list is incomplete: {why}")));
+        lines.extend(self.incomplete_reason().map(|why| format!("this list is incomplete: {why}")));
         lines.into_iter().map(|line| format!("{title}: {line}")).collect()
     }
 }
 
 /// The first record of a `DROP DATABASE` in the WAL that a restored copy has kept, between two positions. It
 /// marks the row of `pg_database` in place, and may do so before its transaction has a number.
-pub(super) async fn begin_of_drop(
-    copy: &Copy,
+pub(super) async fn find_drop_database_start(
+    copy: &StagedCopy,
     xid: &str,
     (from, to): (Lsn, Lsn),
 ) -> Result<Option<Lsn>, StageError> {
-    let Copy { options, programs } = copy;
-    let Some(own) = Live::read(options, programs).await? else { return Ok(None) };
+    let StagedCopy { options, programs } = copy;
+    let Some(own) = LiveCluster::read(options, programs).await? else { return Ok(None) };
     let (dir, size) = (options.state_dir.join("dump"), own.segment_bytes);
     layout::remove_tree(&dir)?;
     durable::make_dir(&dir, programs.owner)?;
-    let (options, mut start) = (Options { archive: None, ..options.clone() }, to);
+    let (options, mut start) = (PostgresOptions { archive: None, ..options.clone() }, to);
     for number in (from.0 / size..=to.0 / size).rev() {
-        if !bring(&options, programs, &own, number, &dir).await {
+        if !stage_segment(&options, programs, &own, number, &dir).await {
             break;
         }
         start = Lsn(number * size).max(from);
@@ -349,28 +381,28 @@ pub(super) async fn begin_of_drop(
     let args = [&args[..], &[dir.as_os_str()]].concat();
     let take = |line: &str| {
         if line.contains("desc: INPLACE") && line.contains("rel 1664/0/") {
-            mark = after(line, "lsn:").and_then(|at| at.parse::<Lsn>().ok());
+            mark = field_after(line, "lsn:").and_then(|at| at.parse::<Lsn>().ok());
         }
-        if after(line, "tx:") == Some(xid) {
+        if field_after(line, "tx:") == Some(xid) {
             first = first.or(mark);
         }
     };
-    programs.run_lines("pg_waldump", &args, &[], DUMP, take).await?;
+    programs.run_lines("pg_waldump", &args, &[], WALDUMP_TIMEOUT, take).await?;
     layout::remove_tree(&dir)?;
     Ok(first.filter(|first| *first < to))
 }
 
 /// Puts a segment into `dir` under the first timeline's name, so that one run of `pg_waldump` reads across
 /// forks. Returns whether the segment exists.
-async fn bring(
-    options: &Options,
+async fn stage_segment(
+    options: &PostgresOptions,
     programs: &Programs,
-    live: &Live,
+    live: &LiveCluster,
     number: u64,
     dir: &Path,
 ) -> bool {
-    let name = live.line().file_of(number, live.segment_bytes);
-    let to = dir.join(Line::parse(1, "").file_of(number, live.segment_bytes));
+    let name = live.timeline_history().segment_file_name(number, live.segment_bytes);
+    let to = dir.join(TimelineHistory::parse(1, "").segment_file_name(number, live.segment_bytes));
     if live.files.contains(&name) {
         // `pg_waldump` takes the size of a segment from any file of the directory, and fails on one that the
         // server has only prepared.
@@ -391,16 +423,21 @@ mod tests {
     #[tokio::test]
     async fn a_segment_that_was_only_prepared_is_kept_from_pg_waldump() {
         let dir = std::env::temp_dir().join(format!("regent-prepared-{}", std::process::id()));
-        let names = [1, 2].map(|number| Line::parse(1, "").file_of(number, 16 << 20));
+        let names =
+            [1, 2].map(|number| TimelineHistory::parse(1, "").segment_file_name(number, 16 << 20));
         std::fs::create_dir_all(dir.join("pg_wal")).expect("a directory");
         for (name, byte) in names.iter().zip([1, 0]) {
             std::fs::write(dir.join("pg_wal").join(name), [byte; 64]).expect("a segment");
         }
-        let live =
-            Live { timeline: 1, segment_bytes: 16 << 20, files: names.into(), ..Live::default() };
-        let (options, environment) = (Options::new(dir.clone(), 5432), Default::default());
+        let live = LiveCluster {
+            timeline: 1,
+            segment_bytes: 16 << 20,
+            files: names.into(),
+            ..LiveCluster::default()
+        };
+        let (options, environment) = (PostgresOptions::new(dir.clone(), 5432), Default::default());
         let programs = Programs { bin: dir.clone(), version: 15, owner: None, environment };
-        let brings = async |number| bring(&options, &programs, &live, number, &dir).await;
+        let brings = async |number| stage_segment(&options, &programs, &live, number, &dir).await;
         let found = [brings(1).await, brings(2).await];
         std::fs::remove_dir_all(&dir).expect("it is this test's");
         assert_eq!(found, [true, false]);
@@ -409,18 +446,20 @@ mod tests {
     #[tokio::test]
     async fn the_loss_becomes_unknown_when_the_data_can_no_longer_be_read() {
         let dir = std::env::temp_dir().join(format!("regent-absent-{}", std::process::id()));
-        let (options, environment) = (Options::new(dir.clone(), 5432), Default::default());
+        let (options, environment) = (PostgresOptions::new(dir.clone(), 5432), Default::default());
         let programs = Programs { bin: dir, version: 15, owner: None, environment };
-        let mut tally = Tally { is_whole: true, ..Tally::default() };
+        let mut tally = CommitTally { is_complete: true, ..CommitTally::default() };
         tally.read(&options, &programs).await.expect("a restore needs no old data");
         assert_eq!(tally.summary("lost")[0], "lost: not known");
     }
 
     #[test]
     fn only_committed_changes_count_in_the_words_of_old_and_new_versions() {
-        let names = [((5, 100), "shop.public.t".to_owned()), ((5, 200), String::new())].into();
+        let table_names =
+            [((5, 100), "shop.public.t".to_owned()), ((5, 200), String::new())].into();
         let databases = [(5, "shop".to_owned())].into();
-        let mut tally = Tally { names, databases, is_whole: true, ..Tally::default() };
+        let mut tally =
+            CommitTally { table_names, databases, is_complete: true, ..CommitTally::default() };
         let records = [
             ("Standby", 0, "RUNNING_XACTS nextXid 6 latestCompletedXid 5 oldestRunningXid 6"),
             ("Heap", 7, "DELETE off 1 flags 0x00 KEYS_UPDATED , blkref #0: rel 1663/5/100 blk 0"),
@@ -440,7 +479,7 @@ mod tests {
             ),
         ];
         for (at, (manager, xid, what)) in records.into_iter().enumerate() {
-            tally.take(&format!(
+            tally.process_record(&format!(
                 "rmgr: {manager}  len (rec/tot): 54/ 54, tx:  {xid}, lsn: 0/0100{at:X}0, prev 0/1, \
                   desc: {what}"
             ));

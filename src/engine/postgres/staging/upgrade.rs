@@ -9,28 +9,28 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 
 use super::error::refused;
-use super::place::Copy;
-use super::sandbox::{self, Kernel, Reach, Sandbox};
-use super::server::{Home, Psql, Server};
+use super::sandbox::{self, KernelSupport, NetworkAccess, Sandbox};
+use super::server::{Psql, RuntimeDir, StagedServer};
+use super::staged_copy::StagedCopy;
 use super::{bundle, dirs};
 use crate::capability::StageError;
 use crate::postgres::basebackup::{layout, paths};
 use crate::postgres::config::host_files;
 use crate::postgres::connection::link;
-use crate::postgres::options::Options;
+use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::{durable, marker, pg_control, start};
 use crate::postgres::programs::Programs;
 
 /// A million tables take hours; beyond this it hangs.
-const LONG: Duration = Duration::from_secs(24 * 3600);
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// So many lines of the reports of a failed `pg_upgrade` reach the operator.
 const MAX_LINES: usize = 12;
-const LOCALE: &str =
+const LOCALE_OPTIONS_SQL: &str =
     "SELECT '--encoding=' || pg_encoding_to_char(encoding) || E'\\n--lc-collate=' || datcollate
   || E'\\n--lc-ctype=' || datctype FROM pg_database WHERE datname = 'template0'";
 
 /// Makes those of Regent's tables anew that have the number of a system object, with the site's grants.
-pub(super) const RENUMBER: &str = "DO $$ DECLARE t record; g record; BEGIN
+pub(super) const REASSIGN_TABLE_OIDS_SQL: &str = "DO $$ DECLARE t record; g record; BEGIN
   FOR t IN SELECT relname, relacl FROM pg_class
       WHERE relnamespace = 'regent'::regnamespace AND relkind = 'r' AND oid < 16384 LOOP
     EXECUTE format('CREATE TABLE regent.%2$I (LIKE regent.%1$I INCLUDING ALL); DROP TABLE regent.%1$I;
@@ -42,21 +42,21 @@ pub(super) const RENUMBER: &str = "DO $$ DECLARE t record; g record; BEGIN
   END LOOP;
 END $$";
 
-impl Copy {
+impl StagedCopy {
     /// Stops the server of this copy, and upgrades the copy to the version of `new`. `packs`: the
     /// standbys have prepared copies, and need a [`bundle`].
     pub(super) async fn upgrade(
         self,
-        server: Server,
+        server: StagedServer,
         new: &Programs,
         packs: bool,
     ) -> Result<Self, StageError> {
         let (dir, user) = (&self.options.data_dir, server.psql.user.clone());
-        let locale = server.psql.run("postgres", LOCALE).await?;
+        let locale = server.psql.run("postgres", LOCALE_OPTIONS_SQL).await?;
         server.stop().await?;
-        let old = paths::beside(dir, ".old");
+        let old = paths::sibling_path(dir, ".old");
         dirs::rename(dir, &old)?;
-        let stop = bundle::Stop::of(&pg_control::read(&old, &self.programs).await?);
+        let stop = bundle::FinalCheckpoint::of(&pg_control::read(&old, &self.programs).await?);
         let fields = pg_control::fields(&old, &self.programs).await?;
         let number = |key: &str| fields.get(key).and_then(|it| it.parse::<u64>().ok()).unwrap_or(0);
         let mut args: Vec<OsString> =
@@ -71,32 +71,33 @@ impl Copy {
         } else if new.version >= 18 {
             args.push("--no-data-checksums".into());
         }
-        if let Some(wal) = layout::first_wal_dir(&self.options, new.owner)? {
+        if let Some(wal) = layout::create_initial_wal_dir(&self.options, new.owner)? {
             args.extend(["--waldir".into(), wal.into()]);
         }
-        init(&self.options, new, &args).await?;
-        start::lay_closed(&self.options, new)?;
-        run(&self.programs, new, (&old, dir), &user).await?;
+        init_new_cluster(&self.options, new, &args).await?;
+        start::write_lockout_config(&self.options, new)?;
+        run_pg_upgrade(&self.programs, new, (&old, dir), &user).await?;
         if packs {
             let (old, dir, owner) = (old.clone(), dir.clone(), new.owner);
-            crate::postgres::task::beside(move || bundle::pack(stop, (&old, &dir), owner)).await?;
+            crate::postgres::task::run_blocking(move || bundle::pack(stop, (&old, &dir), owner))
+                .await?;
         }
         dirs::remove(&old)?;
-        layout::tidy(&self.options, new.owner)?;
-        start::after(&self.options)?;
+        layout::remove_unlinked_dirs(&self.options, new.owner)?;
+        start::remove_start_options(&self.options)?;
         marker::new_generation(dir, new.owner)?;
         Ok(Self { programs: new.clone(), ..self })
     }
 }
 
 /// Makes an empty cluster with this host's settings. `args` are those of `initdb`.
-pub(super) async fn init(
-    options: &Options,
+pub(super) async fn init_new_cluster(
+    options: &PostgresOptions,
     new: &Programs,
     args: &[OsString],
 ) -> Result<(), StageError> {
     let args: Vec<_> = args.iter().map(OsString::as_os_str).collect();
-    let ended = new.run("initdb", &args, &[], "", LONG).await?;
+    let ended = new.run("initdb", &args, &[], "", UPGRADE_TIMEOUT).await?;
     if !ended.ok {
         return Err(ended.failure("initdb").into());
     }
@@ -109,13 +110,13 @@ pub(super) async fn init(
     })
 }
 
-async fn run(
+async fn run_pg_upgrade(
     old: &Programs,
     new: &Programs,
     (from, to): (&Path, &Path),
     user: &str,
 ) -> Result<(), StageError> {
-    let home = Home::new(new, "")?;
+    let home = RuntimeDir::new(new, "")?;
     // Some extensions need their library at the start. Without workers the library runs no job.
     let settings = |dir, programs: &Programs| {
         let mut all = home.settings(dir, programs.version);
@@ -139,8 +140,14 @@ async fn run(
         ("-j", jobs.as_ref()),
         ("--socketdir", home.0.as_ref()),
     ];
-    let writable = [sandbox::lock(from)?, sandbox::lock(to)?, vec![home.0.clone()]].concat();
-    let sandbox = Sandbox { kernel: Kernel::here(), writable, reach: Reach::Nothing };
+    let writable =
+        [sandbox::confine_directory(from)?, sandbox::confine_directory(to)?, vec![home.0.clone()]]
+            .concat();
+    let sandbox = Sandbox {
+        kernel: KernelSupport::detect(),
+        writable,
+        network_access: NetworkAccess::Nothing,
+    };
     let mut command = sandbox.command(new, "pg_upgrade");
     command
         .arg("--link")
@@ -148,26 +155,26 @@ async fn run(
     // It writes its reports into the working directory.
     command.current_dir(&home.0).env("TZ", "UTC").process_group(0);
     // The defaults of roles and databases apply to its sessions, in both versions.
-    command.env("PGOPTIONS", link::settings(old.version));
+    command.env("PGOPTIONS", link::session_options(old.version));
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let failed =
         |source| crate::DiskError::Io { what: "run", path: new.path("pg_upgrade"), source };
     let (child, _parent) = sandbox.spawn(command).await.map_err(failed)?;
     let turn = Arc::new(Mutex::new(())).lock_owned().await;
-    let ended = new.finish_alone(turn, "pg_upgrade", child, LONG).await?;
+    let ended = new.wait_exclusive(turn, "pg_upgrade", child, UPGRADE_TIMEOUT).await?;
     if ended.ok {
         return Ok(());
     }
     let mut places = vec![home.0.clone()];
     let runs = to.join("pg_upgrade_output.d");
-    for run in durable::names(&runs)? {
+    for run in durable::list_dir(&runs)? {
         places.extend([runs.join(&run), runs.join(run).join("log")]);
     }
     let (mut why, mut objects) = (Vec::new(), Vec::new());
     for place in places {
-        for name in durable::names(&place).unwrap_or_default() {
+        for name in durable::list_dir(&place).unwrap_or_default() {
             let text = durable::read(&place.join(&name)).ok().flatten().unwrap_or_default();
-            objects.extend(unrestored(&text));
+            objects.extend(describe_restore_failure(&text));
             let tells = |line: &&str| {
                 name.ends_with(".txt") || line.contains("ERROR:") || line.contains("FATAL:")
             };
@@ -178,14 +185,14 @@ async fn run(
         why = objects;
     }
     why.truncate(MAX_LINES);
-    let first =
-        refusal(&ended.out).or((!why.is_empty()).then(|| "pg_upgrade has failed".to_owned()));
+    let first = describe_failed_check(&ended.stdout)
+        .or((!why.is_empty()).then(|| "pg_upgrade has failed".to_owned()));
     why.insert(0, first.unwrap_or_else(|| ended.failure("pg_upgrade").to_string()));
     Err(StageError::Refused(why))
 }
 
 /// The object at which a log of `pg_restore` ends, with its database and the error.
-fn unrestored(log: &str) -> Option<String> {
+fn describe_restore_failure(log: &str) -> Option<String> {
     let (before, error) = log.split_once("pg_restore: error: ")?;
     let last = |words: &str| {
         before.lines().rev().find_map(|line| line.strip_prefix("pg_restore: ")?.strip_prefix(words))
@@ -201,7 +208,7 @@ fn unrestored(log: &str) -> Option<String> {
 
 /// The check that `pg_upgrade` has failed, with its advice. Its last sentence names a file that is removed
 /// with the copy.
-fn refusal(out: &str) -> Option<String> {
+fn describe_failed_check(out: &str) -> Option<String> {
     let mut lines = out.lines().skip_while(|line| !line.ends_with("fatal"));
     let check = lines.next()?.trim_end_matches("fatal").trim();
     let words: Vec<_> = lines.flat_map(str::split_whitespace).collect();
@@ -234,7 +241,7 @@ pub(super) async fn analyze(psql: &Psql, is_quick: bool) -> Result<Vec<String>, 
          END $$;
          SELECT current_setting('regent.failed')"
     );
-    let failed = psql.in_each(&sql).await?.into_iter();
+    let failed = psql.run_in_each_database(&sql).await?.into_iter();
     Ok(failed.map(|(database, it)| format!("in database {database}, {it}")).collect())
 }
 
@@ -254,35 +261,36 @@ pub(super) async fn changed_collations(psql: &Psql) -> Result<Vec<String>, Stage
              after the upgrade, REINDEX the indexes that use it"
         )
     };
-    Ok(psql.in_each(&sql).await?.into_iter().take(MAX_LINES).map(note).collect())
+    Ok(psql.run_in_each_database(&sql).await?.into_iter().take(MAX_LINES).map(note).collect())
 }
 
 /// The extensions of all databases.
 pub(super) async fn extensions(psql: &Psql) -> Result<Vec<String>, StageError> {
-    let all = psql.in_each("SELECT extname FROM pg_extension").await?;
+    let all = psql.run_in_each_database("SELECT extname FROM pg_extension").await?;
     let names: std::collections::BTreeSet<_> = all.into_iter().map(|(_, name)| name).collect();
     Ok(names.into_iter().collect())
 }
 
 /// A directory of these programs, by its option of `pg_config` and a file that it has. Some packages come
 /// without `pg_config`, so `near` has the usual places.
-pub(super) async fn directory(
+pub(super) async fn find_install_dir(
     programs: &Programs,
     (option, file): (&str, &str),
     near: &[&str],
 ) -> Option<PathBuf> {
-    let asked = programs.run("pg_config", &[option.as_ref()], &[], "", LONG).await;
-    let told = asked.ok().map(|ended| PathBuf::from(ended.out.trim()));
-    let mut dirs = told.into_iter().chain(near.iter().map(|it| programs.bin.join(it)));
+    let asked = programs.run("pg_config", &[option.as_ref()], &[], "", UPGRADE_TIMEOUT).await;
+    let reported = asked.ok().map(|ended| PathBuf::from(ended.stdout.trim()));
+    let mut dirs = reported.into_iter().chain(near.iter().map(|it| programs.bin.join(it)));
     dirs.find(|dir| dir.join(file).exists())
 }
 
 /// One sentence for each extension that these programs lack.
-pub(super) async fn lacking(programs: &Programs, extensions: &[String]) -> Vec<String> {
+pub(super) async fn missing_extensions(programs: &Programs, extensions: &[String]) -> Vec<String> {
     let version = programs.version;
     let near =
         [&format!("../../../../share/postgresql/{version}"), "../share", "../share/postgresql"];
-    let Some(dir) = directory(programs, ("--sharedir", "extension/plpgsql.control"), &near).await
+    let Some(dir) =
+        find_install_dir(programs, ("--sharedir", "extension/plpgsql.control"), &near).await
     else {
         return vec![format!(
             "the extensions of PostgreSQL {version} cannot be found: install pg_config"
@@ -311,8 +319,8 @@ mod tests {
           Failure, exiting\n";
         let wanted =
             "a pg_upgrade check failed: Checking types. Some columns have old types. Drop them.";
-        assert_eq!(refusal(out).as_deref(), Some(wanted));
-        assert_eq!(refusal("Checking versions   ok\n"), None);
+        assert_eq!(describe_failed_check(out).as_deref(), Some(wanted));
+        assert_eq!(describe_failed_check("Checking versions   ok\n"), None);
     }
 
     #[test]
@@ -323,7 +331,7 @@ mod tests {
           pg_restore: error: could not execute query: ERROR:  column x does not exist\nLINE 1: x\n";
         let wanted = "in database \"app\", the new PostgreSQL version rejects VIEW \"public.v\": \
           column x does not exist; change it, or drop it";
-        assert_eq!(unrestored(log).as_deref(), Some(wanted));
-        assert_eq!(unrestored("pg_restore: creating TABLE \"public.t\"\n"), None);
+        assert_eq!(describe_restore_failure(log).as_deref(), Some(wanted));
+        assert_eq!(describe_restore_failure("pg_restore: creating TABLE \"public.t\"\n"), None);
     }
 }

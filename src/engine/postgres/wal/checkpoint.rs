@@ -8,30 +8,34 @@
 use tokio_postgres::error::SqlState;
 
 use crate::error::SqlError;
-use crate::postgres::connection::link::Link;
-use crate::postgres::names::{AGENT, REWIND};
+use crate::postgres::connection::link::SqlSession;
+use crate::postgres::names::{AGENT_ROLE, REWIND_ROLE};
 
 /// The first version with a role for it, `pg_checkpoint`.
-const SINCE: u32 = 15;
+const FIRST_VERSION_WITH_CHECKPOINT_ROLE: u32 = 15;
 
 /// SQL that allows Regent's roles to write checkpoints at a server of this version, one statement a
 /// line. A superuser runs it once the schema `regent` exists.
-pub(crate) fn right(version: u32) -> String {
-    if version >= SINCE {
-        return format!("GRANT pg_checkpoint TO {AGENT}, {REWIND};\n");
+pub(crate) fn grant_privilege_sql(version: u32) -> String {
+    if version >= FIRST_VERSION_WITH_CHECKPOINT_ROLE {
+        return format!("GRANT pg_checkpoint TO {AGENT_ROLE}, {REWIND_ROLE};\n");
     }
     format!(
         "CREATE OR REPLACE FUNCTION regent.checkpoint() RETURNS void LANGUAGE sql \
          SECURITY DEFINER SET search_path = pg_catalog AS 'CHECKPOINT';\n\
          REVOKE ALL ON FUNCTION regent.checkpoint() FROM PUBLIC;\n\
-         GRANT USAGE ON SCHEMA regent TO {REWIND};\n\
-         GRANT EXECUTE ON FUNCTION regent.checkpoint() TO {AGENT}, {REWIND};\n"
+         GRANT USAGE ON SCHEMA regent TO {REWIND_ROLE};\n\
+         GRANT EXECUTE ON FUNCTION regent.checkpoint() TO {AGENT_ROLE}, {REWIND_ROLE};\n"
     )
 }
 
 /// Writes a checkpoint, if this role may.
-pub(crate) async fn write(link: &Link, version: u32) -> Result<(), SqlError> {
-    let sql = if version >= SINCE { "CHECKPOINT" } else { "SELECT regent.checkpoint()" };
+pub(crate) async fn write(link: &SqlSession, version: u32) -> Result<(), SqlError> {
+    let sql = if version >= FIRST_VERSION_WITH_CHECKPOINT_ROLE {
+        "CHECKPOINT"
+    } else {
+        "SELECT regent.checkpoint()"
+    };
     let refused = |code: &SqlState| {
         [
             SqlState::INSUFFICIENT_PRIVILEGE,

@@ -7,24 +7,27 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, fchown};
 
-use regent_names::Threads;
+use regent_names::BlockingPool;
 use rustix::fs::{fstatvfs, statvfs};
 use tokio::sync::oneshot;
 
 use crate::error::DiskError;
-use crate::postgres::options::Options;
-use crate::postgres::pgdata::durable::Owner;
+use crate::postgres::options::PostgresOptions;
+use crate::postgres::pgdata::durable::FileOwner;
 
 /// In `pg_wal`, which may lie on a disk of its own. PostgreSQL and its programs pass over names there that
 /// are no segments.
-pub(crate) const FILE: &str = "regent.disk";
+pub(crate) const PROBE_FILE: &str = "regent.disk";
 
-static THREADS: Threads = Threads::new("disk");
+static THREADS: BlockingPool = BlockingPool::new("disk");
 
 /// Writes and syncs the file, and returns the room that is left. This runs in a thread of its own,
 /// which may hang as long as the disk does. The end of this process does not wait for that thread.
-pub(crate) async fn touch(options: &Options, owner: Owner) -> Result<u64, DiskError> {
-    let (data, path) = (options.data_dir.clone(), options.data_dir.join("pg_wal").join(FILE));
+pub(crate) async fn probe_disk(
+    options: &PostgresOptions,
+    owner: FileOwner,
+) -> Result<u64, DiskError> {
+    let (data, path) = (options.data_dir.clone(), options.data_dir.join("pg_wal").join(PROBE_FILE));
     let failed = |path| move |source| DiskError::Io { what: "write", path, source };
     let (tx, rx) = oneshot::channel();
     let work = {
@@ -50,7 +53,7 @@ fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-fn write(path: &std::path::Path, owner: Owner) -> io::Result<File> {
+fn write(path: &std::path::Path, owner: FileOwner) -> io::Result<File> {
     let file =
         OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
     // A rewind of another instance reads all files here as the server's user.

@@ -21,22 +21,22 @@ use std::path::{Path, PathBuf};
 
 use regent_core::role::Lsn;
 
-use super::pg_wal::{self, PAGE};
+use super::pg_wal::{self, PAGE_BYTES};
 use super::timeline_history;
 use crate::error::DiskError;
 use crate::facts::{Cluster, ClusterState};
 use crate::postgres::pgdata::durable;
 
 /// Each size of a segment is a multiple of this.
-const BLOCK: usize = 8192;
+const BLOCK_BYTES: usize = 8192;
 /// Where the header of a page has the page's position.
-const ADDRESS_AT: u64 = 8;
+const PAGE_ADDRESS_OFFSET: u64 = 8;
 /// A promotion writes less WAL than this before it names its timeline in the control file.
 const PROMOTION_BYTES: u64 = 256;
 
 /// Where a timeline leaves its parent, if its history is here.
-fn switch(dir: &Path, timeline: u32) -> Result<Option<Lsn>, DiskError> {
-    Ok(timeline_history::line(dir, timeline)?.ancestors.last().map(|parent| parent.end))
+fn fork_lsn(dir: &Path, timeline: u32) -> Result<Option<Lsn>, DiskError> {
+    Ok(timeline_history::read_history(dir, timeline)?.ancestors.last().map(|parent| parent.end))
 }
 
 /// Whether a promotion was interrupted between steps 5 and 6.
@@ -50,117 +50,128 @@ pub(crate) fn is_promoted(dir: &Path, cluster: &Cluster) -> Result<bool, DiskErr
         return Ok(false);
     }
     let written =
-        switch(dir, timeline)?.and_then(|at| cluster.min_recovery_end.0.checked_sub(at.0));
+        fork_lsn(dir, timeline)?.and_then(|at| cluster.min_recovery_end.0.checked_sub(at.0));
     Ok(written.is_some_and(|bytes| bytes < PROMOTION_BYTES))
 }
 
 /// A timeline that the control file does not name, with at most one record of its own.
-struct Unbegun {
+struct UnusedTimeline {
     timeline: u32,
     /// Its first segment, and empty ones that were prepared for later.
-    segments: Vec<Segment>,
+    segments: Vec<SegmentFile>,
     /// The offset at which it leaves its parent, if its history is here.
-    shared: Option<u64>,
+    fork_offset: Option<u64>,
 }
 
-struct Segment {
+struct SegmentFile {
     path: PathBuf,
     /// The position of its first byte.
-    begin: u64,
+    start_lsn: u64,
 }
 
-impl Segment {
+impl SegmentFile {
     fn new(dir: &Path, name: &str, size: u64) -> Option<Self> {
         let part = |at: usize| u64::from_str_radix(name.get(at..at + 8)?, 16).ok();
         Some(Self {
             path: dir.join("pg_wal").join(name),
-            begin: (part(8)? << 32) + part(16)? * size,
+            start_lsn: (part(8)? << 32) + part(16)? * size,
         })
     }
 
     /// Its pages from `from` on, up to the first one that carries another address than its own. No
     /// server reads further. The rest need not be zeros: a promotion fills it with copies of the last page.
-    fn read(&self, from: u64) -> io::Result<Take<File>> {
+    fn read_valid_pages(&self, from: u64) -> io::Result<Take<File>> {
         let mut file = File::open(&self.path)?;
-        let (mut end, size, mut address) = (from - from % PAGE, file.metadata()?.len(), [0; 8]);
-        while end + PAGE <= size {
-            file.read_exact_at(&mut address, end + ADDRESS_AT)?;
-            if u64::from_ne_bytes(address) != self.begin + end {
+        let (mut end, size, mut address) =
+            (from - from % PAGE_BYTES, file.metadata()?.len(), [0; 8]);
+        while end + PAGE_BYTES <= size {
+            file.read_exact_at(&mut address, end + PAGE_ADDRESS_OFFSET)?;
+            if u64::from_ne_bytes(address) != self.start_lsn + end {
                 break;
             }
-            end += PAGE;
+            end += PAGE_BYTES;
         }
         file.seek(SeekFrom::Start(from))?;
         Ok(file.take(end.saturating_sub(from)))
     }
 
     /// Whether at most one record follows the offset `from`. A timeline's first record is no commit.
-    fn has_one_record(&self, from: u64, size: u64) -> io::Result<bool> {
-        let (first, mut length) = (pg_wal::record_from(Lsn(from), size), [0; 4]);
-        if self.read(first.0)?.read(&mut length)? == 0 {
+    fn has_at_most_one_record(&self, from: u64, size: u64) -> io::Result<bool> {
+        let (first, mut length) = (pg_wal::next_record_start(Lsn(from), size), [0; 4]);
+        if self.read_valid_pages(first.0)?.read(&mut length)? == 0 {
             return Ok(true);
         }
         let end = pg_wal::end_of_record(first, u32::from_ne_bytes(length).into(), size).0;
-        Ok(end - from < PROMOTION_BYTES && adds_nothing(self.read(end)?, io::empty())?)
+        Ok(end - from < PROMOTION_BYTES
+            && is_zero_padded_prefix(self.read_valid_pages(end)?, io::empty())?)
     }
 }
 
-impl Unbegun {
+impl UnusedTimeline {
     /// The bytes decide, so that no WAL is lost with a history file. `older` are the first segment's files of
     /// older timelines.
-    fn is_true(&self, older: &[PathBuf], size: u64) -> io::Result<bool> {
+    fn is_confirmed_unused(&self, older: &[PathBuf], size: u64) -> io::Result<bool> {
         let Some((first, later)) = self.segments.split_first() else { return Ok(false) };
-        if let Some(shared) = self.shared
-            && !first.has_one_record(shared, size)?
+        if let Some(shared) = self.fork_offset
+            && !first.has_at_most_one_record(shared, size)?
         {
             return Ok(false);
         }
         for segment in later {
-            if segment.read(0)?.limit() > 0 {
+            if segment.read_valid_pages(0)?.limit() > 0 {
                 return Ok(false);
             }
         }
-        let copied = || Ok::<_, io::Error>(first.read(0)?.take(self.shared.unwrap_or(size)));
+        let copied = || {
+            Ok::<_, io::Error>(first.read_valid_pages(0)?.take(self.fork_offset.unwrap_or(size)))
+        };
         // A switch at the very beginning of a segment has nothing to copy.
-        let mut is_copy = adds_nothing(copied()?, io::empty())?;
+        let mut is_copy = is_zero_padded_prefix(copied()?, io::empty())?;
         for path in older {
-            is_copy = is_copy || adds_nothing(copied()?, File::open(path)?)?;
+            is_copy = is_copy || is_zero_padded_prefix(copied()?, File::open(path)?)?;
         }
         Ok(is_copy)
     }
 }
 
 /// The newest timeline, if it is unbegun.
-fn find(dir: &Path, cluster: &Cluster) -> Result<Option<Unbegun>, DiskError> {
-    let (mut files, size) = (pg_wal::files(dir)?, cluster.segment_bytes);
+fn find_unused_timeline(
+    dir: &Path,
+    cluster: &Cluster,
+) -> Result<Option<UnusedTimeline>, DiskError> {
+    let (mut files, size) = (pg_wal::list_segments(dir)?, cluster.segment_bytes);
     files.sort();
     let timeline = files.last().map_or(0, |(timeline, _)| *timeline);
     if timeline <= cluster.known_timeline() {
         return Ok(None);
     }
-    let all = files.iter().filter_map(|(of, name)| Some((*of, Segment::new(dir, name, size)?)));
+    let all = files.iter().filter_map(|(of, name)| Some((*of, SegmentFile::new(dir, name, size)?)));
     let (own, older): (Vec<_>, Vec<_>) = all.partition(|(of, _)| *of == timeline);
-    let Some(begin) = own.first().map(|(_, first)| first.begin) else { return Ok(None) };
-    let shared = switch(dir, timeline)?.map(|at| at.0.wrapping_sub(begin));
-    if shared.is_some_and(|shared| shared >= size) {
+    let Some(begin) = own.first().map(|(_, first)| first.start_lsn) else { return Ok(None) };
+    let fork_offset = fork_lsn(dir, timeline)?.map(|at| at.0.wrapping_sub(begin));
+    if fork_offset.is_some_and(|fork_offset| fork_offset >= size) {
         return Ok(None);
     }
-    let older = older.into_iter().filter(|(_, it)| it.begin == begin).map(|(_, it)| it.path);
-    let found = Unbegun { timeline, segments: own.into_iter().map(|(_, it)| it).collect(), shared };
-    let is_true = found.is_true(&older.collect::<Vec<_>>(), size);
+    let older = older.into_iter().filter(|(_, it)| it.start_lsn == begin).map(|(_, it)| it.path);
+    let found = UnusedTimeline {
+        timeline,
+        segments: own.into_iter().map(|(_, it)| it).collect(),
+        fork_offset,
+    };
+    let is_true = found.is_confirmed_unused(&older.collect::<Vec<_>>(), size);
     let failed =
         |source| DiskError::Io { what: "compare files in", path: dir.join("pg_wal"), source };
     Ok(is_true.map_err(failed)?.then_some(found))
 }
 
 /// Whether `copy` is a beginning of `original`, followed by zeros.
-fn adds_nothing(copy: impl Read, original: impl Read) -> io::Result<bool> {
+fn is_zero_padded_prefix(copy: impl Read, original: impl Read) -> io::Result<bool> {
     let (mut copy, mut original) = (BufReader::new(copy), original.chain(io::repeat(0)));
-    let (mut here, mut there) = (Vec::with_capacity(BLOCK), [0; BLOCK]);
+    let (mut here, mut there) = (Vec::with_capacity(BLOCK_BYTES), [0; BLOCK_BYTES]);
     let mut has_parted = false;
     loop {
         here.clear();
-        if copy.by_ref().take(BLOCK as u64).read_to_end(&mut here)? == 0 {
+        if copy.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut here)? == 0 {
             return Ok(true);
         }
         original.read_exact(&mut there)?;
@@ -170,32 +181,36 @@ fn adds_nothing(copy: impl Read, original: impl Read) -> io::Result<bool> {
             false => here.iter().zip(there).take_while(|(a, b)| **a == *b).count(),
         };
         has_parted = same < here.len();
-        if here[same..] != [0; BLOCK][same..here.len()] {
+        if here[same..] != [0; BLOCK_BYTES][same..here.len()] {
             return Ok(false);
         }
     }
 }
 
 /// The newest timeline that has WAL of its own here, or that the control file names.
-pub(crate) fn newest_begun(dir: &Path, cluster: &Cluster) -> Result<u32, DiskError> {
-    let unbegun = find(dir, cluster)?.map(|it| it.timeline);
-    let timelines = pg_wal::files(dir)?.into_iter().map(|(timeline, _)| timeline);
+pub(crate) fn newest_used_timeline(dir: &Path, cluster: &Cluster) -> Result<u32, DiskError> {
+    let unbegun = find_unused_timeline(dir, cluster)?.map(|it| it.timeline);
+    let timelines = pg_wal::list_segments(dir)?.into_iter().map(|(timeline, _)| timeline);
     Ok(timelines.filter(|it| Some(*it) != unbegun).fold(cluster.known_timeline(), u32::max))
 }
 
 /// Removes an unbegun timeline. No server may run on the directory.
-pub(crate) fn remove(dir: &Path, cluster: &Cluster) -> Result<(), DiskError> {
-    let Some(Unbegun { timeline, segments, shared }) = find(dir, cluster)? else { return Ok(()) };
+pub(crate) fn remove_unused_timeline(dir: &Path, cluster: &Cluster) -> Result<(), DiskError> {
+    let Some(UnusedTimeline { timeline, segments, fork_offset }) =
+        find_unused_timeline(dir, cluster)?
+    else {
+        return Ok(());
+    };
     tracing::info!(
         timeline,
         "an interrupted promotion left a timeline without transactions; removing the timeline"
     );
     // The steps of the promotion in reverse, so that `find` knows what a crash leaves of this.
-    if let (Some(shared), Some(Segment { path, .. })) = (shared, segments.first()) {
+    if let (Some(fork_offset), Some(SegmentFile { path, .. })) = (fork_offset, segments.first()) {
         let blank = || {
             let mut file = File::options().write(true).open(path)?;
-            file.seek(SeekFrom::Start(shared))?;
-            let bytes = PROMOTION_BYTES.min(cluster.segment_bytes - shared);
+            file.seek(SeekFrom::Start(fork_offset))?;
+            let bytes = PROMOTION_BYTES.min(cluster.segment_bytes - fork_offset);
             io::copy(&mut io::repeat(0).take(bytes), &mut file)?;
             file.sync_all()
         };
@@ -212,16 +227,24 @@ mod tests {
 
     #[test]
     fn a_copy_adds_nothing_only_if_zeros_follow_what_it_shares() {
-        let original: Vec<u8> = (0..3 * BLOCK).map(|at| u8::try_from(at % 251).unwrap()).collect();
-        for shared in [0, 1, BLOCK - 1, BLOCK, BLOCK + 40, 3 * BLOCK - 2] {
+        let original: Vec<u8> =
+            (0..3 * BLOCK_BYTES).map(|at| u8::try_from(at % 251).unwrap()).collect();
+        for shared in [0, 1, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 40, 3 * BLOCK_BYTES - 2] {
             let mut copy = original[..shared].to_vec();
             copy.resize(original.len(), 0);
-            assert!(adds_nothing(&copy[..], &original[..]).unwrap(), "{shared}");
-            assert_eq!(adds_nothing(&copy[..], io::empty()).unwrap(), shared <= 1, "{shared}");
+            assert!(is_zero_padded_prefix(&copy[..], &original[..]).unwrap(), "{shared}");
+            assert_eq!(
+                is_zero_padded_prefix(&copy[..], io::empty()).unwrap(),
+                shared <= 1,
+                "{shared}"
+            );
             for own in [shared, original.len() - 1] {
                 let mut written = copy.clone();
                 written[own] = 255;
-                assert!(!adds_nothing(&written[..], &original[..]).unwrap(), "{shared} {own}");
+                assert!(
+                    !is_zero_padded_prefix(&written[..], &original[..]).unwrap(),
+                    "{shared} {own}"
+                );
             }
         }
     }

@@ -10,14 +10,14 @@ use std::path::Path;
 
 use regent_core::role::Lsn;
 
-use super::pg_wal::{PAGE, end_of_record, segment_number};
+use super::pg_wal::{PAGE_BYTES, end_of_record, segment_number};
 use crate::facts::CleanStop;
 use crate::postgres::pgdata::durable;
 
 /// The server writes the control file in one sector.
 const CONTROL_BYTES: usize = 512;
 /// `DB_SHUTDOWNED`. A standby that was stopped has another state.
-const SHUT_DOWN: u32 = 1;
+const STATE_SHUT_DOWN: u32 = 1;
 
 /// The end of the orderly stop that the control file names.
 pub(crate) fn read(dir: &Path) -> Option<CleanStop> {
@@ -28,7 +28,7 @@ pub(crate) fn read(dir: &Path) -> Option<CleanStop> {
     Some(CleanStop { end, timeline })
 }
 
-fn word<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
+fn bytes_at<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..at + N)?.try_into().ok()
 }
 
@@ -39,17 +39,17 @@ fn word<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
 /// only zeros follow the checksum.
 fn last_checkpoint(control: &[u8]) -> Option<(Lsn, u32)> {
     let sum_at = control.iter().rposition(|byte| *byte != 0)? / 4 * 4;
-    let is_whole = crc32c::crc32c(&control[..sum_at]).to_ne_bytes() == word(control, sum_at)?;
-    let (at, redo) = (word::<8>(control, 32)?, word::<8>(control, 40)?);
-    let is_stopped = word(control, 16)? == SHUT_DOWN.to_ne_bytes() && at == redo;
-    let timeline = u32::from_ne_bytes(word(control, 48)?);
+    let is_whole = crc32c::crc32c(&control[..sum_at]).to_ne_bytes() == bytes_at(control, sum_at)?;
+    let (at, redo) = (bytes_at::<8>(control, 32)?, bytes_at::<8>(control, 40)?);
+    let is_stopped = bytes_at(control, 16)? == STATE_SHUT_DOWN.to_ne_bytes() && at == redo;
+    let timeline = u32::from_ne_bytes(bytes_at(control, 48)?);
     (is_whole && is_stopped).then(|| (Lsn(u64::from_ne_bytes(at)), timeline))
 }
 
 /// Each segment has its full size from the start.
 fn segment_bytes(dir: &Path, timeline: u32) -> Option<u64> {
     let (wal, prefix) = (dir.join("pg_wal"), format!("{timeline:08X}"));
-    let names = durable::names(&wal).ok()?;
+    let names = durable::list_dir(&wal).ok()?;
     let segment = names.iter().find(|name| name.len() == 24 && name.starts_with(&prefix))?;
     let bytes = std::fs::metadata(wal.join(segment)).ok()?.len();
     (bytes.is_power_of_two() && (1 << 20..=1 << 30).contains(&bytes)).then_some(bytes)
@@ -62,22 +62,22 @@ fn segment_bytes(dir: &Path, timeline: u32) -> Option<u64> {
 /// checksum (4). Then come a mark and the length of the data (1 each). The data begins with the position from
 /// which a recovery would start, which is the record itself.
 fn end_of_shutdown(dir: &Path, at: Lsn, timeline: u32, segment_bytes: u64) -> Option<Lsn> {
-    const KIND_OF_SHUTDOWN: u8 = 0;
-    const MANAGER_OF_WAL: u8 = 0;
-    const SHORT_DATA: u8 = 255;
-    const BEFORE_DATA: u32 = 26;
+    const XLOG_CHECKPOINT_SHUTDOWN: u8 = 0;
+    const RM_XLOG_ID: u8 = 0;
+    const XLR_BLOCK_ID_DATA_SHORT: u8 = 255;
+    const HEADER_BYTES: u32 = 26;
     let segment = format!("{timeline:08X}{}", segment_number(at, segment_bytes));
     let mut head = [0; 34];
-    if at.0 % PAGE + head.len() as u64 > PAGE {
+    if at.0 % PAGE_BYTES + head.len() as u64 > PAGE_BYTES {
         return None;
     }
     let file = File::open(dir.join("pg_wal").join(segment)).ok()?;
     file.read_exact_at(&mut head, at.0 % segment_bytes).ok()?;
-    let bytes = u32::from_ne_bytes(word(&head, 0)?);
-    let is_shutdown = head[16] & 0xF0 == KIND_OF_SHUTDOWN
-        && head[17] == MANAGER_OF_WAL
-        && head[24] == SHORT_DATA
-        && bytes == BEFORE_DATA + u32::from(head[25])
+    let bytes = u32::from_ne_bytes(bytes_at(&head, 0)?);
+    let is_shutdown = head[16] & 0xF0 == XLOG_CHECKPOINT_SHUTDOWN
+        && head[17] == RM_XLOG_ID
+        && head[24] == XLR_BLOCK_ID_DATA_SHORT
+        && bytes == HEADER_BYTES + u32::from(head[25])
         && head[26..34] == at.0.to_ne_bytes();
     is_shutdown.then(|| end_of_record(at, bytes.into(), segment_bytes))
 }
@@ -100,12 +100,12 @@ mod tests {
 
     #[test]
     fn only_a_whole_control_file_of_a_stopped_primary_is_believed() {
-        assert_eq!(last_checkpoint(&control(SHUT_DOWN)), Some((Lsn(0x0300_0028), 7)));
+        assert_eq!(last_checkpoint(&control(STATE_SHUT_DOWN)), Some((Lsn(0x0300_0028), 7)));
         for state in [0, 2, 3, 4, 5, 6] {
             assert_eq!(last_checkpoint(&control(state)), None, "{state}");
         }
         for at in 0..CONTROL_BYTES {
-            let mut torn = control(SHUT_DOWN);
+            let mut torn = control(STATE_SHUT_DOWN);
             torn[at] ^= 0x10;
             assert_eq!(last_checkpoint(&torn), None, "{at}");
         }

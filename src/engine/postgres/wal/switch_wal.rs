@@ -10,50 +10,50 @@ use std::time::Duration;
 use regent_core::role::Lsn;
 use tokio::time::{Instant, timeout_at};
 
-use super::timeline_history::Line;
+use super::timeline_history::TimelineHistory;
 use crate::error::{RebuildError, SqlError};
-use crate::orders::Source;
-use crate::postgres::connection::link::Link;
-use crate::postgres::options::Options;
+use crate::orders::SourceServer;
+use crate::postgres::connection::link::SqlSession;
+use crate::postgres::options::PostgresOptions;
 use crate::postgres::replication::identify_system;
-use crate::postgres::replication::protocol::Stream;
+use crate::postgres::replication::protocol::ReplicationClient;
 
 /// A base backup begins with a checkpoint, which writes what is dirty at the primary.
-const LIMIT: Duration = Duration::from_secs(120);
+const BACKUP_START_TIMEOUT: Duration = Duration::from_secs(120);
 /// A login and three small questions.
-const QUESTIONS: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Lets `primary` begin a new segment, unless it has left the segment of its fork or passed `own_end`. No
 /// former standby has more WAL than this instance had. `own_end` is `None` if that end is not known.
-pub(crate) async fn leave(
-    options: &Options,
-    primary: &Source,
+pub(crate) async fn leave_fork_segment(
+    options: &PostgresOptions,
+    primary: &SourceServer,
     own_end: Option<Lsn>,
 ) -> Result<(), RebuildError> {
     let ask = async {
-        let mut stream = Stream::open(options, primary).await?;
-        Ok((is_at_fork(&mut stream, own_end).await?, stream))
+        let mut stream = ReplicationClient::open(options, primary).await?;
+        Ok((is_in_fork_segment(&mut stream, own_end).await?, stream))
     };
-    let (is_at_fork, mut stream) = within(QUESTIONS, ask).await?;
+    let (is_at_fork, mut stream) = with_timeout(QUERY_TIMEOUT, ask).await?;
     if !is_at_fork {
-        stream.leave().await;
+        stream.close().await;
         return Ok(());
     }
-    match switch(options, primary).await {
-        Ok(()) => stream.leave().await,
+    match call_pg_switch_wal(options, primary).await {
+        Ok(()) => stream.close().await,
         Err(error) => {
             tracing::info!(
                 %error,
                 "pg_switch_wal failed; forcing a WAL switch by starting and canceling a base \
                  backup of the primary"
             );
-            within(LIMIT, begin_backup(&mut stream)).await?;
+            with_timeout(BACKUP_START_TIMEOUT, begin_backup(&mut stream)).await?;
         }
     }
     Ok(())
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     limit: Duration,
     work: impl Future<Output = io::Result<T>>,
 ) -> Result<T, RebuildError> {
@@ -61,7 +61,10 @@ async fn within<T>(
     done.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(RebuildError::NoNewSegment)
 }
 
-async fn is_at_fork(stream: &mut Stream, own_end: Option<Lsn>) -> io::Result<bool> {
+async fn is_in_fork_segment(
+    stream: &mut ReplicationClient,
+    own_end: Option<Lsn>,
+) -> io::Result<bool> {
     if !identify_system::is_primary(stream).await? {
         return Err(io::Error::other("the server is not a primary yet"));
     }
@@ -69,37 +72,42 @@ async fn is_at_fork(stream: &mut Stream, own_end: Option<Lsn>) -> io::Result<boo
     if own_end.is_some_and(|end| theirs.end >= end) {
         return Ok(false);
     }
-    let line =
-        Line::parse(theirs.timeline, &identify_system::history(stream, theirs.timeline).await?);
+    let line = TimelineHistory::parse(
+        theirs.timeline,
+        &identify_system::history(stream, theirs.timeline).await?,
+    );
     let Some(parent) = line.ancestors.last() else { return Ok(false) };
-    let size = show(stream, "wal_segment_size").await?;
-    let bytes =
-        bytes(&size).ok_or_else(|| io::Error::other(format!("{size:?} is not a valid size")))?;
+    let size = show_setting(stream, "wal_segment_size").await?;
+    let bytes = parse_segment_size(&size)
+        .ok_or_else(|| io::Error::other(format!("{size:?} is not a valid size")))?;
     Ok(parent.end.0 / bytes == theirs.end.0 / bytes)
 }
 
-async fn show(stream: &mut Stream, setting: &str) -> io::Result<String> {
+async fn show_setting(stream: &mut ReplicationClient, setting: &str) -> io::Result<String> {
     Ok(stream.row(&format!("SHOW {setting}")).await?.into_iter().next().unwrap_or_default())
 }
 
 /// A segment has 1 MB to 1 GB.
-fn bytes(size: &str) -> Option<u64> {
+fn parse_segment_size(size: &str) -> Option<u64> {
     match size {
         "1GB" => Some(1 << 30),
         _ => size.strip_suffix("MB")?.parse().ok().filter(|mib| *mib > 0).map(|mib: u64| mib << 20),
     }
 }
 
-async fn switch(options: &Options, primary: &Source) -> Result<(), SqlError> {
-    let by = Instant::now() + QUESTIONS;
-    let link = Link::reach(options, primary, QUESTIONS, by).await?;
+async fn call_pg_switch_wal(
+    options: &PostgresOptions,
+    primary: &SourceServer,
+) -> Result<(), SqlError> {
+    let by = Instant::now() + QUERY_TIMEOUT;
+    let link = SqlSession::connect_remote(options, primary, QUERY_TIMEOUT, by).await?;
     link.row("switch to a new WAL segment", "SELECT pg_switch_wal()::text", by).await.map(drop)
 }
 
 /// A base backup begins with a new segment, and needs neither a grant nor a free connection. It is the second
 /// choice because the primary logs an error when the session ends.
-async fn begin_backup(stream: &mut Stream) -> io::Result<()> {
-    let version = show(stream, "server_version_num").await?;
+async fn begin_backup(stream: &mut ReplicationClient) -> io::Result<()> {
+    let version = show_setting(stream, "server_version_num").await?;
     let command = match version.parse().is_ok_and(|version: u32| version < 150_000) {
         true => "BASE_BACKUP LABEL 'regent' FAST",
         false => "BASE_BACKUP (LABEL 'regent', CHECKPOINT 'fast')",
@@ -109,11 +117,11 @@ async fn begin_backup(stream: &mut Stream) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::bytes;
+    use super::parse_segment_size;
 
     #[test]
     fn each_size_of_a_segment_is_read() {
-        let read = ["1MB", "16MB", "512MB", "1GB", "0MB", "16"].map(bytes);
+        let read = ["1MB", "16MB", "512MB", "1GB", "0MB", "16"].map(parse_segment_size);
         assert_eq!(
             read,
             [Some(1 << 20), Some(16 << 20), Some(512 << 20), Some(1 << 30), None, None]

@@ -21,18 +21,18 @@ use regent_core::role::Lsn;
 
 use crate::error::DiskError;
 use crate::facts::{HistoryEntry, HistoryFile};
-use crate::postgres::pgdata::durable::{self, Owner};
+use crate::postgres::pgdata::durable::{self, FileOwner};
 
 /// A timeline with its ancestors, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Line {
+pub(crate) struct TimelineHistory {
     pub timeline: u32,
     pub ancestors: Vec<HistoryEntry>,
 }
 
 /// The entries of a history file as they are written, each with the rest of its line. Lines that are no entry
 /// are skipped, as the server does.
-fn written(text: &str) -> impl Iterator<Item = (HistoryEntry, &str)> {
+fn raw_entries(text: &str) -> impl Iterator<Item = (HistoryEntry, &str)> {
     text.lines().filter_map(|line| {
         let (timeline, rest) = line.trim_start().split_once(char::is_whitespace)?;
         let end = rest.split_whitespace().next()?.parse().ok()?;
@@ -41,9 +41,9 @@ fn written(text: &str) -> impl Iterator<Item = (HistoryEntry, &str)> {
 }
 
 /// The same without the timelines that the replay has never reached.
-fn meant(text: &str) -> Vec<(HistoryEntry, &str)> {
+fn normalized_entries(text: &str) -> Vec<(HistoryEntry, &str)> {
     let mut all: Vec<(HistoryEntry, &str)> = Vec::new();
-    for (mut entry, rest) in written(text) {
+    for (mut entry, rest) in raw_entries(text) {
         while let Some((older, _)) = all.pop_if(|(older, _)| older.end > entry.end) {
             entry.timeline = older.timeline;
         }
@@ -53,26 +53,29 @@ fn meant(text: &str) -> Vec<(HistoryEntry, &str)> {
 }
 
 /// The text of a history file with rising positions; `None`: `text` has them.
-pub(crate) fn corrected(text: &str) -> Option<String> {
-    let entries = meant(text);
+pub(crate) fn corrected_text(text: &str) -> Option<String> {
+    let entries = normalized_entries(text);
     let lines = entries.iter().map(|(it, rest)| format!("{}\t{rest}\n", it.timeline));
-    (entries.len() < written(text).count()).then(|| lines.collect::<Vec<_>>().join("\n"))
+    (entries.len() < raw_entries(text).count()).then(|| lines.collect::<Vec<_>>().join("\n"))
 }
 
-impl Line {
+impl TimelineHistory {
     /// Reads the text of a history file. The positions of the result never fall.
     pub(crate) fn parse(timeline: u32, text: &str) -> Self {
-        Self { timeline, ancestors: meant(text).into_iter().map(|(entry, _)| entry).collect() }
+        Self {
+            timeline,
+            ancestors: normalized_entries(text).into_iter().map(|(entry, _)| entry).collect(),
+        }
     }
 
     /// A history file for this line.
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn to_file_text(&self) -> String {
         let one = |it: &HistoryEntry| format!("{}\t{}\tno reason is known\n", it.timeline, it.end);
         self.ancestors.iter().map(one).collect::<Vec<_>>().join("\n")
     }
 
     /// Its timelines, oldest first, each with its end; the last goes on to `end`.
-    fn stretches(&self, end: Lsn) -> Vec<HistoryEntry> {
+    fn entries_until(&self, end: Lsn) -> Vec<HistoryEntry> {
         let last = HistoryEntry { timeline: self.timeline, end };
         self.ancestors.iter().copied().chain([last]).collect()
     }
@@ -80,8 +83,8 @@ impl Line {
     /// The last position that both have, given where the WAL of this one ends; none when they
     /// share no timeline. Equal numbers are not enough: two instances that left a timeline at two
     /// places, and did not know of each other, both gave the next number to what came after.
-    pub(crate) fn parts_from(&self, end: Lsn, other: &Self) -> Option<Lsn> {
-        let (mine, theirs) = (self.stretches(end), other.stretches(Lsn(u64::MAX)));
+    pub(crate) fn last_common_lsn(&self, end: Lsn, other: &Self) -> Option<Lsn> {
+        let (mine, theirs) = (self.entries_until(end), other.entries_until(Lsn(u64::MAX)));
         // One whose history file is gone begins in the middle of the other.
         let begin = |line: &[HistoryEntry], at: u32| line.iter().position(|s| s.timeline == at);
         let (mine, theirs) =
@@ -104,10 +107,10 @@ impl Line {
     }
 
     /// The pieces of this line from `from` to `to`: timeline, begin, end.
-    pub(crate) fn pieces(&self, from: Lsn, to: Lsn) -> Vec<(u32, Lsn, Lsn)> {
+    pub(crate) fn ranges_by_timeline(&self, from: Lsn, to: Lsn) -> Vec<(u32, Lsn, Lsn)> {
         let mut begin = Lsn(0);
         let mut pieces = Vec::new();
-        for entry in self.stretches(to) {
+        for entry in self.entries_until(to) {
             let (a, b) = (begin.max(from), entry.end.min(to));
             if a < b {
                 pieces.push((entry.timeline, a, b));
@@ -130,7 +133,7 @@ pub(crate) fn file_name(timeline: u32) -> String {
 pub(crate) fn read_all(data_dir: &Path) -> Result<Vec<HistoryFile>, DiskError> {
     let dir = wal_dir(data_dir);
     let mut files = Vec::new();
-    for name in durable::names(&dir)? {
+    for name in durable::list_dir(&dir)? {
         let Some(timeline) = name.strip_suffix(".history") else { continue };
         let Ok(timeline) = u32::from_str_radix(timeline, 16) else { continue };
         if let Some(text) = durable::read(&dir.join(&name))? {
@@ -141,28 +144,32 @@ pub(crate) fn read_all(data_dir: &Path) -> Result<Vec<HistoryFile>, DiskError> {
 }
 
 /// The line of one timeline, from its history file; without one it has no ancestors.
-pub(crate) fn line(data_dir: &Path, timeline: u32) -> Result<Line, DiskError> {
+pub(crate) fn read_history(data_dir: &Path, timeline: u32) -> Result<TimelineHistory, DiskError> {
     let text = durable::read(&wal_dir(data_dir).join(file_name(timeline)))?.unwrap_or_default();
-    Ok(Line::parse(timeline, &text))
+    Ok(TimelineHistory::parse(timeline, &text))
 }
 
 /// After a recovery has begun `timeline`: makes its history name the timeline where the replay stopped.
 /// No archiver and no standby may have read the file yet.
-pub(crate) fn correct(data_dir: &Path, timeline: u32, owner: Owner) -> Result<Line, DiskError> {
+pub(crate) fn correct_history_file(
+    data_dir: &Path,
+    timeline: u32,
+    owner: FileOwner,
+) -> Result<TimelineHistory, DiskError> {
     let path = wal_dir(data_dir).join(file_name(timeline));
     let text = durable::read(&path)?.unwrap_or_default();
-    corrected(&text).map_or(Ok(()), |text| durable::write(&path, &text, owner))?;
-    Ok(Line::parse(timeline, &text))
+    corrected_text(&text).map_or(Ok(()), |text| durable::write(&path, &text, owner))?;
+    Ok(TimelineHistory::parse(timeline, &text))
 }
 
 /// First line of a history file that only keeps a number from being taken. A server that reads one
 /// finds a timeline that nothing descends from.
-const TAKEN: &str = "# regent: this number may be taken by another instance\n";
+const PLACEHOLDER_TEXT: &str = "# regent: this number may be taken by another instance\n";
 
 /// Most numbers that a promotion passes over: one file each.
-const MAX_PASSED_OVER: u32 = 10_000;
+const MAX_SKIPPED_TIMELINES: u32 = 10_000;
 /// Most numbers below its own timeline for which a server gets files. Each one costs a sync.
-const MAX_LAID: u32 = 1_000;
+const MAX_BACKFILLED_TIMELINES: u32 = 1_000;
 
 /// Keeps a promotion from taking a number below `least`: the server takes the first after its own
 /// whose history file is not there.
@@ -174,28 +181,33 @@ pub(crate) fn reserve(
     data_dir: &Path,
     own: u32,
     least: u32,
-    owner: Owner,
+    owner: FileOwner,
 ) -> Result<(), DiskError> {
-    if least.saturating_sub(own) > MAX_PASSED_OVER {
+    if least.saturating_sub(own) > MAX_SKIPPED_TIMELINES {
         return Err(DiskError::TimelineFar { own, least });
     }
     let taken = read_all(data_dir)?;
-    if let Some(made) = taken.iter().find(|file| file.timeline >= least && file.text != TAKEN) {
+    if let Some(made) =
+        taken.iter().find(|file| file.timeline >= least && file.text != PLACEHOLDER_TEXT)
+    {
         return Err(DiskError::TimelineMade(made.timeline));
     }
     // A server that has found no record of `own` is still on its parent.
-    let parent = line(data_dir, own)?.ancestors.last().map_or(own, |parent| parent.timeline);
-    for timeline in parent.max(own.saturating_sub(MAX_LAID)).saturating_add(1)..least {
+    let parent =
+        read_history(data_dir, own)?.ancestors.last().map_or(own, |parent| parent.timeline);
+    for timeline in
+        parent.max(own.saturating_sub(MAX_BACKFILLED_TIMELINES)).saturating_add(1)..least
+    {
         if !taken.iter().any(|file| file.timeline == timeline) {
-            durable::write(&wal_dir(data_dir).join(file_name(timeline)), TAKEN, owner)?;
+            durable::write(&wal_dir(data_dir).join(file_name(timeline)), PLACEHOLDER_TEXT, owner)?;
         }
     }
     Ok(())
 }
 
 /// The newest timeline up to `most` that has a real history here; 0: there is none.
-pub(crate) fn newest_made(data_dir: &Path, most: u32) -> Result<u32, DiskError> {
-    let made = read_all(data_dir)?.into_iter().filter(|file| file.text != TAKEN);
+pub(crate) fn newest_real_timeline(data_dir: &Path, most: u32) -> Result<u32, DiskError> {
+    let made = read_all(data_dir)?.into_iter().filter(|file| file.text != PLACEHOLDER_TEXT);
     Ok(made.map(|file| file.timeline).filter(|timeline| *timeline <= most).max().unwrap_or(0))
 }
 
@@ -205,16 +217,20 @@ pub(crate) fn newest_made(data_dir: &Path, most: u32) -> Result<u32, DiskError> 
 /// PostgreSQL goes through the numbers one by one. A standby that starts stops at the first gap, and takes
 /// the file before it for its target. A standby that streams asks its upstream for each file, and gives up
 /// if one is missing. A clone has only the file of its own timeline.
-pub(crate) fn lay(data_dir: &Path, timeline: u32, owner: Owner) -> Result<(), DiskError> {
-    unreserve(data_dir, timeline)?;
+pub(crate) fn backfill_history_files(
+    data_dir: &Path,
+    timeline: u32,
+    owner: FileOwner,
+) -> Result<(), DiskError> {
+    remove_placeholders(data_dir, timeline)?;
     let there = read_all(data_dir)?;
     let own = there.iter().find(|file| file.timeline == timeline);
-    let ancestors = own.map(|own| of_ancestors(&own.text)).unwrap_or_default();
-    for number in timeline.saturating_sub(MAX_LAID).max(2)..timeline {
+    let ancestors = own.map(|own| ancestor_histories(&own.text)).unwrap_or_default();
+    for number in timeline.saturating_sub(MAX_BACKFILLED_TIMELINES).max(2)..timeline {
         let present = there.iter().find(|file| file.timeline == number);
-        if present.is_none_or(|file| file.text == TAKEN) {
-            let text = ancestors.get(&number).copied().unwrap_or(TAKEN);
-            durable::write_if_other(&wal_dir(data_dir).join(file_name(number)), text, owner)?;
+        if present.is_none_or(|file| file.text == PLACEHOLDER_TEXT) {
+            let text = ancestors.get(&number).copied().unwrap_or(PLACEHOLDER_TEXT);
+            durable::write_if_changed(&wal_dir(data_dir).join(file_name(number)), text, owner)?;
         }
     }
     Ok(())
@@ -222,9 +238,14 @@ pub(crate) fn lay(data_dir: &Path, timeline: u32, owner: Owner) -> Result<(), Di
 
 /// Removes the later histories that leave `own` before `end`. A stream has brought them. A standby that
 /// starts would take the newest one as its target, and then refuse to start, or not replay its own WAL.
-pub(crate) fn remove_forks(data_dir: &Path, own: &Line, end: Lsn) -> Result<(), DiskError> {
+pub(crate) fn remove_forks(
+    data_dir: &Path,
+    own: &TimelineHistory,
+    end: Lsn,
+) -> Result<(), DiskError> {
     for file in read_all(data_dir)?.into_iter().filter(|file| file.timeline > own.timeline) {
-        if own.parts_from(end, &Line::parse(file.timeline, &file.text)) != Some(end) {
+        if own.last_common_lsn(end, &TimelineHistory::parse(file.timeline, &file.text)) != Some(end)
+        {
             remove(data_dir, file.timeline)?;
         }
     }
@@ -238,12 +259,12 @@ pub(crate) fn remove(data_dir: &Path, timeline: u32) -> Result<(), DiskError> {
 
 /// The histories of the ancestors in a history. A promotion copies its parent's, and adds an empty line and
 /// one entry.
-fn of_ancestors(text: &str) -> BTreeMap<u32, &str> {
+fn ancestor_histories(text: &str) -> BTreeMap<u32, &str> {
     let (mut histories, mut at) = (BTreeMap::new(), 0);
     for line in text.split_inclusive('\n') {
         let before = &text[..at];
-        if let Some(entry) = Line::parse(0, line).ancestors.first()
-            && !Line::parse(0, before).ancestors.is_empty()
+        if let Some(entry) = TimelineHistory::parse(0, line).ancestors.first()
+            && !TimelineHistory::parse(0, before).ancestors.is_empty()
         {
             let parent = before.strip_suffix('\n').filter(|rest| rest.ends_with('\n'));
             histories.insert(entry.timeline, parent.unwrap_or(before));
@@ -256,9 +277,9 @@ fn of_ancestors(text: &str) -> BTreeMap<u32, &str> {
 /// Takes away what [`reserve`] laid from `timeline` on, here or where it was copied from: a server that
 /// *starts* as a standby looks for the newest timeline it knows a file of, and would find that it is no
 /// child of its own.
-pub(crate) fn unreserve(data_dir: &Path, timeline: u32) -> Result<(), DiskError> {
+pub(crate) fn remove_placeholders(data_dir: &Path, timeline: u32) -> Result<(), DiskError> {
     for file in read_all(data_dir)? {
-        if file.text == TAKEN && file.timeline >= timeline {
+        if file.text == PLACEHOLDER_TEXT && file.timeline >= timeline {
             remove(data_dir, file.timeline)?;
         }
     }
@@ -266,7 +287,7 @@ pub(crate) fn unreserve(data_dir: &Path, timeline: u32) -> Result<(), DiskError>
 }
 
 /// Copies all histories into another directory.
-pub(crate) fn copy_all(data_dir: &Path, into: &Path, owner: Owner) -> Result<(), DiskError> {
+pub(crate) fn copy_all(data_dir: &Path, into: &Path, owner: FileOwner) -> Result<(), DiskError> {
     for file in read_all(data_dir)? {
         durable::write(&into.join(file_name(file.timeline)), &file.text, owner)?;
     }
@@ -278,29 +299,29 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn line(timeline: u32, text: &str) -> Line {
-        Line::parse(timeline, text)
+    fn line(timeline: u32, text: &str) -> TimelineHistory {
+        TimelineHistory::parse(timeline, text)
     }
 
     #[test]
     fn two_lines_part_where_the_first_of_them_leaves_the_last_common_timeline() {
         let old = line(1, "");
         let new = line(2, "1\t0/500\tno recovery target specified\n");
-        assert_eq!(old.parts_from(Lsn(0x600), &new), Some(Lsn(0x500)));
-        assert_eq!(old.parts_from(Lsn(0x400), &new), Some(Lsn(0x400)));
-        assert_eq!(new.parts_from(Lsn(0x900), &new), Some(Lsn(0x900)));
+        assert_eq!(old.last_common_lsn(Lsn(0x600), &new), Some(Lsn(0x500)));
+        assert_eq!(old.last_common_lsn(Lsn(0x400), &new), Some(Lsn(0x400)));
+        assert_eq!(new.last_common_lsn(Lsn(0x900), &new), Some(Lsn(0x900)));
         let third = line(3, "1\t0/500\tx\n2\t0/800\ty\n");
-        assert_eq!(new.parts_from(Lsn(0x900), &third), Some(Lsn(0x800)));
+        assert_eq!(new.last_common_lsn(Lsn(0x900), &third), Some(Lsn(0x800)));
         let side = line(4, "1\t0/450\tx\n");
-        assert_eq!(third.parts_from(Lsn(0x900), &side), Some(Lsn(0x450)));
-        assert_eq!(line(7, "").parts_from(Lsn(1), &new), None);
+        assert_eq!(third.last_common_lsn(Lsn(0x900), &side), Some(Lsn(0x450)));
+        assert_eq!(line(7, "").last_common_lsn(Lsn(1), &new), None);
         // Timeline 2 was made twice, from two places of 1.
         let twin = line(2, "1\t0/700\tno recovery target specified\n");
-        assert_eq!(new.parts_from(Lsn(0x900), &twin), Some(Lsn(0x500)));
-        assert_eq!(twin.parts_from(Lsn(0x900), &third), Some(Lsn(0x500)));
+        assert_eq!(new.last_common_lsn(Lsn(0x900), &twin), Some(Lsn(0x500)));
+        assert_eq!(twin.last_common_lsn(Lsn(0x900), &third), Some(Lsn(0x500)));
         // The history file of one is gone.
-        assert_eq!(line(2, "").parts_from(Lsn(0x900), &third), Some(Lsn(0x800)));
-        assert_eq!(third.parts_from(Lsn(0x900), &line(2, "")), Some(Lsn(0x800)));
+        assert_eq!(line(2, "").last_common_lsn(Lsn(0x900), &third), Some(Lsn(0x800)));
+        assert_eq!(third.last_common_lsn(Lsn(0x900), &line(2, "")), Some(Lsn(0x800)));
     }
 
     #[test]
@@ -308,7 +329,7 @@ mod tests {
         let name = format!("regent-timelines-{}", std::process::id());
         let dir = std::env::temp_dir().join(name);
         std::fs::create_dir_all(wal_dir(&dir)).unwrap();
-        let owner = Owner::default();
+        let owner = FileOwner::default();
         let known = |dir: &Path| {
             let files = read_all(dir).unwrap();
             files.into_iter().map(|file| file.timeline).collect::<Vec<_>>()
@@ -317,11 +338,11 @@ mod tests {
         reserve(&dir, 1, 6, owner).unwrap();
         assert_eq!(known(&dir), [2, 3, 4, 5]);
         reserve(&dir, 4, 6, owner).unwrap();
-        unreserve(&dir, 0).unwrap();
+        remove_placeholders(&dir, 0).unwrap();
         assert_eq!(known(&dir), [3]);
         reserve(&dir, 3, 4, owner).unwrap();
         assert_eq!(known(&dir), [2, 3], "the server may still be on the parent of 3");
-        unreserve(&dir, 0).unwrap();
+        remove_placeholders(&dir, 0).unwrap();
         let far = reserve(&dir, 3, 3_000_000, owner);
         assert!(matches!(far, Err(DiskError::TimelineFar { .. })), "{far:?}");
         let again = reserve(&dir, 1, 3, owner);
@@ -335,14 +356,25 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("regent-laid-{}", std::process::id()));
         std::fs::create_dir_all(wal_dir(&dir)).unwrap();
         let (third, sixth) = ("1\t0/500\tx\n", "1\t0/500\tx\n\n3\t0/800\ty\n");
-        for (timeline, text) in [(3, TAKEN), (4, "1\t0/400\tz\n"), (6, sixth), (7, TAKEN)] {
-            durable::write(&wal_dir(&dir).join(file_name(timeline)), text, Owner::default())
+        for (timeline, text) in
+            [(3, PLACEHOLDER_TEXT), (4, "1\t0/400\tz\n"), (6, sixth), (7, PLACEHOLDER_TEXT)]
+        {
+            durable::write(&wal_dir(&dir).join(file_name(timeline)), text, FileOwner::default())
                 .unwrap();
         }
-        lay(&dir, 6, Owner::default()).unwrap();
+        backfill_history_files(&dir, 6, FileOwner::default()).unwrap();
         let files = read_all(&dir).unwrap();
         let files: Vec<_> = files.iter().map(|file| (file.timeline, file.text.as_str())).collect();
-        assert_eq!(files, [(2, TAKEN), (3, third), (4, "1\t0/400\tz\n"), (5, TAKEN), (6, sixth)]);
+        assert_eq!(
+            files,
+            [
+                (2, PLACEHOLDER_TEXT),
+                (3, third),
+                (4, "1\t0/400\tz\n"),
+                (5, PLACEHOLDER_TEXT),
+                (6, sixth)
+            ]
+        );
         std::fs::remove_dir_all(dir).unwrap();
     }
 
@@ -354,27 +386,27 @@ mod tests {
             ("1\t0/500\tx\n\n2\t0/800\ty\n\n3\t0/600\tz\n", "1\t0/500\tx\n\n2\t0/600\tz\n"),
             ("1\t0/500\tx\n\n2\t0/200\ty\n\n3\t0/300\tz\n", "1\t0/200\ty\n\n3\t0/300\tz\n"),
         ] {
-            assert_eq!(corrected(text).as_deref(), Some(wanted));
+            assert_eq!(corrected_text(text).as_deref(), Some(wanted));
             assert_eq!(line(9, text), line(9, wanted));
-            assert_eq!(line(9, &line(9, text).text()), line(9, wanted));
+            assert_eq!(line(9, &line(9, text).to_file_text()), line(9, wanted));
         }
         // A timeline without a record stays an ancestor.
-        assert_eq!(corrected("# a note\n1\t0/500\tx\n\n2\t0/500\ty\n"), None);
+        assert_eq!(corrected_text("# a note\n1\t0/500\tx\n\n2\t0/500\ty\n"), None);
         let restored = line(3, "1\t0/500\tx\n\n2\t0/200\ty\n");
         assert_eq!(
-            restored.pieces(Lsn(0x100), Lsn(0x600)),
+            restored.ranges_by_timeline(Lsn(0x100), Lsn(0x600)),
             [(1, Lsn(0x100), Lsn(0x200)), (3, Lsn(0x200), Lsn(0x600))]
         );
-        assert_eq!(line(1, "").parts_from(Lsn(0x400), &restored), Some(Lsn(0x200)));
+        assert_eq!(line(1, "").last_common_lsn(Lsn(0x400), &restored), Some(Lsn(0x200)));
     }
 
     #[test]
     fn a_range_is_cut_at_the_switches() {
         let third = line(3, "1\t0/500\tx\n\n2\t0/800\ty\n");
         assert_eq!(
-            third.pieces(Lsn(0x480), Lsn(0x900)),
+            third.ranges_by_timeline(Lsn(0x480), Lsn(0x900)),
             [(1, Lsn(0x480), Lsn(0x500)), (2, Lsn(0x500), Lsn(0x800)), (3, Lsn(0x800), Lsn(0x900))]
         );
-        assert_eq!(third.pieces(Lsn(0x850), Lsn(0x900)), [(3, Lsn(0x850), Lsn(0x900))]);
+        assert_eq!(third.ranges_by_timeline(Lsn(0x850), Lsn(0x900)), [(3, Lsn(0x850), Lsn(0x900))]);
     }
 }

@@ -18,7 +18,7 @@ pub(crate) async fn check(
     replayed: Lsn,
     received: Option<Lsn>,
 ) -> Result<(), ChangeError> {
-    match find(pg, replayed, received).await {
+    match find_unreplayed_record(pg, replayed, received).await {
         Ok(Some((timeline, record))) => {
             Err(ChangeError::NotReplayed { replayed, record, timeline })
         }
@@ -34,13 +34,14 @@ pub(crate) async fn check(
     }
 }
 
-async fn find(
+async fn find_unreplayed_record(
     pg: &Postgres,
     replayed: Lsn,
     received: Option<Lsn>,
 ) -> Result<Option<(u32, Lsn)>, DiskError> {
-    let line = pg
-        .disk(|o, _| timeline_history::line(&o.data_dir, pg_wal::newest_timeline(&o.data_dir, 1)?));
+    let line = pg.run_file_io(|o, _| {
+        timeline_history::read_history(&o.data_dir, pg_wal::newest_timeline(&o.data_dir, 1)?)
+    });
     let line = line.await?;
     // The usual failover starts no process: a server streams only after it has replayed its files.
     let is_on_newest = line.ancestors.last().is_none_or(|parent| replayed > parent.end);

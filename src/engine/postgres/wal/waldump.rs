@@ -10,66 +10,66 @@ use std::time::Duration;
 use regent_core::role::{Lsn, Position};
 
 use super::interrupted_promotion;
-use super::pg_wal::{PAGE_HEADER, end_of_record, segment_number, segments};
-use super::timeline_history::{self, Line};
+use super::pg_wal::{PAGE_HEADER_BYTES, end_of_record, segment_names, segment_number};
+use super::timeline_history::{self, TimelineHistory};
 use crate::error::DiskError;
 use crate::facts::{CleanStop, Cluster, ClusterState, LostTransaction, LostTransactions};
 use crate::postgres::pgdata::durable;
-use crate::postgres::programs::{Ended, Programs};
+use crate::postgres::programs::{FinishedProgram, Programs};
 use crate::postgres::task;
 
 /// Reading gigabytes of WAL takes a while; longer than this is a hung disk.
-const SCAN: Duration = Duration::from_secs(300);
+const SCAN_TIMEOUT: Duration = Duration::from_secs(300);
 /// Most lost commits that are listed one by one.
 const MAX_LISTED: usize = 1000;
 
 /// How `pg_waldump` says that it read up to the last record, and that there was none.
-const LAST_RECORD: &str = "error in WAL record at";
-const NO_RECORD: &str = "could not find a valid record";
+const END_OF_WAL_MESSAGE: &str = "error in WAL record at";
+const NO_RECORD_MESSAGE: &str = "could not find a valid record";
 
 /// One line of `pg_waldump`.
-struct Record<'a> {
+struct WaldumpRecord<'a> {
     bytes: u64,
     xid: u32,
-    at: Lsn,
-    what: &'a str,
+    lsn: Lsn,
+    description: &'a str,
 }
 
-fn record(line: &str) -> Option<Record<'_>> {
+fn parse_record(line: &str) -> Option<WaldumpRecord<'_>> {
     let after = |key: &str| line.split_once(key).map(|(_, rest)| rest.trim_start());
     let word = |text: &'static str| {
         after(text).map(|rest| rest.split([',', ' ']).next().unwrap_or_default())
     };
     // "len (rec/tot):    114/   114"
     let bytes = after("len (rec/tot):")?.split_once('/')?.1.trim_start();
-    Some(Record {
+    Some(WaldumpRecord {
         bytes: bytes.split(',').next()?.trim().parse().ok()?,
         xid: word(" tx:")?.parse().ok()?,
-        at: word(" lsn:")?.parse().ok()?,
-        what: after(" desc:")?,
+        lsn: word(" lsn:")?.parse().ok()?,
+        description: after(" desc:")?,
     })
 }
 
 /// Where to read: records of one timeline, from a position to another or to the last one.
-struct Stretch {
+struct WalRange {
     timeline: u32,
     from: Lsn,
     to: Option<Lsn>,
     segment_bytes: u64,
 }
 
-impl Stretch {
+impl WalRange {
     fn segment(&self, at: Lsn) -> String {
         format!("{:08X}{}", self.timeline, segment_number(at, self.segment_bytes))
     }
 
     /// The segments that it begins and ends in.
-    fn ends(&self, dir: &Path) -> Result<(String, String), DiskError> {
+    fn first_and_last_segment(&self, dir: &Path) -> Result<(String, String), DiskError> {
         let first = self.segment(self.from);
         let last = match self.to {
             Some(to) => self.segment(Lsn(to.0.saturating_sub(1))),
             None => {
-                let mut names = durable::names(&dir.join("pg_wal"))?;
+                let mut names = durable::list_dir(&dir.join("pg_wal"))?;
                 names.retain(|name| name.len() == 24 && name.get(..8) == first.get(..8));
                 names.pop().unwrap_or_default()
             }
@@ -79,30 +79,30 @@ impl Stretch {
     }
 }
 
-async fn dump(
+async fn run_waldump(
     dir: &Path,
     programs: &Programs,
-    stretch: &Stretch,
+    range: &WalRange,
     more: &[&str],
     line: impl FnMut(&str),
-) -> Result<Ended, DiskError> {
+) -> Result<FinishedProgram, DiskError> {
     let wal = dir.join("pg_wal");
-    let (from, to) = (stretch.from.to_string(), stretch.to.map(|to| to.to_string()));
+    let (from, to) = (range.from.to_string(), range.to.map(|to| to.to_string()));
     // The segments are named. Given only a directory, the program takes their size from the first
     // file that it meets. That may be a segment that was prepared for later and has nothing in it.
-    let (first, last) = stretch.ends(dir)?;
+    let (first, last) = range.first_and_last_segment(dir)?;
     let mut args: Vec<&OsStr> = vec!["-p".as_ref(), wal.as_os_str()];
     args.extend(["-s", &from].map(OsStr::new));
     args.extend(to.iter().flat_map(|to| ["-e", to.as_str()]).map(OsStr::new));
     args.extend(more.iter().map(OsStr::new));
     args.extend([&first, &last].map(OsStr::new));
-    programs.run_lines("pg_waldump", &args, &[], SCAN, line).await
+    programs.run_lines("pg_waldump", &args, &[], SCAN_TIMEOUT, line).await
 }
 
 /// Whether nothing was ever written to the segment that the stretch begins in.
-fn is_blank(dir: &Path, stretch: &Stretch) -> Result<bool, DiskError> {
-    let path = dir.join("pg_wal").join(stretch.segment(stretch.from));
-    let mut head = [0; PAGE_HEADER as usize];
+fn is_blank(dir: &Path, range: &WalRange) -> Result<bool, DiskError> {
+    let path = dir.join("pg_wal").join(range.segment(range.from));
+    let mut head = [0; PAGE_HEADER_BYTES as usize];
     let read = File::open(&path).and_then(|mut file| file.read_exact(&mut head));
     read.map_err(|source| DiskError::Io { what: "read", path, source })?;
     Ok(head.iter().all(|byte| *byte == 0))
@@ -118,18 +118,18 @@ pub(crate) async fn clean_stop(
         return Ok(None);
     }
     let mut end = None;
-    let stretch = Stretch {
+    let range = WalRange {
         timeline: cluster.timeline,
         from: cluster.checkpoint,
         to: None,
         segment_bytes: cluster.segment_bytes,
     };
-    let ended = dump(dir, programs, &stretch, &["-n", "1"], |line| {
-        if let Some(r) = record(line)
-            && r.what.starts_with("CHECKPOINT_SHUTDOWN")
-            && r.at == cluster.checkpoint
+    let ended = run_waldump(dir, programs, &range, &["-n", "1"], |line| {
+        if let Some(r) = parse_record(line)
+            && r.description.starts_with("CHECKPOINT_SHUTDOWN")
+            && r.lsn == cluster.checkpoint
         {
-            end = Some(end_of_record(r.at, r.bytes, cluster.segment_bytes));
+            end = Some(end_of_record(r.lsn, r.bytes, cluster.segment_bytes));
         }
     })
     .await?;
@@ -147,65 +147,66 @@ pub(crate) async fn is_end_of_shutdown(
     segment_bytes: u64,
 ) -> Result<bool, DiskError> {
     /// That record, and the header of a page.
-    const SPAN: u64 = 256;
+    const SEARCH_BYTES: u64 = 256;
     let (Position { timeline, end, .. }, mut is_found) = (end, false);
-    let before = end.0.saturating_sub(SPAN);
+    let before = end.0.saturating_sub(SEARCH_BYTES);
     // No record can be found in the rest of a segment that was switched, so the last segment comes first.
     for from in
         BTreeSet::from([before, before.max(end.0 - end.0 % segment_bytes)]).into_iter().rev()
     {
-        let stretch = Stretch { timeline, from: Lsn(from), to: Some(end), segment_bytes };
+        let range = WalRange { timeline, from: Lsn(from), to: Some(end), segment_bytes };
         // `pg_waldump` would wait for a segment that is missing.
-        if !is_found
-            && from < end.0
-            && dir.join("pg_wal").join(stretch.segment(stretch.from)).exists()
+        if !is_found && from < end.0 && dir.join("pg_wal").join(range.segment(range.from)).exists()
         {
-            let is_it = |r: Record<'_>| {
-                r.what.starts_with("CHECKPOINT_SHUTDOWN")
-                    && end_of_record(r.at, r.bytes, segment_bytes) == end
+            let is_it = |r: WaldumpRecord<'_>| {
+                r.description.starts_with("CHECKPOINT_SHUTDOWN")
+                    && end_of_record(r.lsn, r.bytes, segment_bytes) == end
             };
-            dump(dir, programs, &stretch, &[], |line| is_found |= record(line).is_some_and(is_it))
-                .await?;
+            run_waldump(dir, programs, &range, &[], |line| {
+                is_found |= parse_record(line).is_some_and(is_it)
+            })
+            .await?;
         }
     }
     Ok(is_found)
 }
 
 /// Where the WAL in the directory ends, whole records only, and the line it is on.
-pub(crate) async fn end(
+pub(crate) async fn end_of_wal(
     dir: &Path,
     programs: &Programs,
     cluster: &Cluster,
-) -> Result<(Lsn, Line), DiskError> {
+) -> Result<(Lsn, TimelineHistory), DiskError> {
     let (data_dir, found) = (dir.to_owned(), cluster.clone());
     let timeline =
-        task::beside(move || interrupted_promotion::newest_begun(&data_dir, &found)).await?;
-    let line = timeline_history::line(dir, timeline)?;
+        task::run_blocking(move || interrupted_promotion::newest_used_timeline(&data_dir, &found))
+            .await?;
+    let line = timeline_history::read_history(dir, timeline)?;
     // A switch newer than the last checkpoint: its WAL begins where it left its parent.
     let switch = line.ancestors.last().map_or(Lsn(0), |a| a.end);
     let from = if timeline == cluster.timeline { cluster.checkpoint } else { switch };
     let segment_bytes = cluster.segment_bytes;
-    let stretch = Stretch { timeline, from, to: None, segment_bytes };
+    let range = WalRange { timeline, from, to: None, segment_bytes };
     let mut end = from;
     let may_be_empty = timeline != cluster.timeline;
     // A switch at the very beginning of a segment, and nothing was written after it.
-    if !(may_be_empty && is_blank(dir, &stretch)?) {
-        let ended = dump(dir, programs, &stretch, &[], |line| {
-            if let Some(r) = record(line) {
-                end = end.max(end_of_record(r.at, r.bytes, segment_bytes));
+    if !(may_be_empty && is_blank(dir, &range)?) {
+        let ended = run_waldump(dir, programs, &range, &[], |line| {
+            if let Some(r) = parse_record(line) {
+                end = end.max(end_of_record(r.lsn, r.bytes, segment_bytes));
             }
         })
         .await?;
         // The program always ends with an error, because no record follows the last one. If it
         // found no record at all, something is wrong, unless nothing was written after the switch.
-        let nothing = may_be_empty && ended.err.contains(NO_RECORD);
+        let nothing = may_be_empty && ended.stderr.contains(NO_RECORD_MESSAGE);
         if end == from && !nothing {
             return Err(ended.failure("pg_waldump"));
         }
     }
     let end = end.max(cluster.min_recovery_end);
     // A crash of the processes leaves WAL written and not flushed; only flushed ends are reported.
-    for name in segments(&line, from, end, cluster.segment_bytes) {
+    for name in segment_names(&line, from, end, cluster.segment_bytes) {
         let path = dir.join("pg_wal").join(name);
         if let Ok(file) = File::open(&path) {
             file.sync_all().map_err(|source| DiskError::Io { what: "sync", path, source })?;
@@ -218,19 +219,19 @@ pub(crate) async fn end(
 pub(crate) async fn first_record(
     dir: &Path,
     programs: &Programs,
-    line: &Line,
+    line: &TimelineHistory,
     from: Lsn,
     segment_bytes: u64,
 ) -> Result<Option<(u32, Lsn)>, DiskError> {
-    for (timeline, from, to) in line.pieces(from, Lsn(u64::MAX)) {
-        let stretch = Stretch { timeline, from, to: None, segment_bytes };
+    for (timeline, from, to) in line.ranges_by_timeline(from, Lsn(u64::MAX)) {
+        let range = WalRange { timeline, from, to: None, segment_bytes };
         // `pg_waldump` would wait for a segment that is missing.
-        if !dir.join("pg_wal").join(stretch.segment(from)).exists() {
+        if !dir.join("pg_wal").join(range.segment(from)).exists() {
             continue;
         }
         let mut first = None;
-        dump(dir, programs, &stretch, &["-n", "1"], |text| {
-            first = first.or(record(text).map(|it| it.at));
+        run_waldump(dir, programs, &range, &["-n", "1"], |text| {
+            first = first.or(parse_record(text).map(|it| it.lsn));
         })
         .await?;
         if let Some(at) = first.filter(|at| *at < to) {
@@ -242,39 +243,44 @@ pub(crate) async fn first_record(
 
 /// Counts the commits between `from` and `to` on `line`, without those that wrote to the file `canary`.
 /// Before version 15 `pg_waldump` cannot select a file, and those count too.
-pub(crate) async fn commits(
+pub(crate) async fn count_commits(
     dir: &Path,
     programs: &Programs,
-    line: &Line,
+    line: &TimelineHistory,
     (from, to): (Lsn, Lsn),
     segment_bytes: u64,
     canary: Option<&str>,
 ) -> Result<LostTransactions, DiskError> {
     let mut lost = LostTransactions { from, to, ..Default::default() };
-    for (timeline, begin, end) in line.pieces(from, to) {
-        let stretch = Stretch { timeline, from: begin, to: Some(end), segment_bytes };
+    for (timeline, begin, end) in line.ranges_by_timeline(from, to) {
+        let range = WalRange { timeline, from: begin, to: Some(end), segment_bytes };
         let mut own = BTreeSet::new();
         if let Some(file) = canary.filter(|_| programs.version >= 15) {
             let only = ["-r", "Heap", "-R", file];
-            dump(dir, programs, &stretch, &only, |text| own.extend(record(text).map(|r| r.xid)))
-                .await?;
+            run_waldump(dir, programs, &range, &only, |text| {
+                own.extend(parse_record(text).map(|r| r.xid))
+            })
+            .await?;
         }
-        let ended = dump(dir, programs, &stretch, &["-r", "Transaction"], |text| {
-            let Some(r) = record(text).filter(|r| !own.contains(&r.xid)) else { return };
-            if r.xid == 0 || !r.what.starts_with("COMMIT") || r.at < begin || r.at >= end {
+        let ended = run_waldump(dir, programs, &range, &["-r", "Transaction"], |text| {
+            let Some(r) = parse_record(text).filter(|r| !own.contains(&r.xid)) else { return };
+            if r.xid == 0 || !r.description.starts_with("COMMIT") || r.lsn < begin || r.lsn >= end {
                 return;
             }
             lost.count += 1;
             if lost.listed.len() < MAX_LISTED {
-                let rest =
-                    r.what.trim_start_matches("COMMIT_PREPARED").trim_start_matches("COMMIT");
+                let rest = r
+                    .description
+                    .trim_start_matches("COMMIT_PREPARED")
+                    .trim_start_matches("COMMIT");
                 let time = rest.split(';').next().unwrap_or_default().trim().to_owned();
-                lost.listed.push(LostTransaction { xid: r.xid, at: r.at, time });
+                lost.listed.push(LostTransaction { xid: r.xid, at: r.lsn, time });
             }
         })
         .await?;
         // Segments that are gone already: what they held cannot be counted.
-        let whole = ended.ok || [LAST_RECORD, NO_RECORD].iter().any(|m| ended.err.contains(m));
+        let whole = ended.ok
+            || [END_OF_WAL_MESSAGE, NO_RECORD_MESSAGE].iter().any(|m| ended.stderr.contains(m));
         lost.cut_short |= !whole;
     }
     Ok(lost)
@@ -284,15 +290,15 @@ pub(crate) async fn commits(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::postgres::wal::pg_wal::record_from;
+    use crate::postgres::wal::pg_wal::next_record_start;
 
     #[test]
     fn a_line_of_the_dump_is_read() {
         let text = "rmgr: Transaction len (rec/tot):     34/    34, tx:        731, \
             lsn: 0/030001A8, prev 0/03000160, desc: COMMIT 2026-11-21 19:00:00.123456 UTC";
-        let r = record(text).unwrap();
-        assert_eq!((r.bytes, r.xid, r.at), (34, 731, Lsn(0x0300_01A8)));
-        assert!(r.what.starts_with("COMMIT 2026"));
+        let r = parse_record(text).unwrap();
+        assert_eq!((r.bytes, r.xid, r.lsn), (34, 731, Lsn(0x0300_01A8)));
+        assert!(r.description.starts_with("COMMIT 2026"));
     }
 
     #[test]
@@ -303,15 +309,15 @@ mod tests {
         assert_eq!(end_of_record(Lsn(segment - 8), 24, segment), Lsn(segment + 40 + 16));
         assert_eq!(end_of_record(Lsn(8192 - 120), 114, segment), Lsn(8192));
         for (end, next) in [(segment, segment + 40), (8192, 8192 + 24), (8200, 8200)] {
-            assert_eq!(record_from(Lsn(end), segment), Lsn(next));
+            assert_eq!(next_record_start(Lsn(end), segment), Lsn(next));
         }
     }
 
     #[test]
     fn segments_are_named_as_the_server_names_them() {
-        let line = Line::parse(2, "1\t0/5000000\tx\n");
+        let line = TimelineHistory::parse(2, "1\t0/5000000\tx\n");
         assert_eq!(
-            segments(&line, Lsn(0x4ff_ffff), Lsn(0x600_0001), 16 << 20),
+            segment_names(&line, Lsn(0x4ff_ffff), Lsn(0x600_0001), 16 << 20),
             ["000000010000000000000004", "000000020000000000000005", "000000020000000000000006"]
         );
     }

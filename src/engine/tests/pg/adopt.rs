@@ -70,7 +70,7 @@ async fn a_cluster_with_its_configuration_elsewhere_is_adopted_and_what_does_not
     put(&etc.join("conf.d/own.conf"), "work_mem = '9MB'\n");
     give(&etc);
     let says = async |node: &Node, ask: &AdoptChoices, what: &str| {
-        let obstacles = node.pg.survey(ask).await.unwrap().obstacles.join("; ");
+        let obstacles = node.pg.inspect_for_adoption(ask).await.unwrap().obstacles.join("; ");
         assert!(obstacles.contains(what), "{what}: {obstacles}");
         assert!(node.pg.adopt(ask).await.is_err());
     };
@@ -120,7 +120,7 @@ async fn no_default_of_the_server_aborts_an_adoption() {
 
     start(&node, &config);
     let adoption = async {
-        let survey = node.pg.survey(&ask(true)).await?;
+        let survey = node.pg.inspect_for_adoption(&ask(true)).await?;
         node.pg.adopt_running(&survey, &ask(true)).await.map(|()| survey.obstacles)
     };
     let obstacles = adoption.await;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use regent_core::cutover::{CutoverOrder, Depth, Goal};
+use regent_core::cutover::{CutoverGoal, CutoverMode, CutoverOrder};
 use regent_core::time::WallMs;
 use regent_engine::postgres::staging::Staging;
 use regent_engine::postgres::{Archive, Postgres};
@@ -83,7 +83,7 @@ async fn list_backup(rig: &Rig, primary: &Node) {
 }
 
 fn restore_to_end() -> CutoverOrder {
-    let goal = Goal::Restore { of: "orders".parse().unwrap(), to: None, delayed: None };
+    let goal = CutoverGoal::Restore { of: "orders".parse().unwrap(), to: None, delayed: None };
     CutoverOrder { goal, ..restore_from_standby(WallMs(0)) }
 }
 
@@ -121,13 +121,13 @@ async fn a_lower_timeline_that_appears_later_is_reported_until_it_is_acknowledge
     begin("00000002.history");
     promote(&primary, 2, 5).await;
     archives_segment(&rig, &primary).await.unwrap();
-    assert_eq!(primary.pg.survey_archive().await.unwrap().foreign, None);
+    assert_eq!(primary.pg.scan_archive().await.unwrap().foreign, None);
 
     begin("00000003.history");
-    let detail = primary.pg.survey_archive().await.unwrap().foreign;
+    let detail = primary.pg.scan_archive().await.unwrap().foreign;
     assert!(detail.as_ref().is_some_and(|it| it.contains("timeline 3")), "{detail:?}");
     primary.pg.claim_archive().await.unwrap();
-    assert_eq!(primary.pg.survey_archive().await.unwrap().foreign, None);
+    assert_eq!(primary.pg.scan_archive().await.unwrap().foreign, None);
     let kinds = "SELECT string_agg(kind, ' ' ORDER BY timeline) FROM regent.archive_timeline";
     assert_eq!(primary.value(&rig, kinds).await, "own acknowledged own");
 }
@@ -153,7 +153,7 @@ async fn a_restore_refuses_conflicting_wal_with_a_chosen_history_and_without_a_s
     };
     // The primary has not finished that segment yet.
     is_refused("").await;
-    assert!(primary.pg.survey_archive().await.unwrap().foreign.is_some());
+    assert!(primary.pg.scan_archive().await.unwrap().foreign.is_some());
     archives_segment(&rig, &primary).await.unwrap_err();
     is_refused("2").await;
     primary.crash();
@@ -171,12 +171,12 @@ async fn a_blocked_archiver_is_recorded_in_the_data_until_the_archive_has_the_ri
     let primary = standby(&rig, "b", &old).await;
     promote(&primary, 2, 2).await;
     archives_segment(&rig, &primary).await.unwrap();
-    assert_eq!(primary.pg.survey_archive().await.unwrap().foreign, None);
+    assert_eq!(primary.pg.scan_archive().await.unwrap().foreign, None);
     let name = take_next_name(&rig, &primary).await;
     archives_segment(&rig, &primary).await.unwrap_err();
     let conflicts = "SELECT count(conflict_from)::text FROM regent.archive_timeline";
     for _ in 0..2 {
-        assert!(primary.pg.survey_archive().await.unwrap().foreign.is_some());
+        assert!(primary.pg.scan_archive().await.unwrap().foreign.is_some());
         assert_eq!(primary.value(&rig, conflicts).await, "1");
     }
 
@@ -190,7 +190,7 @@ async fn a_blocked_archiver_is_recorded_in_the_data_until_the_archive_has_the_ri
     }
     // A checkpoint can remove the segment before the next survey.
     fs::remove_file(wal.join(&name)).unwrap();
-    assert_eq!(primary.pg.survey_archive().await.unwrap().foreign, None);
+    assert_eq!(primary.pg.scan_archive().await.unwrap().foreign, None);
     assert_eq!(primary.value(&rig, conflicts).await, "0");
 }
 
@@ -201,8 +201,9 @@ async fn a_host_without_data_checks_for_another_writer_unless_it_has_written_the
     let (mut writer, mut other) = (standby(&rig, "b", &old).await, standby(&rig, "c", &old).await);
     promote(&writer, 2, 2).await;
     list_backup(&rig, &writer).await;
-    writer.pg.survey_archive().await.unwrap();
-    let order = CutoverOrder { had_primary: Some(true), depth: Depth::Whole, ..restore_to_end() };
+    writer.pg.scan_archive().await.unwrap();
+    let order =
+        CutoverOrder { had_primary: Some(true), depth: CutoverMode::Whole, ..restore_to_end() };
     for (node, is_checked) in [(&mut writer, false), (&mut other, true)] {
         let handle = Arc::new(node.handle());
         node.stop();

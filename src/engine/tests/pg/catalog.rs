@@ -1,6 +1,6 @@
 //! Declared roles, databases and extensions, on a server whose rules admit no superuser over the socket.
 
-use regent_engine::postgres::Catalog;
+use regent_engine::postgres::DeclaredCatalog;
 use regent_engine::{Engine, StartAs, SyncNames};
 use serde_json::{Value, json};
 
@@ -31,15 +31,16 @@ async fn an_open_primary_gets_the_catalog_once_and_its_log_gets_no_verifier() {
         "roles": [{ "name": "shop", "flags": ["login"], "password": rig.password.reveal() }],
         "databases": [{ "name": "shop", "owner": "shop", "locale": "C", "extensions": extensions }],
     });
-    let (catalog, handle): (Catalog, _) = (serde_json::from_value(file).unwrap(), one.handle());
-    assert_eq!(one.pg.keep_catalog(&catalog, &handle).await.unwrap(), None, "it is closed");
+    let (catalog, handle): (DeclaredCatalog, _) =
+        (serde_json::from_value(file).unwrap(), one.handle());
+    assert_eq!(one.pg.reconcile_catalog(&catalog, &handle).await.unwrap(), None, "it is closed");
 
     open(&one).await;
     let admin = one.admin(&rig).await;
     admin.batch_execute("ALTER SYSTEM SET log_statement = 'all'").await.unwrap();
     let mut versions = Vec::new();
     for _ in 0..2 {
-        let refusals = one.pg.keep_catalog(&catalog, &handle).await.unwrap().unwrap();
+        let refusals = one.pg.reconcile_catalog(&catalog, &handle).await.unwrap().unwrap();
         assert!(
             matches!(&refusals[..], [one] if one.starts_with("extension absent in shop: ")),
             "{refusals:?}"
@@ -55,8 +56,8 @@ async fn an_open_primary_gets_the_catalog_once_and_its_log_gets_no_verifier() {
 
 /// Applies a catalog, and returns what is reported as not in force.
 async fn apply(one: &Node, file: Value) -> Vec<String> {
-    let catalog: Catalog = serde_json::from_value(file).unwrap();
-    one.pg.keep_catalog(&catalog, &one.handle()).await.unwrap().unwrap()
+    let catalog: DeclaredCatalog = serde_json::from_value(file).unwrap();
+    one.pg.reconcile_catalog(&catalog, &one.handle()).await.unwrap().unwrap()
 }
 
 /// From version 16 on, each grant has a row of its own, and a plain `REVOKE` removes only the bootstrap

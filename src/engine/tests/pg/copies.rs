@@ -24,11 +24,11 @@ async fn shows(node: &Node, rig: &Rig, setting: &str) -> String {
 /// Makes `new` the primary, and gives `old` a write that it alone has.
 async fn part(old: &mut Node, new: &Node) -> String {
     new.pg.detach(&new.handle(), LONG).await.unwrap();
-    new.pg.recruit(&new.handle(), LONG).await.unwrap();
+    new.pg.finish_replay(&new.handle(), LONG).await.unwrap();
     new.pg.set_sync_names(&SyncNames::Unprotected, &new.handle(), LONG).await.unwrap();
     new.pg.promote(2, &new.handle(), LONG).await.unwrap();
     new.pg.write_epoch(epoch(2), &new.handle(), LONG).await.unwrap();
-    old.pg.canary(LONG).await.unwrap();
+    old.pg.commit_canary(LONG).await.unwrap();
     old.crash();
     new.history(2).await
 }
@@ -100,7 +100,7 @@ async fn a_host_keeps_its_own_settings_through_a_rewind_and_a_clone() {
     new.crash();
     fs::remove_dir_all(&new.options.data_dir).unwrap();
     old.pg.detach(&old.handle(), LONG).await.unwrap();
-    old.pg.recruit(&old.handle(), LONG).await.unwrap();
+    old.pg.finish_replay(&old.handle(), LONG).await.unwrap();
     old.pg.set_sync_names(&SyncNames::Unprotected, &old.handle(), LONG).await.unwrap();
     old.pg.promote(3, &old.handle(), LONG).await.unwrap();
     new.pg.clone_from(&old.source(), false, &|_| ()).await.unwrap();
@@ -235,7 +235,7 @@ async fn without_room_for_two_copies_the_old_one_goes_only_if_others_have_the_da
     let sql = "INSERT INTO t SELECT g FROM generate_series(1, 6000000) g";
     primary.app(&rig).await.batch_execute(sql).await.unwrap();
     let refused = standby.pg.clone_from(&primary.source(), true, &|_| ()).await.unwrap_err();
-    assert!(matches!(refused, RebuildError::NoRoom { .. }), "{refused}");
+    assert!(matches!(refused, RebuildError::InsufficientSpace { .. }), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

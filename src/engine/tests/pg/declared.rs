@@ -102,7 +102,7 @@ async fn no_setting_promotes_a_standby_wherever_it_is_written() {
         names.push("promote_trigger_file,");
     }
     standby.start(&StartAs::Standby { upstream: Some(primary.upstream_of("b")) }).await;
-    primary.pg.canary(LONG).await.unwrap();
+    primary.pg.commit_canary(LONG).await.unwrap();
     let written = primary.pg.observe(LONG).await.unwrap().position.end;
     assert!(standby.until("the commit", |seen| seen.replayed >= written).await.in_recovery);
     let review = standby.pg.review(true).await.unwrap();

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use regent_engine::{Discovery, Engine, StartAs, SyncNames};
+use regent_engine::{DataDirInspection, Engine, StartAs, SyncNames};
 
 use crate::rig::{LONG, Rig, epoch, give};
 
@@ -93,11 +93,11 @@ async fn an_interrupted_rewind_is_quarantined_until_it_is_cloned_anew() {
     let mut old = rig.primary("a").await;
     let new = rig.standby("b", &old).await;
     new.pg.detach(&new.handle(), LONG).await.unwrap();
-    new.pg.recruit(&new.handle(), LONG).await.unwrap();
+    new.pg.finish_replay(&new.handle(), LONG).await.unwrap();
     new.pg.set_sync_names(&SyncNames::Unprotected, &new.handle(), LONG).await.unwrap();
     new.pg.promote(2, &new.handle(), LONG).await.unwrap();
     new.pg.write_epoch(epoch(2), &new.handle(), LONG).await.unwrap();
-    old.pg.canary(LONG).await.unwrap();
+    old.pg.commit_canary(LONG).await.unwrap();
     old.crash();
     let history = new.history(2).await;
     let mark = old.options.state_dir.join("regent.incomplete");
@@ -118,11 +118,13 @@ async fn an_interrupted_rewind_is_quarantined_until_it_is_cloned_anew() {
         }
     }
     let found = old.pg.check().await.unwrap();
-    assert!(matches!(&found, Discovery::Quarantined { interrupted } if interrupted == "rewind"));
+    assert!(
+        matches!(&found, DataDirInspection::Quarantined { interrupted } if interrupted == "rewind")
+    );
     assert!(old.pg.prepare_start(&StartAs::Standby { upstream: None }).await.is_err());
     assert!(old.pg.rewind(&new.source(), 2, &history).await.is_err());
     old.pg.clone_from(&new.source(), false, &|_| ()).await.unwrap();
-    assert!(matches!(old.pg.check().await.unwrap(), Discovery::Cluster(_)));
+    assert!(matches!(old.pg.check().await.unwrap(), DataDirInspection::Cluster(_)));
     assert!(rig.base.join("a.old-1").is_dir());
     old.start(&StartAs::Standby { upstream: Some(new.upstream_of("a")) }).await;
     new.streams_to("a").await;
@@ -132,20 +134,22 @@ async fn an_interrupted_rewind_is_quarantined_until_it_is_cloned_anew() {
 async fn a_directory_that_is_not_ours_is_named_as_what_it_is() {
     let rig = Rig::new();
     let node = rig.node("a");
-    assert_eq!(node.pg.check().await.unwrap(), Discovery::Empty);
+    assert_eq!(node.pg.check().await.unwrap(), DataDirInspection::Empty);
     fs::create_dir(&node.options.data_dir).unwrap();
     give(&node.options.data_dir);
     fs::write(node.options.data_dir.join("letter.txt"), "dear").unwrap();
-    assert!(matches!(node.pg.check().await.unwrap(), Discovery::Unsafe { .. }));
+    assert!(matches!(node.pg.check().await.unwrap(), DataDirInspection::Unsafe { .. }));
     assert!(node.pg.init(&rig.secrets).await.is_err());
     fs::remove_file(node.options.data_dir.join("letter.txt")).unwrap();
     node.pg.init(&rig.secrets).await.unwrap();
-    let Discovery::Cluster(found) = node.pg.check().await.unwrap() else { panic!("no cluster") };
+    let DataDirInspection::Cluster(found) = node.pg.check().await.unwrap() else {
+        panic!("no cluster")
+    };
     assert!(found.can_rewind && found.generation.is_some() && !found.standby_signal);
     let mut other = node.options.clone();
     other.system_identifier = Some(found.system_identifier + 1);
     let other = regent_engine::postgres::Postgres::new(other).unwrap();
-    assert!(matches!(other.check().await.unwrap(), Discovery::Foreign { .. }));
+    assert!(matches!(other.check().await.unwrap(), DataDirInspection::Foreign { .. }));
 }
 
 /// The processes whose command line has this text.
@@ -224,7 +228,7 @@ async fn a_copy_that_is_given_up_has_ended_before_anything_else_begins() {
         done = node.pg.clone_from(&source, false, &|_| ()) => panic!("it did not hang: {done:?}"),
         () = copies => {}
     }
-    node.pg.settled().await;
+    node.pg.wait_for_cancelled_writes().await;
     assert_eq!(processes_with(new.to_str().unwrap()), Vec::<String>::new());
     stop(nix::sys::signal::Signal::SIGCONT).unwrap();
 }

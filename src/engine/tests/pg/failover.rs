@@ -3,8 +3,10 @@
 use std::time::{Duration, Instant};
 
 use regent_core::role::Lsn;
-use regent_core::role::observe::Fork;
-use regent_engine::{CommitError, Discovery, Engine, Rebuilds as _, Relation, StartAs, SyncNames};
+use regent_core::role::observe::TimelineForkPoint;
+use regent_engine::{
+    CommitError, DataDirInspection, Engine, Rebuilds as _, StartAs, SyncNames, TimelineRelation,
+};
 
 use crate::rig::{LONG, Rig, any, epoch};
 
@@ -16,7 +18,7 @@ async fn a_failover_keeps_what_was_acknowledged_and_lists_what_was_not() {
     old.pg.ensure_slots(&["b".to_owned(), "c".to_owned()], LONG).await.unwrap();
     let took = old.pg.set_sync_names(&any(1, &["b", "c"]), &old.handle(), LONG).await.unwrap();
     println!("set of names confirmed in {took:?}");
-    println!("canary in {:?}", old.pg.canary(LONG).await.unwrap());
+    println!("canary in {:?}", old.pg.commit_canary(LONG).await.unwrap());
     println!("probe in {:?}", old.pg.probe(LONG).await.unwrap());
     let began = Instant::now();
     old.pg.observe(LONG).await.unwrap();
@@ -33,14 +35,16 @@ async fn a_failover_keeps_what_was_acknowledged_and_lists_what_was_not() {
     let detached =
         tokio::join!(new.pg.detach(&new_handle, LONG), third.pg.detach(&third_handle, LONG));
     println!("detached in {:?} and {:?}", detached.0.unwrap(), detached.1.unwrap());
-    let ends =
-        tokio::join!(new.pg.recruit(&new_handle, LONG), third.pg.recruit(&third_handle, LONG));
+    let ends = tokio::join!(
+        new.pg.finish_replay(&new_handle, LONG),
+        third.pg.finish_replay(&third_handle, LONG)
+    );
     let (end, other) = (ends.0.unwrap(), ends.1.unwrap());
     println!("recruited {:?} after the start", began.elapsed());
     assert!(end.covers(&acknowledged) || other.covers(&acknowledged), "{end} {other}");
-    let canary = old.pg.canary(Duration::from_millis(300)).await;
+    let canary = old.pg.commit_canary(Duration::from_millis(300)).await;
     assert!(matches!(canary, Err(CommitError::TimedOut)), "{canary:?}");
-    let again = old.pg.canary(Duration::from_millis(100)).await;
+    let again = old.pg.commit_canary(Duration::from_millis(100)).await;
     assert!(matches!(again, Err(CommitError::StillWaiting)), "{again:?}");
     app.batch_execute("SET synchronous_commit = local; INSERT INTO t VALUES (-1)").await.unwrap();
     app.batch_execute("INSERT INTO t VALUES (-2)").await.unwrap();
@@ -54,7 +58,7 @@ async fn a_failover_keeps_what_was_acknowledged_and_lists_what_was_not() {
     third.pg.follow(&new.upstream_of("c"), &third_handle).await.unwrap();
     let took = new.pg.write_epoch(epoch(2), &new.handle(), LONG).await.unwrap();
     println!("epoch acknowledged in {took:?}, {:?} after the promotion began", began.elapsed());
-    new.pg.canary(LONG).await.unwrap();
+    new.pg.commit_canary(LONG).await.unwrap();
     new.pg.open_clients(&[], &new_handle, LONG).await.unwrap();
     let seen = new.pg.observe(LONG).await.unwrap();
     assert_eq!((seen.position.timeline, seen.position.epoch), (2, epoch(2)));
@@ -66,7 +70,7 @@ async fn a_failover_keeps_what_was_acknowledged_and_lists_what_was_not() {
     let history = new.history(2).await;
     assert!(old.pg.needs_rewind(2, &history).await.unwrap());
     let before = old.pg.check().await.unwrap();
-    let Discovery::Cluster(before) = before else { panic!("{before:?}") };
+    let DataDirInspection::Cluster(before) = before else { panic!("{before:?}") };
     let began = Instant::now();
     let (generation, lost) = old.pg.rewind(&new.source(), 2, &history).await.unwrap();
     println!("rewound in {:?}: {} lost", began.elapsed(), lost.count);
@@ -133,14 +137,14 @@ async fn a_planned_stop_names_its_end_and_a_standby_that_holds_it_takes_over() {
     }
     new.until("holding the end", |o| o.position.end >= stop.end).await;
     new.pg.detach(&new.handle(), LONG).await.unwrap();
-    let end = new.pg.recruit(&new.handle(), LONG).await.unwrap();
+    let end = new.pg.finish_replay(&new.handle(), LONG).await.unwrap();
     assert_eq!(end.end, stop.end);
 
     // A standby that was restarted knows no received end, and still says how far it reaches.
     new.stop();
     assert_eq!(new.pg.clean_stop().await.unwrap(), None);
     new.start(&StartAs::Standby { upstream: None }).await;
-    assert_eq!(new.pg.recruit(&new.handle(), LONG).await.unwrap(), end);
+    assert_eq!(new.pg.finish_replay(&new.handle(), LONG).await.unwrap(), end);
     new.pg.set_sync_names(&SyncNames::Unprotected, &new.handle(), LONG).await.unwrap();
     let switch = new.pg.promote(2, &new.handle(), LONG).await.unwrap();
     new.pg.write_epoch(epoch(2), &new.handle(), LONG).await.unwrap();
@@ -174,7 +178,7 @@ async fn a_query_on_the_standby_does_not_hold_a_role_change_up() {
     assert!(seen.replayed < at && seen.replay_lag_bytes() > 0);
     let began = Instant::now();
     new.pg.detach(&new.handle(), LONG).await.unwrap();
-    let end = new.pg.recruit(&new.handle(), LONG).await.unwrap();
+    let end = new.pg.finish_replay(&new.handle(), LONG).await.unwrap();
     println!("recruited past a query in {:?}", began.elapsed());
     assert!(end.end >= at && began.elapsed() < Duration::from_secs(5));
     assert!(end.end > Lsn(0));
@@ -210,11 +214,11 @@ async fn only_a_former_primary_whose_wal_ends_at_the_fork_proves_that_nothing_wa
     third.until("at the end", |o| o.position.end >= end).await;
     third.stop();
     new.pg.detach(&new.handle(), LONG).await.unwrap();
-    new.pg.recruit(&new.handle(), LONG).await.unwrap();
+    new.pg.finish_replay(&new.handle(), LONG).await.unwrap();
     new.pg.promote(2, &new.handle(), LONG).await.unwrap();
     let line = old.pg.source_line(&new.source(), LONG).await.unwrap();
     let proof = async |node: &super::rig::Node| {
-        assert_ne!(node.pg.compare(&line).await.unwrap(), Relation::Diverged);
+        assert_ne!(node.pg.compare(&line).await.unwrap(), TimelineRelation::Diverged);
         node.pg.ended_at_fork()
     };
     assert_eq!(proof(&third).await, None, "a standby");
@@ -229,5 +233,5 @@ async fn only_a_former_primary_whose_wal_ends_at_the_fork_proves_that_nothing_wa
     std::fs::write(data.join("backup_label"), "").unwrap();
     assert_eq!(proof(&old).await, None, "a base backup");
     std::fs::remove_file(data.join("backup_label")).unwrap();
-    assert_eq!(proof(&old).await, Some(Fork { at: end, timeline: 2 }));
+    assert_eq!(proof(&old).await, Some(TimelineForkPoint { at: end, timeline: 2 }));
 }

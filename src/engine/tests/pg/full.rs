@@ -30,19 +30,19 @@ async fn a_standby_without_a_free_connection_is_detached_replays_and_is_promoted
     let standby = rig.standby("b", &primary).await;
     let handle = standby.handle();
     standby.pg.open_clients(&[], &handle, LONG).await.unwrap();
-    standby.pg.stay_connected(LONG).await.unwrap();
+    standby.pg.ensure_sessions(LONG).await.unwrap();
     let held = fill(&standby, &rig).await;
     standby.pg.open_clients(&[], &handle, LONG).await.unwrap();
     standby.pg.ensure_slots(&["a".to_owned()], LONG).await.unwrap();
 
     standby.pg.detach(&handle, LONG).await.unwrap();
-    standby.pg.recruit(&handle, LONG).await.unwrap();
+    standby.pg.finish_replay(&handle, LONG).await.unwrap();
     assert!(held.iter().all(|session| !session.is_closed()), "readers stay until it is promoted");
     standby.pg.close_clients(&handle, LONG).await.unwrap();
     standby.pg.set_sync_names(&SyncNames::Unprotected, &handle, LONG).await.unwrap();
     standby.pg.promote(2, &standby.handle(), LONG).await.unwrap();
     standby.pg.write_epoch(epoch(2), &standby.handle(), LONG).await.unwrap();
-    standby.pg.canary(LONG).await.unwrap();
+    standby.pg.commit_canary(LONG).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -52,7 +52,7 @@ async fn a_primary_without_a_free_connection_changes_its_set_and_takes_a_standby
     let (mut b, _c) = tokio::join!(rig.standby("b", &primary), rig.standby("c", &primary));
     let handle = primary.handle();
     primary.pg.set_sync_names(&any(2, &["b", "c"]), &handle, LONG).await.unwrap();
-    primary.pg.stay_connected(LONG).await.unwrap();
+    primary.pg.ensure_sessions(LONG).await.unwrap();
     let held = fill(&primary, &rig).await;
 
     b.stop();
@@ -61,7 +61,7 @@ async fn a_primary_without_a_free_connection_changes_its_set_and_takes_a_standby
     primary.pg.checkpoint(LONG).await.unwrap();
     // The standby asks for the primary's timeline before it starts, and gets an answer.
     let line = b.pg.source_line(&primary.source(), LONG).await.unwrap();
-    assert_eq!(b.pg.compare(&line).await.unwrap(), regent_engine::Relation::Follows);
+    assert_eq!(b.pg.compare(&line).await.unwrap(), regent_engine::TimelineRelation::Follows);
     b.start(&StartAs::Standby { upstream: Some(primary.upstream_of("b")) }).await;
     primary.streams_to("b").await;
     primary.pg.set_sync_names(&any(1, &["b", "c"]), &handle, LONG).await.unwrap();
@@ -75,8 +75,8 @@ async fn limits_of_roles_and_databases_stop_no_change_of_roles() {
     let primary = rig.primary("a").await;
     let standby = rig.standby("b", &primary).await;
     let (here, there) = (primary.handle(), standby.handle());
-    primary.pg.stay_connected(LONG).await.unwrap();
-    standby.pg.stay_connected(LONG).await.unwrap();
+    primary.pg.ensure_sessions(LONG).await.unwrap();
+    standby.pg.ensure_sessions(LONG).await.unwrap();
     let admin = primary.admin(&rig).await;
     for refuse in [
         "ALTER ROLE regent_agent CONNECTION LIMIT 0",
@@ -92,7 +92,7 @@ async fn limits_of_roles_and_databases_stop_no_change_of_roles() {
     let end = primary.pg.observe(LONG).await.unwrap().position.end;
     standby.until("replayed", |seen| seen.replayed >= end).await;
     standby.pg.detach(&there, LONG).await.unwrap();
-    standby.pg.recruit(&there, LONG).await.unwrap();
+    standby.pg.finish_replay(&there, LONG).await.unwrap();
     standby.pg.close_clients(&there, LONG).await.unwrap();
     standby.pg.set_sync_names(&SyncNames::Unprotected, &there, LONG).await.unwrap();
     standby.pg.promote(2, &standby.handle(), LONG).await.unwrap();

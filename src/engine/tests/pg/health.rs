@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use regent_core::spec::Check;
-use regent_engine::{Health, StartAs, SyncNames};
+use regent_core::spec::HealthCheckQuery;
+use regent_engine::{DatabaseHealth, StartAs, SyncNames};
 
 use crate::rig::{LONG, Rig};
 use crate::secure::files;
@@ -13,7 +13,7 @@ async fn each_database_is_checked_as_a_client_meets_it() {
     let rig = Rig::new();
     let primary = rig.primary("a").await;
     let (pg, admin) = (&primary.pg, primary.session(&rig, "dba", "app").await.unwrap());
-    assert_eq!(pg.health().await.unwrap(), Health::default());
+    assert_eq!(pg.health().await.unwrap(), DatabaseHealth::default());
     // The catalogue says what a host with other packages would find.
     let locale =
         |name: &str| format!("UPDATE pg_database SET datcollate = '{name}' WHERE datname = 'app'");
@@ -33,11 +33,11 @@ async fn each_database_is_checked_as_a_client_meets_it() {
     ] {
         admin.batch_execute(&change).await.unwrap();
         let health = pg.health().await.unwrap();
-        let (found, other) = (&health.refuses, &health.differs);
+        let (found, other) = (&health.login_failures, &health.mismatches);
         let (found, other) = if refuses { (found, other) } else { (other, found) };
         assert!(found.concat().contains(word) && other.is_empty(), "{change}: {health:?}");
         admin.batch_execute(&back).await.unwrap();
-        assert_eq!(pg.health().await.unwrap(), Health::default(), "{back}");
+        assert_eq!(pg.health().await.unwrap(), DatabaseHealth::default(), "{back}");
     }
     for (value, count) in [("TRUE", 1), ("off", 0)] {
         let set = format!("ALTER DATABASE app SET default_transaction_read_only = {value}");
@@ -46,7 +46,7 @@ async fn each_database_is_checked_as_a_client_meets_it() {
     }
     let retired = "CREATE ROLE old NOLOGIN; ALTER ROLE old SET session_preload_libraries = absent";
     admin.batch_execute(retired).await.unwrap();
-    assert_eq!(pg.health().await.unwrap().refuses, [""; 0]);
+    assert_eq!(pg.health().await.unwrap().login_failures, [""; 0]);
     let inputs = pg.health_inputs().await.unwrap();
     assert_eq!(pg.health_inputs().await.unwrap(), inputs);
     admin.batch_execute(&library("session")).await.unwrap();
@@ -55,7 +55,7 @@ async fn each_database_is_checked_as_a_client_meets_it() {
 
     let fails = async |query: &str, timeout_ms| {
         let [user, database, query] = ["app", "app", query].map(str::to_owned);
-        pg.fails(&Check { user, database, query, timeout_ms }, &primary.source()).await
+        pg.fails(&HealthCheckQuery { user, database, query, timeout_ms }, &primary.source()).await
     };
     assert!(fails("SELECT true", 20_000).await.unwrap().contains("password"));
     let passwords = fs::read_to_string(&primary.options.passfile).unwrap();

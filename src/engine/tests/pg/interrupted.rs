@@ -7,7 +7,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use regent_engine::{
-    ChangeError, Discovery, DiskError, Engine, RebuildError, Relation, StartAs, SyncNames,
+    ChangeError, DataDirInspection, DiskError, Engine, RebuildError, StartAs, SyncNames,
+    TimelineRelation,
 };
 
 use crate::rig::{LONG, Node, Rig, epoch, give};
@@ -47,14 +48,14 @@ struct Promotion {
 impl Promotion {
     async fn of(node: &mut Node, timeline: u32) -> Self {
         node.pg.detach(&node.handle(), LONG).await.unwrap();
-        let end = node.pg.recruit(&node.handle(), LONG).await.unwrap().end.0;
+        let end = node.pg.finish_replay(&node.handle(), LONG).await.unwrap().end.0;
         node.crash();
         let dir = node.options.data_dir.clone();
         copy(&dir, &dir.with_extension("before"));
         node.start(&ALONE).await;
         assert_eq!(promote(node, 2, timeline).await, timeline);
         node.crash();
-        let Discovery::Cluster(cluster) = node.pg.check().await.unwrap() else {
+        let DataDirInspection::Cluster(cluster) = node.pg.check().await.unwrap() else {
             panic!("no cluster")
         };
         let name = format!("{timeline:08X}{:016X}", end / cluster.segment_bytes);
@@ -118,7 +119,10 @@ async fn a_promotion_that_was_interrupted_never_writes_on_the_old_timeline() {
     for done in [Done::Segment, Done::Signal, Done::Removal, Done::History, Done::Record] {
         promotion.interrupt(&mut new, done);
         let found = new.pg.check().await.unwrap();
-        assert!(matches!(&found, Discovery::Cluster(it) if it.is_standby()), "{done:?}: {found:?}");
+        assert!(
+            matches!(&found, DataDirInspection::Cluster(it) if it.is_standby()),
+            "{done:?}: {found:?}"
+        );
         let start = new.pg.prepare_start(&StartAs::Primary { names: SyncNames::Blocked }).await;
         assert!(matches!(start, Err(DiskError::NotPromoted)), "{done:?}: {start:?}");
 
@@ -129,7 +133,7 @@ async fn a_promotion_that_was_interrupted_never_writes_on_the_old_timeline() {
 
     promotion.interrupt(&mut new, Done::Commits);
     new.start(&ALONE).await;
-    assert_eq!(new.pg.recruit(&new.handle(), LONG).await.unwrap().epoch, epoch(2));
+    assert_eq!(new.pg.finish_replay(&new.handle(), LONG).await.unwrap().epoch, epoch(2));
     let again = new.pg.promote(4, &new.handle(), LONG).await;
     assert!(matches!(again, Err(ChangeError::Disk(DiskError::TimelineMade(4)))), "{again:?}");
 }
@@ -154,12 +158,12 @@ async fn after_an_interrupted_promotion_an_instance_follows_the_next_primary() {
         promotion.interrupt(&mut first, done);
         let relation = first.pg.compare(&line).await.unwrap();
         if done == Done::Commits {
-            assert_eq!(relation, Relation::Diverged);
+            assert_eq!(relation, TimelineRelation::Diverged);
             let rewound = first.pg.rewind(&next.source(), 3, &line.history.text).await;
             assert!(matches!(rewound, Err(RebuildError::CannotRewind(_))), "{rewound:?}");
             first.pg.clone_from(&next.source(), false, &|_| ()).await.unwrap();
         } else {
-            assert_eq!(relation, Relation::Follows, "{done:?}");
+            assert_eq!(relation, TimelineRelation::Follows, "{done:?}");
         }
         first.start(&StartAs::Standby { upstream: Some(next.upstream_of("b")) }).await;
         first.until("at epoch 3", |o| o.position.epoch == epoch(3)).await;
@@ -181,7 +185,9 @@ async fn a_promotion_that_has_reached_the_control_file_goes_on_as_a_primary() {
     new.crash();
     fs::write(&settings, "").unwrap();
 
-    let Discovery::Cluster(found) = new.pg.check().await.unwrap() else { panic!("no cluster") };
+    let DataDirInspection::Cluster(found) = new.pg.check().await.unwrap() else {
+        panic!("no cluster")
+    };
     assert_eq!(found.is_standby(), found.known_timeline() < 3, "{found:?}");
     assert!(found.version < 15 || !found.is_standby(), "{found:?}");
     if found.is_standby() {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use regent_core::id::Epoch;
 use regent_core::mutant::{Mutant, with};
 use regent_engine::{
-    ChangeError, CloneOrder, CloneSource, Engine, Followers, MemberName, OutsideSource, Rebuilds,
-    StartAs, SyncNames, Upstream,
+    ChangeError, CloneRequest, CloneSource, Engine, ExternalFollower, ExternalPrimarySource,
+    MemberName, Rebuilds, StartAs, SyncNames, Upstream,
 };
 
 use crate::rig::{LONG, Rig, any, epoch};
@@ -52,7 +52,7 @@ async fn clone_has_commit(source_streams: bool) -> Option<bool> {
         source.pg.detach(&source.handle(), LONG).await.unwrap();
     }
     primary.pg.write_epoch(epoch(2), &primary.handle(), LONG).await.unwrap();
-    let order = CloneOrder {
+    let order = CloneRequest {
         from: CloneSource::Standby(source.source()),
         primary: primary.source(),
         instance: String::new(),
@@ -77,7 +77,7 @@ async fn epoch_after_takeover() -> Epoch {
     let source = rig.primary("a").await;
     source.pg.write_epoch(epoch(9), &source.handle(), LONG).await.unwrap();
     let mut copy = rig.node_with("b", |options| options.socket_dir = Some(rig.base.clone()));
-    copy.pg.name_source(Some(OutsideSource {
+    copy.pg.set_external_source(Some(ExternalPrimarySource {
         hosts: vec![source.source()],
         user: "regent_replication".to_owned(),
         superuser: "dba".to_owned(),
@@ -91,7 +91,7 @@ async fn epoch_after_takeover() -> Epoch {
     copy.start(&StartAs::Standby { upstream: None }).await;
     assert_eq!(copy.pg.observe(LONG).await.unwrap().position.epoch, Epoch::NONE);
     let server = copy.handle();
-    copy.pg.recruit(&server, LONG).await.unwrap();
+    copy.pg.finish_replay(&server, LONG).await.unwrap();
     copy.pg.set_sync_names(&SyncNames::Unprotected, &server, LONG).await.unwrap();
     copy.pg.promote(2, &server, LONG).await.unwrap();
     copy.pg.write_epoch(epoch(2), &server, LONG).await.unwrap();

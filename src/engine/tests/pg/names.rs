@@ -59,7 +59,7 @@ async fn sets_change_under_load_and_each_is_confirmed() {
     let within = Duration::from_millis(700);
     let absent = primary.pg.set_sync_names(&any(1, &["z"]), &primary.handle(), within).await;
     assert!(absent.is_err());
-    let canary = primary.pg.canary(Duration::from_millis(200)).await;
+    let canary = primary.pg.commit_canary(Duration::from_millis(200)).await;
     assert!(canary.is_err(), "{canary:?}");
 }
 
@@ -74,7 +74,7 @@ async fn a_cancelled_wait_is_no_acknowledgement_and_a_lowered_promise_is_seen() 
             WHERE wait_event = 'SyncRep' AND query LIKE '%id = 1%' AND pid <> pg_backend_pid()";
         while !agent.query_one(sql, &[]).await.unwrap().get::<_, bool>(0) {}
     };
-    let (canary, ()) = tokio::join!(primary.pg.canary(LONG), cancel);
+    let (canary, ()) = tokio::join!(primary.pg.commit_canary(LONG), cancel);
     assert!(
         matches!(&canary, Err(CommitError::Warned { code, .. }) if code == "01000"),
         "{canary:?}"
@@ -86,7 +86,7 @@ async fn a_cancelled_wait_is_no_acknowledgement_and_a_lowered_promise_is_seen() 
     let found = seen.overrides.iter().map(|o| (o.role.as_str(), o.value.as_str()));
     assert_eq!(found.collect::<Vec<_>>(), [("regent_agent", "off")]);
     // The canary sets `synchronous_commit` itself, whatever role and session have.
-    let canary = primary.pg.canary(Duration::from_millis(200)).await;
+    let canary = primary.pg.commit_canary(Duration::from_millis(200)).await;
     assert!(matches!(canary, Err(CommitError::TimedOut)), "{canary:?}");
 }
 
@@ -109,9 +109,9 @@ async fn what_a_session_lowers_for_itself_is_seen_from_outside_for_as_long_as_it
     let app = primary.app(&rig).await;
     let values = async |pid| {
         let seen = primary.pg.lowered(pid, LONG).await.unwrap();
-        assert_eq!(seen.unseen.is_some(), pid.is_none(), "{:?}", seen.unseen);
+        assert_eq!(seen.inspection_error.is_some(), pid.is_none(), "{:?}", seen.inspection_error);
         let roles =
-            seen.sessions.iter().all(|one| (one.role.as_str(), one.by_signal) == ("app", false));
+            seen.sessions.iter().all(|one| (one.role.as_str(), one.needs_signal) == ("app", false));
         assert!(roles, "{seen:?}");
         seen.sessions.into_iter().map(|one| one.value).collect::<Vec<_>>()
     };
@@ -155,7 +155,7 @@ async fn who_is_shut_out_is_ended_and_refused_until_let_in_again() {
     until_closed(&lowered).await;
     other.batch_execute("SELECT 1").await.unwrap();
 
-    let role = |role: &str| regent_engine::Override {
+    let role = |role: &str| regent_engine::SyncCommitOverride {
         role: role.to_owned(),
         database: String::new(),
         value: "off".to_owned(),

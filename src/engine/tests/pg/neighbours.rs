@@ -11,7 +11,7 @@ const PRIMARY: StartAs = StartAs::Primary { names: SyncNames::Unprotected };
 async fn a_server_with_the_same_port_and_passwords_is_never_taken_for_the_own_one() {
     let rig = Rig::new();
     let first = rig.primary("a").await;
-    let same_port = |it: &mut regent_engine::postgres::Options| {
+    let same_port = |it: &mut regent_engine::postgres::PostgresOptions| {
         (it.port, it.listen) = (first.options.port, vec!["127.0.0.2".to_owned()]);
     };
     let second = rig.node_with("b", same_port).pg.init(&rig.secrets).await;
@@ -22,7 +22,7 @@ async fn a_server_with_the_same_port_and_passwords_is_never_taken_for_the_own_on
     assert!(matches!(second.prepare_start(&PRIMARY).await, Err(DiskError::PortInUse(_))));
     assert!(matches!(second.probe(LONG).await, Err(SqlError::OtherServer(_))));
     assert!(matches!(second.observe(LONG).await, Err(SqlError::OtherServer(_))));
-    assert!(second.canary(LONG).await.is_err());
+    assert!(second.commit_canary(LONG).await.is_err());
     assert!(second.review(true).await.unwrap().faults.concat().contains("postgres.port"));
     assert_eq!(first.pg.review(true).await.unwrap().errors(), [""; 0]);
 }
@@ -40,7 +40,10 @@ async fn an_agent_that_cannot_log_in_still_admits_only_a_superuser() {
     one.admin(&rig).await.batch_execute("ALTER ROLE regent_agent NOLOGIN").await.unwrap();
     one.stop();
     let command = one.pg.prepare_start(&PRIMARY).await.unwrap();
-    one.launch_until(&PRIMARY, command, |probe| probe.is_err_and(|it| it.answer().is_some())).await;
+    one.launch_until(&PRIMARY, command, |probe| {
+        probe.is_err_and(|it| it.login_rejection().is_some())
+    })
+    .await;
 
     let (pg, handle) = (&one.pg, one.handle());
     for role in ["app", "absent"] {

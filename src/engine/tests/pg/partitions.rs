@@ -1,7 +1,9 @@
 //! The check of a schema for two sites: its statements run as printed, and keep what the schema meant.
 
-use regent_engine::postgres::dsn::Login;
-use regent_engine::postgres::partitions::{Catalog, Kind, NameError, Report, check};
+use regent_engine::postgres::dsn::DsnLogin;
+use regent_engine::postgres::partitions::{
+    SchemaCatalog, SchemaReport, TableKind, TableNameError, check,
+};
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
@@ -36,14 +38,14 @@ async fn shop(rig: &Rig) -> (Node, Client) {
     (node, app)
 }
 
-async fn catalog(rig: &Rig, node: &Node) -> Catalog {
+async fn catalog(rig: &Rig, node: &Node) -> SchemaCatalog {
     let dsn =
         format!("host=127.0.0.1 port={} user=app dbname=app connect_timeout=20", node.options.port);
-    let login = Login::new(&dsn, None, |_| Some(rig.password.reveal().to_owned())).unwrap();
-    Catalog::read(login, "part").await.unwrap()
+    let login = DsnLogin::new(&dsn, None, |_| Some(rig.password.reveal().to_owned())).unwrap();
+    SchemaCatalog::read(login, "part").await.unwrap()
 }
 
-async fn report(rig: &Rig, node: &Node) -> Report {
+async fn report(rig: &Rig, node: &Node) -> SchemaReport {
     check(&catalog(rig, node).await, &["currencies".to_owned()], &[]).unwrap()
 }
 
@@ -62,8 +64,8 @@ async fn the_script_leaves_nothing_to_find_rewrites_no_table_and_keeps_names_and
     let rig = Rig::new();
     let (node, app) = shop(&rig).await;
     let (before, found) = (text(&app, KEPT).await, report(&rig, &node).await);
-    assert_eq!(found.tables["public.schema_migrations"], (Kind::Local, Vec::new()));
-    assert_eq!(found.tables["public.currencies"], (Kind::Shared, Vec::new()));
+    assert_eq!(found.tables["public.schema_migrations"], (TableKind::Local, Vec::new()));
+    assert_eq!(found.tables["public.currencies"], (TableKind::Shared, Vec::new()));
     assert_eq!(found.server.iter().any(|it| it.rule == "version"), node.pg.programs().version < 17);
     assert_eq!(found.server.iter().filter(|it| it.rule == "sequence").count(), 1);
     for statement in found.script().unwrap() {
@@ -250,7 +252,7 @@ async fn what_no_quick_statement_mends_is_left_to_people_and_there_is_no_script(
     let catalog = catalog(&rig, &node).await;
     let refused =
         |name: &str| check(&catalog, &[name.to_owned()], &["coupons".to_owned()]).unwrap_err();
-    assert!(matches!(refused("user"), NameError::Unknown(_)));
-    assert!(matches!(refused("users"), NameError::Ambiguous(_)));
-    assert!(matches!(refused("public.coupons"), NameError::Local(_)));
+    assert!(matches!(refused("user"), TableNameError::Unknown(_)));
+    assert!(matches!(refused("users"), TableNameError::Ambiguous(_)));
+    assert!(matches!(refused("public.coupons"), TableNameError::Local(_)));
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use regent_engine::{Answer, Cause, Engine, StartAs, SyncNames};
+use regent_engine::{CommitWaitCause, Engine, LoginRejection, StartAs, SyncNames};
 use regent_test_support::wait::some_within;
 use tokio_postgres::{Client, NoTls};
 
@@ -84,9 +84,9 @@ async fn every_refusal_proves_that_the_server_lives_and_a_shutdown_does_not() {
         })
         .await;
         let refused = one.pg.probe(LONG).await.expect_err(fault);
-        let want = if code == "53300" { Answer::Full } else { Answer::Refused };
-        assert_eq!(refused.answer(), Some(want), "{fault}: {refused:?}");
-        assert!(refused.words().contains(code), "{}", refused.words());
+        let want = if code == "53300" { LoginRejection::Full } else { LoginRejection::Refused };
+        assert_eq!(refused.login_rejection(), Some(want), "{fault}: {refused:?}");
+        assert!(refused.server_message().contains(code), "{}", refused.server_message());
         people.batch_execute(cure).await.unwrap();
         one.pg.probe(LONG).await.unwrap();
     }
@@ -94,13 +94,13 @@ async fn every_refusal_proves_that_the_server_lives_and_a_shutdown_does_not() {
     let aside = one.options.passfile.with_extension("aside");
     std::fs::rename(&one.options.passfile, &aside).unwrap();
     let refused = one.pg.probe(LONG).await.unwrap_err();
-    assert_eq!(refused.answer(), Some(Answer::Refused), "{refused:?}");
+    assert_eq!(refused.login_rejection(), Some(LoginRejection::Refused), "{refused:?}");
     std::fs::rename(&aside, &one.options.passfile).unwrap();
     // A server that waits for its clients before it ends answers each login, but lets no client in.
     kill(Pid::from_raw(one.pid()), Signal::SIGTERM).unwrap();
     let gone = until("a refusal", async || one.pg.probe(LONG).await.err()).await;
-    assert_eq!(gone.answer(), None, "{gone:?}");
-    assert!(gone.words().contains("57P03"), "{}", gone.words());
+    assert_eq!(gone.login_rejection(), None, "{gone:?}");
+    assert!(gone.server_message().contains("57P03"), "{}", gone.server_message());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -108,19 +108,21 @@ async fn the_server_says_what_a_commit_waits_for_and_in_which_words_it_refuses_o
     let rig = Rig::new();
     let one = server(&rig).await;
     let soon = Duration::from_millis(200);
-    one.pg.canary(LONG).await.unwrap();
+    one.pg.commit_canary(LONG).await.unwrap();
     assert_eq!(one.pg.waits(LONG).await.unwrap(), None);
     let people = dba(&rig, &one, "postgres").await;
 
     people.batch_execute("BEGIN; LOCK TABLE regent.canary").await.unwrap();
-    assert!(one.pg.canary(soon).await.is_err());
-    let Some(Cause::Lock(holder)) = one.pg.waits(LONG).await.unwrap() else { panic!("no lock") };
+    assert!(one.pg.commit_canary(soon).await.is_err());
+    let Some(CommitWaitCause::Lock(holder)) = one.pg.waits(LONG).await.unwrap() else {
+        panic!("no lock")
+    };
     assert!(holder.contains("dba"), "{holder}");
     // A change of the sync set could not finish now, so it must not begin and block the application.
     assert!(one.pg.set_sync_names(&any(1, &["b"]), &one.handle(), 5 * soon).await.is_err());
     assert_eq!(one.pg.observe(LONG).await.unwrap().sync_names, "");
     people.batch_execute("ROLLBACK").await.unwrap();
-    one.pg.canary(LONG).await.unwrap();
+    one.pg.commit_canary(LONG).await.unwrap();
 
     let readonly = |on: &str| format!("ALTER SYSTEM SET default_transaction_read_only = {on}");
     people.batch_execute(&readonly("on")).await.unwrap();
@@ -132,7 +134,7 @@ async fn the_server_says_what_a_commit_waits_for_and_in_which_words_it_refuses_o
         .await
     };
     login(true).await;
-    one.pg.canary(LONG).await.unwrap();
+    one.pg.commit_canary(LONG).await.unwrap();
     let people = dba(&rig, &one, "postgres").await;
     people.batch_execute("SET default_transaction_read_only = off").await.unwrap();
     people.batch_execute(&readonly("off")).await.unwrap();
@@ -142,17 +144,17 @@ async fn the_server_says_what_a_commit_waits_for_and_in_which_words_it_refuses_o
     // The session whose statement was refused goes on, because the server may let in no other.
     people.batch_execute("ALTER TABLE regent.canary RENAME TO away").await.unwrap();
     people.batch_execute("ALTER ROLE regent_agent NOLOGIN").await.unwrap();
-    let refused = one.pg.canary(LONG).await.unwrap_err();
+    let refused = one.pg.commit_canary(LONG).await.unwrap_err();
     let regent_engine::CommitError::Sql(refused) = refused else { panic!("{refused:?}") };
-    assert!(refused.words().contains("42P01"), "{}", refused.words());
+    assert!(refused.server_message().contains("42P01"), "{}", refused.server_message());
     people.batch_execute("ALTER TABLE regent.away RENAME TO canary").await.unwrap();
-    one.pg.canary(LONG).await.unwrap();
+    one.pg.commit_canary(LONG).await.unwrap();
     people.batch_execute("ALTER ROLE regent_agent LOGIN").await.unwrap();
 
     let names = one.pg.set_sync_names(&any(1, &["nobody"]), &one.handle(), soon).await;
     assert!(names.is_err(), "nobody acknowledges");
-    assert!(one.pg.canary(soon).await.is_err());
-    assert_eq!(one.pg.waits(LONG).await.unwrap(), Some(Cause::Standbys));
+    assert!(one.pg.commit_canary(soon).await.is_err());
+    assert_eq!(one.pg.waits(LONG).await.unwrap(), Some(CommitWaitCause::Standbys));
     assert!(one.pg.touch_disk().await.unwrap() > 0);
 }
 
@@ -160,7 +162,7 @@ async fn the_server_says_what_a_commit_waits_for_and_in_which_words_it_refuses_o
 async fn held_sessions_hide_no_changed_password_and_block_no_smart_shutdown() {
     let rig = Rig::new();
     let one = server(&rig).await;
-    one.pg.stay_connected(LONG).await.unwrap();
+    one.pg.ensure_sessions(LONG).await.unwrap();
     let people = dba(&rig, &one, "app").await;
     let address = format!("127.0.0.1:{}", one.options.port);
     for role in ["regent_replication", "regent_rewind"] {

@@ -6,12 +6,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use regent_core::cutover::{CutoverOrder, Depth, Goal, Stage, Staged};
+use regent_core::cutover::{CutoverGoal, CutoverMode, CutoverOrder, CutoverPhase, StagedCopyInfo};
 use regent_core::id::Revision;
 use regent_core::time::WallMs;
 use regent_engine::postgres::Postgres;
 use regent_engine::postgres::staging::Staging;
-use regent_engine::{Engine, Source, StartAs, Upstream};
+use regent_engine::{Engine, SourceServer, StartAs, Upstream};
 
 use crate::rig::{LONG, Rig, give};
 
@@ -28,7 +28,7 @@ async fn a_standby_asks_the_archive_only_for_wal_that_is_gone_and_no_role_change
     let mut standby = rig.node_with("b", |options| options.restore_command = Some(command));
     fs::write(&hangs, "").unwrap();
     give(&hangs);
-    let source = Source { host: "localhost".to_owned(), ..primary.source() };
+    let source = SourceServer { host: "localhost".to_owned(), ..primary.source() };
     let upstream = Upstream { host: source.host.clone(), ..primary.upstream_of("b") };
     standby.pg.clone_from(&source, false, &|_| ()).await.unwrap();
     standby.pg.source_line(&source, LONG).await.unwrap();
@@ -67,7 +67,7 @@ async fn a_standby_asks_the_archive_only_for_wal_that_is_gone_and_no_role_change
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     standby.pg.detach(&handle, LONG).await.unwrap();
-    standby.pg.recruit(&handle, LONG).await.unwrap();
+    standby.pg.finish_replay(&handle, LONG).await.unwrap();
     // The script polls its marker. It would miss a marker that `restream` lays again at once.
     let call = Path::new("/proc").join(fs::read_to_string(&hangs).unwrap().trim());
     while call.exists() {
@@ -88,14 +88,14 @@ pub fn restore_from_standby(to: WallMs) -> CutoverOrder {
     let (of, delayed) = ("orders".parse().unwrap(), Some("b".parse().unwrap()));
     CutoverOrder {
         id: Revision(7),
-        goal: Goal::Restore { of, to: Some(to), delayed },
-        depth: Depth::Rehearsal,
-        stage: Stage::Check,
+        goal: CutoverGoal::Restore { of, to: Some(to), delayed },
+        depth: CutoverMode::Rehearsal,
+        stage: CutoverPhase::Check,
         builder: "a".parse().unwrap(),
         is_due: true,
         is_over: false,
         halts: false,
-        staged: Staged::default(),
+        staged: StagedCopyInfo::default(),
         timeline: 2,
         kept: None,
         history: None,
@@ -139,7 +139,7 @@ async fn a_standby_that_has_replayed_no_commit_is_restored_only_to_a_time_after_
         let why = result.unwrap_err().to_string();
         assert!(why.contains("may already contain commits after the target time"), "{why}");
     }
-    staging.tidy().await.unwrap();
+    staging.clean_up().await.unwrap();
 
     let late = restore_from_standby(after_start);
     let plan = staging.check(&late, Some(&source)).await.unwrap();
@@ -149,5 +149,5 @@ async fn a_standby_that_has_replayed_no_commit_is_restored_only_to_a_time_after_
     );
     let (notes, _) = staging.build(&late, Some(&source), &|_| ()).await.unwrap();
     assert!(notes.iter().any(|note| note.contains("without replaying a commit")), "{notes:?}");
-    staging.tidy().await.unwrap();
+    staging.clean_up().await.unwrap();
 }

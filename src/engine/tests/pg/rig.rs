@@ -11,10 +11,10 @@ use async_trait::async_trait;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use regent_core::id::{Epoch, Revision};
-use regent_engine::postgres::{Options, Postgres, TlsFiles};
+use regent_engine::postgres::{Postgres, PostgresOptions, PostgresTlsFiles};
 use regent_engine::{
-    Child as Process, Engine, MemberName, Observation, Secret, Secrets, ServerProcess, Source,
-    StartAs, StartCommand, SyncNames, Upstream,
+    Engine, MemberName, PostmasterChild as Process, Secret, Secrets, ServerObservation,
+    ServerProcess, SourceServer, StartAs, StartCommand, SyncNames, Upstream,
 };
 use regent_test_support::{Leftovers, ReservedPort, Template};
 use tokio_postgres::{Client, NoTls};
@@ -55,7 +55,7 @@ impl ServerProcess for Handle {
 pub struct Node {
     pub name: &'static str,
     pub pg: Postgres,
-    pub options: Options,
+    pub options: PostgresOptions,
     child: Option<Child>,
     leftovers: Leftovers,
     _reservation: ReservedPort,
@@ -66,7 +66,7 @@ pub struct Rig {
     pub password: Secret,
     pub secrets: Secrets,
     /// For nodes that are made from then on.
-    pub tls: Option<TlsFiles>,
+    pub tls: Option<PostgresTlsFiles>,
     pub settings: Vec<(&'static str, &'static str)>,
     /// Whether they write WAL for logical replication.
     pub logical: bool,
@@ -126,10 +126,10 @@ impl Rig {
         self.node_with(name, |_| ())
     }
 
-    pub fn node_with(&self, name: &'static str, change: impl FnOnce(&mut Options)) -> Node {
+    pub fn node_with(&self, name: &'static str, change: impl FnOnce(&mut PostgresOptions)) -> Node {
         let reservation = ReservedPort::any();
         let port = reservation.address().port();
-        let mut options = Options::new(self.base.join(name), port);
+        let mut options = PostgresOptions::new(self.base.join(name), port);
         options.run_as = Some(USER.to_owned());
         options.passfile = self.base.join("pass");
         options.tls.clone_from(&self.tls);
@@ -199,8 +199,8 @@ impl Drop for Rig {
 }
 
 impl Node {
-    pub fn source(&self) -> Source {
-        Source { host: "127.0.0.1".to_owned(), port: self.options.port }
+    pub fn source(&self) -> SourceServer {
+        SourceServer { host: "127.0.0.1".to_owned(), port: self.options.port }
     }
 
     pub fn upstream_of(&self, me: &str) -> Upstream {
@@ -237,7 +237,7 @@ impl Node {
         command: StartCommand,
         is_up: fn(Result<(), regent_engine::SqlError>) -> bool,
     ) {
-        let command = self.pg.fit_start(start, command).await;
+        let command = self.pg.apply_standby_minimums(start, command).await;
         let log = self.options.data_dir.with_extension("log");
         let log = fs::OpenOptions::new().create(true).append(true).open(log).unwrap();
         let child = Command::new(&command.program)
@@ -323,7 +323,11 @@ impl Node {
     }
 
     /// Waits until the server's facts are as wanted.
-    pub async fn until(&self, what: &str, wanted: impl Fn(&Observation) -> bool) -> Observation {
+    pub async fn until(
+        &self,
+        what: &str,
+        wanted: impl Fn(&ServerObservation) -> bool,
+    ) -> ServerObservation {
         let began = Instant::now();
         loop {
             let seen = self.pg.observe(LONG).await.unwrap();
@@ -335,7 +339,7 @@ impl Node {
         }
     }
 
-    pub async fn streams_to(&self, name: &str) -> Observation {
+    pub async fn streams_to(&self, name: &str) -> ServerObservation {
         self.until("streaming", |o| {
             o.senders
                 .iter()

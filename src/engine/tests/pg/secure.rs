@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use regent_engine::StartAs;
-use regent_engine::postgres::{Postgres, TlsFiles};
+use regent_engine::postgres::{Postgres, PostgresTlsFiles};
 
 use super::rig::{LONG, Rig, give};
 
@@ -19,7 +19,7 @@ fn put(path: PathBuf, text: &str) -> PathBuf {
 }
 
 /// An authority, and a certificate of it for a host.
-pub fn files(dir: &Path, name: &str, host: &str) -> TlsFiles {
+pub fn files(dir: &Path, name: &str, host: &str) -> PostgresTlsFiles {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.distinguished_name.push(rcgen::DnType::CommonName, name);
@@ -31,7 +31,7 @@ pub fn files(dir: &Path, name: &str, host: &str) -> TlsFiles {
     // Where libpq before 15 looks for an address.
     leaf.subject_alt_names.push(rcgen::SanType::DnsName(host.try_into().unwrap()));
     let cert = leaf.signed_by(&server, &issuer).unwrap().pem();
-    TlsFiles {
+    PostgresTlsFiles {
         cert: put(dir.join(format!("{name}.crt")), &cert),
         key: put(dir.join(format!("{name}.key")), &server.serialize_pem()),
         ca: put(dir.join(format!("{name}.ca")), &ca),
@@ -85,17 +85,18 @@ async fn instances_speak_tls_and_an_unknown_authority_or_host_is_refused_before_
     };
     let before = copy(&standby.options.data_dir);
     let mut options = standby.options.clone();
-    options.tls = Some(TlsFiles { ca: other.ca, ..good.clone() });
+    options.tls = Some(PostgresTlsFiles { ca: other.ca, ..good.clone() });
     let wrong = Postgres::new(options.clone()).unwrap();
     let said = causes(&wrong.source_line(&primary.source(), LONG).await.unwrap_err());
     assert!(said.contains("certificate"), "{said}");
     let said = causes(&wrong.clone_from(&primary.source(), false, &|_| ()).await.unwrap_err());
     assert!(said.contains("certificate verify failed"), "{said}");
-    let elsewhere = regent_engine::Source { host: "localhost".into(), ..primary.source() };
+    let elsewhere = regent_engine::SourceServer { host: "localhost".into(), ..primary.source() };
     let said = causes(&standby.pg.source_line(&elsewhere, LONG).await.unwrap_err());
     assert!(said.contains("certificate"), "{said}");
-    let missing = TlsFiles { ca: rig.base.join("none"), ..good };
-    let nobody = Postgres::new(regent_engine::postgres::Options { tls: Some(missing), ..options });
+    let missing = PostgresTlsFiles { ca: rig.base.join("none"), ..good };
+    let nobody =
+        Postgres::new(regent_engine::postgres::PostgresOptions { tls: Some(missing), ..options });
     let said = nobody.unwrap().source_line(&primary.source(), LONG).await.unwrap_err().to_string();
     assert!(said.contains("none"), "it names the file: {said}");
     assert_eq!(copy(&standby.options.data_dir), before, "nothing was touched");

@@ -6,8 +6,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use regent_engine::postgres::{Access, Options, Postgres, TlsFiles};
-use regent_engine::{ChangeError, Demand, Engine, Replay, StartAs, SyncNames};
+use regent_engine::postgres::{EffectiveAccessRules, Postgres, PostgresOptions, PostgresTlsFiles};
+use regent_engine::{ChangeError, Engine, SettingRequirement, StartAs, SyncNames, WalReplayState};
 use tokio_postgres::NoTls;
 
 use crate::rig::{LONG, Node, Rig, epoch, give};
@@ -25,7 +25,7 @@ fn config(node: &Node) -> std::path::PathBuf {
     node.options.data_dir.join("postgresql.conf")
 }
 
-async fn until_replay(node: &Node, wanted: impl Fn(&Replay) -> bool) -> Replay {
+async fn until_replay(node: &Node, wanted: impl Fn(&WalReplayState) -> bool) -> WalReplayState {
     let began = Instant::now();
     loop {
         let seen = node.pg.replay(LONG).await.unwrap();
@@ -46,10 +46,13 @@ async fn a_standby_whose_primary_was_given_more_replays_everything_after_its_nex
 
     // An operator's pause is reported as that, and a role change resumes replay.
     new.admin(&rig).await.batch_execute("SELECT pg_wal_replay_pause()").await.unwrap();
-    assert_eq!(until_replay(&new, |it| *it != Replay::GoesOn).await, Replay::Paused);
+    assert_eq!(
+        until_replay(&new, |it| *it != WalReplayState::GoesOn).await,
+        WalReplayState::Paused
+    );
     new.pg.detach(&new.handle(), LONG).await.unwrap();
-    new.pg.recruit(&new.handle(), LONG).await.unwrap();
-    until_replay(&new, |it| *it == Replay::GoesOn).await;
+    new.pg.finish_replay(&new.handle(), LONG).await.unwrap();
+    until_replay(&new, |it| *it == WalReplayState::GoesOn).await;
     new.pg.follow(&old.upstream_of("b"), &new.handle()).await.unwrap();
     old.streams_to("b").await;
 
@@ -63,15 +66,18 @@ async fn a_standby_whose_primary_was_given_more_replays_everything_after_its_nex
     app.batch_execute("INSERT INTO t SELECT generate_series(1, 100)").await.unwrap();
     let acknowledged = old.pg.observe(LONG).await.unwrap().position;
     if new.pg.programs().version >= 14 {
-        let needs = |setting, has, needs| Demand { setting, has, needs };
-        let both =
-            vec![needs("max_worker_processes", 8, 20), needs("max_prepared_transactions", 0, 7)];
-        let seen = until_replay(&new, |it| *it != Replay::GoesOn).await;
-        assert_eq!(seen, Replay::TooLow(both));
+        let required =
+            |setting, current, required| SettingRequirement { setting, current, required };
+        let both = vec![
+            required("max_worker_processes", 8, 20),
+            required("max_prepared_transactions", 0, 7),
+        ];
+        let seen = until_replay(&new, |it| *it != WalReplayState::GoesOn).await;
+        assert_eq!(seen, WalReplayState::TooLow(both));
         // The standby receives and acknowledges WAL, but replays nothing new.
         new.until("received", |seen| seen.position.end >= acknowledged.end).await;
         new.pg.detach(&new.handle(), LONG).await.unwrap();
-        let refused = new.pg.recruit(&new.handle(), LONG).await;
+        let refused = new.pg.finish_replay(&new.handle(), LONG).await;
         assert!(matches!(refused, Err(ChangeError::SettingsTooLow(_))), "{refused:?}");
         assert!(new.pg.probe(LONG).await.is_ok(), "it was not resumed, which ends it");
     } else {
@@ -82,15 +88,19 @@ async fn a_standby_whose_primary_was_given_more_replays_everything_after_its_nex
     }
     new.stop();
     new.start(&ALONE).await;
-    let end = new.pg.recruit(&new.handle(), LONG).await.unwrap();
+    let end = new.pg.finish_replay(&new.handle(), LONG).await.unwrap();
     assert!(end.covers(&acknowledged), "{end} {acknowledged}");
-    let low = new.pg.review(true).await.unwrap().low;
+    let low = new.pg.review(true).await.unwrap().too_low_settings;
     assert_eq!(low.len(), 2, "its own configuration still has less: {low:?}");
     new.pg.close_clients(&new.handle(), LONG).await.unwrap();
     new.pg.set_sync_names(&SyncNames::Unprotected, &new.handle(), LONG).await.unwrap();
     new.pg.promote(2, &new.handle(), LONG).await.unwrap();
     new.pg.write_epoch(epoch(2), &new.handle(), LONG).await.unwrap();
-    assert_eq!(new.pg.review(true).await.unwrap().low, low, "nor has it forgotten as a primary");
+    assert_eq!(
+        new.pg.review(true).await.unwrap().too_low_settings,
+        low,
+        "nor has it forgotten as a primary"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -110,12 +120,13 @@ async fn a_standby_gets_its_turn_to_restart_after_it_has_replayed_a_lowered_sett
     assert!(tokio::time::timeout(Duration::from_secs(1), &mut turn).await.is_err());
     standby.pg.follow(&upstream, &standby.handle()).await.unwrap();
     turn.await.unwrap();
-    assert_eq!(standby.pg.review(true).await.unwrap().low, []);
+    assert_eq!(standby.pg.review(true).await.unwrap().too_low_settings, []);
 }
 
 /// The same instance, whose agent was started again with another file.
-fn restarted(node: &Node, change: impl FnOnce(&mut Options)) -> Postgres {
-    let mut options = Options { access: Access::default(), ..node.options.clone() };
+fn restarted(node: &Node, change: impl FnOnce(&mut PostgresOptions)) -> Postgres {
+    let mut options =
+        PostgresOptions { access: EffectiveAccessRules::default(), ..node.options.clone() };
     change(&mut options);
     Postgres::new(options).unwrap()
 }
@@ -165,7 +176,7 @@ async fn rules_that_the_server_refuses_leave_the_last_valid_ones_in_force() {
     node.start(&UNPROTECTED).await;
     let found = node.pg.review(true).await.unwrap();
     assert!(found.access[0].starts_with("postgres.peers, \"10.0.0.1/x\""), "{found:?}");
-    assert!(found.shuts_out.is_empty());
+    assert!(found.client_lockouts.is_empty());
 
     // Without last valid rules, a rule after the first refused one lets no client in.
     fs::remove_file(node.options.state_dir.join("access.valid")).unwrap();
@@ -175,7 +186,7 @@ async fn rules_that_the_server_refuses_leave_the_last_valid_ones_in_force() {
         bad.open_clients(&[], &node.handle(), LONG).await.unwrap();
         assert_eq!(gets_in(&node, &rig).await, enters, "{rules:?}");
         let found = bad.review(true).await.unwrap();
-        assert_eq!((found.shuts_out.len(), found.access.len()), (1, 1), "{found:?}");
+        assert_eq!((found.client_lockouts.len(), found.access.len()), (1, 1), "{found:?}");
     }
 }
 
@@ -190,7 +201,7 @@ async fn a_fault_in_postgresql_conf_is_told_of_and_keeps_the_server_from_no_star
 
     append(&config(&node), "work_men = '6MB'");
     let found = node.pg.review(false).await.unwrap();
-    assert!(found.is_deaf && found.faults[0].contains("work_men"), "{found:?}");
+    assert!(found.is_config_rejected && found.faults[0].contains("work_men"), "{found:?}");
     node.stop();
     node.start(&ALONE).await;
     let row = node.agent(&rig).await.query_one("SHOW work_mem", &[]).await.unwrap();
@@ -205,20 +216,21 @@ async fn what_only_a_start_or_another_instance_would_notice_is_told_of_before() 
     let node = rig.primary("a").await;
     let good = files(&rig.base, "good", "127.0.0.1");
     let other = files(&rig.base, "other", "127.0.0.1");
-    let found = async |change: &dyn Fn(&mut Options)| {
+    let found = async |change: &dyn Fn(&mut PostgresOptions)| {
         let found = restarted(&node, change).check_configuration().await.unwrap();
         found.errors().join("; ")
     };
-    let with = |files: TlsFiles| move |it: &mut Options| it.tls = Some(files.clone());
+    let with =
+        |files: PostgresTlsFiles| move |it: &mut PostgresOptions| it.tls = Some(files.clone());
     let said = found(&with(good.clone())).await;
     if !said.contains("SSL is not supported") {
         assert_eq!(said, "");
-        let said = found(&with(TlsFiles { key: other.key.clone(), ..good.clone() })).await;
+        let said = found(&with(PostgresTlsFiles { key: other.key.clone(), ..good.clone() })).await;
         assert!(said.contains("postgres.tls") && said.contains("key"), "{said}");
         fs::set_permissions(&good.key, fs::Permissions::from_mode(0o644)).unwrap();
         let said = found(&with(good.clone())).await;
         assert!(said.contains("group or world access"), "{said}");
-        let said = found(&with(TlsFiles { cert: rig.base.join("none"), ..other })).await;
+        let said = found(&with(PostgresTlsFiles { cert: rig.base.join("none"), ..other })).await;
         assert!(said.contains("none"), "{said}");
     }
     // An address for documentation, which no host has.

@@ -103,7 +103,7 @@ async fn no_default_that_a_site_sets_changes_what_regent_sees_or_does() {
     a.pg.open_clients(&[], &here, LONG).await.unwrap();
     a.pg.ensure_slots(&["b".to_owned()], LONG).await.unwrap();
     a.pg.set_sync_names(&any(1, &["b"]), &here, LONG).await.unwrap();
-    a.pg.canary(LONG).await.unwrap();
+    a.pg.commit_canary(LONG).await.unwrap();
     let app = a.app(&rig).await;
     app.batch_execute("SET synchronous_commit = off").await.unwrap();
     let lowered = a.pg.lowered(Some(a.pid()), LONG).await.unwrap();
@@ -119,20 +119,20 @@ async fn no_default_that_a_site_sets_changes_what_regent_sees_or_does() {
               AND application_name <> 'regent_probe'";
         while !admin.query_one(sql, &[]).await.unwrap().get::<_, bool>(0) {}
     };
-    let (canary, ()) = tokio::join!(a.pg.canary(LONG), cancel);
+    let (canary, ()) = tokio::join!(a.pg.commit_canary(LONG), cancel);
     assert!(matches!(canary, Err(CommitError::Warned { .. })), "{canary:?}");
     a.pg.set_sync_names(&any(1, &["b"]), &here, LONG).await.unwrap();
     a.pg.checkpoint(LONG).await.unwrap();
     b.pg.source_line(&a.source(), LONG).await.unwrap();
 
     b.pg.detach(&there, LONG).await.unwrap();
-    b.pg.recruit(&there, LONG).await.unwrap();
+    b.pg.finish_replay(&there, LONG).await.unwrap();
     b.pg.close_clients(&there, LONG).await.unwrap();
     b.pg.set_sync_names(&SyncNames::Unprotected, &there, LONG).await.unwrap();
     b.pg.promote(2, &b.handle(), LONG).await.unwrap();
     b.pg.write_epoch(epoch(2), &b.handle(), LONG).await.unwrap();
     tokio::time::sleep(Duration::from_millis(50)).await;
-    b.pg.canary(LONG).await.unwrap();
+    b.pg.commit_canary(LONG).await.unwrap();
     a.stop();
     let history = b.history(2).await;
     if a.pg.needs_rewind(2, &history).await.unwrap() {

@@ -28,7 +28,7 @@ async fn switch(old: &mut Node, new: &Node, timeline: u32) {
     new.until("holding the end", |seen| seen.position.end >= stop.end).await;
     let handle = new.handle();
     new.pg.detach(&handle, LONG).await.unwrap();
-    new.pg.recruit(&handle, LONG).await.unwrap();
+    new.pg.finish_replay(&handle, LONG).await.unwrap();
     new.pg.close_clients(&handle, LONG).await.unwrap();
     new.pg.set_sync_names(&SyncNames::Unprotected, &handle, LONG).await.unwrap();
     new.pg.promote(timeline, &new.handle(), LONG).await.unwrap();

@@ -9,7 +9,7 @@ use crate::rig::{LONG, Node, Rig, epoch};
 pub async fn promote(node: &Node, number: u64, timeline: u32) -> u32 {
     let handle = node.handle();
     node.pg.detach(&handle, LONG).await.unwrap();
-    node.pg.recruit(&handle, LONG).await.unwrap();
+    node.pg.finish_replay(&handle, LONG).await.unwrap();
     node.pg.set_sync_names(&SyncNames::Unprotected, &handle, LONG).await.unwrap();
     let switch = node.pg.promote(timeline, &node.handle(), LONG).await.unwrap();
     node.pg.write_epoch(epoch(number), &node.handle(), LONG).await.unwrap();
@@ -79,12 +79,12 @@ async fn a_standby_that_restarts_without_an_upstream_keeps_the_commits_of_a_youn
     third.pg.follow(&new.upstream_of("c"), &third.handle()).await.unwrap();
     third.until("at epoch 2", |o| o.position.epoch == epoch(2)).await;
     third.pg.detach(&third.handle(), LONG).await.unwrap();
-    let pledged = third.pg.recruit(&third.handle(), LONG).await.unwrap();
+    let pledged = third.pg.finish_replay(&third.handle(), LONG).await.unwrap();
 
     // No restartpoint has put timeline 5 into its control file.
     third.crash();
     third.start(&StartAs::Standby { upstream: None }).await;
-    let replayed = third.pg.recruit(&third.handle(), LONG).await.unwrap();
+    let replayed = third.pg.finish_replay(&third.handle(), LONG).await.unwrap();
     assert_eq!((replayed.epoch, replayed.end), (epoch(2), pledged.end));
     assert_eq!(promote(&third, 3, 7).await, 7);
     assert!(third.history(7).await.contains("\n5\t"), "timeline 7 descends from 5");
@@ -105,14 +105,14 @@ async fn a_standby_that_does_not_find_its_wal_gives_no_position_and_is_not_promo
     let command = third.pg.prepare_start(&alone).await.unwrap();
     std::fs::remove_file(third.options.data_dir.join("pg_wal/00000002.history")).unwrap();
     third.launch(&alone, command).await;
-    let position = third.pg.recruit(&third.handle(), LONG).await;
+    let position = third.pg.finish_replay(&third.handle(), LONG).await;
     assert!(matches!(position, Err(ChangeError::NotReplayed { timeline: 3, .. })), "{position:?}");
     let switch = third.pg.promote(5, &third.handle(), LONG).await;
     assert!(matches!(switch, Err(ChangeError::NotReplayed { timeline: 3, .. })), "{switch:?}");
 
     third.crash();
     third.start(&alone).await;
-    assert_eq!(third.pg.recruit(&third.handle(), LONG).await.unwrap().epoch, epoch(2));
+    assert_eq!(third.pg.finish_replay(&third.handle(), LONG).await.unwrap().epoch, epoch(2));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -196,7 +196,7 @@ async fn a_standby_that_has_got_the_history_of_a_fork_starts_with_all_its_wal() 
 
     ahead.crash();
     ahead.start(&StartAs::Standby { upstream: None }).await;
-    assert_eq!(ahead.pg.recruit(&ahead.handle(), LONG).await.unwrap().end, end);
+    assert_eq!(ahead.pg.finish_replay(&ahead.handle(), LONG).await.unwrap().end, end);
 }
 
 /// The first primary is rewound, and leads again. Its former standby has missed both role changes.

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use regent_core::verify::{Aspect, BUSY_ROWS, Effort, Findings};
-use regent_engine::{Against, Engine, Source, StartAs, Verifier};
+use regent_core::verify::{BUSY_ROWS_PREFIX, DatabaseAspect, VerifyEffort, VerifyFindings};
+use regent_engine::{Engine, SourceServer, StartAs, Verifier, VerifyTargets};
 use tokio_postgres::Client;
 
 use crate::rig::{LONG, Node, Rig};
@@ -43,14 +43,18 @@ impl Two {
         }
     }
 
-    async fn verify(&self, is_deep: bool) -> Findings {
+    async fn verify(&self, is_deep: bool) -> VerifyFindings {
         self.verify_with(vec![("b".to_owned(), self.standby.source())], is_deep).await
     }
 
-    async fn verify_with(&self, standbys: Vec<(String, Source)>, is_deep: bool) -> Findings {
+    async fn verify_with(
+        &self,
+        standbys: Vec<(String, SourceServer)>,
+        is_deep: bool,
+    ) -> VerifyFindings {
         let own_parameters = Vec::new();
-        let against = Against::Standbys { primary: "a".to_owned(), standbys, own_parameters };
-        let effort = Effort { is_deep, max_mib_s: 0 };
+        let against = VerifyTargets::Standbys { primary: "a".to_owned(), standbys, own_parameters };
+        let effort = VerifyEffort { is_deep, max_mib_s: 0 };
         self.primary.pg.verify(&against, effort, &drop).await.unwrap().findings
     }
 
@@ -93,12 +97,12 @@ impl Two {
 }
 
 #[track_caller]
-fn is_equal(found: &Findings) {
+fn is_equal(found: &VerifyFindings) {
     let counts = (found.difference_count, found.omission_count, found.busy_row_count);
     assert_eq!(counts, (0, 0, 0), "{found:#?}");
 }
 
-fn objects(found: &Findings, aspect: Aspect) -> Vec<&str> {
+fn objects(found: &VerifyFindings, aspect: DatabaseAspect) -> Vec<&str> {
     let all = found.differences.iter().filter(|it| it.aspect == aspect);
     all.map(|it| it.object.as_str()).collect()
 }
@@ -135,10 +139,14 @@ async fn a_row_that_differs_in_each_version_never_ends_as_equal() {
     two.keep_writing("app", "UPDATE counter SET n = n + 1").await;
     let found = two.verify(false).await;
     let is_busy = found.omissions.iter().any(|it| {
-        (&*it.at, &*it.object) == ("b", "app: public.counter") && it.why.starts_with(BUSY_ROWS)
+        (&*it.at, &*it.object) == ("b", "app: public.counter")
+            && it.why.starts_with(BUSY_ROWS_PREFIX)
     });
     // A slow machine can hold the writer up for three rounds.
-    assert!(is_busy || objects(&found, Aspect::Rows) == ["app: public.counter"], "{found:#?}");
+    assert!(
+        is_busy || objects(&found, DatabaseAspect::Rows) == ["app: public.counter"],
+        "{found:#?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -166,7 +174,10 @@ async fn a_large_value_differs_although_its_row_never_stands_still() {
     let found = two.verify(false).await;
     // Version 13 is not compared by pages, so there the row is left out.
     let is_left_out = two.primary.pg.programs().version < 14 && found.busy_row_count > 0;
-    assert!(is_left_out || objects(&found, Aspect::Rows) == ["app: public.pages"], "{found:#?}");
+    assert!(
+        is_left_out || objects(&found, DatabaseAspect::Rows) == ["app: public.pages"],
+        "{found:#?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -243,7 +254,7 @@ async fn a_deep_verification_finds_each_file_by_which_a_standby_answers_differen
     let found = two.verify(true).await;
     for name in indexes.into_iter().chain(["public.mapped_pkey"]) {
         assert!(
-            objects(&found, Aspect::Damage).contains(&&*format!("app: {name}")),
+            objects(&found, DatabaseAspect::Damage).contains(&&*format!("app: {name}")),
             "{name}: {found:#?}"
         );
     }

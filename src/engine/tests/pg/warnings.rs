@@ -18,7 +18,7 @@ async fn other_warnings_fail_no_commit_and_a_superuser_repairs_a_closed_primary(
         CREATE CONSTRAINT TRIGGER late AFTER INSERT ON regent.epoch DEFERRABLE INITIALLY DEFERRED
           FOR EACH ROW EXECUTE FUNCTION public.say()";
     admin.batch_execute(triggers).await.unwrap();
-    primary.pg.canary(LONG).await.unwrap();
+    primary.pg.commit_canary(LONG).await.unwrap();
     primary.pg.write_epoch(epoch(2), &handle, LONG).await.unwrap();
 
     admin
@@ -37,6 +37,6 @@ async fn other_warnings_fail_no_commit_and_a_superuser_repairs_a_closed_primary(
     assert!(primary.session(&rig, "app", "app").await.is_err());
     primary.pg.write_epoch(epoch(3), &handle, LONG).await.unwrap();
     primary.pg.admit(None, &handle).await.unwrap();
-    assert!(!primary.pg.is_open(LONG).await.unwrap());
+    assert!(!primary.pg.accepts_clients(LONG).await.unwrap());
     assert!(primary.session(&rig, "dba", "postgres").await.is_err());
 }

@@ -5,17 +5,17 @@ use std::time::Duration;
 use regent_core::id::NodeId;
 use regent_lab::databases::{DatabaseError, LabInstance, owned, signal_host};
 use regent_lab::network::{CLIENT_NAME, Cut, NetworkError};
-use regent_lab::process::Fault as Signal;
+use regent_lab::process::ProcessSignal as Signal;
 use regent_lab::{Lab, LabNode};
 use regent_rpc::client::Client;
 
-use crate::connect::from_call;
-use crate::error::{CliError, Context as _, Outcome};
-use crate::lab::{Operator, connect, from_lab};
+use crate::connect::error_from_call;
+use crate::error::{CliError, CliResult, ErrorContext as _};
+use crate::lab::{LabOperator, connect, from_lab_error};
 
 /// What is done to the primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum Fault {
+pub enum FailoverFault {
     /// SIGKILL to the postmaster only
     Postmaster,
     /// SIGKILL to PostgreSQL, Regent's agent and its watchdog process (the fencer) at once
@@ -54,7 +54,12 @@ impl NodeRole {
     ///
     /// # Errors
     /// The lab has no such node, or no majority without it.
-    pub async fn seat(self, lab: &Lab, client: &Client, primary: &LabInstance) -> Outcome<LabNode> {
+    pub async fn assign_in_primary_zone(
+        self,
+        lab: &Lab,
+        client: &Client,
+        primary: &LabInstance,
+    ) -> CliResult<LabNode> {
         let is_beside =
             |node: &&LabNode| (&node.region, &node.zone) == (&primary.region, &primary.zone);
         let (beside, other) =
@@ -68,24 +73,29 @@ impl NodeRole {
         };
         let leader = if self == Self::Leader { beside } else { other };
         let moved = client.transfer_leader(Some(NodeId(leader.id))).await;
-        moved.map_err(|error| from_call("transfer the leadership", &error))?;
+        moved.map_err(|error| error_from_call("transfer the leadership", &error))?;
         Ok(beside.clone())
     }
 }
 
-impl Fault {
+impl FailoverFault {
     /// Does it to the primary's host and to the node `beside` it.
     ///
     /// # Errors
     /// It could not be done.
-    pub fn inject_with(self, lab: &Lab, primary: &LabInstance, beside: &LabNode) -> Outcome {
+    pub fn inject_with_coordinator(
+        self,
+        lab: &Lab,
+        primary: &LabInstance,
+        beside: &LabNode,
+    ) -> CliResult {
         if self == Self::Drop {
-            cut_all(lab, &[primary.id.clone(), beside.machine()], &[])?;
+            isolate_machines(lab, &[primary.id.clone(), beside.machine_name()], &[])?;
         }
         let signal = if self == Self::Freeze { Signal::Freeze } else { Signal::Kill };
         regent_lab::signal(beside, signal)
-            .map_err(|error| from_lab("cannot stop a coordinator", error))?;
-        host(lab, primary, signal)
+            .map_err(|error| from_lab_error("cannot stop a coordinator", error))?;
+        signal_primary_host(lab, primary, signal)
     }
 
     /// As on the command line.
@@ -105,28 +115,28 @@ impl Fault {
     }
 
     /// Whether another instance must become primary.
-    pub const fn moves(self) -> bool {
+    pub const fn changes_primary(self) -> bool {
         !matches!(self, Self::Postmaster | Self::Coordinators)
     }
 
     /// Whether packets are dropped.
-    const fn is_silent(self) -> bool {
-        self.is_cut() || matches!(self, Self::Drop)
+    const fn drops_packets(self) -> bool {
+        self.is_partition() || matches!(self, Self::Drop)
     }
 
     /// Whether a client with a session is no good measure. Either the client's own deadlines would
     /// be measured, or its session goes on while no new session begins.
-    pub const fn wants_prober(self) -> bool {
-        self.is_silent() || matches!(self, Self::FreezePostmaster)
+    pub const fn needs_prober(self) -> bool {
+        self.drops_packets() || matches!(self, Self::FreezePostmaster)
     }
 
     /// Whether the old primary lives on, with clients on its side.
-    pub const fn is_cut(self) -> bool {
+    pub const fn is_partition(self) -> bool {
         matches!(self, Self::Cut | Self::CutOne)
     }
 
     /// How long it stays before it is taken back.
-    pub fn lasts(self, hold: Duration) -> Duration {
+    pub fn min_duration(self, hold: Duration) -> Duration {
         match self {
             Self::Freeze
             | Self::FreezePostmaster
@@ -141,12 +151,13 @@ impl Fault {
     ///
     /// # Errors
     /// Says what is missing.
-    pub fn check(self, lab: &Lab, instances: usize) -> Outcome {
-        if self.is_silent() && lab.network.is_none() {
-            let error = from_lab("cannot drop the primary's packets", NetworkError::None.into());
+    pub fn check(self, lab: &Lab, instances: usize) -> CliResult {
+        if self.drops_packets() && lab.network.is_none() {
+            let error =
+                from_lab_error("cannot drop the primary's packets", NetworkError::None.into());
             return Err(error);
         }
-        if instances < 2 && self.moves() {
+        if instances < 2 && self.changes_primary() {
             return Err(CliError::usage("cannot measure a failover with only one instance")
                 .hint("create a lab with at least 2 instances"));
         }
@@ -164,49 +175,51 @@ impl Fault {
     ///
     /// # Errors
     /// It could not be done.
-    pub async fn inject(self, lab: &Lab, primary: &LabInstance) -> Outcome {
+    pub async fn inject(self, lab: &Lab, primary: &LabInstance) -> CliResult {
         match self {
-            Self::Postmaster => postmaster(lab, primary, Signal::Kill).await,
-            Self::FreezePostmaster => postmaster(lab, primary, Signal::Freeze).await,
-            Self::Host => host(lab, primary, Signal::Kill),
-            Self::Freeze => host(lab, primary, Signal::Freeze),
+            Self::Postmaster => signal_postmaster(lab, primary, Signal::Kill).await,
+            Self::FreezePostmaster => signal_postmaster(lab, primary, Signal::Freeze).await,
+            Self::Host => signal_primary_host(lab, primary, Signal::Kill),
+            Self::Freeze => signal_primary_host(lab, primary, Signal::Freeze),
             Self::LeaderAndHost => {
-                let leader = regent_lab::view_nodes(lab, &connect(lab)?).await.leader;
-                node(lab, leader)?;
-                host(lab, primary, Signal::Kill)
+                let leader = regent_lab::inspect_coordinators(lab, &connect(lab)?).await.leader;
+                kill_coordinator(lab, leader)?;
+                signal_primary_host(lab, primary, Signal::Kill)
             }
-            Self::Coordinators => lab.nodes.iter().try_for_each(|one| node(lab, one.id)),
-            Self::Switchover => Operator::of(lab)?.switchover(None, "bench failover").await,
+            Self::Coordinators => {
+                lab.nodes.iter().try_for_each(|one| kill_coordinator(lab, one.id))
+            }
+            Self::Switchover => LabOperator::for_lab(lab)?.switchover(None, "bench failover").await,
             Self::Drop => {
-                cut(lab, primary, &[])?;
-                host(lab, primary, Signal::Kill)
+                isolate_primary(lab, primary, &[])?;
+                signal_primary_host(lab, primary, Signal::Kill)
             }
-            Self::Cut => cut(lab, primary, &[]),
+            Self::Cut => isolate_primary(lab, primary, &[]),
             Self::CutOne => {
                 let others = lab.databases.iter().flat_map(|all| &all.instances);
-                let kept = others.map(|one| &one.id).find(|id| **id != primary.id);
-                cut(lab, primary, kept.as_slice())
+                let reachable = others.map(|one| &one.id).find(|id| **id != primary.id);
+                isolate_primary(lab, primary, reachable.as_slice())
             }
         }
     }
 }
 
-fn failed(error: DatabaseError) -> CliError {
-    from_lab("cannot inject the fault on the primary", error.into())
+fn injection_error(error: DatabaseError) -> CliError {
+    from_lab_error("cannot inject the fault on the primary", error.into())
 }
 
 /// Cuts the primary's machine off from all others except `kept`.
-fn cut(lab: &Lab, primary: &LabInstance, kept: &[&String]) -> Outcome {
-    cut_all(lab, std::slice::from_ref(&primary.id), kept)
+fn isolate_primary(lab: &Lab, primary: &LabInstance, reachable: &[&String]) -> CliResult {
+    isolate_machines(lab, std::slice::from_ref(&primary.id), reachable)
 }
 
-fn cut_all(lab: &Lab, machines: &[String], kept: &[&String]) -> Outcome {
+fn isolate_machines(lab: &Lab, machines: &[String], reachable: &[&String]) -> CliResult {
     let what = "cannot drop the primary's packets";
-    let failed = |error: NetworkError| from_lab(what, error.into());
+    let failed = |error: NetworkError| from_lab_error(what, error.into());
     let network = lab.network.as_ref().ok_or(NetworkError::None).map_err(failed)?;
     let others = network.machines.iter().map(|machine| &machine.name);
     let from: Vec<_> = others
-        .filter(|name| !machines.contains(name) && !kept.contains(name))
+        .filter(|name| !machines.contains(name) && !reachable.contains(name))
         .cloned()
         .chain([CLIENT_NAME.to_owned()])
         .collect();
@@ -214,14 +227,14 @@ fn cut_all(lab: &Lab, machines: &[String], kept: &[&String]) -> Outcome {
     network.cut(&Vec::from_iter(machines.iter().map(cut))).map(|_| ()).map_err(failed)
 }
 
-fn host(lab: &Lab, primary: &LabInstance, signal: Signal) -> Outcome {
-    match signal_host(lab, primary, signal).map_err(failed)? {
+fn signal_primary_host(lab: &Lab, primary: &LabInstance, signal: Signal) -> CliResult {
+    match signal_host(lab, primary, signal).map_err(injection_error)? {
         0 => Err(CliError::internal(format!("found no process of {} to signal", primary.id))),
         _ => Ok(()),
     }
 }
 
-async fn postmaster(lab: &Lab, primary: &LabInstance, signal: Signal) -> Outcome {
+async fn signal_postmaster(lab: &Lab, primary: &LabInstance, signal: Signal) -> CliResult {
     let seen = regent_lab::databases::view(lab).await;
     let seen = seen.iter().flat_map(|view| &view.instances).find(|one| one.id == primary.id);
     let gone = || {
@@ -229,18 +242,18 @@ async fn postmaster(lab: &Lab, primary: &LabInstance, signal: Signal) -> Outcome
             .hint("its agent writes it into agent/status.json; look at the agent's log")
     };
     let pid = seen.and_then(|one| one.postmaster_pid).ok_or_else(gone)?;
-    let process = owned::if_of(lab, primary, pid).ok_or_else(gone)?;
+    let process = owned::instance_process(lab, primary, pid).ok_or_else(gone)?;
     let signalled = process.signal(signal);
     signalled.or_internal(|| format!("cannot signal process {pid}")).map(|_| ())
 }
 
-fn node(lab: &Lab, id: u64) -> Outcome {
+fn kill_coordinator(lab: &Lab, id: u64) -> CliResult {
     let Some(node) = lab.node(id) else {
         return Err(
             CliError::internal("no coordinator is the leader").hint("try `regent lab heal`")
         );
     };
     regent_lab::signal(node, Signal::Kill)
-        .map_err(|error| from_lab("cannot kill a coordinator", error))
+        .map_err(|error| from_lab_error("cannot kill a coordinator", error))
         .map(|_| ())
 }

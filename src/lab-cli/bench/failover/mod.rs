@@ -12,23 +12,23 @@
 //! with open sessions on the old primary's own machine are told meanwhile is in `side`.
 
 pub mod fault;
+mod local_clients;
 mod run;
-mod side;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use regent_lab::databases::Databases;
-use regent_lab::writer::Access;
+use regent_lab::databases::LabDatabases;
+use regent_lab::writer::DatabaseAccess;
 use serde_json::{Map, Value, json};
 
-use super::report::{Report, latencies, note};
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use super::report::{BenchReport, new_histogram, record_latency};
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
 use crate::lab;
 use crate::render::progress;
-use fault::{Fault, NodeRole};
-use run::Run;
+use fault::{FailoverFault, NodeRole};
+use run::FailoverRun;
 
 /// Options of `bench failover`.
 #[derive(Debug, clap::Args)]
@@ -49,7 +49,7 @@ pub struct Args {
     pub dir: PathBuf,
     /// Fault to inject on the primary
     #[arg(long, value_enum, default_value_t)]
-    pub fault: Fault,
+    pub fault: FailoverFault,
     /// Also fail the coordinator in the primary's zone, as if it ran on the primary's host. ROLE is
     /// its Raft role at that time (needs --fault host, freeze or drop)
     #[arg(long, value_enum, value_name = "ROLE")]
@@ -100,7 +100,7 @@ impl Through {
     ///
     /// # Errors
     /// The lab has no such proxy.
-    pub fn access(self, databases: &Databases) -> Outcome<Access> {
+    pub fn access(self, databases: &LabDatabases) -> CliResult<DatabaseAccess> {
         match self {
             Self::Hosts => Ok(databases.access()),
             Self::Haproxy => databases.through_haproxy().ok_or_else(|| {
@@ -118,13 +118,14 @@ impl Through {
 }
 
 /// Runs it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
-    if !args.to_region.is_empty() && args.fault != Fault::Switchover {
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+    if !args.to_region.is_empty() && args.fault != FailoverFault::Switchover {
         return Err(CliError::usage("cannot measure a failover")
             .because("--to-region applies only to a switchover")
             .hint("add `--fault switchover`"));
     }
-    if args.with_node.is_some() && !matches!(args.fault, Fault::Host | Fault::Freeze | Fault::Drop)
+    if args.with_node.is_some()
+        && !matches!(args.fault, FailoverFault::Host | FailoverFault::Freeze | FailoverFault::Drop)
     {
         return Err(CliError::usage("cannot measure a failover")
             .because("--with-node applies only to a fault of a whole host")
@@ -141,18 +142,18 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     };
     args.through.access(&databases)?;
     args.fault.check(&opened, databases.instances.len())?;
-    let bar = progress::count(context.out, "runs", args.runs as u64);
+    let bar = progress::count_bar(context.out, "runs", args.runs as u64);
     let (mut runs, admin) = (Vec::new(), super::declared::client(context, &opened)?);
     let mut regions = args.to_region.iter().map(String::as_str).cycle();
     for _ in 0..args.runs {
-        runs.push(run::once(&mut opened, &admin, &args, regions.next()).await?);
+        runs.push(run::measure_failover(&mut opened, &admin, &args, regions.next()).await?);
         bar.inc(1);
-        bar.set_message(format!("rows lost {}", lost(&runs)));
+        bar.set_message(format!("rows lost {}", total_lost_rows(&runs)));
     }
     bar.finish_and_clear();
-    let mut gaps = latencies();
+    let mut gaps = new_histogram();
     for run in runs.iter().filter(|run| run.resumed) {
-        note(&mut gaps, run.gap);
+        record_latency(&mut gaps, run.gap);
     }
     let failed = runs.iter().filter(|run| !run.resumed).count() as u64;
     let mut extra = Map::new();
@@ -161,16 +162,19 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     extra.insert("mode".into(), json!(databases.policy().mode));
     extra.insert("ttl_ms".into(), json!(databases.ttl_ms));
     extra.insert("runs".into(), json!(args.runs));
-    extra.insert("min_ms".into(), json!(super::report::ms(gaps.min())));
-    extra.insert("lost_rows".into(), json!(lost(&runs)));
-    extra.insert("wrong_rows".into(), json!(runs.iter().map(Run::wrong).sum::<usize>()));
+    extra.insert("min_ms".into(), json!(super::report::micros_to_ms(gaps.min())));
+    extra.insert("lost_rows".into(), json!(total_lost_rows(&runs)));
+    extra.insert(
+        "wrong_rows".into(),
+        json!(runs.iter().map(FailoverRun::wrong_row_count).sum::<usize>()),
+    );
     extra.insert(
         "broken".into(),
-        json!(runs.iter().flat_map(|run| &run.broken).collect::<Vec<_>>()),
+        json!(runs.iter().flat_map(|run| &run.violations).collect::<Vec<_>>()),
     );
-    extra.insert("each".into(), runs.iter().map(Run::to_json).collect::<Value>());
-    let sample = runs.iter().find_map(|run| run.trouble.clone());
-    Report {
+    extra.insert("each".into(), runs.iter().map(FailoverRun::to_json).collect::<Value>());
+    let sample = runs.iter().find_map(|run| run.most_frequent_error.clone());
+    BenchReport {
         name: "failover",
         ops_s: 0.0,
         latencies: gaps,
@@ -179,13 +183,13 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         extra,
     }
     .print(context);
-    match runs.iter().find_map(|run| run.broken.first()) {
+    match runs.iter().find_map(|run| run.violations.first()) {
         None => Ok(()),
         Some(broken) => Err(CliError::internal("the service violated one of its guarantees")
             .because(broken.clone())),
     }
 }
 
-fn lost(runs: &[Run]) -> usize {
-    runs.iter().map(Run::lost).sum()
+fn total_lost_rows(runs: &[FailoverRun]) -> usize {
+    runs.iter().map(FailoverRun::lost_row_count).sum()
 }

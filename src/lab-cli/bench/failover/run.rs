@@ -2,72 +2,77 @@
 
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::Lab;
-use regent_lab::databases::{REDUNDANT, wait_redundant};
-use regent_lab::writer::{Ledger, Pace, Prober, Summary, Table, Verdict, Writer, verify};
+use regent_lab::databases::{REDUNDANCY_TIMEOUT, wait_redundant};
+use regent_lab::writer::{
+    ClientTiming, Ledger, Prober, Table, TableVerdict, WriteCounts, Writer, verify,
+};
 use regent_rpc::client::Client;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
 use super::Args;
-use super::side::{LONGEST, Side, SideReport, ms, span};
-use crate::error::{CliError, Context as _, Outcome};
-use crate::lab::{Operator, from_lab};
+use super::local_clients::{
+    PrimaryHostClients, PrimaryHostReport, RUN_TIMEOUT, duration_ms, lost_rows_span,
+};
+use crate::error::{CliError, CliResult, ErrorContext as _};
+use crate::lab::{LabOperator, from_lab_error};
 
 /// Writes go on for so long before the fault, without `--undisturbed`.
-const WARM: Duration = Duration::from_secs(1);
+const WARM_UP_TIME: Duration = Duration::from_secs(1);
 /// And after the first acknowledgement, before anything is mended: a second silence may follow.
-const SETTLED: Duration = Duration::from_secs(2);
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// What became of a run.
-pub struct Run {
+pub struct FailoverRun {
     /// Whether rows were acknowledged again, by another instance where it had to be one.
     pub resumed: bool,
     /// The longest time without an acknowledgement; of the prober, where there was one.
     pub gap: Duration,
     /// The same, of the steady writer.
-    steady: Duration,
+    steady_writer_gap: Duration,
     /// What clients on the old primary's side were told.
-    side: Option<SideReport>,
+    local_clients: Option<PrimaryHostReport>,
     /// Promises that were not kept, in words.
-    pub broken: Vec<String>,
+    pub violations: Vec<String>,
     /// From the fault to the first acknowledgement of a row sent after it, where one came.
-    first: Option<Duration>,
+    time_to_first_ack: Option<Duration>,
     /// From the mending to all standbys streaming.
-    rejoin: Duration,
-    from: String,
-    to: Option<String>,
-    proof: Option<String>,
-    rows: Summary,
+    rejoin_time: Duration,
+    old_primary: String,
+    new_primary: Option<String>,
+    fencing_proof: Option<String>,
+    rows: WriteCounts,
     /// What is in the table.
-    pub verdict: Verdict,
+    pub verdict: TableVerdict,
     /// What the writer met most often.
-    pub trouble: Option<String>,
+    pub most_frequent_error: Option<String>,
 }
 
-impl Run {
+impl FailoverRun {
     /// Rows that are there and must not be, or twice.
-    pub fn wrong(&self) -> usize {
+    pub fn wrong_row_count(&self) -> usize {
         self.verdict.twice.len() + self.verdict.refused_but_there.len()
     }
 
     /// Rows that were acknowledged to any client and are not there.
-    pub fn lost(&self) -> usize {
-        self.verdict.lost.len() + self.side.as_ref().map_or(0, |side| side.verdict.lost.len())
+    pub fn lost_row_count(&self) -> usize {
+        self.verdict.lost.len()
+            + self.local_clients.as_ref().map_or(0, |side| side.verdict.lost.len())
     }
 
     /// For programs.
     pub fn to_json(&self) -> Value {
         json!({
             "resumed": self.resumed,
-            "gap_ms": ms(self.gap),
-            "steady_gap_ms": ms(self.steady),
-            "first_ack_ms": self.first.map(ms),
-            "rejoin_ms": ms(self.rejoin),
-            "from": self.from,
-            "to": self.to,
-            "proof": self.proof,
+            "gap_ms": duration_ms(self.gap),
+            "steady_gap_ms": duration_ms(self.steady_writer_gap),
+            "first_ack_ms": self.time_to_first_ack.map(duration_ms),
+            "rejoin_ms": duration_ms(self.rejoin_time),
+            "from": self.old_primary,
+            "to": self.new_primary,
+            "proof": self.fencing_proof,
             "acked": self.rows.acked,
             "failed": self.rows.failed,
             "unknown": self.rows.unknown,
@@ -75,63 +80,67 @@ impl Run {
             "lost": self.verdict.lost,
             "twice": self.verdict.twice,
             "refused_but_there": self.verdict.refused_but_there,
-            "trouble": self.trouble,
-            "side": self.side.as_ref().map(SideReport::to_json),
-            "broken": self.broken,
+            "trouble": self.most_frequent_error,
+            "side": self.local_clients.as_ref().map(PrimaryHostReport::to_json),
+            "broken": self.violations,
         })
     }
 }
 
 /// Does it once. The lab is well before and after.
-pub async fn once(
+pub async fn measure_failover(
     lab: &mut Lab,
     admin: &Client,
     args: &Args,
     to_region: Option<&str>,
-) -> Outcome<Run> {
-    let not_well = |error| from_lab("the lab is not healthy", error);
-    let view =
-        wait_redundant(lab, REDUNDANT, &|_| {}).await.map_err(|error| not_well(error.into()))?;
+) -> CliResult<FailoverRun> {
+    let not_well = |error| from_lab_error("the lab is not healthy", error);
+    let view = wait_redundant(lab, REDUNDANCY_TIMEOUT, &|_| {})
+        .await
+        .map_err(|error| not_well(error.into()))?;
     let databases = lab.databases.clone().ok_or_else(|| CliError::internal("no databases"))?;
     let primary = view
         .primary()
         .and_then(|seen| databases.instance(&seen.id))
         .ok_or_else(|| CliError::internal("the test cluster has no primary"))?;
     let old = databases.instances.iter().position(|one| one.id == primary.id).unwrap_or(0);
-    let operator = Operator::of(lab)?;
-    let before = operator.newest().await.map_or(0, |one| one.id);
+    let operator = LabOperator::for_lab(lab)?;
+    let before = operator.latest_operation().await.map_or(0, |one| one.id);
 
     let access = args.through.access(&databases)?;
-    let table = Table::fresh("bench");
-    table.create(&access, LONGEST).await.or_internal(|| "cannot create a table".to_owned())?;
-    let writer = Writer::start(access.clone(), table.clone(), Pace::STEADY);
-    let side = match args.fault.is_cut() {
-        true => Some(Side::open(lab, &databases, primary).await?),
+    let table = Table::unique("bench");
+    table.create(&access, RUN_TIMEOUT).await.or_internal(|| "cannot create a table".to_owned())?;
+    let writer = Writer::start(access.clone(), table.clone(), ClientTiming::STEADY);
+    let local_clients = match args.fault.is_partition() {
+        true => Some(PrimaryHostClients::open(lab, &databases, primary).await?),
         false => None,
     };
-    let probed = Table::fresh("probed");
-    if args.fault.wants_prober() {
-        probed.create(&access, LONGEST).await.or_internal(|| "cannot create a table".to_owned())?;
+    let probed = Table::unique("probed");
+    if args.fault.needs_prober() {
+        probed
+            .create(&access, RUN_TIMEOUT)
+            .await
+            .or_internal(|| "cannot create a table".to_owned())?;
     }
     let beside = match args.with_node {
-        Some(role) => Some(role.seat(lab, admin, primary).await?),
+        Some(role) => Some(role.assign_in_primary_zone(lab, admin, primary).await?),
         None => None,
     };
-    warm(&writer, args.undisturbed).await?;
+    warm_up(&writer, args.undisturbed).await?;
 
     let fault = Instant::now();
     match (to_region, &beside) {
         (Some(_), _) => operator.switchover(to_region, "bench failover").await?,
-        (None, Some(node)) => args.fault.inject_with(lab, primary, node)?,
+        (None, Some(node)) => args.fault.inject_with_coordinator(lab, primary, node)?,
         (None, None) => args.fault.inject(lab, primary).await?,
     }
     // From the fault on: fifty logins a second to each host would keep a small machine busy.
     let prober = args
         .fault
-        .wants_prober()
-        .then(|| Prober::start(access.clone(), probed.clone(), Pace::PROBE));
-    let elsewhere = args.fault.moves().then_some(old);
-    let first = acked(&writer, fault, elsewhere).await;
+        .needs_prober()
+        .then(|| Prober::start(access.clone(), probed.clone(), ClientTiming::PROBE));
+    let elsewhere = args.fault.changes_primary().then_some(old);
+    let first = wait_for_first_ack(&writer, fault, elsewhere).await;
     // The steady writer is served again later than the prober, so the prober can stop here. Its gap
     // is measured up to now: a request that still hangs at a dead host does not count.
     let ended = Instant::now();
@@ -139,8 +148,8 @@ pub async fn once(
         Some(prober) => Some((prober.stop().await, ended)),
         None => None,
     };
-    tokio::time::sleep(SETTLED).await;
-    let settled = fault + args.fault.lasts(args.hold);
+    tokio::time::sleep(SETTLE_TIME).await;
+    let settled = fault + args.fault.min_duration(args.hold);
     tokio::time::sleep(settled.saturating_duration_since(Instant::now())).await;
     let mended = Instant::now();
     let (healed, view, _) = regent_lab::heal(&args.dir).await.map_err(not_well)?;
@@ -148,110 +157,118 @@ pub async fn once(
     let done = Instant::now();
 
     let ledger = writer.stop().await;
-    let verdict = verify(&access, &table, &ledger, LONGEST)
+    let verdict = verify(&access, &table, &ledger, RUN_TIMEOUT)
         .await
         .or_internal(|| "cannot read the rows back".to_owned())?;
-    let operation = operator.newest().await.filter(|one| one.id > before);
+    let operation = operator.latest_operation().await.filter(|one| one.id > before);
     // Best effort: the next run has a table of its own.
-    let _ = table.drop(&access, LONGEST).await;
-    let side = match side {
-        Some(side) => Some(side.close(fault, operation.as_ref()).await?),
+    let _ = table.drop(&access, RUN_TIMEOUT).await;
+    let local_clients = match local_clients {
+        Some(local_clients) => Some(local_clients.close(fault, operation.as_ref()).await?),
         None => None,
     };
-    let steady = ledger.longest_gap(fault, done).length();
-    let mut promises =
-        Promises { mode: databases.mode, bound: bound(operation.as_ref()), broken: Vec::new() };
-    promises.check(&verdict, span(&ledger, &verdict));
-    let mut gap = steady;
+    let steady_writer_gap = ledger.longest_gap(fault, done).length();
+    let mut promises = DurabilityChecker {
+        mode: databases.mode,
+        loss_bound: reported_loss_bound(operation.as_ref()),
+        violations: Vec::new(),
+    };
+    promises.check(&verdict, lost_rows_span(&ledger, &verdict));
+    let mut gap = steady_writer_gap;
     if let Some((probes, ended)) = &probes {
         gap = probes.longest_gap(fault, *ended).length();
-        let seen = verify(&access, &probed, probes, LONGEST)
+        let seen = verify(&access, &probed, probes, RUN_TIMEOUT)
             .await
             .or_internal(|| "cannot read the rows back".to_owned())?;
-        promises.check(&seen, span(probes, &seen));
-        let _ = probed.drop(&access, LONGEST).await;
+        promises.check(&seen, lost_rows_span(probes, &seen));
+        let _ = probed.drop(&access, RUN_TIMEOUT).await;
     }
-    if let Some(side) = &side {
-        promises.check(&side.verdict, side.lost_span);
-        if !side.after_grant.is_empty() {
-            let count = side.after_grant.len();
-            promises.broken.push(format!(
+    if let Some(local_clients) = &local_clients {
+        promises.check(&local_clients.verdict, local_clients.lost_span);
+        if !local_clients.acked_after_grant.is_empty() {
+            let count = local_clients.acked_after_grant.len();
+            promises.violations.push(format!(
                 "the old primary acknowledged {count} rows after the new primary was chosen"
             ));
         }
     }
-    Ok(Run {
+    Ok(FailoverRun {
         resumed: first.is_some(),
         gap,
-        steady,
-        side,
-        broken: promises.broken,
-        first: first.map(|at| at.saturating_duration_since(fault)),
-        rejoin: done.saturating_duration_since(mended),
-        from: primary.id.clone(),
-        to: view.databases.as_ref().and_then(|all| Some(all.primary()?.id.clone())),
-        proof: operation.map(|one| one.out).filter(|out| !out.is_empty()),
+        steady_writer_gap,
+        local_clients,
+        violations: promises.violations,
+        time_to_first_ack: first.map(|at| at.saturating_duration_since(fault)),
+        rejoin_time: done.saturating_duration_since(mended),
+        old_primary: primary.id.clone(),
+        new_primary: view.databases.as_ref().and_then(|all| Some(all.primary()?.id.clone())),
+        fencing_proof: operation.map(|one| one.out).filter(|out| !out.is_empty()),
         rows: ledger.summary(),
-        trouble: most_often(&ledger),
+        most_frequent_error: most_frequent_error(&ledger),
         verdict,
     })
 }
 
 /// What an operation says that it loses at most; nothing of the kind is no loss at all.
-fn bound(operation: Option<&v1::Operation>) -> Duration {
+fn reported_loss_bound(operation: Option<&v1::Operation>) -> Duration {
     let loss = operation.and_then(|one| one.loss).and_then(|loss| loss.ms);
     loss.map_or(Duration::ZERO, Duration::from_millis)
 }
 
 /// What a mode promises of acknowledged rows.
-struct Promises {
-    mode: Mode,
-    bound: Duration,
-    broken: Vec<String>,
+struct DurabilityChecker {
+    mode: ReplicationMode,
+    loss_bound: Duration,
+    violations: Vec<String>,
 }
 
-impl Promises {
+impl DurabilityChecker {
     /// Holds one table against it; `span` is the time of which rows are lost.
-    fn check(&mut self, verdict: &Verdict, span: Duration) {
+    fn check(&mut self, verdict: &TableVerdict, span: Duration) {
         let wrong = verdict.twice.len() + verdict.refused_but_there.len();
         if wrong > 0 {
-            self.broken.push(format!(
+            self.violations.push(format!(
                 "{wrong} rows are duplicated, or were stored although they were rejected"
             ));
         }
         let lost = verdict.lost.len();
-        if lost > 0 && (self.mode == Mode::Quorum || span > self.bound) {
-            let bound = self.bound;
+        if lost > 0 && (self.mode == ReplicationMode::Quorum || span > self.loss_bound) {
+            let bound = self.loss_bound;
             let text = format!(
                 "{lost} acknowledged rows, written over {span:?}, are lost; the loss bound is \
                  {bound:?} of writes (in quorum mode, no loss is allowed)"
             );
-            self.broken.push(text);
+            self.violations.push(text);
         }
     }
 }
 
-fn most_often(ledger: &Ledger) -> Option<String> {
+fn most_frequent_error(ledger: &Ledger) -> Option<String> {
     let most = ledger.errors().iter().max_by_key(|(_, count)| **count);
     most.map(|(why, count)| format!("{why} ({count} times)"))
 }
 
-async fn warm(writer: &Writer, undisturbed: Option<Duration>) -> Outcome {
+async fn warm_up(writer: &Writer, undisturbed: Option<Duration>) -> CliResult {
     let begun = Instant::now();
-    writer.acked_since(begun, LONGEST).await.ok_or_else(|| {
+    writer.acked_since(begun, RUN_TIMEOUT).await.ok_or_else(|| {
         CliError::unreachable("cannot measure").because("no row was acknowledged before the fault")
     })?;
     // After a fixed wait, each fault would strike at the same phase of the agents' timers.
-    let wait = undisturbed.map_or(WARM, |least| least.mul_f64(1.0 + rand::random::<f64>() / 2.0));
+    let wait =
+        undisturbed.map_or(WARM_UP_TIME, |least| least.mul_f64(1.0 + rand::random::<f64>() / 2.0));
     tokio::time::sleep(wait).await;
     Ok(())
 }
 
 /// When the first row that was sent after the fault was acknowledged, by another host than `not`.
-async fn acked(writer: &Writer, fault: Instant, not: Option<usize>) -> Option<Instant> {
-    let deadline = fault + LONGEST;
+async fn wait_for_first_ack(
+    writer: &Writer,
+    fault: Instant,
+    not: Option<usize>,
+) -> Option<Instant> {
+    let deadline = fault + RUN_TIMEOUT;
     loop {
-        if let Some(attempt) = writer.ledger().first_ack_not_of(fault, not) {
+        if let Some(attempt) = writer.ledger().first_ack_excluding(fault, not) {
             return Some(attempt.done);
         }
         if Instant::now() >= deadline {

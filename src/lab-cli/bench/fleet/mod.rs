@@ -4,31 +4,31 @@
 //! The agents are played in this process: they speak the real protocol over connections of their own, and
 //! have no database. So the figures are those of the nodes alone.
 
-mod crew;
+mod simulation;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
-use regent_lab::process::{Process, Usage};
+use regent_lab::process::{Process, ResourceUsage};
 use regent_lab::{Lab, LabNode};
 use regent_rpc::client::Client;
 use serde_json::{Value, json};
 
-use super::report::{Latencies, latencies, ms, note};
-use super::target::{Target, cpu_ms, usage_json};
-use super::{Common, declared};
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
-use crate::lab::{connect, from_lab};
+use super::report::{Latencies, micros_to_ms, new_histogram, record_latency};
+use super::target::{BenchTarget, cpu_ms, usage_json};
+use super::{CommonArgs, declared};
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
+use crate::lab::{connect, from_lab_error};
 use crate::render::progress;
-use crate::render::table::Table;
-use crew::{Crew, NodeLoss, ZoneLoss};
+use crate::render::table::TextTable;
+use simulation::{CoordinatorLossResult, SimulatedFleet, ZoneLoss};
 
 /// Open files beside the connection of each agent with each node.
 const SPARE_FILES: usize = 256;
 /// What begins together is over after this long, and the fleet rests.
-const CALM: Duration = Duration::from_secs(5);
+const IDLE_SETTLE_TIME: Duration = Duration::from_secs(5);
 
 /// Options of `bench fleet`.
 #[derive(Debug, clap::Args)]
@@ -61,65 +61,70 @@ pub struct Args {
 }
 
 /// What a fleet of one size costs.
-struct Row {
+struct FleetMeasurement {
     services: usize,
-    up_in: Duration,
+    startup_time: Duration,
     seconds: f64,
-    before: Vec<(u64, Usage)>,
-    after: Vec<(u64, Usage)>,
+    usage_before: Vec<(u64, ResourceUsage)>,
+    usage_after: Vec<(u64, ResourceUsage)>,
     /// The processor time of the played agents, which is no part of the nodes' cost.
-    played_ms: u64,
-    gaps: Latencies,
+    simulated_cpu_ms: u64,
+    failover_times: Latencies,
     /// The agents that rested at the end of the measurement.
-    resting: usize,
+    idle_agents: usize,
     entries_per_s: Option<f64>,
 }
 
-impl Row {
+impl FleetMeasurement {
     /// Milliseconds of processor time that all nodes use in a second.
-    fn cost(&self) -> f64 {
-        (cpu_ms(&self.before, &self.after) / self.seconds * 10.0).round() / 10.0
+    fn cpu_ms_per_second(&self) -> f64 {
+        (cpu_ms(&self.usage_before, &self.usage_after) / self.seconds * 10.0).round() / 10.0
     }
 
     /// Failovers at that quantile, in milliseconds.
-    fn gap(&self, quantile: f64) -> f64 {
-        ms(self.gaps.value_at_quantile(quantile))
+    fn failover_time_ms(&self, quantile: f64) -> f64 {
+        micros_to_ms(self.failover_times.value_at_quantile(quantile))
     }
 
     fn to_json(&self) -> Value {
         json!({
             "services": self.services,
-            "agents": self.services * crew::AGENTS,
-            "up_in_ms": self.up_in.as_millis() as u64,
-            "idle_cpu_ms_per_s": self.cost(),
-            "played_cpu_ms_per_s": (self.played_ms as f64 / self.seconds).round(),
-            "resting_agents": self.resting,
+            "agents": self.services * simulation::AGENTS_PER_SERVICE,
+            "up_in_ms": self.startup_time.as_millis() as u64,
+            "idle_cpu_ms_per_s": self.cpu_ms_per_second(),
+            "played_cpu_ms_per_s": (self.simulated_cpu_ms as f64 / self.seconds).round(),
+            "resting_agents": self.idle_agents,
             "idle_entries_per_s": self.entries_per_s,
-            "failovers": self.gaps.len(),
-            "p50_ms": self.gap(0.5),
-            "max_ms": self.gap(1.0),
-            "servers": usage_json(&self.before, &self.after, self.seconds),
+            "failovers": self.failover_times.len(),
+            "p50_ms": self.failover_time_ms(0.5),
+            "max_ms": self.failover_time_ms(1.0),
+            "servers": usage_json(&self.usage_before, &self.usage_after, self.seconds),
         })
     }
 }
 
 /// A measurement under way.
-struct Fleet<'a> {
-    context: &'a Context,
-    target: &'a Target,
+struct FleetBenchmark<'a> {
+    context: &'a CommandContext,
+    target: &'a BenchTarget,
     lab: &'a Lab,
     client: Client,
     bar: ProgressBar,
-    crew: Crew,
+    simulation: SimulatedFleet,
 }
 
-impl Fleet<'_> {
-    fn say(&self, text: &str) {
+impl FleetBenchmark<'_> {
+    fn print_progress(&self, text: &str) {
         self.bar.suspend(|| self.context.out.note(text));
     }
 
-    async fn row(&mut self, services: usize, length: Duration, failovers: usize) -> Outcome<Row> {
-        let files = services * crew::AGENTS * self.lab.nodes.len() + SPARE_FILES;
+    async fn measure_size(
+        &mut self,
+        services: usize,
+        length: Duration,
+        failovers: usize,
+    ) -> CliResult<FleetMeasurement> {
+        let files = services * simulation::AGENTS_PER_SERVICE * self.lab.nodes.len() + SPARE_FILES;
         // A connection that is replaced stays open for a moment.
         let limit = regent_rpc::files::raise_limit(2 * files as u64);
         if limit < files {
@@ -133,89 +138,103 @@ impl Fleet<'_> {
             .because(why));
         }
         let begun = Instant::now();
-        self.crew.grow_to(services, self.lab, &self.client, &self.bar).await?;
-        let up_in = begun.elapsed();
-        self.say(&format!(
-            "{services} services are up after {up_in:.1?}; measuring their idle load"
+        self.simulation.grow_to(services, self.lab, &self.client, &self.bar).await?;
+        let startup_time = begun.elapsed();
+        self.print_progress(&format!(
+            "{services} services are up after {startup_time:.1?}; measuring their idle load"
         ));
-        tokio::time::sleep(CALM).await;
-        let first = self.crew.revision(&self.client).await;
+        tokio::time::sleep(IDLE_SETTLE_TIME).await;
+        let first = self.simulation.revision(&self.client).await;
         let own = || {
             Process::identify(std::process::id())
                 .ok()
                 .and_then(|it| it.usage())
                 .map_or(0, |it| it.cpu_ms)
         };
-        let (before, own_before, begun) = (self.target.usage(), own(), Instant::now());
+        let (usage_before, own_before, begun) = (self.target.usage(), own(), Instant::now());
         tokio::time::sleep(length).await;
-        let played_ms = own().saturating_sub(own_before);
-        let (after, seconds) = (self.target.usage(), begun.elapsed().as_secs_f64());
-        let entries = first.zip(self.crew.revision(&self.client).await);
+        let simulated_cpu_ms = own().saturating_sub(own_before);
+        let (usage_after, seconds) = (self.target.usage(), begun.elapsed().as_secs_f64());
+        let entries = first.zip(self.simulation.revision(&self.client).await);
         let entries_per_s =
             entries.map(|(first, last)| (last.saturating_sub(first) as f64 / seconds).round());
-        let (resting, mut gaps) = (self.crew.resting_count(), latencies());
+        let (idle_agents, mut failover_times) =
+            (self.simulation.idle_agent_count(), new_histogram());
         for _ in 0..failovers {
-            note(&mut gaps, self.crew.lose_a_primary().await?);
+            record_latency(&mut failover_times, self.simulation.fail_primary().await?);
         }
-        Ok(Row { services, up_in, seconds, before, after, played_ms, gaps, resting, entries_per_s })
+        Ok(FleetMeasurement {
+            services,
+            startup_time,
+            seconds,
+            usage_before,
+            usage_after,
+            simulated_cpu_ms,
+            failover_times,
+            idle_agents,
+            entries_per_s,
+        })
     }
 }
 
 impl ZoneLoss {
-    fn unreplaced(&self) -> u64 {
-        self.primaries as u64 - self.gaps.len()
+    fn unreplaced_primaries(&self) -> u64 {
+        self.primaries as u64 - self.failover_times.len()
     }
 
     /// The time until that share of the primaries was replaced, in milliseconds, if all of them were.
-    fn gap(&self, quantile: f64) -> Option<f64> {
-        (self.primaries > 0 && self.unreplaced() == 0)
-            .then(|| ms(self.gaps.value_at_quantile(quantile)))
+    fn failover_time_ms(&self, quantile: f64) -> Option<f64> {
+        (self.primaries > 0 && self.unreplaced_primaries() == 0)
+            .then(|| micros_to_ms(self.failover_times.value_at_quantile(quantile)))
     }
 
     fn to_json(&self) -> Value {
         json!({
             "primaries": self.primaries,
-            "replaced": self.gaps.len(),
-            "p50_ms": self.gap(0.5),
-            "max_ms": self.gap(1.0),
-            "others_disturbed": self.disturbed,
+            "replaced": self.failover_times.len(),
+            "p50_ms": self.failover_time_ms(0.5),
+            "max_ms": self.failover_time_ms(1.0),
+            "others_disturbed": self.disturbed_services,
         })
     }
 
     fn to_text(&self) -> String {
-        let times = self.gap(0.5).zip(self.gap(1.0));
+        let times = self.failover_time_ms(0.5).zip(self.failover_time_ms(1.0));
         let times = times.map(|(half, all)| format!(", half in {half:.0} ms, all in {all:.0} ms"));
         format!(
             "\nzone failure: {} of {} primaries replaced{}; {} other services lost their primary\n",
-            self.gaps.len(),
+            self.failover_times.len(),
             self.primaries,
             times.unwrap_or_default(),
-            self.disturbed
+            self.disturbed_services
         )
     }
 }
 
-impl NodeLoss {
+impl CoordinatorLossResult {
     fn to_json(&self) -> Value {
-        let rests_after_ms = self.rests_after.map(|time| time.as_millis() as u64);
-        json!({ "rests_after_ms": rests_after_ms, "disturbed": self.disturbed })
+        let rests_after_ms = self.idle_after.map(|time| time.as_millis() as u64);
+        json!({ "rests_after_ms": rests_after_ms, "disturbed": self.disturbed_services })
     }
 
     fn to_text(&self) -> String {
-        let rest = self.rests_after.map_or_else(
+        let rest = self.idle_after.map_or_else(
             || "some agents did not return to idle polling".to_owned(),
             |time| format!("all agents returned to idle polling after {time:.1?}"),
         );
-        format!("\nkilled leader: {rest}; {} services lost their primary\n", self.disturbed)
+        format!(
+            "\nkilled leader: {rest}; {} services lost their primary\n",
+            self.disturbed_services
+        )
     }
 }
 
-async fn leader(lab: &Lab) -> Outcome<Option<&LabNode>> {
-    Ok(lab.node(regent_lab::view_nodes(lab, &connect(lab)?).await.leader))
+async fn find_raft_leader(lab: &Lab) -> CliResult<Option<&LabNode>> {
+    Ok(lab.node(regent_lab::inspect_coordinators(lab, &connect(lab)?).await.leader))
 }
 
-fn table(rows: &[Row]) -> String {
-    let mut table = Table::new([
+fn render_table(rows: &[FleetMeasurement]) -> String {
+    let mut table = TextTable::new([
         "services",
         "agents",
         "idle",
@@ -226,16 +245,16 @@ fn table(rows: &[Row]) -> String {
         "max",
     ]);
     for row in rows {
-        let most = row.after.iter().map(|(_, usage)| usage.rss_kib).max().unwrap_or(0);
-        let gap = |quantile| match row.gaps.is_empty() {
+        let most = row.usage_after.iter().map(|(_, usage)| usage.rss_kib).max().unwrap_or(0);
+        let gap = |quantile| match row.failover_times.is_empty() {
             true => "-".to_owned(),
-            false => format!("{} ms", row.gap(quantile).round()),
+            false => format!("{} ms", row.failover_time_ms(quantile).round()),
         };
         table.row([
             row.services.to_string(),
-            (row.services * crew::AGENTS).to_string(),
-            row.resting.to_string(),
-            row.cost().to_string(),
+            (row.services * simulation::AGENTS_PER_SERVICE).to_string(),
+            row.idle_agents.to_string(),
+            row.cpu_ms_per_second().to_string(),
             row.entries_per_s.map_or_else(|| "unknown".to_owned(), |count| count.to_string()),
             (most / 1_024).to_string(),
             gap(0.5),
@@ -246,8 +265,8 @@ fn table(rows: &[Row]) -> String {
 }
 
 /// Runs it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
-    let common = Common {
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+    let common = CommonArgs {
         clients: 0,
         seconds: args.seconds,
         connections: 1,
@@ -255,7 +274,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         leader_only: false,
         value_bytes: 0,
     };
-    let target = Target::open(context, &common).await?;
+    let target = BenchTarget::open(context, &common).await?;
     let Some(lab) = &target.lab else {
         return Err(CliError::internal("there is no lab"));
     };
@@ -264,48 +283,57 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     sizes.dedup();
     let largest = sizes.last().copied().unwrap_or(0);
     let client = declared::client(context, lab)?;
-    let bar = progress::count(context.out, "services", largest as u64);
-    let mut fleet = Fleet { context, target: &target, lab, client, bar, crew: Crew::new() };
+    let bar = progress::count_bar(context.out, "services", largest as u64);
+    let mut fleet = FleetBenchmark {
+        context,
+        target: &target,
+        lab,
+        client,
+        bar,
+        simulation: SimulatedFleet::new(),
+    };
     let (mut rows, mut node) = (Vec::new(), None);
     let measured = async {
         for size in sizes {
-            rows.push(fleet.row(size, common.measured(), args.failovers).await?);
+            rows.push(fleet.measure_size(size, common.duration(), args.failovers).await?);
         }
         if let Some(leader) =
-            leader(lab).await?.filter(|_| lab.nodes.len() >= 3 && !args.spare_leader)
+            find_raft_leader(lab).await?.filter(|_| lab.nodes.len() >= 3 && !args.spare_leader)
         {
-            fleet.say("killing the leader");
-            fleet.crew.rest().await;
-            node = Some(fleet.crew.lose_a_node(leader).await?);
+            fleet.print_progress("killing the leader");
+            fleet.simulation.wait_until_idle().await;
+            node = Some(fleet.simulation.kill_coordinator(leader).await?);
             regent_lab::heal(&args.dir)
                 .await
-                .map_err(|error| from_lab("cannot restart the coordinator", error))?;
-            fleet.crew.rest().await;
+                .map_err(|error| from_lab_error("cannot restart the coordinator", error))?;
+            fleet.simulation.wait_until_idle().await;
         }
-        fleet.say("making one zone stop responding");
-        Outcome::Ok(fleet.crew.silence_a_zone().await)
+        fleet.print_progress("making one zone stop responding");
+        CliResult::Ok(fleet.simulation.fail_zone().await)
     };
     // A fleet that is too large for the machine must not cost the rows of the smaller ones.
     let measured = measured.await;
     fleet.bar.finish_and_clear();
     let zone = measured.as_ref().ok();
-    context.out.value(
+    context.out.print(
         || {
-            let rows: Vec<_> = rows.iter().map(Row::to_json).collect();
-            let (node, zone) = (node.as_ref().map(NodeLoss::to_json), zone.map(ZoneLoss::to_json));
+            let rows: Vec<_> = rows.iter().map(FleetMeasurement::to_json).collect();
+            let (node, zone) =
+                (node.as_ref().map(CoordinatorLossResult::to_json), zone.map(ZoneLoss::to_json));
             json!({ "bench": "fleet", "rows": rows, "node": node, "zone": zone })
         },
         || {
-            let losses = [node.as_ref().map(NodeLoss::to_text), zone.map(ZoneLoss::to_text)];
-            table(&rows) + losses.into_iter().flatten().collect::<String>().as_str()
+            let losses =
+                [node.as_ref().map(CoordinatorLossResult::to_text), zone.map(ZoneLoss::to_text)];
+            render_table(&rows) + losses.into_iter().flatten().collect::<String>().as_str()
         },
     );
     let hint = "the machine, or the coordinators' limits.max_connections, may be too small: \
          try fewer services in a new lab";
-    match measured.map_err(|error| error.hint(hint))?.unreplaced() {
+    match measured.map_err(|error| error.hint(hint))?.unreplaced_primaries() {
         0 => {
-            fleet.say("removing the services as their leases expire");
-            fleet.crew.dismiss(&fleet.client).await
+            fleet.print_progress("removing the services as their leases expire");
+            fleet.simulation.shut_down(&fleet.client).await
         }
         left => Err(CliError::unreachable(format!(
             "{left} failed primaries were not replaced by a standby"

@@ -7,19 +7,19 @@
 //! `--watchers`, watches of routes are used instead, and the last one that knows the new primary is
 //! measured.
 
-mod applied;
-mod flip;
+mod log_times;
 mod probe;
+mod route_change;
 mod watchers;
 
 use std::path::PathBuf;
 
 use serde_json::{Map, Value, json};
 
-use super::failover::fault::Fault;
-use super::report::{Report, latencies, ms, note};
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use super::failover::fault::FailoverFault;
+use super::report::{BenchReport, micros_to_ms, new_histogram, record_latency};
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
 use crate::lab;
 use crate::render::progress;
 
@@ -57,13 +57,16 @@ pub struct Args {
     #[arg(long, value_name = "N", default_value_t = 30)]
     pub runs: usize,
     /// How the primary is changed (switchover, freeze, host)
-    #[arg(long, value_enum, default_value_t = Fault::Switchover)]
-    pub fault: Fault,
+    #[arg(long, value_enum, default_value_t = FailoverFault::Switchover)]
+    pub fault: FailoverFault,
 }
 
 /// Runs it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
-    if !matches!(args.fault, Fault::Switchover | Fault::Freeze | Fault::Host) {
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+    if !matches!(
+        args.fault,
+        FailoverFault::Switchover | FailoverFault::Freeze | FailoverFault::Host
+    ) {
         return Err(CliError::usage(format!(
             "cannot measure routes with --fault {}",
             args.fault.as_str()
@@ -76,15 +79,15 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
             .because(format!("the lab in {} has no databases", args.dir.display()))
             .hint("create a lab without --nodes-only"));
     }
-    let bar = progress::count(context.out, "flips", args.runs as u64);
-    let mut flips = flip::Flips::begin(context, opened, &args).await?;
-    let (mut moved, mut cut) = (latencies(), latencies());
+    let bar = progress::count_bar(context.out, "flips", args.runs as u64);
+    let mut flips = route_change::RouteBenchmark::begin(context, opened, &args).await?;
+    let (mut moved, mut cut) = (new_histogram(), new_histogram());
     let (mut each, mut errors, mut sample_error) = (Vec::new(), 0, None);
     for _ in 0..args.runs {
-        match flips.once().await? {
+        match flips.measure_change().await? {
             Ok(flip) => {
-                note(&mut moved, flip.moved);
-                flip.cut.iter().for_each(|took| note(&mut cut, *took));
+                record_latency(&mut moved, flip.time_to_follow);
+                flip.time_to_disconnect.iter().for_each(|took| record_latency(&mut cut, *took));
                 each.push(flip.to_json());
             }
             Err(why) => {
@@ -103,11 +106,11 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     }
     if !cut.is_empty() {
         extra.insert("cuts".into(), json!(cut.len()));
-        extra.insert("cut_p50_ms".into(), json!(ms(cut.value_at_quantile(0.5))));
-        extra.insert("cut_max_ms".into(), json!(ms(cut.max())));
+        extra.insert("cut_p50_ms".into(), json!(micros_to_ms(cut.value_at_quantile(0.5))));
+        extra.insert("cut_max_ms".into(), json!(micros_to_ms(cut.max())));
     }
     extra.insert("each".into(), each.into_iter().collect::<Value>());
-    Report { name: "routes", ops_s: 0.0, latencies: moved, errors, sample_error, extra }
+    BenchReport { name: "routes", ops_s: 0.0, latencies: moved, errors, sample_error, extra }
         .print(context);
     Ok(())
 }

@@ -13,11 +13,11 @@ use tokio::task::JoinHandle;
 /// itself, and that no proxy answers for it.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 /// A client's own patience.
-const PATIENCE: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Between two new sessions while no instance takes writes. Most of them are refused at once then.
-const DENSE: Duration = Duration::from_millis(1);
+const FAST_PROBE_INTERVAL: Duration = Duration::from_millis(1);
 /// Between two new sessions at other times: each costs the server a process.
-const SPARSE: Duration = Duration::from_millis(100);
+const SLOW_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A session that a server has answered on.
 pub async fn open(address: &str) -> std::io::Result<TcpStream> {
@@ -29,11 +29,11 @@ pub async fn open(address: &str) -> std::io::Result<TcpStream> {
         stream.read_u8().await?;
         Ok(stream)
     };
-    tokio::time::timeout(PATIENCE, opened).await.map_err(late)?
+    tokio::time::timeout(CONNECT_TIMEOUT, opened).await.map_err(late)?
 }
 
 /// Returns when an unused session ended.
-pub fn watch(mut stream: TcpStream) -> JoinHandle<Instant> {
+pub fn watch_for_disconnect(mut stream: TcpStream) -> JoinHandle<Instant> {
     tokio::spawn(async move {
         let mut byte = [0];
         // An error ends the session as well.
@@ -43,17 +43,18 @@ pub fn watch(mut stream: TcpStream) -> JoinHandle<Instant> {
 }
 
 /// New sessions, one after the other without waiting for the one before.
-pub struct Prober {
-    dense: Arc<AtomicBool>,
-    answered: Arc<Mutex<Vec<Instant>>>,
+pub struct ProxyProber {
+    use_fast_interval: Arc<AtomicBool>,
+    response_times: Arc<Mutex<Vec<Instant>>>,
     task: JoinHandle<()>,
 }
 
-impl Prober {
+impl ProxyProber {
     /// Begins.
     pub fn start(address: String) -> Self {
-        let (dense, answered) = (Arc::new(AtomicBool::new(false)), Arc::default());
-        let (often, kept) = (dense.clone(), Arc::clone(&answered));
+        let (use_fast_interval, response_times) =
+            (Arc::new(AtomicBool::new(false)), Arc::default());
+        let (often, kept) = (use_fast_interval.clone(), Arc::clone(&response_times));
         let task = tokio::spawn(async move {
             let mut attempts = tokio::task::JoinSet::new();
             loop {
@@ -65,25 +66,29 @@ impl Prober {
                     }
                 });
                 while attempts.try_join_next().is_some() {}
-                let rest = if often.load(Ordering::Relaxed) { DENSE } else { SPARSE };
+                let rest = if often.load(Ordering::Relaxed) {
+                    FAST_PROBE_INTERVAL
+                } else {
+                    SLOW_PROBE_INTERVAL
+                };
                 tokio::time::sleep(rest).await;
             }
         });
-        Self { dense, answered, task }
+        Self { use_fast_interval, response_times, task }
     }
 
     /// How often it asks.
-    pub fn is_dense(&self, dense: bool) {
-        self.dense.store(dense, Ordering::Relaxed);
+    pub fn set_fast_probing(&self, dense: bool) {
+        self.use_fast_interval.store(dense, Ordering::Relaxed);
     }
 
     /// The first answer after `since`.
-    pub fn first_after(&self, since: Instant) -> Option<Instant> {
-        self.answered.lock().iter().copied().filter(|at| *at > since).min()
+    pub fn first_response_after(&self, since: Instant) -> Option<Instant> {
+        self.response_times.lock().iter().copied().filter(|at| *at > since).min()
     }
 }
 
-impl Drop for Prober {
+impl Drop for ProxyProber {
     fn drop(&mut self) {
         self.task.abort();
     }

@@ -9,9 +9,10 @@ mod types;
 
 pub use table::{MetricRow, Metrics, metric_table};
 pub use types::{
-    Answered, Build, Bundle, Counter, FlushHistogram, Gauge, GaugeF, Histogram, Kind, Label,
-    OfProblem, OfReceiver, OfService, Outcomes, Proposed, Refused, RenewalHistogram,
+    BuildLabel, CaBundleLabel, CallOutcomeLabel, Counter, FlushHistogram, Gauge, GaugeF, Histogram,
+    KindLabel, LabelEnum, OutcomeCounters, ProblemLabels, ProposalOutcomeLabel, ReceiverLabel,
+    RefusalLabels, RenewalHistogram, ServiceLabel,
 };
 
 pub(crate) use renamed::successor;
-pub(crate) use types::show;
+pub(crate) use types::set_counter;

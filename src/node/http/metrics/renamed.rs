@@ -1,9 +1,9 @@
 //! The new names of the metrics whose declared names break Prometheus' conventions.
 
-use regent_rpc::metrics::Successor;
+use regent_rpc::metrics::MetricReplacement;
 
 /// What replaces a metric of the table; `None`: its name is good.
-pub(crate) fn successor(old: &str) -> Option<Successor> {
+pub(crate) fn successor(old: &str) -> Option<MetricReplacement> {
     let name = match old {
         "regent_wal_appends_count" => "regent_raft_log_appends",
         "regent_wal_written_bytes" => "regent_raft_log_written_bytes",
@@ -16,7 +16,7 @@ pub(crate) fn successor(old: &str) -> Option<Successor> {
         _ => old.strip_suffix("_count")?,
     };
     let divisor = old.ends_with("_ppm").then_some(1e6);
-    Some(Successor { name: name.to_owned(), divisor, label: None })
+    Some(MetricReplacement { name: name.to_owned(), divisor, label: None })
 }
 
 #[cfg(test)]

@@ -12,11 +12,12 @@ use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::{Registry, Unit};
 
-use regent_dns::Outcome as Named;
+use regent_dns::QueryOutcome as Named;
 
 use super::types::{
-    Answered, Build, Bundle, Counter, Declared, FlushHistogram, Gauge, GaugeF, Histogram, Kind,
-    OfProblem, OfReceiver, OfService, Outcomes, Proposed, Refused, RenewalHistogram,
+    BuildLabel, CaBundleLabel, CallOutcomeLabel, Counter, DeclaredMetric, FlushHistogram, Gauge,
+    GaugeF, Histogram, KindLabel, OutcomeCounters, ProblemLabels, ProposalOutcomeLabel,
+    ReceiverLabel, RefusalLabels, RenewalHistogram, ServiceLabel,
 };
 
 /// One line of [`metric_table`].
@@ -45,7 +46,7 @@ macro_rules! metrics {
 
         static TABLE: &[MetricRow] = &[$(MetricRow {
             name: concat!("regent_", $stem, "_", $unit),
-            kind: <$kind as Declared>::KIND,
+            kind: <$kind as DeclaredMetric>::KIND,
             unit: $unit,
             help: $help,
         },)*];
@@ -55,7 +56,7 @@ macro_rules! metrics {
             pub fn new() -> Self {
                 let mut registry = Registry::with_prefix("regent");
                 $(
-                    let $field = <$kind as Declared>::declared();
+                    let $field = <$kind as DeclaredMetric>::new_metric();
                     registry.register_with_unit(
                         $stem,
                         $help,
@@ -64,7 +65,7 @@ macro_rules! metrics {
                     );
                 )*
                 let metrics = Self { $($field,)* registry, before_scrape: Mutex::default() };
-                metrics.begin();
+                metrics.init_series();
                 metrics
             }
         }
@@ -72,7 +73,7 @@ macro_rules! metrics {
 }
 
 metrics! {
-    build: Family<Build, Gauge> = "process_build", "info",
+    build: Family<BuildLabel, Gauge> = "process_build", "info",
         "Always 1; the labels identify the build";
     process_resident: Gauge = "process_resident_memory", "bytes",
         "Resident memory of the process";
@@ -103,7 +104,7 @@ metrics! {
     raft_learners: Gauge = "raft_learners", "count", "Non-voting coordinators (Raft learners)";
     raft_leader_changes: Counter = "raft_leader_changes", "count",
         "Raft leader changes seen by this coordinator, including the same leader in a new term";
-    proposals: Outcomes<Proposed> = "raft_proposals", "count",
+    proposals: OutcomeCounters<ProposalOutcomeLabel> = "raft_proposals", "count",
         "Raft log entries proposed by this coordinator, excluding batched lease renewals, by \
          outcome: done, rejected, no_leader, unknown, overloaded, storage, failed";
     proposal_seconds: Histogram = "raft_proposal_latency", "seconds",
@@ -140,7 +141,7 @@ metrics! {
     elections_held: Gauge = "lease_elections_held", "count",
         "Client leader elections whose holder this coordinator considers alive; may lag, because \
          the count scans 10,000 elections per second";
-    renewals: Family<Kind, Counter> = "lease_renewals", "count",
+    renewals: Family<KindLabel, Counter> = "lease_renewals", "count",
         "Session renewals from this coordinator's clients, by outcome; renewing another client's \
          session is refused as if the session had ended";
     renewals_per_tick: RenewalHistogram = "lease_renewals_per_tick", "count",
@@ -150,7 +151,7 @@ metrics! {
     renewals_waiting: Gauge = "lease_renewals_waiting", "count",
         "Lease renewals received from clients and not answered yet";
     keepalive_streams: Gauge = "lease_keepalive_streams", "count", "Open keep-alive streams";
-    expiries: Family<Kind, Counter> = "lease_expiries", "count",
+    expiries: Family<KindLabel, Counter> = "lease_expiries", "count",
         "Expired leases that this coordinator ended while it was the leader, by kind: session \
          (not renewed in time), grant (granted, but never confirmed by the holder)";
 
@@ -159,75 +160,75 @@ metrics! {
         "Services that are quarantined (Regent makes no changes to them) after a failed \
          consistency check or an unreadable Raft log entry";
 
-    roles: Family<Kind, Gauge> = "role_services", "count",
+    roles: Family<KindLabel, Gauge> = "role_services", "count",
         "Services whose agents have started, by state as this coordinator sees it: with_primary, \
          without_primary, held (no valid lease is known, but standbys may still acknowledge \
          commits), fenced, paused, unprotected (quorum mode, but commits wait for no standby), \
          asking (waiting for approval)";
-    verdicts: Family<Kind, Gauge> = "role_verdicts", "count",
+    verdicts: Family<KindLabel, Gauge> = "role_verdicts", "count",
         "On the leader: services by the diagnosed health of their primary; the label is the \
          diagnosis, or NoPrimary";
-    agents: Family<Kind, Gauge> = "agent_instances", "count",
+    agents: Family<KindLabel, Gauge> = "agent_instances", "count",
         "On the leader: instances whose agents have started, by state: heard (reporting), silent \
          (not reporting), armed (PostgreSQL cannot outlive its watchdog process), weak (it can), \
          quarantined (its disk was reverted to an older state)";
-    conditions: Family<Kind, Gauge> = "agent_conditions", "count",
+    conditions: Family<KindLabel, Gauge> = "agent_conditions", "count",
         "On the leader: instances by the problem that their agent reports, such as commits_wait";
-    service_writable: Family<OfService, GaugeF> = "service_writable", "flag",
+    service_writable: Family<ServiceLabel, GaugeF> = "service_writable", "flag",
         "On the leader: 1 if the primary accepts clients and a test commit has just succeeded";
-    service_unwritable: Family<OfService, GaugeF> = "service_unwritable", "seconds",
+    service_unwritable: Family<ServiceLabel, GaugeF> = "service_unwritable", "seconds",
         "Time for which the service has not accepted writes, or is not known to accept them";
-    service_status: Family<OfService, GaugeF> = "service_status", "number",
+    service_status: Family<ServiceLabel, GaugeF> = "service_status", "number",
         "Severity of the service's worst problem: 0 none, 1 warning, 2 critical, 3 unknown";
-    service_problem: Family<OfProblem, GaugeF> = "service_problem", "flag",
+    service_problem: Family<ProblemLabels, GaugeF> = "service_problem", "flag",
         "1 for every open problem that the leader reports; the label `planned` marks problems in \
          a maintenance window";
-    service_primary_loss: Family<OfService, GaugeF> = "service_primary_loss", "seconds",
+    service_primary_loss: Family<ServiceLabel, GaugeF> = "service_primary_loss", "seconds",
         "Estimated seconds of acknowledged commits that would be lost if the primary failed now; \
          no series if unknown";
-    service_region_loss: Family<OfService, GaugeF> = "service_region_loss", "seconds",
+    service_region_loss: Family<ServiceLabel, GaugeF> = "service_region_loss", "seconds",
         "Estimated seconds of acknowledged commits that would be lost if the primary's region \
          failed now; no series if unknown";
-    service_region_lag: Family<OfService, GaugeF> = "service_region_lag", "seconds",
+    service_region_lag: Family<ServiceLabel, GaugeF> = "service_region_lag", "seconds",
         "Replication lag of the remote region that is furthest behind; no series if unknown";
-    service_rpo: Family<OfService, GaugeF> = "service_rpo", "seconds",
+    service_rpo: Family<ServiceLabel, GaugeF> = "service_rpo", "seconds",
         "Replication lag that the policy allows for remote regions; no series if there is no \
          limit or no remote region";
-    service_approvals: Family<OfService, Gauge> = "service_approval", "requests",
+    service_approvals: Family<ServiceLabel, Gauge> = "service_approval", "requests",
         "On the leader: open approval requests of the service or pair";
-    service_failovers: Family<OfService, Gauge> = "service_recent", "failovers",
+    service_failovers: Family<ServiceLabel, Gauge> = "service_recent", "failovers",
         "On the leader: failovers to another instance within the last hour, except those of drills";
-    drill_age: Family<OfService, Gauge> = "drill_age", "seconds",
+    drill_age: Family<ServiceLabel, Gauge> = "drill_age", "seconds",
         "Time since the service last passed a drill; no series if it has never passed one";
-    drills: Family<Kind, Gauge> = "drill_services", "count",
+    drills: Family<KindLabel, Gauge> = "drill_services", "count",
         "Services by drill state: running a drill, due for one according to their tier, or \
          stranded (a drill left the primary on another instance)";
-    windows: Family<Kind, Gauge> = "window_open", "count",
+    windows: Family<KindLabel, Gauge> = "window_open", "count",
         "Change freezes and maintenance windows in effect now, by kind: freeze, maintenance";
-    sites: Family<Kind, Gauge> = "pair_sites", "count",
+    sites: Family<KindLabel, Gauge> = "pair_sites", "count",
         "Sites of active-active pairs by state; also counts the sites that have a problem or wait \
          for approval";
     agent_lag: Gauge = "agent_worst_replay_lag", "bytes",
         "On the leader: largest amount of the primary's WAL that any standby has not yet replayed";
 
-    routes: Family<Kind, Gauge> = "route_services", "count",
+    routes: Family<KindLabel, Gauge> = "route_services", "count",
         "Services whose routes are watched through this coordinator, by state: open (an instance \
          accepts writes), closed (none does), held (unknown, so the last route is kept)";
-    routers: Family<Kind, Gauge> = "route_routers", "count",
+    routers: Family<KindLabel, Gauge> = "route_routers", "count",
         "Routers that watch routes through this coordinator, counted once per service, by \
          protocol: watch, ads";
-    routers_behind: Family<Kind, Gauge> = "route_routers_behind", "count",
+    routers_behind: Family<KindLabel, Gauge> = "route_routers_behind", "count",
         "Routers that have not yet acknowledged the newest epoch (primary change) of their service";
-    route_pushes: Family<Kind, Counter> = "route_pushes", "count",
+    route_pushes: Family<KindLabel, Counter> = "route_pushes", "count",
         "Route updates queued for sending to routers, by protocol: watch, ads";
     route_push_seconds: Histogram = "route_push_latency", "seconds",
         "Time from applying a route change until the update is queued on a router's connection";
-    route_refusals: Family<Kind, Counter> = "route_refusals", "count",
+    route_refusals: Family<KindLabel, Counter> = "route_refusals", "count",
         "xDS updates that a router rejected, by kind: cds, eds, lds, rds";
 
-    watchers: Family<Kind, Gauge> = "watch_watchers", "count",
+    watchers: Family<KindLabel, Gauge> = "watch_watchers", "count",
         "Open watch streams, by kind: elections, services";
-    watchers_cut_off: Family<Kind, Counter> = "watch_cut_off_watchers", "count",
+    watchers_cut_off: Family<KindLabel, Counter> = "watch_cut_off_watchers", "count",
         "Watch streams closed by this coordinator, by reason: slow, compacted, incarnation (the \
          cluster was restored or recovered), closing";
     watch_changes: Counter = "watch_changes", "count", "State changes published for watch streams";
@@ -235,11 +236,11 @@ metrics! {
         "State changes queued for delivery to individual watch streams";
     watch_ring: Gauge = "watch_ring", "bytes", "Size of the recent changes kept for resuming watches";
 
-    notifications_pending: Family<OfReceiver, Gauge> = "notifications", "pending",
+    notifications_pending: Family<ReceiverLabel, Gauge> = "notifications", "pending",
         "On the leader: notifications that the receiver has not accepted yet";
-    notifications_oldest: Family<OfReceiver, Gauge> = "notifications_oldest_pending", "seconds",
+    notifications_oldest: Family<ReceiverLabel, Gauge> = "notifications_oldest_pending", "seconds",
         "On the leader: age of the oldest pending notification; 0 if there is none";
-    notifications_dropped: Family<OfReceiver, Gauge> = "notifications", "dropped",
+    notifications_dropped: Family<ReceiverLabel, Gauge> = "notifications", "dropped",
         "On the leader: notifications dropped from the queue before the receiver accepted them";
 
     audit_records: Gauge = "audit_records", "count", "Number of the newest audit record";
@@ -254,20 +255,20 @@ metrics! {
         "Time until this coordinator's certificate expires; zero once it has";
     certificate_ca: GaugeF = "tls_ca_expiry", "seconds",
         "Time until the first of the trusted CA certificates expires; zero once it has";
-    tls_bundle: Family<Bundle, Gauge> = "tls_bundle", "info",
+    tls_bundle: Family<CaBundleLabel, Gauge> = "tls_bundle", "info",
         "Always 1; the label is the SHA-256 of the loaded CA bundle";
-    tls_reloads: Family<Kind, Counter> = "tls_reloads", "count",
+    tls_reloads: Family<KindLabel, Counter> = "tls_reloads", "count",
         "Certificate reloads by outcome: done, failed (counted at every check that finds unusable \
          files)";
-    tls_handshakes_failed: Family<Kind, Counter> = "tls_failed_handshakes", "count",
+    tls_handshakes_failed: Family<KindLabel, Counter> = "tls_failed_handshakes", "count",
         "TLS handshakes that failed to verify the client's identity, by port: grpc, http";
-    authz_refusals: Family<Refused, Counter> = "authz_refusals", "count",
+    authz_refusals: Family<RefusalLabels, Counter> = "authz_refusals", "count",
         "Calls refused because the caller does not have the required permission";
-    connections: Family<Kind, Gauge> = "rpc_connections", "count", "Open connections: grpc, http";
-    requests: Outcomes<Answered> = "rpc_requests", "count",
+    connections: Family<KindLabel, Gauge> = "rpc_connections", "count", "Open connections: grpc, http";
+    requests: OutcomeCounters<CallOutcomeLabel> = "rpc_requests", "count",
         "Client calls by outcome: ok, refused, error, abandoned; a stream is counted when it \
          starts";
-    dns_questions: Outcomes<Named> = "dns_questions", "count",
+    dns_questions: OutcomeCounters<Named> = "dns_questions", "count",
         "DNS queries by outcome: answered, no_data, no_name, not_here, refused, malformed, \
          not_implemented, bad_version, dropped";
     clock_skew: GaugeF = "clock_rate_difference", "ppm",
@@ -291,10 +292,10 @@ impl std::fmt::Debug for Metrics {
 impl Metrics {
     /// Shows every known label at zero: a rate over a counter that appears with its first event
     /// misses that event.
-    fn begin(&self) {
+    fn init_series(&self) {
         let version = regent_rpc::release::version();
-        self.build.get_or_create(&Build { version }).set(1);
-        let counters: [(&Family<Kind, Counter>, &[&'static str]); 7] = [
+        self.build.get_or_create(&BuildLabel { version }).set(1);
+        let counters: [(&Family<KindLabel, Counter>, &[&'static str]); 7] = [
             (
                 &self.renewals,
                 &["extended", "session_gone", "nonce_stale", "number_stale", "resend", "refused"],
@@ -308,14 +309,14 @@ impl Metrics {
         ];
         for (family, kinds) in counters {
             for kind in kinds {
-                drop(family.get_or_create(&Kind { kind }));
+                drop(family.get_or_create(&KindLabel { kind }));
             }
         }
-        let gauges: [(&Family<Kind, Gauge>, &[&'static str]); 2] =
+        let gauges: [(&Family<KindLabel, Gauge>, &[&'static str]); 2] =
             [(&self.watchers, &["elections", "services"]), (&self.connections, &["grpc", "http"])];
         for (family, kinds) in gauges {
             for kind in kinds {
-                drop(family.get_or_create(&Kind { kind }));
+                drop(family.get_or_create(&KindLabel { kind }));
             }
         }
     }
@@ -377,8 +378,11 @@ mod tests {
     fn every_metric_of_the_table_is_scraped_under_its_name_and_nothing_else_is() {
         let metrics = Metrics::new();
         // Roles and verbs are too many to show them all at zero.
-        metrics.authz_refusals.get_or_create(&Refused { role: "client", verb: "backup" }).inc();
-        metrics.tls_bundle.get_or_create(&Bundle { sha256: "any".to_owned() }).set(1);
+        metrics
+            .authz_refusals
+            .get_or_create(&RefusalLabels { role: "client", verb: "backup" })
+            .inc();
+        metrics.tls_bundle.get_or_create(&CaBundleLabel { sha256: "any".to_owned() }).set(1);
         // What services and instances are like is shown once there are any.
         let [routes, routers, behind] =
             [&metrics.routes, &metrics.routers, &metrics.routers_behind];
@@ -386,10 +390,10 @@ mod tests {
         for family in
             [&metrics.roles, &metrics.verdicts, agents, conditions, routes, routers, behind]
         {
-            family.get_or_create(&Kind { kind: "any" }).set(0);
+            family.get_or_create(&KindLabel { kind: "any" }).set(0);
         }
         for family in [&metrics.drills, &metrics.windows, &metrics.sites] {
-            family.get_or_create(&Kind { kind: "any" }).set(0);
+            family.get_or_create(&KindLabel { kind: "any" }).set(0);
         }
         for family in [
             &metrics.service_writable,
@@ -400,20 +404,21 @@ mod tests {
             &metrics.service_region_lag,
             &metrics.service_rpo,
         ] {
-            family.get_or_create(&OfService { service: "any".to_owned() }).set(0.0);
+            family.get_or_create(&ServiceLabel { service: "any".to_owned() }).set(0.0);
         }
         let (service, subject) = ("any".to_owned(), "any".to_owned());
-        let problem = OfProblem { service, code: "any", severity: "any", subject, planned: "any" };
+        let problem =
+            ProblemLabels { service, code: "any", severity: "any", subject, planned: "any" };
         metrics.service_problem.get_or_create(&problem).set(0.0);
         for family in [&metrics.drill_age, &metrics.service_approvals, &metrics.service_failovers] {
-            family.get_or_create(&OfService { service: "any".to_owned() }).set(0);
+            family.get_or_create(&ServiceLabel { service: "any".to_owned() }).set(0);
         }
         for family in [
             &metrics.notifications_pending,
             &metrics.notifications_oldest,
             &metrics.notifications_dropped,
         ] {
-            family.get_or_create(&OfReceiver { receiver: "any".to_owned() }).set(0);
+            family.get_or_create(&ReceiverLabel { receiver: "any".to_owned() }).set(0);
         }
         let text = metrics.render();
         let mut described: BTreeSet<&str> = BTreeSet::new();
@@ -433,7 +438,7 @@ mod tests {
         metrics.before_scrape(|metrics| {
             metrics.drill_age.clear();
             std::thread::sleep(std::time::Duration::from_millis(1));
-            metrics.drill_age.get_or_create(&OfService { service: "any".to_owned() }).inc();
+            metrics.drill_age.get_or_create(&ServiceLabel { service: "any".to_owned() }).inc();
         });
         let scrape = || {
             for _ in 0..20 {
@@ -450,7 +455,7 @@ mod tests {
     fn what_is_written_is_scraped() {
         let metrics = Metrics::new();
         metrics.raft_term.set(7);
-        metrics.watchers_cut_off.get_or_create(&Kind { kind: "slow" }).inc();
+        metrics.watchers_cut_off.get_or_create(&KindLabel { kind: "slow" }).inc();
         metrics.renewals_per_tick.observe(100);
         metrics.before_scrape(|m| {
             m.clock_skew.set(3.5);

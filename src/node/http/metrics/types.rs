@@ -16,7 +16,7 @@ use prometheus_client::metrics::gauge::Gauge as RawGauge;
 use prometheus_client::metrics::histogram::Histogram as RawHistogram;
 use prometheus_client::metrics::{MetricType, TypedMetric};
 use regent_core::reply::Reply;
-use regent_raft::store::figures::{FLUSH_BOUNDS_US, LogFigures};
+use regent_raft::store::stats::{FLUSH_BOUNDS_US, LogStats};
 use regent_rpc::convert::status::{Refused as Details, rule};
 use tonic::{Code, Status};
 
@@ -31,14 +31,14 @@ pub type Histogram = RawHistogram;
 
 /// One label with values from a closed set of the code.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-pub struct Kind {
+pub struct KindLabel {
     /// Which of the set.
     pub kind: &'static str,
 }
 
 /// The labels of an open problem.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-pub struct OfProblem {
+pub struct ProblemLabels {
     /// Its service.
     pub service: String,
     /// Its code.
@@ -53,21 +53,21 @@ pub struct OfProblem {
 
 /// The label of a series for one service.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-pub struct OfService {
+pub struct ServiceLabel {
     /// Its name.
     pub service: String,
 }
 
 /// The label of a series for one receiver of notifications.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-pub struct OfReceiver {
+pub struct ReceiverLabel {
     /// Its name in the nodes' configuration.
     pub receiver: String,
 }
 
 /// Labels of a refused call.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-pub struct Refused {
+pub struct RefusalLabels {
     /// The caller's role.
     pub role: &'static str,
     /// What it tried.
@@ -76,66 +76,66 @@ pub struct Refused {
 
 /// Label of the trusted authorities.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-pub struct Bundle {
+pub struct CaBundleLabel {
     /// Of the file `tls.ca`, in hex.
     pub sha256: String,
 }
 
 /// Labels of the build.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-pub struct Build {
+pub struct BuildLabel {
     /// Crate version.
     pub version: &'static str,
 }
 
 /// Makes one metric; the types that need buckets differ from those that need nothing.
-pub(super) trait Declared {
+pub(super) trait DeclaredMetric {
     /// As the table names it.
     const KIND: &'static str;
     /// The metric at zero.
-    fn declared() -> Self;
+    fn new_metric() -> Self;
 }
 
-impl Declared for Counter {
+impl DeclaredMetric for Counter {
     const KIND: &'static str = "counter";
-    fn declared() -> Self {
+    fn new_metric() -> Self {
         Self::default()
     }
 }
-impl Declared for Gauge {
+impl DeclaredMetric for Gauge {
     const KIND: &'static str = "gauge";
-    fn declared() -> Self {
+    fn new_metric() -> Self {
         Self::default()
     }
 }
-impl Declared for GaugeF {
+impl DeclaredMetric for GaugeF {
     const KIND: &'static str = "gauge";
-    fn declared() -> Self {
+    fn new_metric() -> Self {
         Self::default()
     }
 }
-impl Declared for Histogram {
+impl DeclaredMetric for Histogram {
     const KIND: &'static str = "histogram";
-    fn declared() -> Self {
+    fn new_metric() -> Self {
         // The classes of flushes serve commits and round trips too.
         Self::new(FLUSH_BOUNDS_US.map(seconds))
     }
 }
-impl<L: Clone + Eq + std::hash::Hash> Declared for Family<L, Counter> {
+impl<L: Clone + Eq + std::hash::Hash> DeclaredMetric for Family<L, Counter> {
     const KIND: &'static str = "counter";
-    fn declared() -> Self {
+    fn new_metric() -> Self {
         Self::default()
     }
 }
-impl<L: Clone + Eq + std::hash::Hash> Declared for Family<L, GaugeF> {
+impl<L: Clone + Eq + std::hash::Hash> DeclaredMetric for Family<L, GaugeF> {
     const KIND: &'static str = "gauge";
-    fn declared() -> Self {
+    fn new_metric() -> Self {
         Self::default()
     }
 }
-impl<L: Clone + Eq + std::hash::Hash> Declared for Family<L, Gauge> {
+impl<L: Clone + Eq + std::hash::Hash> DeclaredMetric for Family<L, Gauge> {
     const KIND: &'static str = "gauge";
-    fn declared() -> Self {
+    fn new_metric() -> Self {
         Self::default()
     }
 }
@@ -145,16 +145,16 @@ fn seconds(us: u64) -> f64 {
 }
 
 /// The values of a label, as an enum.
-pub trait Label: Copy + 'static {
+pub trait LabelEnum: Copy + 'static {
     /// All of them, in the order of [`Label::place`].
     const ALL: &'static [&'static str];
     /// Which of [`Label::ALL`].
-    fn place(self) -> usize;
+    fn label_index(self) -> usize;
 }
 
 /// What became of a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Proposed {
+pub enum ProposalOutcomeLabel {
     /// Applied, and it did what it says.
     Done,
     /// Applied, and the state machine said no.
@@ -171,15 +171,15 @@ pub enum Proposed {
     Failed,
 }
 
-impl Label for Proposed {
+impl LabelEnum for ProposalOutcomeLabel {
     const ALL: &'static [&'static str] =
         &["done", "rejected", "no_leader", "unknown", "overloaded", "storage", "failed"];
-    fn place(self) -> usize {
+    fn label_index(self) -> usize {
         self as usize
     }
 }
 
-impl Proposed {
+impl ProposalOutcomeLabel {
     /// What `outcome` was.
     pub fn of(outcome: &Result<Reply, Status>) -> Self {
         let status = match outcome {
@@ -205,7 +205,7 @@ impl Proposed {
 
 /// How a call was answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answered {
+pub enum CallOutcomeLabel {
     /// As asked; of a stream: it was begun.
     Ok,
     /// The caller was told no: wrong, too late, not allowed, too much.
@@ -216,14 +216,14 @@ pub enum Answered {
     Abandoned,
 }
 
-impl Label for Answered {
+impl LabelEnum for CallOutcomeLabel {
     const ALL: &'static [&'static str] = &["ok", "refused", "error", "abandoned"];
-    fn place(self) -> usize {
+    fn label_index(self) -> usize {
         self as usize
     }
 }
 
-impl From<Code> for Answered {
+impl From<Code> for CallOutcomeLabel {
     fn from(code: Code) -> Self {
         match code {
             Code::Ok => Self::Ok,
@@ -239,37 +239,37 @@ impl From<Code> for Answered {
 
 /// Counters by the values of one label, looked up once: counting is one addition.
 #[derive(Debug)]
-pub struct Outcomes<L> {
-    family: Family<Kind, Counter>,
+pub struct OutcomeCounters<L> {
+    family: Family<KindLabel, Counter>,
     counters: Arc<[Counter]>,
     label: PhantomData<fn(L)>,
 }
 
-impl<L> Clone for Outcomes<L> {
+impl<L> Clone for OutcomeCounters<L> {
     fn clone(&self) -> Self {
         let (family, counters) = (self.family.clone(), self.counters.clone());
         Self { family, counters, label: PhantomData }
     }
 }
 
-impl<L: Label> Outcomes<L> {
+impl<L: LabelEnum> OutcomeCounters<L> {
     /// Counts one.
     pub fn inc(&self, label: L) {
-        self.counters[label.place()].inc();
+        self.counters[label.label_index()].inc();
     }
 }
 
-impl<L: Label> Declared for Outcomes<L> {
+impl<L: LabelEnum> DeclaredMetric for OutcomeCounters<L> {
     const KIND: &'static str = "counter";
-    fn declared() -> Self {
-        let family = Family::<Kind, Counter>::default();
-        let counter = |kind: &&'static str| family.get_or_create_owned(&Kind { kind });
+    fn new_metric() -> Self {
+        let family = Family::<KindLabel, Counter>::default();
+        let counter = |kind: &&'static str| family.get_or_create_owned(&KindLabel { kind });
         let counters = L::ALL.iter().map(counter).collect();
         Self { family, counters, label: PhantomData }
     }
 }
 
-impl<L: Label + Debug> EncodeMetric for Outcomes<L> {
+impl<L: LabelEnum + Debug> EncodeMetric for OutcomeCounters<L> {
     fn encode(&self, encoder: MetricEncoder<'_>) -> Result<(), fmt::Error> {
         self.family.encode(encoder)
     }
@@ -289,9 +289,9 @@ impl RenewalHistogram {
     }
 }
 
-impl Declared for RenewalHistogram {
+impl DeclaredMetric for RenewalHistogram {
     const KIND: &'static str = "histogram";
-    fn declared() -> Self {
+    fn new_metric() -> Self {
         // 1 to 16,384 renewals, by four: beyond an entry's bound of 10,000 there is nothing.
         Self(Histogram::new((0..8).map(|step| f64::from(1_u32 << (2 * step)))))
     }
@@ -309,18 +309,18 @@ impl EncodeMetric for RenewalHistogram {
 /// The log's own distribution of flush times, shown as it was read last: the log counts by itself,
 /// and nothing is observed twice.
 #[derive(Clone, Debug)]
-pub struct FlushHistogram(Arc<RwLock<LogFigures>>);
+pub struct FlushHistogram(Arc<RwLock<LogStats>>);
 
 impl FlushHistogram {
     /// Shows `figures` from now on.
-    pub fn show(&self, figures: LogFigures) {
+    pub fn set_counts(&self, figures: LogStats) {
         *self.0.write() = figures;
     }
 }
 
-impl Declared for FlushHistogram {
+impl DeclaredMetric for FlushHistogram {
     const KIND: &'static str = "histogram";
-    fn declared() -> Self {
+    fn new_metric() -> Self {
         Self(Arc::default())
     }
 }
@@ -339,7 +339,7 @@ impl EncodeMetric for FlushHistogram {
 }
 
 /// Shows a number that is counted elsewhere.
-pub(crate) fn show(counter: &Counter, value: u64) {
+pub(crate) fn set_counter(counter: &Counter, value: u64) {
     counter.inner().store(value, Ordering::Relaxed);
 }
 
@@ -353,7 +353,9 @@ mod tests {
     #[test]
     fn each_outcome_of_a_proposal_has_its_name() {
         let wait = Duration::from_millis(1);
-        let of = |status: Status| Proposed::ALL[Proposed::of(&Err(status)).place()];
+        let of = |status: Status| {
+            ProposalOutcomeLabel::ALL[ProposalOutcomeLabel::of(&Err(status)).label_index()]
+        };
         assert_eq!(of(status::not_leader(None, wait)), "no_leader");
         assert_eq!(of(status::outcome_unknown("?")), "unknown");
         assert_eq!(of(status::overloaded("full", wait)), "overloaded");
@@ -363,12 +365,12 @@ mod tests {
 
     #[test]
     fn a_call_that_the_node_could_not_answer_is_an_error_and_one_it_would_not_is_refused() {
-        assert_eq!(Answered::from(Code::Ok), Answered::Ok);
+        assert_eq!(CallOutcomeLabel::from(Code::Ok), CallOutcomeLabel::Ok);
         for code in [Code::PermissionDenied, Code::NotFound, Code::ResourceExhausted] {
-            assert_eq!(Answered::from(code), Answered::Refused);
+            assert_eq!(CallOutcomeLabel::from(code), CallOutcomeLabel::Refused);
         }
         for code in [Code::Unavailable, Code::Internal, Code::DeadlineExceeded] {
-            assert_eq!(Answered::from(code), Answered::Error);
+            assert_eq!(CallOutcomeLabel::from(code), CallOutcomeLabel::Error);
         }
     }
 }

@@ -14,40 +14,44 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use regent_core::id::ServiceName;
-use regent_core::route::table::Write;
-use regent_core::spec::Engine;
-use regent_rpc::room::Room;
+use regent_core::route::table::WriteRoute;
+use regent_core::spec::EngineKind;
+use regent_rpc::connection_limiter::ConnectionLimiter;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::broadcast;
 
-use self::session::{Session, Source, switch_text};
+use self::session::{SentinelRouteSource, SentinelSession, switch_text};
 use crate::context::NodeContext;
 use crate::routes::NewestTable;
 
 /// The port and its connections. Each client process holds one or two.
-pub const FILES: usize = 1_026;
+pub const FILE_BUDGET: usize = 1_026;
 /// A subscriber that is further behind is disconnected, and asks again.
-const UNREAD: usize = 1_024;
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+const MAX_UNREAD_SWITCHES: usize = 1_024;
+const ACCEPT_ERROR_DELAY: Duration = Duration::from_millis(100);
 
 /// Answers for as long as the node runs.
-pub(crate) fn begin(context: &Arc<NodeContext>, listener: Option<TcpListener>) {
+pub(crate) fn spawn_server(context: &Arc<NodeContext>, listener: Option<TcpListener>) {
     let Some(listener) = listener else { return };
-    let switches = broadcast::Sender::new(UNREAD);
-    let port = Arc::new(Port { context: context.clone(), primaries: Mutex::default(), switches });
-    context.duties.spawn("switches for Sentinel's clients", port.clone().announce());
-    context.duties.spawn("Sentinel's port", port.accept(listener));
+    let switches = broadcast::Sender::new(MAX_UNREAD_SWITCHES);
+    let port = Arc::new(SentinelServer {
+        context: context.clone(),
+        primaries: Mutex::default(),
+        switches,
+    });
+    context.background_tasks.spawn("switches for Sentinel's clients", port.clone().announce());
+    context.background_tasks.spawn("Sentinel's port", port.accept(listener));
 }
 
-struct Port {
+struct SentinelServer {
     context: Arc<NodeContext>,
     /// The services behind drivers, each with the address that was announced last.
     primaries: Mutex<BTreeMap<ServiceName, Option<String>>>,
     switches: broadcast::Sender<String>,
 }
 
-impl Source for Port {
+impl SentinelRouteSource for SentinelServer {
     fn names(&self) -> Vec<ServiceName> {
         self.primaries.lock().keys().cloned().collect()
     }
@@ -57,15 +61,15 @@ impl Source for Port {
         is_served.then(|| self.context.routes.current(name))??
     }
 
-    fn other_nodes(&self) -> usize {
+    fn other_coordinator_count(&self) -> usize {
         self.context.leadership.status().members.len().saturating_sub(1)
     }
 }
 
-impl Port {
+impl SentinelServer {
     async fn announce(self: Arc<Self>) {
         let (mut declared, mut followed) =
-            (self.context.routes.declared(), FuturesUnordered::new());
+            (self.context.routes.watch_declarations(), FuturesUnordered::new());
         declared.mark_changed();
         loop {
             tokio::select! {
@@ -75,10 +79,10 @@ impl Port {
             }
             let state = self.context.state.read();
             for (name, _) in
-                state.services().iter().filter(|(_, it)| it.spec.engine == Engine::Driver)
+                state.services().iter().filter(|(_, it)| it.spec.engine == EngineKind::Driver)
             {
                 let is_new = !self.primaries.lock().contains_key(name);
-                if is_new && let Ok(table) = self.context.routes.follow(&state, name) {
+                if is_new && let Ok(table) = self.context.routes.subscribe(&state, name) {
                     self.primaries.lock().insert(name.clone(), None);
                     followed.push(self.follow(name.clone(), table));
                 }
@@ -94,7 +98,7 @@ impl Port {
     ) -> ServiceName {
         loop {
             let Some(routes) = table.borrow_and_update().clone() else { return name };
-            if let Write::To(new) = &routes.write {
+            if let WriteRoute::To(new) = &routes.write {
                 let old =
                     self.primaries.lock().insert(name.clone(), Some(new.address.clone())).flatten();
                 if old.as_ref() != Some(&new.address) {
@@ -113,36 +117,37 @@ impl Port {
     }
 
     async fn accept(self: Arc<Self>, listener: TcpListener) {
-        let (room, mut connections) = (Room::new(FILES - 2), tokio::task::JoinSet::new());
+        let (limiter, mut connections) =
+            (ConnectionLimiter::new(FILE_BUDGET - 2), tokio::task::JoinSet::new());
         loop {
             let Ok((stream, from)) = listener.accept().await else {
-                tokio::time::sleep(ACCEPT_AGAIN).await;
+                tokio::time::sleep(ACCEPT_ERROR_DELAY).await;
                 continue;
             };
-            let (seat, port) = (room.enter(from.ip()).await, self.clone());
+            let (slot, port) = (limiter.acquire(from.ip()).await, self.clone());
             while connections.try_join_next().is_some() {}
             connections.spawn(regent_tasks::erased(async move {
                 tokio::select! {
-                    _ = port.converse(stream) => {}
-                    () = seat.sent_away() => {}
+                    _ = port.serve_connection(stream) => {}
+                    () = slot.wait_for_eviction() => {}
                 }
             }));
         }
     }
 
-    async fn converse(&self, mut stream: TcpStream) -> io::Result<()> {
+    async fn serve_connection(&self, mut stream: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
         let (mut session, mut input, mut switches) =
-            (Session::default(), Vec::new(), self.switches.subscribe());
-        while !session.is_over {
+            (SentinelSession::default(), Vec::new(), self.switches.subscribe());
+        while !session.is_closed {
             let output = match resp::take_command(&mut input)? {
                 Some(words) => session.answer(&words, self),
                 None => tokio::select! {
                     read = stream.read_buf(&mut input) => {
-                        session.is_over = read? == 0;
+                        session.is_closed = read? == 0;
                         continue;
                     }
-                    text = switches.recv() => session.switched(&text.map_err(io::Error::other)?),
+                    text = switches.recv() => session.switch_messages(&text.map_err(io::Error::other)?),
                 },
             };
             stream.write_all(output.as_bytes()).await?;

@@ -5,22 +5,22 @@ use std::io::{self, ErrorKind};
 /// No command of the discovery is longer.
 const MAX_COMMAND_BYTES: usize = 4_096;
 
-pub(super) enum Value {
+pub(super) enum RespValue {
     Status(&'static str),
     Error(&'static str),
     Text(String),
     Number(usize),
     Null,
-    List(Vec<Value>),
-    Map(Vec<(&'static str, Value)>),
-    Push(Vec<Value>),
+    List(Vec<RespValue>),
+    Map(Vec<(&'static str, RespValue)>),
+    Push(Vec<RespValue>),
 }
 
-pub(super) fn text(text: impl ToString) -> Value {
-    Value::Text(text.to_string())
+pub(super) fn text(text: impl ToString) -> RespValue {
+    RespValue::Text(text.to_string())
 }
 
-impl Value {
+impl RespValue {
     pub fn encode(&self, is_version_3: bool) -> String {
         let all =
             |items: &[Self]| String::from_iter(items.iter().map(|it| it.encode(is_version_3)));
@@ -47,7 +47,7 @@ impl Value {
 /// Takes the first command out of `input`; `None`: it is not whole yet.
 pub(super) fn take_command(input: &mut Vec<u8>) -> io::Result<Option<Vec<String>>> {
     let mut rest = &input[..];
-    match command(&mut rest) {
+    match parse_command(&mut rest) {
         Ok(words) => {
             let taken = input.len() - rest.len();
             input.drain(..taken);
@@ -58,24 +58,24 @@ pub(super) fn take_command(input: &mut Vec<u8>) -> io::Result<Option<Vec<String>
     }
 }
 
-fn command(rest: &mut &[u8]) -> Result<Vec<String>, ErrorKind> {
+fn parse_command(rest: &mut &[u8]) -> Result<Vec<String>, ErrorKind> {
     let number = |line: &str, mark| {
         let number = line.strip_prefix(mark).and_then(|it: &str| it.trim_end().parse::<u16>().ok());
         number.map(usize::from).ok_or(ErrorKind::InvalidData)
     };
-    let head = line(rest)?;
+    let head = parse_line(rest)?;
     if !head.starts_with('*') {
         return Ok(head.split_whitespace().map(str::to_owned).collect());
     }
     let word = |_| {
-        let length = number(&line(rest)?, '$')?;
+        let length = number(&parse_line(rest)?, '$')?;
         let bytes = rest.split_off(..length + 2).ok_or(ErrorKind::UnexpectedEof)?;
         Ok(String::from_utf8_lossy(&bytes[..length]).into_owned())
     };
     (0..number(&head, '*')?).map(word).collect()
 }
 
-fn line(rest: &mut &[u8]) -> Result<String, ErrorKind> {
+fn parse_line(rest: &mut &[u8]) -> Result<String, ErrorKind> {
     let line = rest.iter().position(|byte| *byte == b'\n').and_then(|end| rest.split_off(..=end));
     Ok(String::from_utf8_lossy(line.ok_or(ErrorKind::UnexpectedEof)?).into_owned())
 }

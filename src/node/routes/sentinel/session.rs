@@ -3,31 +3,31 @@
 use std::collections::BTreeSet;
 
 use regent_core::id::ServiceName;
-use regent_core::route::table::{Endpoint, Routes, Write};
+use regent_core::route::table::{RouteEndpoint, Routes, WriteRoute};
 
-use super::resp::Value::{self, Error, List, Map, Null, Number, Push, Status};
+use super::resp::RespValue::{self, Error, List, Map, Null, Number, Push, Status};
 use super::resp::text;
 use crate::routes::NewestTable;
 
-const SWITCH: &str = "+switch-master";
+const SWITCH_CHANNEL: &str = "+switch-master";
 /// Sentinel has some forty channels.
 const MAX_SUBSCRIPTIONS: usize = 64;
-const NO_MASTER: Value = Error("ERR No such master with that name");
-const NO_PRIMARY: Value =
+const NO_MASTER: RespValue = Error("ERR No such master with that name");
+const NO_PRIMARY: RespValue =
     Error("ERR this coordinator does not currently know the service's primary; try again");
-const UNKNOWN: Value =
+const UNKNOWN_COMMAND: RespValue =
     Error("ERR unknown command; Regent supports only Sentinel's discovery commands");
 
 /// The routes of this node.
-pub(super) trait Source {
+pub(super) trait SentinelRouteSource {
     fn names(&self) -> Vec<ServiceName>;
     fn routes(&self, name: &ServiceName) -> NewestTable;
-    fn other_nodes(&self) -> usize;
+    fn other_coordinator_count(&self) -> usize;
 }
 
 #[derive(Default)]
-pub(super) struct Session {
-    pub is_over: bool,
+pub(super) struct SentinelSession {
+    pub is_closed: bool,
     is_version_3: bool,
     /// Whether it is a pattern, and the channel.
     subscriptions: BTreeSet<(bool, String)>,
@@ -43,27 +43,32 @@ pub(super) fn switch_text(name: &ServiceName, old: &str, new: &str) -> String {
     format!("{name} {}", [old, new].map(host_and_port).concat().join(" "))
 }
 
-fn primary(routes: &Routes) -> Option<&Endpoint> {
-    if let Write::To(one) = &routes.write { Some(one) } else { None }
+fn primary(routes: &Routes) -> Option<&RouteEndpoint> {
+    if let WriteRoute::To(one) = &routes.write { Some(one) } else { None }
 }
 
-fn row(name: &str, one: &Endpoint, role: &str, more: [(&'static str, Value); 2]) -> Value {
+fn instance_entry(
+    name: &str,
+    one: &RouteEndpoint,
+    role: &str,
+    more: [(&'static str, RespValue); 2],
+) -> RespValue {
     let [ip, port] = host_and_port(&one.address);
     let fields =
         [("name", name), ("ip", ip), ("port", port), ("flags", role), ("role-reported", role)];
     Map(fields.map(|(key, it)| (key, text(it))).into_iter().chain(more).collect())
 }
 
-fn discover(verb: &str, name: Option<&String>, source: &dyn Source) -> Value {
+fn discover(verb: &str, name: Option<&String>, source: &dyn SentinelRouteSource) -> RespValue {
     let master = |it: &Routes| {
         let more = [
             ("num-slaves", text(it.reads.len())),
-            ("num-other-sentinels", text(source.other_nodes())),
+            ("num-other-sentinels", text(source.other_coordinator_count())),
         ];
-        Some(row(it.service.as_str(), primary(it)?, "master", more))
+        Some(instance_entry(it.service.as_str(), primary(it)?, "master", more))
     };
-    let replica = |it: &Endpoint| {
-        row(
+    let replica = |it: &RouteEndpoint| {
+        instance_entry(
             &it.address,
             it,
             "slave",
@@ -86,12 +91,12 @@ fn discover(verb: &str, name: Option<&String>, source: &dyn Source) -> Value {
         }
         // A node does not know the others' ports, so clients list all of them.
         ("sentinels", _) => List(Vec::new()),
-        _ => UNKNOWN,
+        _ => UNKNOWN_COMMAND,
     }
 }
 
-impl Session {
-    pub fn answer(&mut self, words: &[String], source: &dyn Source) -> String {
+impl SentinelSession {
+    pub fn answer(&mut self, words: &[String], source: &dyn SentinelRouteSource) -> String {
         let word = |at: usize| words.get(at).map(|it| it.to_lowercase()).unwrap_or_default();
         let value = match (word(0).as_str(), word(1).as_str()) {
             ("", _) => return String::new(),
@@ -118,10 +123,10 @@ impl Session {
             // A client may still have the password of its former sentinels.
             ("auth", _) => Status("OK"),
             ("quit", _) => {
-                self.is_over = true;
+                self.is_closed = true;
                 Status("OK")
             }
-            _ => UNKNOWN,
+            _ => UNKNOWN_COMMAND,
         };
         value.encode(self.is_version_3)
     }
@@ -143,7 +148,7 @@ impl Session {
         if answers.is_empty() {
             answers.push((Null, self.subscriptions.len()));
         }
-        self.is_over = self.subscriptions.len() > MAX_SUBSCRIPTIONS;
+        self.is_closed = self.subscriptions.len() > MAX_SUBSCRIPTIONS;
         let push = |(channel, count)| {
             Push(vec![text(verb), channel, Number(count)]).encode(self.is_version_3)
         };
@@ -151,12 +156,12 @@ impl Session {
     }
 
     /// The messages for a new primary. A pattern may end in `*`.
-    pub fn switched(&self, switch: &str) -> String {
+    pub fn switch_messages(&self, switch: &str) -> String {
         let message = |(is_pattern, name): &(bool, String)| {
             let prefix = name.strip_suffix('*').filter(|_| *is_pattern);
             let head = if *is_pattern { vec!["pmessage", name] } else { vec!["message"] };
-            let push = Push(head.into_iter().chain([SWITCH, switch]).map(text).collect());
-            (name == SWITCH || prefix.is_some_and(|it| SWITCH.starts_with(it)))
+            let push = Push(head.into_iter().chain([SWITCH_CHANNEL, switch]).map(text).collect());
+            (name == SWITCH_CHANNEL || prefix.is_some_and(|it| SWITCH_CHANNEL.starts_with(it)))
                 .then(|| push.encode(self.is_version_3))
         };
         self.subscriptions.iter().filter_map(message).collect()

@@ -11,93 +11,94 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream};
 use prometheus_client::metrics::counter::Counter;
 use prost::Message as _;
-use regent_core::authz::{Role, Verb};
+use regent_core::authz::{AccessRole, Permission};
 use regent_core::route::table::Routes;
-use regent_rpc::convert::common::{service_name, text};
+use regent_rpc::convert::common::{parse_text, service_name};
 use regent_rpc::convert::status;
 use regent_rpc::pb::v1;
 use tokio::time::{Instant, Sleep};
 use tokio_stream::wrappers::WatchStream;
 use tonic::{Request, Status};
 
-use super::{client_in, no_service};
+use super::{parse_client_locality, service_not_found};
 use crate::context::NodeContext;
-use crate::http::metrics::Kind;
-use crate::routes::encoded::Audience;
-use crate::routes::{Following, NewestTable};
+use crate::http::metrics::KindLabel;
+use crate::routes::encoded::RouteAudience;
+use crate::routes::{NewestTable, RouterRegistration};
 use crate::watch::serve::WatchCall;
 
 /// A watch that has nothing to say tells how old that is this often.
-const BOOKMARK_EVERY: Duration = Duration::from_secs(5);
+const BOOKMARK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The call.
 pub struct WatchRoutesCall(pub Arc<NodeContext>);
 
 /// Encoded `WatchRoutesResponse`s of a watch under way.
-pub struct Watching {
+pub struct RouteWatchStream {
     context: Arc<NodeContext>,
-    audience: Arc<Audience>,
-    told: WatchStream<NewestTable>,
+    audience: Arc<RouteAudience>,
+    tables: WatchStream<NewestTable>,
     pushes: Counter,
     /// The first table was told, which is no news.
-    began: bool,
+    sent_initial_table: bool,
     /// An error was the last word.
     ended: bool,
     /// When anything was said last.
-    said: Instant,
+    last_sent_at: Instant,
     /// Comes before that is too long ago, or earlier: a timer for each message would cost more.
-    bookmark: Pin<Box<Sleep>>,
+    bookmark_timer: Pin<Box<Sleep>>,
     /// A router follows for as long as this is here.
-    _following: Option<Following>,
+    _router_registration: Option<RouterRegistration>,
 }
 
 impl WatchCall for WatchRoutesCall {
-    type Ask = v1::WatchRoutesRequest;
-    type Stream = Watching;
+    type RequestMessage = v1::WatchRoutesRequest;
+    type EncodedStream = RouteWatchStream;
 
     fn watch(
         &self,
-        ask: Request<v1::WatchRoutesRequest>,
-    ) -> BoxFuture<'static, Result<Watching, Status>> {
+        request: Request<v1::WatchRoutesRequest>,
+    ) -> BoxFuture<'static, Result<RouteWatchStream, Status>> {
         let context = self.0.clone();
-        async move { begin(context, ask) }.boxed()
+        async move { start_watch(context, request) }.boxed()
     }
 }
 
-fn begin(
+fn start_watch(
     context: Arc<NodeContext>,
-    ask: Request<v1::WatchRoutesRequest>,
-) -> Result<Watching, Status> {
-    let caller = context.admit(&ask, Verb::ServicesRead, &ask.get_ref().service)?;
-    context.must_know_routes()?;
-    let ask = ask.into_inner();
-    let (service, client) = (service_name("service", &ask.service)?, client_in(ask.client)?);
-    let router = text("router", &ask.router)?;
-    let told = {
+    request: Request<v1::WatchRoutesRequest>,
+) -> Result<RouteWatchStream, Status> {
+    let caller = context.admit(&request, Permission::ServicesRead, &request.get_ref().service)?;
+    context.require_routes_known()?;
+    let request = request.into_inner();
+    let (service, client) =
+        (service_name("service", &request.service)?, parse_client_locality(request.client)?);
+    let router = parse_text("router", &request.router)?;
+    let tables = {
         let state = context.state.read();
-        context.routes.follow(&state, &service)?
+        context.routes.subscribe(&state, &service)?
     };
-    if told.borrow().is_none() {
-        return Err(no_service(&service));
+    if tables.borrow().is_none() {
+        return Err(service_not_found(&service));
     }
     // Only a router applies routes. Other callers, such as operators, only look on.
-    let is_router = caller.principal.role == Role::Router;
+    let is_router = caller.principal.role == AccessRole::Router;
     let following = is_router
-        .then(|| context.routers.follow(&service, caller.principal.to_string(), router, "watch"));
-    Ok(Watching {
+        .then(|| context.routers.register(&service, caller.principal.to_string(), router, "watch"));
+    Ok(RouteWatchStream {
         audience: context.routes.audiences.of(service, client),
-        told: WatchStream::new(told),
-        pushes: context.metrics.route_pushes.get_or_create_owned(&Kind { kind: "watch" }),
+        tables: WatchStream::new(tables),
+        pushes: context.metrics.route_pushes.get_or_create_owned(&KindLabel { kind: "watch" }),
         context,
-        began: false,
+        sent_initial_table: false,
         ended: false,
-        said: Instant::now(),
-        bookmark: Box::pin(tokio::time::sleep(BOOKMARK_EVERY)),
-        _following: following,
+        last_sent_at: Instant::now(),
+        bookmark_timer: Box::pin(tokio::time::sleep(BOOKMARK_INTERVAL)),
+        _router_registration: following,
     })
 }
 
-impl Stream for Watching {
+impl Stream for RouteWatchStream {
     type Item = Result<Bytes, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -110,13 +111,15 @@ impl Stream for Watching {
     }
 }
 
-impl Watching {
+impl RouteWatchStream {
     /// The next message; an error is the last.
     fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
-        match Pin::new(&mut self.told).poll_next(cx) {
-            Poll::Ready(Some(Some(routes))) => return Poll::Ready(Ok(self.tell(Some(&routes)))),
+        match Pin::new(&mut self.tables).poll_next(cx) {
+            Poll::Ready(Some(Some(routes))) => {
+                return Poll::Ready(Ok(self.encode_response(Some(&routes))));
+            }
             Poll::Ready(Some(None)) => {
-                return Poll::Ready(Err(no_service(self.audience.service())));
+                return Poll::Ready(Err(service_not_found(self.audience.service())));
             }
             Poll::Ready(None) => {
                 let (why, after) =
@@ -126,18 +129,18 @@ impl Watching {
             Poll::Pending => {}
         }
         loop {
-            ready!(self.bookmark.as_mut().poll(cx));
-            let (now, due) = (Instant::now(), self.said + BOOKMARK_EVERY);
+            ready!(self.bookmark_timer.as_mut().poll(cx));
+            let (now, due) = (Instant::now(), self.last_sent_at + BOOKMARK_INTERVAL);
             if now >= due {
-                self.bookmark.as_mut().reset(now + BOOKMARK_EVERY);
-                return Poll::Ready(Ok(self.tell(None)));
+                self.bookmark_timer.as_mut().reset(now + BOOKMARK_INTERVAL);
+                return Poll::Ready(Ok(self.encode_response(None)));
             }
-            self.bookmark.as_mut().reset(due);
+            self.bookmark_timer.as_mut().reset(due);
         }
     }
 
-    fn tell(&mut self, routes: Option<&Arc<Routes>>) -> Bytes {
-        self.said = Instant::now();
+    fn encode_response(&mut self, routes: Option<&Arc<Routes>>) -> Bytes {
+        self.last_sent_at = Instant::now();
         let age_ms = self.context.reads.age_ms().unwrap_or(u64::MAX);
         let stamp = self.context.stamp(&self.context.state.read(), age_ms);
         let front = v1::WatchRoutesResponse { stamp: Some(stamp), routes: None };
@@ -145,9 +148,9 @@ impl Watching {
         let mut message = BytesMut::with_capacity(front.encoded_len() + table.len());
         front.encode(&mut message).expect("the room is there");
         message.extend_from_slice(&table);
-        if routes.is_some() && std::mem::replace(&mut self.began, true) {
+        if routes.is_some() && std::mem::replace(&mut self.sent_initial_table, true) {
             self.pushes.inc();
-            self.context.push_took(self.audience.service());
+            self.context.record_push_latency(self.audience.service());
         }
         message.freeze()
     }

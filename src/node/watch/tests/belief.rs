@@ -86,8 +86,8 @@ async fn whoever_joins_while_belief_changes_ends_up_with_what_the_node_believes(
 async fn a_sweep_over_many_watched_elections_goes_on_until_the_last_one() {
     // More than two goes, and so long between sweeps that nothing but going on finds the last.
     const ELECTIONS: usize = 20_500;
-    let mut world = World::new(HubConfig {
-        belief_interval: Duration::from_secs(3_600),
+    let mut world = World::new(WatchHubConfig {
+        liveness_check_interval: Duration::from_secs(3_600),
         mailbox_messages: usize::MAX,
         mailbox_bytes: usize::MAX,
         ..quick(1)
@@ -102,7 +102,7 @@ async fn a_sweep_over_many_watched_elections_goes_on_until_the_last_one() {
     let mut seen = world.observe(all()).unwrap();
     assert_eq!(seen.snapshot().await.0.len(), ELECTIONS);
     world.doubts.0.lock().extend(sessions);
-    world.hub.beliefs_changed();
+    world.hub.recheck_liveness();
     for at in 0..ELECTIONS {
         let change = seen.change().await;
         assert_eq!((change.name, change.election.unwrap().holder), (format!("e{at:05}"), None));
@@ -116,6 +116,6 @@ async fn an_election_that_nobody_watches_is_not_looked_at() {
     let seen = world.observe(one("a")).unwrap();
     drop(seen);
     world.proclaim("a", session, b"1");
-    world.hub.beliefs_changed();
+    world.hub.recheck_liveness();
     eventually("the hub is idle", || world.hub.is_belief_idle()).await;
 }

@@ -48,11 +48,11 @@ fn step() -> impl Strategy<Value = Step> {
 /// One row's change as the state machine made it: revision and name.
 type Made = (u64, String);
 
-fn made(history: &[Applied]) -> Vec<Made> {
+fn made(history: &[AppliedEntry]) -> Vec<Made> {
     let mut made = Vec::new();
     for applied in history {
         for change in &applied.changes {
-            if let regent_core::effect::Change::Election(name, _) = change {
+            if let regent_core::effect::RowChange::Election(name, _) = change {
                 made.push((applied.revision.0, name.to_string()));
             }
         }
@@ -164,7 +164,7 @@ impl Client {
     }
 }
 
-async fn run(steps: Vec<Step>, config: HubConfig) {
+async fn run(steps: Vec<Step>, config: WatchHubConfig) {
     let mut world = World::new(config);
     let mut sessions = vec![world.open()];
     let mut clients: Vec<Client> = Vec::new();
@@ -231,7 +231,7 @@ proptest! {
         mailbox_messages in prop_oneof![Just(2_usize), Just(8), Just(4_096)],
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let config = HubConfig { ring_events, mailbox_messages, ..quick(1) };
+        let config = WatchHubConfig { ring_events, mailbox_messages, ..quick(1) };
         runtime.block_on(run(steps, config));
     }
 }

@@ -14,20 +14,22 @@ use std::time::Duration;
 
 use futures::{FutureExt, Stream, StreamExt};
 use parking_lot::{Mutex, RwLock};
-use regent_core::authz::{Principal, Role};
-use regent_core::command::{ClusterCommand, Command, ElectionCommand, Entry, SessionCommand};
-use regent_core::effect::Applied;
+use regent_core::authz::{AccessRole, Principal};
+use regent_core::command::{
+    ClusterCommand, CommandEntry, ElectionCommand, SessionCommand, StateCommand,
+};
+use regent_core::effect::AppliedEntry;
 use regent_core::id::{ElectionName, Incarnation, Locality, NodeId, Nonce, Revision, SessionId};
 use regent_core::reply::Reply;
-use regent_core::state::State;
+use regent_core::state::ReplicatedState;
 use regent_core::time::WallMs;
 use regent_core::timing::Timing;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::observe_response::Event;
 use tonic::Status;
 
-use super::{Believes, Hub, HubConfig};
-use crate::duties::Duties;
+use super::{LeaseLiveness, WatchHub, WatchHubConfig};
+use crate::background_tasks::BackgroundTasks;
 use crate::http::metrics::Metrics;
 
 pub const INCARNATION: Incarnation = Incarnation { counter: 1, id: 77 };
@@ -36,8 +38,8 @@ pub const INCARNATION: Incarnation = Incarnation { counter: 1, id: 77 };
 #[derive(Default)]
 pub struct Doubts(pub Mutex<HashSet<SessionId>>);
 
-impl Believes for Doubts {
-    fn believed_live(&self, session: SessionId) -> bool {
+impl LeaseLiveness for Doubts {
+    fn is_session_live(&self, session: SessionId) -> bool {
         !self.0.lock().contains(&session)
     }
     fn age_ms(&self) -> u64 {
@@ -47,31 +49,35 @@ impl Believes for Doubts {
 
 /// One node's state and hub, without consensus.
 pub struct World {
-    pub state: Arc<RwLock<State>>,
-    pub hub: Hub,
+    pub state: Arc<RwLock<ReplicatedState>>,
+    pub hub: WatchHub,
     pub doubts: Arc<Doubts>,
     pub metrics: Arc<Metrics>,
-    pub history: Vec<Applied>,
+    pub history: Vec<AppliedEntry>,
 }
 
 pub fn name(text: &str) -> ElectionName {
     ElectionName::parse(text).unwrap()
 }
 
-pub fn quick(node: u64) -> HubConfig {
-    HubConfig { belief_interval: Duration::from_millis(5), ..HubConfig::for_node(NodeId(node)) }
+pub fn quick(node: u64) -> WatchHubConfig {
+    WatchHubConfig {
+        liveness_check_interval: Duration::from_millis(5),
+        ..WatchHubConfig::for_node(NodeId(node))
+    }
 }
 
 impl World {
-    pub fn new(config: HubConfig) -> Self {
+    pub fn new(config: WatchHubConfig) -> Self {
         let doubts = Arc::new(Doubts::default());
         let metrics = Arc::new(Metrics::new());
-        let hub = Hub::start(config, doubts.clone(), metrics.clone(), &Duties::default());
-        let state = Arc::new(RwLock::new(State::default()));
-        hub.installed(&state.read());
+        let hub =
+            WatchHub::start(config, doubts.clone(), metrics.clone(), &BackgroundTasks::default());
+        let state = Arc::new(RwLock::new(ReplicatedState::default()));
+        hub.on_state_replaced(&state.read());
         let mut world = Self { state, hub, doubts, metrics, history: Vec::new() };
         let timing = Timing::LAN;
-        world.apply(Command::Cluster(ClusterCommand::Bootstrap {
+        world.apply(StateCommand::Cluster(ClusterCommand::Bootstrap {
             incarnation: INCARNATION,
             cluster: "t".into(),
             timing,
@@ -80,9 +86,9 @@ impl World {
     }
 
     /// Applies and publishes as consensus does: under the state's lock.
-    pub fn apply(&mut self, command: Command) -> Reply {
-        let by = Principal::new(Role::Admin, "test");
-        let bytes = Entry::new(WallMs(1), by, None, &command).encode();
+    pub fn apply(&mut self, command: StateCommand) -> Reply {
+        let by = Principal::new(AccessRole::Admin, "test");
+        let bytes = CommandEntry::new(WallMs(1), by, None, &command).encode();
         let mut state = self.state.write();
         let revision = state.revision().next();
         let applied = state.apply(revision, &bytes);
@@ -94,7 +100,7 @@ impl World {
     }
 
     pub fn open(&mut self) -> SessionId {
-        let command = Command::Session(SessionCommand::Open {
+        let command = StateCommand::Session(SessionCommand::Open {
             ttl_ms: 10_000,
             renew_interval_ms: 500,
             fence_budget_ms: 250,
@@ -108,7 +114,7 @@ impl World {
     }
 
     pub fn campaign(&mut self, election: &str, session: SessionId) -> Reply {
-        self.apply(Command::Election(
+        self.apply(StateCommand::Election(
             name(election),
             ElectionCommand::Campaign {
                 session,
@@ -121,7 +127,7 @@ impl World {
     }
 
     pub fn resign(&mut self, election: &str, session: SessionId) -> Reply {
-        self.apply(Command::Election(
+        self.apply(StateCommand::Election(
             name(election),
             ElectionCommand::Resign { session, nonce: Nonce(1) },
         ))
@@ -131,14 +137,14 @@ impl World {
         let epoch = self.state.read().elections().get(&name(election)).map(|row| row.epoch);
         let epoch = epoch.unwrap_or_default();
         let value = value.to_vec();
-        self.apply(Command::Election(
+        self.apply(StateCommand::Election(
             name(election),
             ElectionCommand::Proclaim { session, epoch, value },
         ))
     }
 
     pub fn close(&mut self, session: SessionId) -> Reply {
-        self.apply(Command::Session(SessionCommand::Close { session, nonce: Nonce(1) }))
+        self.apply(StateCommand::Session(SessionCommand::Close { session, nonce: Nonce(1) }))
     }
 
     pub fn revision(&self) -> Revision {

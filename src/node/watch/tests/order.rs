@@ -37,7 +37,7 @@ async fn a_deleted_election_is_told_as_gone() {
     let mut seen = world.observe(one("a")).unwrap();
     seen.snapshot().await;
     let expect = regent_core::command::Expect::Any;
-    world.apply(Command::Election(name("a"), ElectionCommand::Delete { expect }));
+    world.apply(StateCommand::Election(name("a"), ElectionCommand::Delete { expect }));
     let change = seen.change().await;
     assert_eq!((change.election, change.revision), (None, world.revision().0));
 }
@@ -81,7 +81,7 @@ async fn a_watch_goes_on_where_it_left_even_on_a_revision_that_changed_nothing()
 
 #[tokio::test]
 async fn a_revision_of_another_life_or_not_kept_or_not_reached_is_refused_with_its_reason() {
-    let config = HubConfig { ring_events: 2, ..quick(1) };
+    let config = WatchHubConfig { ring_events: 2, ..quick(1) };
     let mut world = World::new(config);
     let session = world.open();
     world.campaign("a", session);
@@ -131,7 +131,7 @@ async fn of_an_entry_that_changed_many_rows_only_the_last_lets_a_watch_go_on_beh
 
 #[tokio::test]
 async fn a_slow_watcher_is_cut_off_with_a_reason_and_nobody_waits_for_it() {
-    let config = HubConfig { mailbox_messages: 10, ..quick(1) };
+    let config = WatchHubConfig { mailbox_messages: 10, ..quick(1) };
     let mut world = World::new(config);
     let session = world.open();
     world.campaign("a", session);
@@ -158,14 +158,14 @@ async fn after_a_snapshot_was_installed_or_a_new_life_began_every_watch_begins_a
     let mut world = World::new(quick(1));
     let mut seen = world.observe(all()).unwrap();
     seen.snapshot().await;
-    world.hub.installed(&world.state.read());
+    world.hub.on_state_replaced(&world.state.read());
     assert_eq!(seen.next().await.unwrap_err().code(), Code::OutOfRange);
     eventually("the ended watch is gone", || world.hub.watcher_count() == 0).await;
 
     let mut seen = world.observe(all()).unwrap();
     seen.snapshot().await;
     let incarnation = Incarnation { counter: 2, id: 9 };
-    world.apply(Command::Cluster(ClusterCommand::BeginIncarnation {
+    world.apply(StateCommand::Cluster(ClusterCommand::BeginIncarnation {
         incarnation,
         reason: "restored".into(),
         hold_ms: Some(0),
@@ -187,7 +187,7 @@ async fn closing_ends_every_watch_and_takes_no_new_one() {
 
 #[tokio::test]
 async fn the_number_of_watchers_is_bounded_and_a_dropped_one_makes_room() {
-    let world = World::new(HubConfig { max_watchers: 2, ..quick(1) });
+    let world = World::new(WatchHubConfig { max_watchers: 2, ..quick(1) });
     let first = world.observe(all()).unwrap();
     let _second = world.observe(one("a")).unwrap();
     let refused = world.observe(one("b")).err().map(|status| status.code());
@@ -198,7 +198,7 @@ async fn the_number_of_watchers_is_bounded_and_a_dropped_one_makes_room() {
 
 #[tokio::test]
 async fn an_idle_watcher_is_told_how_far_it_is() {
-    let config = HubConfig { bookmark_interval: Duration::from_millis(20), ..quick(1) };
+    let config = WatchHubConfig { bookmark_interval: Duration::from_millis(20), ..quick(1) };
     let mut world = World::new(config);
     let mut seen = world.observe(one("quiet")).unwrap();
     seen.snapshot().await;

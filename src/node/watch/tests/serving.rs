@@ -36,13 +36,13 @@ impl tower::Service<http::Request<tonic::body::Body>> for Rest {
 }
 
 struct Observing {
-    hub: Hub,
-    state: Arc<RwLock<State>>,
+    hub: WatchHub,
+    state: Arc<RwLock<ReplicatedState>>,
 }
 
 impl WatchCall for Observing {
-    type Ask = v1::ObserveRequest;
-    type Stream = WatchStream;
+    type RequestMessage = v1::ObserveRequest;
+    type EncodedStream = WatchStream;
     fn watch(
         &self,
         ask: Request<v1::ObserveRequest>,

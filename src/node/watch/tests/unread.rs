@@ -6,7 +6,7 @@ use super::*;
 
 /// A world of `elections` elections in which no more than as many rows wait to be read.
 fn world(elections: usize, bookmark_interval: Duration) -> (World, SessionId) {
-    let config = HubConfig { unread_rows: elections, bookmark_interval, ..quick(1) };
+    let config = WatchHubConfig { unread_rows: elections, bookmark_interval, ..quick(1) };
     let mut world = World::new(config);
     let session = world.open();
     for at in 0..elections {
@@ -35,7 +35,7 @@ async fn snapshots_that_nobody_reads_take_no_more_than_their_bound_and_reading_g
 
 #[tokio::test]
 async fn a_watcher_that_is_cut_off_gives_its_rows_back_though_nobody_polls_it() {
-    let config = HubConfig { unread_rows: 100, mailbox_messages: 8, ..quick(1) };
+    let config = WatchHubConfig { unread_rows: 100, mailbox_messages: 8, ..quick(1) };
     let mut world = World::new(config);
     let session = world.open();
     for at in 0..100 {

@@ -2,35 +2,37 @@
 
 use jiff::Timestamp;
 
-use super::Files;
+use super::SecretFiles;
 use crate::error::Result;
-use crate::postgres::plan::Next;
-use crate::postgres::reconcile::Pass;
-use crate::postgres::resource::backup::{CONFIG, Retention, S3, problems};
-use crate::postgres::resource::{FILES, source};
+use crate::postgres::plan::PlanItem;
+use crate::postgres::reconcile::Reconciliation;
+use crate::postgres::resource::backup::{PGBACKREST_CONFIG_FILE, Retention, S3, validation_errors};
+use crate::postgres::resource::{SECRET_MOUNT_DIR, source};
 
-const TIMES: &str = "backup-times";
+const BACKUP_TIMES_FILE: &str = "backup-times";
 
-impl Pass<'_> {
+impl Reconciliation<'_> {
     /// The lines for one repository. `None`: `open` names a Secret that is missing.
-    async fn repository(
+    async fn repository_config(
         &self,
         (field, s3): (&str, &S3),
         ca_file: &'static str,
-        files: &mut Files,
-        open: &mut Vec<Next>,
+        files: &mut SecretFiles,
+        open: &mut Vec<PlanItem>,
     ) -> Result<Option<String>> {
-        let id = self.read_key(&format!("{field}.accessKeyId"), &s3.access_key_id, open).await?;
-        let key =
-            self.read_key(&format!("{field}.secretAccessKey"), &s3.secret_access_key, open).await?;
+        let id =
+            self.read_secret_key(&format!("{field}.accessKeyId"), &s3.access_key_id, open).await?;
+        let key = self
+            .read_secret_key(&format!("{field}.secretAccessKey"), &s3.secret_access_key, open)
+            .await?;
         let (Some(id), Some(key)) = (id, key) else { return Ok(None) };
         let mut authorities = "/etc/ssl/certs/ca-certificates.crt".to_owned();
         if let Some(ca) = &s3.ca {
-            let Some(text) = self.read_key(&format!("{field}.ca"), ca, open).await? else {
+            let Some(text) = self.read_secret_key(&format!("{field}.ca"), ca, open).await? else {
                 return Ok(None);
             };
             files.insert(ca_file, Some(text));
-            authorities = format!("{FILES}/{ca_file}");
+            authorities = format!("{SECRET_MOUNT_DIR}/{ca_file}");
         }
         let (path, style) =
             (s3.path.trim_matches('/'), if s3.path_style { "path" } else { "host" });
@@ -42,12 +44,16 @@ impl Pass<'_> {
         )))
     }
 
-    pub async fn backup_files(&self, files: &mut Files, open: &mut Vec<Next>) -> Result<()> {
-        if self.spec.paused || !problems(self.spec).is_empty() {
+    pub async fn add_backup_files(
+        &self,
+        files: &mut SecretFiles,
+        open: &mut Vec<PlanItem>,
+    ) -> Result<()> {
+        if self.spec.paused || !validation_errors(self.spec).is_empty() {
             return Ok(());
         }
         let backup = self.spec.backup.clone().unwrap_or_default();
-        files.insert(TIMES, backup.times(Timestamp::now()).unwrap_or_default());
+        files.insert(BACKUP_TIMES_FILE, backup.backup_times(Timestamp::now()).unwrap_or_default());
         // Pods read the file until they are replaced, so it is never removed.
         if !self.spec.configures_pgbackrest() {
             return Ok(());
@@ -59,7 +65,7 @@ impl Pass<'_> {
             config += &format!("repo1-retention-full-type={kind}\nrepo1-retention-full={count}\n");
         }
         if let Some(s3) = &backup.s3 {
-            let lines = self.repository(("backup.s3", s3), "s3-ca.crt", files, open).await?;
+            let lines = self.repository_config(("backup.s3", s3), "s3-ca.crt", files, open).await?;
             let Some(lines) = lines else { return Ok(()) };
             config += &lines;
         }
@@ -68,11 +74,13 @@ impl Pass<'_> {
             .source_archive()
             .filter(|it| !self.record.is_started && it.of != self.owner.name());
         if let Some((of, s3)) = source.and_then(|it| Some((&it.of, it.s3.as_ref()?))) {
-            let lines = self.repository(("source.backup.s3", s3), source::CA, files, open).await?;
+            let lines = self
+                .repository_config(("source.backup.s3", s3), source::SOURCE_CA_FILE, files, open)
+                .await?;
             let Some(lines) = lines else { return Ok(()) };
             config += &format!("[{of}]\n{lines}");
         }
-        files.insert(CONFIG, Some(config));
+        files.insert(PGBACKREST_CONFIG_FILE, Some(config));
         Ok(())
     }
 }

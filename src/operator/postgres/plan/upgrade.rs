@@ -7,49 +7,54 @@ use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::begin_cutover_request::{Depth, Goal};
 use serde_json::json;
 
-use super::{Facts, Next, Step};
+use super::{PlanInput, PlanItem, PlanStep};
 use crate::object::digest;
-use crate::postgres::facts::progress;
+use crate::postgres::facts::describe_cutover;
 use crate::postgres::resource::source;
-use crate::postgres::resource::upgrade::{OWN, Stage, Upgrade, Way};
+use crate::postgres::resource::upgrade::{Stage, UPGRADE_REASON_PREFIX, Upgrade, Way};
 
-impl Facts<'_> {
+impl PlanInput<'_> {
     /// Aborts a cutover that a field has begun, and asks for no more.
-    pub(super) fn open_cutover(&self) -> Option<Next> {
+    pub(super) fn plan_open_cutover(&self) -> Option<PlanItem> {
         let open = self.nodes.open_cutover()?;
-        let is_wanted = self.spec.is_none_or(|spec| {
+        let is_requested = self.spec.is_none_or(|spec| {
             let requests = [
-                spec.upgrade.as_ref().map(Upgrade::request),
-                spec.source_archive().map(|it| it.request()),
+                spec.upgrade.as_ref().map(Upgrade::cutover_reason),
+                spec.source_archive().map(|it| it.cutover_reason()),
             ];
             requests.iter().flatten().any(|it| open.reason.starts_with(it))
         });
-        let is_own = [OWN, source::OWN].iter().any(|it| open.reason.starts_with(it));
+        let is_own = [UPGRADE_REASON_PREFIX, source::RESTORE_REASON_PREFIX]
+            .iter()
+            .any(|it| open.reason.starts_with(it));
         let can_abort = open.stages.iter().all(|it| it.name != "swap");
-        Some(match is_own && !is_wanted && can_abort {
-            true => Next::Do(Step::AbortCutover(open.id)),
-            false => Next::Wait(progress(open)),
+        Some(match is_own && !is_requested && can_abort {
+            true => PlanItem::Do(PlanStep::AbortCutover(open.id)),
+            false => PlanItem::Wait(describe_cutover(open)),
         })
     }
 
-    pub(super) fn upgrade(&self) -> Option<Next> {
+    pub(super) fn plan_upgrade(&self) -> Option<PlanItem> {
         let is_free = self.nodes.is_established && self.nodes.open_cutover().is_none();
-        let wanted = self.spec?.upgrade.as_ref().filter(|_| is_free)?;
+        let requested = self.spec?.upgrade.as_ref().filter(|_| is_free)?;
         let Some(major) = self.major else {
             let why = "spec.upgrade is waiting for the primary's agent to report its PostgreSQL \
                 version, which requires Regent 0.3.0";
-            return Some(Next::Wait(why.to_owned()));
+            return Some(PlanItem::Wait(why.to_owned()));
         };
-        let (request, to) = (wanted.request(), wanted.to.unsigned_abs());
+        let (request, to) = (requested.cutover_reason(), requested.to.unsigned_abs());
         // A corrected image or setting repeats a step that has failed.
         let reason = request.clone() + &digest(&json!([self.record.target, self.nodes.revision]));
         let last = self.record.upgrade.as_ref().filter(|it| it.reason.starts_with(&request));
         let has_succeeded = last.is_some_and(|it| it.failure.is_none());
         let kept = self.nodes.cutover.as_ref().map_or(0, |it| it.kept);
-        let stall = |why: &str| Some(Next::Stall("UpgradeRefused", format!("spec.upgrade: {why}")));
-        let upgrade =
-            Goal::Upgrade(v1::UpgradeGoal { version: to, physical: wanted.way == Way::Physical });
-        let (goal, depth) = match wanted.step {
+        let stall =
+            |why: &str| Some(PlanItem::Stall("UpgradeRefused", format!("spec.upgrade: {why}")));
+        let upgrade = Goal::Upgrade(v1::UpgradeGoal {
+            version: to,
+            physical: requested.way == Way::Physical,
+        });
+        let (goal, depth) = match requested.step {
             Stage::Rehearse | Stage::Run if major == to => return None,
             Stage::Rehearse | Stage::Run if major > to => {
                 return stall(&format!(
@@ -58,7 +63,7 @@ impl Facts<'_> {
                 ));
             }
             Stage::Run if has_succeeded && self.record.kept_by == Some(kept) => {
-                return Some(Next::Wait(format!(
+                return Some(PlanItem::Wait(format!(
                     "no instance is serving with PostgreSQL version {to} yet"
                 )));
             }
@@ -87,14 +92,14 @@ impl Facts<'_> {
         {
             let why =
                 format!("spec.upgrade: {why}; fix the cause, then raise spec.upgrade.attempt");
-            return Some(Next::Stall("UpgradeFailed", why));
+            return Some(PlanItem::Stall("UpgradeFailed", why));
         }
-        let begin = Next::Do(Step::Cutover { goal, depth, reason });
-        Some(match wanted.step {
+        let begin = PlanItem::Do(PlanStep::Cutover { goal, depth, reason });
+        Some(match requested.step {
             // The new version may be the cause of the unrest.
             Stage::Back | Stage::Discard => begin,
-            _ if self.is_rolled_out() => self.when_calm(&[], begin),
-            _ => Next::Wait("spec.upgrade is waiting for the new pods".to_owned()),
+            _ if self.is_rolled_out() => self.when_stable(&[], begin),
+            _ => PlanItem::Wait("spec.upgrade is waiting for the new pods".to_owned()),
         })
     }
 }

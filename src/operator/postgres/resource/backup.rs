@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{SecretKey, Spec};
 
 const PGBACKREST: &str = "/usr/share/regent/pgbackrest";
-pub const CONFIG: &str = "pgbackrest.conf";
+pub const PGBACKREST_CONFIG_FILE: &str = "pgbackrest.conf";
 /// The agents keep the schedule for so many days without the operator.
 const DAYS_AHEAD: i64 = 30;
 /// Under a schedule, a backup that is older was missed. It allows for a change of the clocks.
@@ -95,7 +95,7 @@ impl Backup {
     }
 
     /// The error names the field.
-    pub fn times(&self, now: Timestamp) -> Result<Option<String>, String> {
+    pub fn backup_times(&self, now: Timestamp) -> Result<Option<String>, String> {
         let mut all = Vec::from_iter(self.requested_ms());
         if let Some(Schedule { at, zone }) = &self.schedule {
             let wrong =
@@ -127,7 +127,7 @@ impl Spec {
 }
 
 /// Each names a field and its fix.
-pub fn problems(spec: &Spec) -> Vec<String> {
+pub fn validation_errors(spec: &Spec) -> Vec<String> {
     let Some(backup) = &spec.backup else { return Vec::new() };
     let program = backup.program.first().map_or("", String::as_str);
     let wrong = [
@@ -143,7 +143,7 @@ pub fn problems(spec: &Spec) -> Vec<String> {
         ),
     ];
     let wrong = wrong.iter().filter(|it| it.0).map(|it| format!("spec.backup.{}", it.1));
-    wrong.chain(backup.times(Timestamp::UNIX_EPOCH).err()).collect()
+    wrong.chain(backup.backup_times(Timestamp::UNIX_EPOCH).err()).collect()
 }
 
 #[cfg(test)]
@@ -156,7 +156,7 @@ mod tests {
     fn a_schedule_keeps_its_local_time_when_the_clocks_change() {
         let fields = json!({ "schedule": { "at": ["02:30"], "zone": "Europe/Berlin" } });
         let backup: Backup = serde_json::from_value(fields).expect("valid");
-        let times = backup.times("2027-03-28T12:00:00Z".parse().expect("a time"));
+        let times = backup.backup_times("2027-03-28T12:00:00Z".parse().expect("a time"));
         let utc = |ms: &str| {
             Timestamp::from_millisecond(ms.parse().expect("a number")).expect("a time").to_string()
         };

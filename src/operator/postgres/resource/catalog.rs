@@ -71,7 +71,7 @@ struct Extension {
 }
 
 /// Each names a field and its fix.
-pub fn problems(spec: &Spec) -> Vec<String> {
+pub fn validation_errors(spec: &Spec) -> Vec<String> {
     let mut all = Vec::new();
     // PostgreSQL would cut the name, and never find the declared one.
     let is_long = |name: &str| name.len() > 63;
@@ -106,7 +106,7 @@ pub fn problems(spec: &Spec) -> Vec<String> {
 
 /// `passwords` is by role. One of a role that is not declared is set, if that role exists. `salt` keeps the
 /// id, which the agent shows, from telling anything about the passwords.
-pub fn file(spec: &Spec, passwords: &BTreeMap<&str, String>, salt: &str) -> Value {
+pub fn build_catalog_file(spec: &Spec, passwords: &BTreeMap<&str, String>, salt: &str) -> Value {
     let declared = spec.roles.as_deref().unwrap_or_default();
     let role = |it: &Role| {
         let rights = [

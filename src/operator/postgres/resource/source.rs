@@ -2,7 +2,7 @@
 //!
 //! It counts only until the service has had a primary, so it can stay in the manifest.
 
-use regent_core::spec::Follow;
+use regent_core::spec::FollowPolicy;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::begin_cutover_request::Goal;
 use schemars::JsonSchema;
@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::backup::S3;
-use super::{FILES, SecretKey, Spec};
+use super::{SECRET_MOUNT_DIR, SecretKey, Spec};
 use crate::object::{digest, without_nulls};
 
 /// The reason of each restore that this field begins starts so.
-pub const OWN: &str = "spec.source.backup ";
+pub const RESTORE_REASON_PREFIX: &str = "spec.source.backup ";
 /// The key of the source's authorities in the mounted Secret.
-pub const CA: &str = "source-ca.crt";
+pub const SOURCE_CA_FILE: &str = "source-ca.crt";
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Source {
@@ -69,7 +69,7 @@ pub enum Takeover {
 }
 
 impl Spec {
-    pub fn outside_primary(&self) -> Option<&FromPrimary> {
+    pub fn external_primary(&self) -> Option<&FromPrimary> {
         self.source.as_ref()?.primary.as_ref()
     }
 
@@ -79,19 +79,23 @@ impl Spec {
 }
 
 impl FromPrimary {
-    pub fn follow(&self) -> Follow {
-        Follow {
+    pub fn to_follow_policy(&self) -> FollowPolicy {
+        FollowPolicy {
             hosts: self.hosts.clone(),
             user: self.user.clone(),
-            superuser: self.superuser.clone().unwrap_or(Follow::default().superuser),
+            superuser: self.superuser.clone().unwrap_or(FollowPolicy::default().superuser),
             slot_prefix: self.slot_prefix.clone().unwrap_or_default(),
-            ca: self.ca.as_ref().map(|_| format!("{FILES}/{CA}")).unwrap_or_default(),
+            ca: self
+                .ca
+                .as_ref()
+                .map(|_| format!("{SECRET_MOUNT_DIR}/{SOURCE_CA_FILE}"))
+                .unwrap_or_default(),
         }
     }
 }
 
 impl FromBackup {
-    pub fn goal(&self) -> Option<Goal> {
+    pub fn restore_goal(&self) -> Option<Goal> {
         let to_ms = match &self.to {
             Some(to) => Some(to.parse::<jiff::Timestamp>().ok()?.as_millisecond().try_into().ok()?),
             None => None,
@@ -110,13 +114,13 @@ impl FromBackup {
     }
 
     /// The reason of its cutover.
-    pub fn request(&self) -> String {
-        format!("{OWN}{}", digest(&without_nulls(json!(self))))
+    pub fn cutover_reason(&self) -> String {
+        format!("{RESTORE_REASON_PREFIX}{}", digest(&without_nulls(json!(self))))
     }
 }
 
 /// Each names a field and its fix.
-pub fn problems(name: &str, spec: &Spec) -> Vec<String> {
+pub fn validation_errors(name: &str, spec: &Spec) -> Vec<String> {
     let mut all = Vec::new();
     let mut refuse =
         |is_wrong: bool, why: &str| all.extend(is_wrong.then(|| format!("spec.source{why}")));
@@ -131,7 +135,10 @@ pub fn problems(name: &str, spec: &Spec) -> Vec<String> {
             spec.backup.is_none(),
             ".backup: reading the archive requires spec.backup; set that too",
         );
-        refuse(backup.goal().is_none(), ".backup.to: write a time such as 2027-03-06T09:41:00Z");
+        refuse(
+            backup.restore_goal().is_none(),
+            ".backup.to: write a time such as 2027-03-06T09:41:00Z",
+        );
         refuse(
             backup.s3.is_some() && backup.of == name,
             ".backup.s3: backup.of is this Postgres's own name, and a Postgres cannot use two \
@@ -139,7 +146,7 @@ pub fn problems(name: &str, spec: &Spec) -> Vec<String> {
              spec.backup",
         );
     }
-    if let Some(primary) = spec.outside_primary() {
+    if let Some(primary) = spec.external_primary() {
         let mut roles = spec.roles.iter().flatten();
         refuse(
             !roles.any(|it| it.name == spec.bootstrap.owner && it.password_secret.is_some()),

@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The reason of each cutover that this field begins starts so.
-pub const OWN: &str = "spec.upgrade: ";
+pub const UPGRADE_REASON_PREFIX: &str = "spec.upgrade: ";
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Upgrade {
@@ -44,8 +44,8 @@ impl Upgrade {
         self.way == Way::Logical && matches!(self.step, Stage::Rehearse | Stage::Run)
     }
 
-    pub fn request(&self) -> String {
+    pub fn cutover_reason(&self) -> String {
         let Self { to, step, way, attempt } = self;
-        format!("{OWN}{step:?} {to}, {way:?}, attempt {attempt}, ").to_lowercase()
+        format!("{UPGRADE_REASON_PREFIX}{step:?} {to}, {way:?}, attempt {attempt}, ").to_lowercase()
     }
 }

@@ -2,7 +2,7 @@
 
 use regent_rpc::pb::v1::begin_cutover_request::{Depth, Goal};
 
-use super::super::plan::UNTIL_RESUMED;
+use super::super::plan::PAUSE_AFTER_VOLUME_RESTORE;
 use super::*;
 
 impl World {
@@ -19,7 +19,7 @@ impl World {
 
     /// Ends the cutover that the plan begins, and returns its goal.
     fn end(&mut self, state: &str, major: u32) -> (Goal, Depth) {
-        let Some(Step::Cutover { goal, depth, reason }) = self.step() else {
+        let Some(PlanStep::Cutover { goal, depth, reason }) = self.step() else {
             panic!("{:?}", self.plan())
         };
         let before = self.nodes.cutover.take().unwrap_or_default();
@@ -34,7 +34,7 @@ impl World {
     }
 
     fn see(&mut self, cutover: v1::Cutover, major: u32) {
-        self.record.note_cutover(Some(&cutover), Some(major));
+        self.record.record_cutover(Some(&cutover), Some(major));
         self.nodes.cutover = Some(cutover);
     }
 
@@ -83,13 +83,13 @@ fn a_failed_step_waits_for_a_correction_and_an_open_one_is_aborted_with_its_fiel
     world.end("open", 15);
     assert_eq!(world.step(), None);
     world.spec.upgrade = None;
-    assert_eq!(world.step(), Some(Step::AbortCutover(2)));
+    assert_eq!(world.step(), Some(PlanStep::AbortCutover(2)));
 }
 
 #[test]
 fn a_source_is_restored_only_into_a_service_that_has_never_had_data() {
     let mut world = World::new(json!({ "backup": {}, "source": { "backup": { "of": "old" } } }));
-    let row = |it: &Instance| v1::RoleInstance {
+    let row = |it: &ObservedInstance| v1::RoleInstance {
         instance: it.name.clone(),
         live: true,
         ..Default::default()
@@ -100,7 +100,7 @@ fn a_source_is_restored_only_into_a_service_that_has_never_had_data() {
     assert!(world.step().is_none() && world.stalls("DataLost", "database restore"));
     world.record.is_started = false;
     assert!(
-        matches!(world.step(), Some(Step::Cutover { goal: Goal::Restore(it), .. }) if it.of == "old")
+        matches!(world.step(), Some(PlanStep::Cutover { goal: Goal::Restore(it), .. }) if it.of == "old")
     );
     world.nodes.role.instances[1].data = Some(v1::DataIdentity::default());
     assert_eq!(world.step(), None);
@@ -113,9 +113,9 @@ fn restored_volumes_wait_for_a_person_with_the_old_nodes_and_with_new_ones() {
     for it in &mut world.instances {
         (it.state, it.state_age_s, it.has_new_claim) = ("quarantined".to_owned(), 20, true);
     }
-    let Some(Step::AskForRecovery(reason)) = world.step() else { panic!("no request") };
+    let Some(PlanStep::AskForRecovery(reason)) = world.step() else { panic!("no request") };
     world.nodes.operation = Some(v1::Operation { reason, over: true, ..Default::default() });
     assert_eq!(world.step(), None, "it was aborted");
     world.nodes.is_established = false;
-    assert_eq!(world.step(), Some(Step::Pause(UNTIL_RESUMED)));
+    assert_eq!(world.step(), Some(PlanStep::Pause(PAUSE_AFTER_VOLUME_RESTORE)));
 }

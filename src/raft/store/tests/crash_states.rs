@@ -7,7 +7,7 @@ use crate::store::sim_disk::{SimDisk, split_mix};
 use crate::store::tests::workload::{
     Progress, Step, entry, open, purge, random, run, same, states_after, vote,
 };
-use crate::store::wal::Recovered;
+use crate::store::wal::RecoveredLog;
 
 /// Up to this many unsynced units, every subset is tried; beyond, the telling ones and random ones.
 const EXHAUSTIVE_UNITS: usize = 7;
@@ -36,7 +36,7 @@ fn subsets(units: usize, seed: u64) -> Vec<Vec<bool>> {
 }
 
 /// Whether what was read back is what the progress allows.
-fn check(states: &[Recovered], progress: Progress, found: &Recovered) -> Result<(), String> {
+fn check(states: &[RecoveredLog], progress: Progress, found: &RecoveredLog) -> Result<(), String> {
     let acknowledged = progress.acknowledged;
     let last = acknowledged + usize::from(progress.under_way);
     if states[acknowledged..=last].iter().any(|state| same(state, found)) {
@@ -53,7 +53,7 @@ fn enumerate(steps: &[Step], seed: u64) -> Result<usize, String> {
         let disk = SimDisk::new();
         disk.power_off_after(changes);
         let progress = run(&disk, steps);
-        for subset in subsets(disk.pending_units(), seed ^ changes) {
+        for subset in subsets(disk.unsynced_change_count(), seed ^ changes) {
             let crashed = disk.fork();
             crashed.crash_keeping(|unit| subset[unit]);
             let context = |what: String| format!("after {changes} changes, {subset:?}: {what}");
@@ -70,7 +70,7 @@ fn enumerate(steps: &[Step], seed: u64) -> Result<usize, String> {
 /// Opens the log after a crash, with a second power cut during or after that, and goes on with it.
 fn recover_twice(
     crashed: &SimDisk,
-    states: &[Recovered],
+    states: &[RecoveredLog],
     progress: Progress,
     nth: u64,
 ) -> Result<(), String> {
@@ -203,7 +203,7 @@ fn cut_while_opening_after_a_kill() -> Result<usize, String> {
             let disk = killed.fork();
             disk.power_off_after(changes);
             let opened = open(&disk).is_ok();
-            for subset in subsets(disk.pending_units(), changes) {
+            for subset in subsets(disk.unsynced_change_count(), changes) {
                 let crashed = disk.fork();
                 crashed.crash_keeping(|unit| subset[unit]);
                 let context = |what: String| format!("after {changes} changes, {subset:?}: {what}");

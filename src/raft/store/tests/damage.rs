@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use crate::store::frame::{self, Head};
-use crate::store::record::Record;
+use crate::store::frame::{self, GroupHeader};
+use crate::store::record::RaftLogRecord;
 use crate::store::sabotage::{self, Sabotage};
 use crate::store::segment::{self, HEADER_BYTES, SegmentHeader};
 use crate::store::sim_disk::SimDisk;
@@ -15,23 +15,23 @@ use crate::store::tests::workload::{
     Step, dir, entry, open, options, purge, random, run, same, states_after, vote,
 };
 use crate::store::vfs::Vfs;
-use crate::store::wal::{OpenError, Recovered};
+use crate::store::wal::{RecoveredLog, WalOpenError};
 
 fn file(number: u64) -> PathBuf {
-    dir().join(segment::name(number))
+    dir().join(segment::file_name(number))
 }
 
 /// The numbers of the segments.
 fn segments(disk: &SimDisk) -> Vec<u64> {
     let names = disk.list(dir()).unwrap();
-    names.iter().filter_map(|name| segment::number_of(name)).collect()
+    names.iter().filter_map(|name| segment::parse_file_name(name)).collect()
 }
 
 /// The last segment of the sample.
 const LAST: u64 = 5;
 
 /// A log of five segments, never closed in order: no mark behind the last group.
-fn sample() -> (SimDisk, Recovered) {
+fn sample() -> (SimDisk, RecoveredLog) {
     let mut steps = vec![Step::plain(vec![vote(3)])];
     for index in 0..14u64 {
         steps.push(Step::plain(vec![entry(index, 500 + 40 * index as usize)]));
@@ -56,7 +56,9 @@ fn flip_everywhere() -> Result<(usize, usize), String> {
                 let flipped = disk.fork();
                 assert!(flipped.flip_bit(&file(number), at, bit));
                 match open(&flipped) {
-                    Err(OpenError::Corrupt { .. } | OpenError::Version { .. }) => refused += 1,
+                    Err(WalOpenError::Corrupt { .. } | WalOpenError::Version { .. }) => {
+                        refused += 1
+                    }
                     Err(other) => return Err(format!("segment {number} byte {at}: {other}")),
                     Ok((_, found)) if same(&found, &expected) => harmless += 1,
                     Ok(_) => {
@@ -91,7 +93,7 @@ fn a_flip_in_the_only_group_after_the_last_sync_is_told_from_a_torn_write() {
     disk.crash_keeping(|_| false);
     // Far inside the last group: all its sectors are there, so it was complete.
     disk.flip_bit(&file(1), 2500, 3);
-    assert!(matches!(open(&disk), Err(OpenError::Corrupt { .. })));
+    assert!(matches!(open(&disk), Err(WalOpenError::Corrupt { .. })));
 }
 
 #[test]
@@ -108,8 +110,8 @@ fn the_refusal_names_file_place_and_what_to_do() {
 fn a_lost_segment_is_refused() {
     for number in 1..=LAST {
         let (disk, _) = sample();
-        disk.lose(&file(number));
-        assert!(matches!(open(&disk), Err(OpenError::Corrupt { .. })), "segment {number}");
+        disk.lose_file(&file(number));
+        assert!(matches!(open(&disk), Err(WalOpenError::Corrupt { .. })), "segment {number}");
     }
 }
 
@@ -128,7 +130,7 @@ fn the_loss_of_the_newest_segment_is_noticed_also_when_a_crash_came_before_its_a
             // Whatever is the newest after this start, its loss is noticed from then on.
             drop(open(&disk).unwrap());
             disk.crash_keeping(|_| false);
-            disk.lose(&file(newest));
+            disk.lose_file(&file(newest));
             let message = open(&disk).err().expect("a file is gone").to_string();
             assert!(message.contains("that file is gone"), "{message}");
         }
@@ -156,8 +158,8 @@ fn a_log_of_format_1_is_read_and_closed_like_one_of_today() {
     }
     let (_, found) = open(&disk).unwrap();
     assert!(same(&found, &expected));
-    disk.lose(&file(LAST));
-    assert!(matches!(open(&disk), Err(OpenError::Corrupt { .. })));
+    disk.lose_file(&file(LAST));
+    assert!(matches!(open(&disk), Err(WalOpenError::Corrupt { .. })));
 }
 
 #[test]
@@ -186,7 +188,7 @@ fn flips_in_a_torn_tail_invent_nothing() {
         let progress = run(&disk, &steps);
         disk.crash(seed);
         let names = disk.list(dir()).unwrap();
-        let Some(last) = names.iter().rfind(|name| segment::number_of(name).is_some()) else {
+        let Some(last) = names.iter().rfind(|name| segment::parse_file_name(name).is_some()) else {
             continue;
         };
         disk.flip_bit(&dir().join(last), 512 + seed * 37 % 3500, (seed % 8) as u8);
@@ -204,7 +206,7 @@ fn a_log_that_was_closed_in_order_has_no_unfinished_write() {
     open(&disk).unwrap().0.close().unwrap();
     let (_, found) = open(&disk).unwrap();
     assert!(same(&found, &expected));
-    assert!(found.cut_bytes > 0 && !found.has_cut_a_write());
+    assert!(found.discarded_bytes > 0 && !found.discarded_torn_write());
 }
 
 #[test]
@@ -226,7 +228,7 @@ fn stale_bytes_of_an_older_segment_are_not_read_as_records() {
         stale.overwrite(&file(LAST), &last);
         let (_, found) = open(&stale).unwrap();
         assert!(same(&found, &expected));
-        assert!(found.has_cut_a_write());
+        assert!(found.discarded_torn_write());
     }
 }
 
@@ -242,7 +244,7 @@ fn purged_segments_may_be_gone_but_needed_ones_may_not() {
     assert!(same(&found, &expected));
     let oldest = segments(&disk)[0];
     assert!(oldest < LAST, "the purge went too far for this test");
-    disk.lose(&file(oldest));
+    disk.lose_file(&file(oldest));
     let message = open(&disk).err().expect("entries are missing").to_string();
     assert!(message.contains("are missing"), "{message}");
 }
@@ -257,13 +259,13 @@ fn a_newer_format_is_refused_as_such() {
     disk.overwrite(&file(LAST), &bytes);
     assert!(matches!(
         open(&disk),
-        Err(OpenError::Version { found: 9, known: segment::FORMAT, .. })
+        Err(WalOpenError::Version { found: 9, known: segment::FORMAT, .. })
     ));
 }
 
 /// A segment whose checksums are all right and whose content is whatever it is given.
 fn forged(bodies: &[(u32, Vec<u8>)]) -> Vec<u8> {
-    let salt = segment::salt_of(options().salt, 1);
+    let salt = segment::derive_salt(options().salt, 1);
     let body_bytes: usize = bodies.iter().map(|(_, body)| body.len() / 32 * 32 + 64).sum();
     let bytes = (HEADER_BYTES as usize + body_bytes + 32 + 300) as u64;
     let mut out = SegmentHeader { number: 1, first_group: 1, salt, bytes }.encode();
@@ -273,7 +275,7 @@ fn forged(bodies: &[(u32, Vec<u8>)]) -> Vec<u8> {
         frame::seal_group(&mut sealed, group as u64 + 1, *records, salt, out.len() as u64);
         out.extend_from_slice(&sealed);
     }
-    out.extend_from_slice(&Head::mark(77).encode(salt));
+    out.extend_from_slice(&GroupHeader::mark(77).encode(salt));
     out.resize(out.len() + 300, 0);
     assert_eq!(out.len() as u64, bytes);
     out
@@ -287,7 +289,7 @@ fn open_bytes(bytes: &[u8]) {
     if let Ok((mut wal, found)) = open(&disk) {
         let next = wal.last_index().map_or(Some(0), |last| last.checked_add(1));
         if let Some(index) = next {
-            wal.append(&[Record::Entry { index, bytes: Bytes::from_static(b"x") }]).unwrap();
+            wal.append(&[RaftLogRecord::Entry { index, bytes: Bytes::from_static(b"x") }]).unwrap();
             drop(wal);
             let (_, again) = open(&disk).unwrap();
             assert_eq!(again.entries.len(), found.entries.len() + 1);

@@ -6,14 +6,14 @@ use crate::store::segment;
 use crate::store::sim_disk::SimDisk;
 use crate::store::tests::workload::{apply, dir, entry, open, options, purge, same, vote};
 use crate::store::vfs::Vfs;
-use crate::store::wal::{OpenError, Presence, Recovered, Wal, WalError};
+use crate::store::wal::{LogPresence, RecoveredLog, Wal, WalError, WalOpenError};
 
 #[test]
 fn a_full_disk_acknowledges_nothing_and_heals() {
     let disk = SimDisk::new();
     disk.set_capacity(Some(3 * options().segment_bytes));
     let (mut wal, _) = open(&disk).unwrap();
-    let mut expected = Recovered::default();
+    let mut expected = RecoveredLog::default();
     let mut index = 0;
     let full = loop {
         let group = [entry(index, 400)];
@@ -73,7 +73,7 @@ fn a_write_that_stops_half_way_is_cleaned_up_before_the_next() {
     let (_, found) = open(&disk).unwrap();
     assert!(found.entries.is_empty());
     assert!(found.vote.is_some());
-    assert_eq!(found.cut_bytes, 0);
+    assert_eq!(found.discarded_bytes, 0);
 }
 
 #[test]
@@ -109,14 +109,14 @@ fn a_failed_sync_is_final() {
     drop(wal);
     disk.crash_keeping(|_| false);
     let (_, found) = open(&disk).unwrap();
-    assert!(same(&found, &Recovered { vote: Some("term 1".into()), ..Recovered::default() }));
+    assert!(same(&found, &RecoveredLog { vote: Some("term 1".into()), ..RecoveredLog::default() }));
 }
 
 #[test]
 fn purging_removes_whole_segments_and_only_those() {
     let disk = SimDisk::new();
     let (mut wal, _) = open(&disk).unwrap();
-    let mut expected = Recovered::default();
+    let mut expected = RecoveredLog::default();
     wal.append(&[vote(5)]).unwrap();
     apply(&mut expected, &[vote(5)]);
     for index in 0..60 {
@@ -126,7 +126,7 @@ fn purging_removes_whole_segments_and_only_those() {
     }
     let segments = || {
         let names = disk.list(dir()).unwrap();
-        names.iter().filter_map(|name| segment::number_of(name)).collect::<Vec<_>>()
+        names.iter().filter_map(|name| segment::parse_file_name(name)).collect::<Vec<_>>()
     };
     let before = segments();
     for to in [10, 25, 40, 58] {
@@ -152,8 +152,8 @@ fn a_hole_a_repetition_or_a_cut_below_the_purge_mark_is_refused_before_it_is_wri
         vec![entry(4, 1)],
         vec![entry(2, 1)],
         vec![entry(3, 1), entry(3, 1)],
-        vec![crate::store::record::Record::TruncateAfter { index: Some(0) }],
-        vec![crate::store::record::Record::TruncateAfter { index: None }],
+        vec![crate::store::record::RaftLogRecord::TruncateAfter { index: Some(0) }],
+        vec![crate::store::record::RaftLogRecord::TruncateAfter { index: None }],
     ] {
         assert!(matches!(wal.append(&wrong), Err(WalError::Invalid(_))), "{wrong:?}");
     }
@@ -165,7 +165,7 @@ fn a_hole_a_repetition_or_a_cut_below_the_purge_mark_is_refused_before_it_is_wri
 fn a_group_larger_than_a_segment_gets_a_larger_segment() {
     let disk = SimDisk::new();
     let (mut wal, _) = open(&disk).unwrap();
-    let mut expected = Recovered::default();
+    let mut expected = RecoveredLog::default();
     for index in 0..4 {
         let group = [entry(index, 10_000 + 3000 * index as usize), vote(index)];
         wal.append(&group).unwrap();
@@ -180,18 +180,18 @@ fn a_group_larger_than_a_segment_gets_a_larger_segment() {
 fn where_a_log_must_be_none_is_made() {
     let disk = SimDisk::new();
     let required =
-        || Wal::open_as(Arc::new(disk.clone()), dir(), options(), Presence::Required).err();
+        || Wal::open_as(Arc::new(disk.clone()), dir(), options(), LogPresence::Required).err();
     let missing = required().expect("there is no log");
-    assert!(matches!(missing, OpenError::Missing { .. }), "{missing}");
+    assert!(matches!(missing, WalOpenError::Missing { .. }), "{missing}");
     for part in ["/data/log", "mounted", "under a new coordinator id"] {
         assert!(missing.to_string().contains(part), "{part:?} is missing in: {missing}");
     }
     assert!(disk.list(dir()).is_err(), "not even the directory");
     drop(open(&disk).unwrap());
     assert!(required().is_none());
-    disk.lose(&dir().join(segment::name(1)));
+    disk.lose_file(&dir().join(segment::file_name(1)));
     disk.overwrite(&dir().join("wal.lock"), b"");
-    assert!(matches!(required(), Some(OpenError::Missing { .. })));
+    assert!(matches!(required(), Some(WalOpenError::Missing { .. })));
     assert_eq!(disk.list(dir()).unwrap(), ["wal.lock"]);
 }
 

@@ -11,15 +11,15 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::store::real_disk::RealDisk;
-use crate::store::record::Record;
+use crate::store::record::RaftLogRecord;
 use crate::store::sim_disk::SimDisk;
 use crate::store::tests::workload::{entry, open, options, purge, vote};
 use crate::store::wal::{Wal, WalOptions};
-use crate::store::writer::{Done, Pause, Writer};
+use crate::store::writer::{WalWriter, WriteCallback, WriterPause};
 
 type Log = Arc<Mutex<Vec<(u64, bool)>>>;
 
-fn note(log: &Log, number: u64) -> Done {
+fn note(log: &Log, number: u64) -> WriteCallback {
     let log = log.clone();
     Box::new(move |outcome: io::Result<()>| log.lock().push((number, outcome.is_ok())))
 }
@@ -44,7 +44,7 @@ fn callbacks_run_in_order_and_only_after_the_sync() {
     let (wal, _) = open(&disk).unwrap();
     let synced = Arc::new(AtomicBool::new(false));
     let pass = synced.clone();
-    let (writer, task) = Writer::task(wal, move |_| gate(pass.clone()));
+    let (writer, task) = WalWriter::task(wal, move |_| gate(pass.clone()));
     let mut task: std::pin::Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
     let log = Log::default();
     for number in 0..5 {
@@ -52,13 +52,13 @@ fn callbacks_run_in_order_and_only_after_the_sync() {
     }
     assert!(!drive(&mut task));
     assert!(log.lock().is_empty(), "acknowledged before the sync");
-    assert!(disk.pending_units() > 0, "the simulator finds unsynced writes here");
+    assert!(disk.unsynced_change_count() > 0, "the simulator finds unsynced writes here");
     assert_eq!(writer.queued(), 5);
     synced.store(true, Ordering::SeqCst);
     assert!(!drive(&mut task));
     assert_eq!(*log.lock(), (0..5).map(|n| (n, true)).collect::<Vec<_>>());
     assert_eq!(
-        (writer.queued(), writer.figures().flush_count()),
+        (writer.queued(), writer.stats().flush_count()),
         (0, 1),
         "five requests share one sync"
     );
@@ -68,7 +68,7 @@ fn callbacks_run_in_order_and_only_after_the_sync() {
 fn a_dropped_task_is_a_crash_and_acknowledges_nothing_more() {
     let disk = SimDisk::new();
     let (wal, _) = open(&disk).unwrap();
-    let (writer, task) = Writer::task(wal, |_| std::future::pending());
+    let (writer, task) = WalWriter::task(wal, |_| std::future::pending());
     let mut task: std::pin::Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
     let log = Log::default();
     writer.submit(vec![vote(1)], note(&log, 1));
@@ -88,24 +88,24 @@ fn a_full_disk_holds_the_batch_until_there_is_space_and_lets_a_purge_pass() {
     let (wal, _) = open(&disk).unwrap();
     let retry = Arc::new(AtomicBool::new(false));
     let pass = retry.clone();
-    let (writer, task) = Writer::task(wal, move |pause| {
+    let (writer, task) = WalWriter::task(wal, move |pause| {
         let open = match pause {
-            Pause::Sync => Arc::new(AtomicBool::new(true)),
-            Pause::Retry => pass.clone(),
+            WriterPause::Sync => Arc::new(AtomicBool::new(true)),
+            WriterPause::Retry => pass.clone(),
         };
         gate(open)
     });
     let mut task: std::pin::Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
     let log = Log::default();
     let mut index = 0;
-    while writer.problem().is_empty() {
+    while writer.storage_problem().is_empty() {
         writer.submit(vec![entry(index, 500)], note(&log, index));
         index += 1;
         assert!(!drive(&mut task));
         assert!(index < 100, "the disk never got full");
     }
     let held = index - 1;
-    assert!(writer.problem().contains("space"), "{}", writer.problem());
+    assert!(writer.storage_problem().contains("space"), "{}", writer.storage_problem());
     writer.submit(vec![entry(index, 500)], note(&log, index));
     // This one must wait: it names an entry that is not durable.
     writer.submit(vec![purge(held)], note(&log, 1000));
@@ -116,7 +116,7 @@ fn a_full_disk_holds_the_batch_until_there_is_space_and_lets_a_purge_pass() {
     assert!(!drive(&mut task));
     let tail: Vec<_> = log.lock()[held as usize..].to_vec();
     assert_eq!(tail, [(2000, true), (held, true), (index, true), (1000, true)]);
-    assert_eq!(writer.problem(), "");
+    assert_eq!(writer.storage_problem(), "");
     writer.close();
     assert!(drive(&mut task));
 }
@@ -125,7 +125,7 @@ fn a_full_disk_holds_the_batch_until_there_is_space_and_lets_a_purge_pass() {
 fn an_old_segment_that_cannot_be_removed_is_a_trouble_and_no_problem() {
     let disk = SimDisk::new();
     let (wal, _) = open(&disk).unwrap();
-    let (writer, task) = Writer::task(wal, |_| std::future::ready(()));
+    let (writer, task) = WalWriter::task(wal, |_| std::future::ready(()));
     let mut task: std::pin::Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
     let log = Log::default();
     for number in 0..20 {
@@ -136,12 +136,12 @@ fn an_old_segment_that_cannot_be_removed_is_a_trouble_and_no_problem() {
     writer.submit(vec![purge(15)], note(&log, 20));
     writer.submit(vec![entry(20, 10)], note(&log, 21));
     assert!(!drive(&mut task));
-    assert_eq!(writer.problem(), "");
-    assert!(writer.trouble().contains("cannot remove"), "{}", writer.trouble());
+    assert_eq!(writer.storage_problem(), "");
+    assert!(writer.warning().contains("cannot remove"), "{}", writer.warning());
     // The next purge takes the file along.
     writer.submit(vec![purge(16)], note(&log, 22));
     assert!(!drive(&mut task));
-    assert_eq!(writer.trouble(), "");
+    assert_eq!(writer.warning(), "");
     assert_eq!(*log.lock(), (0..=22).map(|n| (n, true)).collect::<Vec<_>>());
 }
 
@@ -149,7 +149,7 @@ fn an_old_segment_that_cannot_be_removed_is_a_trouble_and_no_problem() {
 fn a_full_disk_that_held_only_purge_marks_is_no_problem_once_they_are_written() {
     let disk = SimDisk::new();
     let (wal, _) = open(&disk).unwrap();
-    let (writer, task) = Writer::task(wal, |_| std::future::ready(()));
+    let (writer, task) = WalWriter::task(wal, |_| std::future::ready(()));
     let mut task: std::pin::Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
     let log = Log::default();
     writer.submit(vec![entry(0, 100)], note(&log, 0));
@@ -158,14 +158,14 @@ fn a_full_disk_that_held_only_purge_marks_is_no_problem_once_they_are_written() 
     writer.submit(vec![purge(0)], note(&log, 1));
     assert!(!drive(&mut task));
     assert_eq!(*log.lock(), [(0, true), (1, true)]);
-    assert_eq!(writer.problem(), "");
+    assert_eq!(writer.storage_problem(), "");
 }
 
 #[test]
 fn a_failed_disk_fails_everything_in_order_and_for_good() {
     let disk = SimDisk::new();
     let (wal, _) = open(&disk).unwrap();
-    let (writer, task) = Writer::task(wal, |_| std::future::ready(()));
+    let (writer, task) = WalWriter::task(wal, |_| std::future::ready(()));
     let mut task: std::pin::Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
     let log = Log::default();
     disk.fail_syncs(1);
@@ -176,7 +176,7 @@ fn a_failed_disk_fails_everything_in_order_and_for_good() {
     writer.submit(vec![vote(3)], note(&log, 3));
     assert!(!drive(&mut task));
     assert_eq!(*log.lock(), [(0, false), (1, false), (2, false), (3, false)]);
-    assert!(writer.problem().contains("sync"), "{}", writer.problem());
+    assert!(writer.storage_problem().contains("sync"), "{}", writer.storage_problem());
 }
 
 /// A directory of this test alone, removed at its end.
@@ -202,7 +202,7 @@ fn the_thread_commits_over_many_segments_and_is_reopened_whole() {
     let small = WalOptions { segment_bytes: 64 * 1024, salt: 42 };
     let dir = scratch.0.join("log");
     let (wal, _) = Wal::open(Arc::new(RealDisk), &dir, small.clone()).unwrap();
-    let writer = Writer::spawn_thread(wal).unwrap();
+    let writer = WalWriter::spawn_thread(wal).unwrap();
     let log = Log::default();
     for number in 0..2000 {
         let group = vec![entry(number, 300), vote(number)];
@@ -221,9 +221,12 @@ fn the_thread_commits_over_many_segments_and_is_reopened_whole() {
 fn dropping_the_last_handle_ends_the_threads_and_frees_the_directory() {
     let scratch = Scratch::new("dropped");
     let (wal, _) = Wal::open(Arc::new(RealDisk), &scratch.0, options()).unwrap();
-    let writer = Writer::spawn_thread(wal).unwrap();
+    let writer = WalWriter::spawn_thread(wal).unwrap();
     let (tell, told) = mpsc::channel();
-    writer.submit(vec![Record::Vote("v".into())], Box::new(move |r| tell.send(r.is_ok()).unwrap()));
+    writer.submit(
+        vec![RaftLogRecord::Vote("v".into())],
+        Box::new(move |r| tell.send(r.is_ok()).unwrap()),
+    );
     drop(writer);
     assert!(told.recv().unwrap());
     let deadline = Instant::now() + Duration::from_secs(10);

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use regent_core::id::NodeId;
 
 use crate::store::identity::{
-    Identity, IdentityError, LogState, open_identity, read_identity, write_identity,
+    DiskIdentity, DiskIdentityError, LogCreationState, open_identity, read_identity, write_identity,
 };
 use crate::store::sim_disk::SimDisk;
 use crate::store::snapshot::SnapshotDir;
@@ -74,7 +74,7 @@ fn the_last_two_snapshots_are_kept_and_a_damaged_one_is_passed_over() {
         damaged.flip_bit(&path, byte, (byte % 8) as u8);
         let loaded = snapshots(&damaged).load_newest().unwrap();
         assert_eq!(loaded.newest.map(|s| s.meta.to_vec()), Some(content(4).0), "byte {byte}");
-        assert!(loaded.refused[0].contains(&names[1]), "{:?}", loaded.refused);
+        assert!(loaded.damage_warnings[0].contains(&names[1]), "{:?}", loaded.damage_warnings);
     }
 }
 
@@ -101,12 +101,12 @@ fn open_as(
     cluster: &str,
     node: u64,
     fresh: u64,
-) -> Result<Identity, IdentityError> {
+) -> Result<DiskIdentity, DiskIdentityError> {
     let dir = Path::new(DATA);
     open_identity(disk, dir, dir, cluster, NodeId(node), fresh)
 }
 
-fn boot(disk: &SimDisk, fresh: u64) -> Result<(u64, u64), IdentityError> {
+fn boot(disk: &SimDisk, fresh: u64) -> Result<(u64, u64), DiskIdentityError> {
     let identity = open_as(disk, "prod", 3, fresh)?;
     Ok((identity.boots, identity.disk))
 }
@@ -138,15 +138,15 @@ fn a_foreign_or_damaged_identity_is_refused() {
     let disk = SimDisk::new();
     boot(&disk, 1).unwrap();
     let foreign = open_as(&disk, "prod", 4, 1);
-    assert!(matches!(foreign, Err(IdentityError::Foreign { .. })));
+    assert!(matches!(foreign, Err(DiskIdentityError::Foreign { .. })));
     let foreign = open_as(&disk, "test", 3, 1);
-    assert!(matches!(foreign, Err(IdentityError::Foreign { .. })));
+    assert!(matches!(foreign, Err(DiskIdentityError::Foreign { .. })));
     let path = Path::new("/data/identity");
     for byte in 0..disk.read(path).unwrap().len() as u64 - 1 {
         let damaged = disk.fork();
         damaged.flip_bit(path, byte, (byte % 8) as u8);
         let refused = boot(&damaged, 1);
-        assert!(matches!(refused, Err(IdentityError::Corrupt { .. })), "byte {byte}");
+        assert!(matches!(refused, Err(DiskIdentityError::Corrupt { .. })), "byte {byte}");
     }
 }
 
@@ -155,7 +155,7 @@ fn a_log_without_an_identity_is_refused() {
     let disk = SimDisk::new();
     boot(&disk, 1).unwrap();
     drop(workload::open(&disk).unwrap());
-    disk.lose(Path::new("/data/identity"));
+    disk.lose_file(Path::new("/data/identity"));
     let message = boot(&disk, 2).unwrap_err().to_string();
     assert!(message.contains("is missing") && message.contains("log"), "{message}");
 }
@@ -166,8 +166,8 @@ fn a_node_that_had_a_log_and_lost_it_is_refused_and_one_that_never_had_is_not() 
     boot(&disk, 1).unwrap();
     // A start that ended before the log was made, say because a port was taken.
     let mut identity = open_as(&disk, "prod", 3, 1).unwrap();
-    assert_eq!((identity.boots, identity.log), (2, LogState::None));
-    identity.log = LogState::Made;
+    assert_eq!((identity.boots, identity.log), (2, LogCreationState::None));
+    identity.log = LogCreationState::Made;
     write_identity(&disk, Path::new(DATA), &identity).unwrap();
     let message = boot(&disk, 1).unwrap_err().to_string();
     assert!(
@@ -184,10 +184,10 @@ fn a_lock_a_snapshot_and_half_made_files_do_not_pass_for_a_log() {
     let disk = SimDisk::new();
     let mut identity = open_as(&disk, "prod", 3, 1).unwrap();
     drop(workload::open(&disk).unwrap());
-    identity.log = LogState::Made;
+    identity.log = LogCreationState::Made;
     write_identity(&disk, Path::new(DATA), &identity).unwrap();
     boot(&disk, 1).unwrap();
-    disk.lose(Path::new("/data/log/wal-0000000000000001.log"));
+    disk.lose_file(Path::new("/data/log/wal-0000000000000001.log"));
     for left in ["wal.lock", "wal-new.tmp", "wal-ahead.tmp"] {
         disk.overwrite(&workload::dir().join(left), b"");
     }
@@ -212,7 +212,7 @@ proptest! {
         snapshots(&disk);
         disk.overwrite(Path::new("/data/snapshots/snapshot-0000000000000001.snap"), &bytes);
         prop_assert_eq!(newest(&disk), None);
-        disk.lose(Path::new("/data/snapshots/snapshot-0000000000000001.snap"));
+        disk.lose_file(Path::new("/data/snapshots/snapshot-0000000000000001.snap"));
         disk.overwrite(Path::new("/data/identity"), &bytes);
         prop_assert!(boot(&disk, 1).is_err());
     }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::store::record::Record;
+use crate::store::record::RaftLogRecord;
 use crate::store::sim_disk::{SimDisk, split_mix};
-use crate::store::wal::{OpenError, Recovered, Wal, WalError, WalOptions};
+use crate::store::wal::{RecoveredLog, Wal, WalError, WalOpenError, WalOptions};
 
 /// Where the log lies on the simulated disk.
 pub fn dir() -> &'static Path {
@@ -19,32 +19,34 @@ pub fn options() -> WalOptions {
     WalOptions { segment_bytes: 4096, salt: 0x5eed }
 }
 
-pub fn open(disk: &SimDisk) -> Result<(Wal, Recovered), OpenError> {
+pub fn open(disk: &SimDisk) -> Result<(Wal, RecoveredLog), WalOpenError> {
     Wal::open(Arc::new(disk.clone()), dir(), options())
 }
 
-pub fn entry(index: u64, bytes: usize) -> Record {
+pub fn entry(index: u64, bytes: usize) -> RaftLogRecord {
     let fill = (index as u8).wrapping_mul(31).wrapping_add(7);
-    Record::Entry { index, bytes: Bytes::from(vec![fill; bytes]) }
+    RaftLogRecord::Entry { index, bytes: Bytes::from(vec![fill; bytes]) }
 }
 
-pub fn vote(term: u64) -> Record {
-    Record::Vote(Bytes::from(format!("term {term}")))
+pub fn vote(term: u64) -> RaftLogRecord {
+    RaftLogRecord::Vote(Bytes::from(format!("term {term}")))
 }
 
-pub fn purge(index: u64) -> Record {
-    Record::Purge { index, bytes: Bytes::from(format!("log id {index}")) }
+pub fn purge(index: u64) -> RaftLogRecord {
+    RaftLogRecord::Purge { index, bytes: Bytes::from(format!("log id {index}")) }
 }
 
 /// Applies a group to what the log should hold.
-pub fn apply(state: &mut Recovered, group: &[Record]) {
+pub fn apply(state: &mut RecoveredLog, group: &[RaftLogRecord]) {
     for record in group {
         match record.clone() {
-            Record::Entry { index, bytes } => state.entries.push((index, bytes)),
-            Record::TruncateAfter { index } => state.entries.retain(|(at, _)| Some(*at) <= index),
-            Record::Vote(bytes) => state.vote = Some(bytes),
-            Record::Committed(bytes) => state.committed = Some(bytes),
-            Record::Purge { index, bytes } => {
+            RaftLogRecord::Entry { index, bytes } => state.entries.push((index, bytes)),
+            RaftLogRecord::TruncateAfter { index } => {
+                state.entries.retain(|(at, _)| Some(*at) <= index)
+            }
+            RaftLogRecord::Vote(bytes) => state.vote = Some(bytes),
+            RaftLogRecord::Committed(bytes) => state.committed = Some(bytes),
+            RaftLogRecord::Purge { index, bytes } => {
                 state.entries.retain(|(at, _)| *at > index);
                 state.purged = Some((index, bytes));
             }
@@ -53,8 +55,8 @@ pub fn apply(state: &mut Recovered, group: &[Record]) {
 }
 
 /// What the log should hold after each number of groups: element n after n groups.
-pub fn states_after(steps: &[Step]) -> Vec<Recovered> {
-    let mut state = Recovered::default();
+pub fn states_after(steps: &[Step]) -> Vec<RecoveredLog> {
+    let mut state = RecoveredLog::default();
     let mut states = vec![state.clone()];
     for step in steps {
         apply(&mut state, &step.group);
@@ -64,14 +66,14 @@ pub fn states_after(steps: &[Step]) -> Vec<Recovered> {
 }
 
 /// Whether two logs hold the same.
-pub fn same(a: &Recovered, b: &Recovered) -> bool {
+pub fn same(a: &RecoveredLog, b: &RecoveredLog) -> bool {
     (&a.vote, &a.committed, &a.purged, &a.entries) == (&b.vote, &b.committed, &b.purged, &b.entries)
 }
 
 /// One append of a workload.
 #[derive(Clone, Debug)]
 pub struct Step {
-    pub group: Vec<Record>,
+    pub group: Vec<RaftLogRecord>,
     /// The disk says "full" half-way through the first try.
     pub full_first: bool,
     /// The next segment may be zeroed ahead afterwards.
@@ -79,7 +81,7 @@ pub struct Step {
 }
 
 impl Step {
-    pub fn plain(group: Vec<Record>) -> Self {
+    pub fn plain(group: Vec<RaftLogRecord>) -> Self {
         Self { group, full_first: false, prepare: false }
     }
 }
@@ -100,7 +102,7 @@ pub fn random(seed: u64, steps: usize) -> Vec<Step> {
             2 if next > 0 => {
                 let lowest = purged.map_or(0, |p| p + 1);
                 let keep = lowest + below(next - lowest + 1);
-                group.push(Record::TruncateAfter { index: keep.checked_sub(1) });
+                group.push(RaftLogRecord::TruncateAfter { index: keep.checked_sub(1) });
                 next = keep;
             }
             3 if next > 0 => {
@@ -112,7 +114,7 @@ pub fn random(seed: u64, steps: usize) -> Vec<Step> {
                     group.push(purge(to));
                 }
             }
-            4 => group.push(Record::Committed(Bytes::from(vec![next as u8; 9]))),
+            4 => group.push(RaftLogRecord::Committed(Bytes::from(vec![next as u8; 9]))),
             _ => {}
         }
         for _ in 0..below(4) {
@@ -123,7 +125,7 @@ pub fn random(seed: u64, steps: usize) -> Vec<Step> {
             };
             let zeros = below(5) == 0;
             let mut record = entry(next, bytes as usize);
-            if zeros && let Record::Entry { bytes, .. } = &mut record {
+            if zeros && let RaftLogRecord::Entry { bytes, .. } = &mut record {
                 *bytes = Bytes::from(vec![0; bytes.len()]);
             }
             group.push(record);
@@ -168,9 +170,9 @@ pub fn run(disk: &SimDisk, steps: &[Step]) -> Progress {
             return Progress { acknowledged: nth, under_way: true };
         }
         if step.prepare
-            && let Some(mut preparation) = wal.preparation()
+            && let Some(mut preparation) = wal.start_preallocation()
         {
-            wal.prepared(preparation.run());
+            wal.finish_preallocation(preparation.run());
         }
     }
     Progress { acknowledged: steps.len(), under_way: false }

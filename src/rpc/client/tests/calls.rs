@@ -62,7 +62,7 @@ async fn a_frozen_node_costs_one_attempt_and_not_the_deadline() {
         client.leader(&election, Freshness::Linearizable).await.unwrap();
         assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
         let nodes = &client.inner.nodes;
-        nodes.leave(nodes.current().0);
+        nodes.advance_past(nodes.current().0);
     }
 }
 
@@ -87,7 +87,7 @@ async fn a_node_that_is_gone_is_passed_over() {
 #[tokio::test]
 async fn a_client_looks_at_its_certificate_files_for_as_long_as_it_lives() {
     let fake = Fake::start(1).await;
-    let tls = fake.pki.tls(regent_core::authz::Role::Client, "app");
+    let tls = fake.pki.tls(regent_core::authz::AccessRole::Client, "app");
     let open = || {
         let options = ClientOptions::default();
         crate::client::Client::new(&fake.addresses, std::sync::Arc::clone(&tls), options).unwrap()
@@ -105,7 +105,8 @@ async fn close_in_turn(
     client: &Client,
     safety: Safety,
 ) -> Result<v1::CloseSessionResponse, CallError> {
-    let request = v1::CloseSessionRequest { request: client.lane().1, ..Default::default() };
+    let request =
+        v1::CloseSessionRequest { request: client.reserve_request_id().1, ..Default::default() };
     client.call(safety, method::CLOSE_SESSION, &request).await
 }
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
-use regent_core::authz::Role;
+use regent_core::authz::AccessRole;
 use regent_core::id::NodeId;
-use regent_core::time::{Reading, WallMs};
+use regent_core::time::{ClockReading, WallMs};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tonic::{Request, Response, Status, Streaming};
@@ -57,7 +57,7 @@ pub struct State {
     /// Every request id that arrived, with the node and the call.
     pub seen: Vec<(usize, &'static str, u64, u64)>,
     /// Renewals committed: number and when, by the node's clock.
-    pub renewed: Vec<(u64, Reading)>,
+    pub renewed: Vec<(u64, ClockReading)>,
     /// The epoch's revision of each resignation that took effect or was refused.
     pub resigned: Vec<Option<u64>>,
     /// Grants of this election are taken back as unused before they are confirmed, so often.
@@ -91,7 +91,7 @@ impl Drop for Fake {
 /// The system's clock, until a test stops or moves it.
 #[derive(Default)]
 pub struct TestClock {
-    stopped: Mutex<Option<Reading>>,
+    stopped: Mutex<Option<ClockReading>>,
     moved_us: Mutex<u64>,
     boots: Mutex<u64>,
 }
@@ -115,7 +115,7 @@ impl TestClock {
 }
 
 impl Clock for TestClock {
-    fn now(&self) -> Reading {
+    fn now(&self) -> ClockReading {
         let moved = regent_core::time::Micros(*self.moved_us.lock().unwrap());
         self.stopped.lock().unwrap().unwrap_or_else(|| SystemClock.now().plus(moved))
     }
@@ -139,7 +139,7 @@ impl Fake {
         let clock = Arc::new(TestClock::default());
         let (mut addresses, mut servers) = (Vec::new(), Vec::new());
         for at in 0..count {
-            let tls = pki.tls(Role::Node, &(at + 1).to_string());
+            let tls = pki.tls(AccessRole::Node, &(at + 1).to_string());
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             addresses.push(listener.local_addr().unwrap().to_string());
             let node = Node { at, state: Arc::clone(&state), clock: Arc::clone(&clock) };
@@ -153,7 +153,7 @@ impl Fake {
     }
 
     pub fn client(&self, endpoints: &[String], options: ClientOptions) -> Client {
-        let tls = self.pki.tls(Role::Client, "app");
+        let tls = self.pki.tls(AccessRole::Client, "app");
         Client::with_clock(endpoints, tls, options, self.clock.clone()).unwrap()
     }
 

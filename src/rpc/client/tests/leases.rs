@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use regent_core::id::ElectionName;
-use regent_core::lease::holder::{Pace, VoidReason};
-use regent_core::time::{Micros, Reading};
+use regent_core::lease::holder::{RenewalRate, VoidReason};
+use regent_core::time::{ClockReading, Micros};
 
 use super::fake::{Fake, Mode, TestClock};
-use crate::client::clocks::{Activity, Clocks, Moment};
+use crate::client::clocks::{ClockReliance, ClockSkewMonitor, ProbeContext};
 use crate::client::{CampaignOptions, ClientOptions, Lease, LeaseError, Session, SessionOptions};
 use crate::clock::Clock;
 use crate::testing::eventually;
@@ -202,10 +202,11 @@ async fn a_resting_agent_repeats_no_renewal_at_nodes_that_have_proved_slow() {
     let ask = SessionOptions { ttl: Duration::from_secs(3), ..SessionOptions::default() };
     let session = Session::open(&fake.any(), ask).await.unwrap();
     fake.all(&Mode::Overloaded);
-    session.hold().set_pace(Pace::Unproving(Micros::from_ms(640)));
+    session.hold().set_renewal_rate(RenewalRate::Unproving(Micros::from_ms(640)));
     // A repetition after each renewal would leave no two numbers in a row that far apart.
-    let are_paced =
-        |two: &[(u64, Reading)]| two[1].0 == two[0].0 + 1 && two[1].1.since(two[0].1).as_ms() > 550;
+    let are_paced = |two: &[(u64, ClockReading)]| {
+        two[1].0 == two[0].0 + 1 && two[1].1.since(two[0].1).as_ms() > 550
+    };
     let is_calm = || fake.state().renewed.windows(4).any(|four| four.windows(2).all(are_paced));
     eventually("four renewals at their pace", is_calm).await;
 }
@@ -419,7 +420,7 @@ async fn renewals_move_to_the_node_of_the_agents_stream_and_tell_when_they_leave
     let nodes = &client.inner.nodes;
     // Three of the five nodes have a stream of renewals, and the one before the first has none.
     let home = (nodes.current().0 + 4) % 5;
-    nodes.attached(home);
+    nodes.set_stream_coordinator(home);
     let renews_at_home = async {
         while nodes.renews_elsewhere(home) || !nodes.renews_elsewhere((home + 1) % 5) {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -427,24 +428,27 @@ async fn renewals_move_to_the_node_of_the_agents_stream_and_tell_when_they_leave
     };
     tokio::time::timeout(Duration::from_secs(30), renews_at_home).await.unwrap();
     fake.state().modes[home] = Mode::Frozen;
-    tokio::time::timeout(Duration::from_secs(30), nodes.doubted()).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(30), nodes.wait_until_suspect()).await.unwrap();
 }
 
 #[test]
 fn a_resting_standby_compares_clocks_seldom_and_at_once_when_it_wakes() {
     let clock = TestClock::default();
     clock.stop();
-    let mut clocks = Clocks::new(&clock);
+    let mut clocks = ClockSkewMonitor::new(&clock);
     for (after_ms, activity, begins) in [
-        (0, Activity::MayHold, true),
-        (1_000, Activity::MayHold, true),
-        (8_000, Activity::Rests, false),
-        (1_000, Activity::Rests, true),
-        (1, Activity::Idles, true),
-        (1, Activity::MayHold, false),
+        (0, ClockReliance::MayHold, true),
+        (1_000, ClockReliance::MayHold, true),
+        (8_000, ClockReliance::Rests, false),
+        (1_000, ClockReliance::Rests, true),
+        (1, ClockReliance::Idles, true),
+        (1, ClockReliance::MayHold, false),
     ] {
         clock.advance(after_ms * 1_000);
-        let round = clocks.begin_round(&clock, Moment { ttl_ms: 3_000, activity, has_sent: true });
+        let round = clocks.begin_round(
+            &clock,
+            ProbeContext { ttl_ms: 3_000, activity, is_sending_renewals: true },
+        );
         assert_eq!(round.is_some(), begins, "{activity:?} after {after_ms} ms");
     }
 }

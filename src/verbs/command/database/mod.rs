@@ -5,26 +5,26 @@ mod show;
 
 use std::time::{Duration, Instant};
 
-use regent_core::state::version::{BACKUP_LEVEL, CUTOVERS_LEVEL};
-use regent_rpc::convert::words::CutoverState;
+use regent_core::state::version::{BACKUP_SELECTION_LEVEL, CUTOVERS_LEVEL};
+use regent_rpc::convert::string_enums::CutoverState;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::begin_cutover_request::{Depth, Goal};
 
 pub use self::show::headline;
-use super::causes::Causes;
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Kind, Outcome};
-use crate::level::needs_level;
+use super::stall_reporter::StallReporter;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliErrorKind, CliResult};
+use crate::level::require_level;
 use crate::{duration, instant};
 
 /// How often a cutover is looked at.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The command ends when no node has answered for this long. The cutover goes on without it.
-const NODES_AWAY: Duration = Duration::from_secs(60);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// After its grant the new primary takes writes within this time, or `explain` has to say why not.
-const OPENS_WITHIN: Duration = Duration::from_secs(120);
+const WRITABLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The verbs of `database`.
 #[derive(Debug, clap::Subcommand)]
@@ -40,7 +40,7 @@ Examples:
 The service keeps running until the restored copy is complete on every host. Regent keeps the
 previous data, so that `regent database back` can roll the restore back.
 ")]
-    Restore(Restore),
+    Restore(RestoreArgs),
     /// Upgrade a service to a later major version of PostgreSQL
     #[command(after_help = "\
 Examples:
@@ -48,11 +48,11 @@ Examples:
   regent database upgrade orders --to 17 --rehearse        # test the upgrade on a copy
   regent database upgrade orders --to 17 --yes --reason 'version 15 ends'
 ")]
-    Upgrade(Upgrade),
+    Upgrade(UpgradeArgs),
     /// Roll back the last restore or upgrade. All commits made since then are discarded
-    Back(Common),
+    Back(CommonCutoverArgs),
     /// Delete the previous data that restores and upgrades have kept for a rollback
-    Discard(Common),
+    Discard(CommonCutoverArgs),
     /// Show the latest restore or upgrade of a service
     Show {
         /// Name of the service
@@ -83,7 +83,7 @@ Examples:
 
 /// Options of each verb that begins a cutover.
 #[derive(Debug, clap::Args)]
-pub struct Common {
+pub struct CommonCutoverArgs {
     /// Name of the service
     service: String,
     /// Carry out the change. Without this flag, the command only shows the plan
@@ -102,9 +102,9 @@ pub struct Common {
 
 /// Options of `database restore`.
 #[derive(Debug, clap::Args)]
-pub struct Restore {
+pub struct RestoreArgs {
     #[command(flatten)]
-    common: Common,
+    common: CommonCutoverArgs,
     /// Recovery target: a timestamp, a relative time such as -10m, or "end" for all available WAL
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     to: String,
@@ -119,7 +119,7 @@ pub struct Restore {
     from_delayed: Option<String>,
     /// Timeline to follow, if more than one contains the recovery target
     #[arg(long, value_name = "[SYSTEM/]NUMBER", conflicts_with = "from_delayed")]
-    timeline: Option<regent_core::cutover::History>,
+    timeline: Option<regent_core::cutover::ArchiveHistory>,
     /// Start from this base backup (see `regent agent backup --list`) instead of the newest
     /// undamaged one
     #[arg(long, value_name = "ID", conflicts_with = "from_delayed")]
@@ -131,9 +131,9 @@ pub struct Restore {
 
 /// Options of `database upgrade`.
 #[derive(Debug, clap::Args)]
-pub struct Upgrade {
+pub struct UpgradeArgs {
     #[command(flatten)]
-    common: Common,
+    common: CommonCutoverArgs,
     /// Major version of PostgreSQL to upgrade to
     #[arg(long, value_name = "VERSION")]
     to: u32,
@@ -152,10 +152,10 @@ pub struct Upgrade {
 }
 
 /// Runs a verb.
-pub async fn run(context: &Context, verb: Verb) -> Outcome {
+pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     match verb {
         Verb::Restore(args) => {
-            let to_ms = moment(&args.to, args.time_zone.as_deref())?;
+            let to_ms = parse_recovery_target(&args.to, args.time_zone.as_deref())?;
             let (of, delayed) =
                 (args.of.unwrap_or_default(), args.from_delayed.unwrap_or_default());
             let restore = v1::RestoreGoal { of, to_ms, delayed };
@@ -180,20 +180,22 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
             begin(context, common, Goal::Discard(v1::KeptData {}), false).await
         }
         Verb::Show { service, wait } => {
-            let cluster = open(context).await?;
-            let found = newest(&cluster, &service).await?;
+            let cluster = connect_for_cutover(context).await?;
+            let found = fetch_latest_cutover(&cluster, &service).await?;
             if wait {
-                return follow(context, &cluster, &service, found).await;
+                return wait_for_result(context, &cluster, &service, found).await;
             }
             show::print(context, &service, &found);
             Ok(())
         }
-        Verb::Approve { service, id, reason } => steer(context, service, Some(id), reason).await,
-        Verb::Abort { service, reason } => steer(context, service, None, reason).await,
+        Verb::Approve { service, id, reason } => {
+            approve_or_abort(context, service, Some(id), reason).await
+        }
+        Verb::Abort { service, reason } => approve_or_abort(context, service, None, reason).await,
     }
 }
 
-fn moment(text: &str, zone: Option<&str>) -> Outcome<Option<u64>> {
+fn parse_recovery_target(text: &str, zone: Option<&str>) -> CliResult<Option<u64>> {
     let now = instant::now_ms();
     match text.strip_prefix('-') {
         _ if text == "end" => Ok(None),
@@ -212,14 +214,17 @@ fn moment(text: &str, zone: Option<&str>) -> Outcome<Option<u64>> {
     }
 }
 
-async fn open(context: &Context) -> Outcome<Cluster> {
-    let cluster = Cluster::open(&context.globals)?;
-    needs_level(&cluster, "a restore or an upgrade of a service", CUTOVERS_LEVEL).await?;
+async fn connect_for_cutover(context: &CommandContext) -> CliResult<ClusterClient> {
+    let cluster = ClusterClient::open(&context.globals)?;
+    require_level(&cluster, "a restore or an upgrade of a service", CUTOVERS_LEVEL).await?;
     Ok(cluster)
 }
 
 /// The newest cutover of a service.
-pub async fn newest(cluster: &Cluster, service: &str) -> Outcome<v1::Cutover> {
+pub async fn fetch_latest_cutover(
+    cluster: &ClusterClient,
+    service: &str,
+) -> CliResult<v1::Cutover> {
     let request = v1::ShowCutoverRequest { service: service.to_owned() };
     let answer = cluster.call("show the restore or upgrade", method::SHOW_CUTOVER, &request);
     answer
@@ -228,10 +233,15 @@ pub async fn newest(cluster: &Cluster, service: &str) -> Outcome<v1::Cutover> {
         .ok_or_else(|| CliError::refused(format!("{service} has had no restore or upgrade")))
 }
 
-async fn begin(context: &Context, common: Common, goal: Goal, rehearses: bool) -> Outcome {
-    let cluster = open(context).await?;
+async fn begin(
+    context: &CommandContext,
+    common: CommonCutoverArgs,
+    goal: Goal,
+    rehearses: bool,
+) -> CliResult {
+    let cluster = connect_for_cutover(context).await?;
     if matches!(goal, Goal::RestoreFrom(_)) {
-        needs_level(&cluster, "--backup", BACKUP_LEVEL).await?;
+        require_level(&cluster, "--backup", BACKUP_SELECTION_LEVEL).await?;
     }
     let (depth, usual) = match (common.yes, rehearses) {
         (true, _) => (Depth::Whole, ""),
@@ -239,7 +249,7 @@ async fn begin(context: &Context, common: Common, goal: Goal, rehearses: bool) -
         (false, false) => (Depth::DryRun, "a dry run"),
     };
     let request = v1::BeginCutoverRequest {
-        request: cluster.request(),
+        request: cluster.next_request_id(),
         service: common.service.clone(),
         goal: Some(goal),
         depth: depth.into(),
@@ -251,7 +261,7 @@ async fn begin(context: &Context, common: Common, goal: Goal, rehearses: bool) -
         show::print(context, &common.service, &begun);
         return Ok(());
     }
-    follow(context, &cluster, &common.service, begun).await?;
+    wait_for_result(context, &cluster, &common.service, begun).await?;
     if !common.yes {
         context.out.note("nothing was changed; add --yes and --reason to carry out this plan");
     }
@@ -259,13 +269,19 @@ async fn begin(context: &Context, common: Common, goal: Goal, rehearses: bool) -
 }
 
 /// `id`: the cutover to approve; `None`: the open one is given up.
-async fn steer(context: &Context, service: String, id: Option<u64>, reason: String) -> Outcome {
-    let (cluster, approves) = (open(context).await?, id.is_some());
+async fn approve_or_abort(
+    context: &CommandContext,
+    service: String,
+    id: Option<u64>,
+    reason: String,
+) -> CliResult {
+    let (cluster, approves) = (connect_for_cutover(context).await?, id.is_some());
     let id = match id {
         Some(id) => id,
-        None => newest(&cluster, &service).await?.id,
+        None => fetch_latest_cutover(&cluster, &service).await?.id,
     };
-    let request = v1::SteerCutoverRequest { request: cluster.request(), service, id, reason };
+    let request =
+        v1::SteerCutoverRequest { request: cluster.next_request_id(), service, id, reason };
     let (what, method) = match approves {
         true => ("approve the restore or upgrade", method::APPROVE_CUTOVER),
         false => ("abort the restore or upgrade", method::ABORT_CUTOVER),
@@ -275,32 +291,34 @@ async fn steer(context: &Context, service: String, id: Option<u64>, reason: Stri
     Ok(())
 }
 
-async fn follow(
-    context: &Context,
-    cluster: &Cluster,
+async fn wait_for_result(
+    context: &CommandContext,
+    cluster: &ClusterClient,
     service: &str,
     mut now: v1::Cutover,
-) -> Outcome {
-    let (id, mut heard, mut said) = (now.id, Instant::now(), String::new());
-    let mut causes = Causes::new();
+) -> CliResult {
+    let (id, mut last_response, mut printed) = (now.id, Instant::now(), String::new());
+    let mut causes = StallReporter::new();
     while now.state() == CutoverState::Open {
         let line = headline(service, &now);
-        if line != said {
+        if line != printed {
             context.out.note(&line);
-            said = line;
-            causes.progress();
+            printed = line;
+            causes.record_progress();
         }
-        causes.tell(context, cluster, service).await;
-        tokio::time::sleep(LOOK).await;
-        match newest(cluster, service).await {
-            Ok(next) if next.id == id => (now, heard) = (next, Instant::now()),
+        causes.report_if_stalled(context, cluster, service).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        match fetch_latest_cutover(cluster, service).await {
+            Ok(next) if next.id == id => (now, last_response) = (next, Instant::now()),
             Ok(_) => {
                 return Err(CliError::refused(format!(
                     "cannot show the result of cutover {id}, because a newer restore, upgrade or \
                      rollback has started; see `regent operations list {service}`"
                 )));
             }
-            Err(error) if error.kind == Kind::Unreachable && heard.elapsed() < NODES_AWAY => {}
+            Err(error)
+                if error.kind == CliErrorKind::Unreachable
+                    && last_response.elapsed() < UNREACHABLE_TIMEOUT => {}
             Err(error) => {
                 return Err(error.hint(format!(
                     "the operation continues without this command; follow it with `regent \
@@ -317,11 +335,11 @@ async fn follow(
         ));
         // The text above has the reasons already. A program that reads only the error needs them there.
         let reasons = now.given_up.iter().filter(|_| context.out.is_json());
-        let hint = remedy::after_abort(cluster, service).await;
+        let hint = remedy::hint_after_abort(cluster, service).await;
         return Err(reasons.fold(error, CliError::because).hint(hint));
     }
     if show::has_swapped(&now) {
-        super::wait::for_primary(context, cluster, service, OPENS_WITHIN).await?;
+        super::wait::for_primary(context, cluster, service, WRITABLE_TIMEOUT).await?;
         context.out.note(&format!(
             "{service} accepts writes. If it archives WAL, `regent status` shows its restorable time \
              range shortly"

@@ -1,14 +1,14 @@
 //! The hint for a restore or an upgrade that was aborted.
 
-use regent_rpc::convert::words::InstanceState;
+use regent_rpc::convert::string_enums::InstanceState;
 use regent_rpc::method;
 use regent_rpc::pb::v1::service_health::Instance;
 use regent_rpc::pb::v1::{ListHealthRequest, ServiceHealth};
 
-use crate::connect::Cluster;
+use crate::connect::ClusterClient;
 
 /// A cutover needs every instance, so the hint says how to proceed without those that do not report.
-pub(super) async fn after_abort(cluster: &Cluster, service: &str) -> String {
+pub(super) async fn hint_after_abort(cluster: &ClusterClient, service: &str) -> String {
     let request = ListHealthRequest { service: service.to_owned(), after: String::new() };
     // The abort is the error to report, so a failed call only makes the hint less specific.
     let answer = cluster.call("list the instances", method::LIST_HEALTH, &request).await;
@@ -18,7 +18,7 @@ pub(super) async fn after_abort(cluster: &Cluster, service: &str) -> String {
 
 fn hint(health: &ServiceHealth) -> String {
     let silent = health.instances.iter().filter(|it| it.state() == Some(InstanceState::Silent));
-    let remedies: Vec<_> = silent.map(|it| remedy(health, it)).collect();
+    let remedies: Vec<_> = silent.map(|it| silent_instance_advice(health, it)).collect();
     if remedies.is_empty() {
         return "fix the cause, and run the command again".to_owned();
     }
@@ -29,7 +29,7 @@ fn hint(health: &ServiceHealth) -> String {
     )
 }
 
-fn remedy(health: &ServiceHealth, silent: &Instance) -> String {
+fn silent_instance_advice(health: &ServiceHealth, silent: &Instance) -> String {
     let (service, name) = (&health.service, &silent.name);
     // Regent refuses to remove a standby for which commits wait.
     let has_substitute = health.instances.iter().any(|it| it.sync && it.replicates);

@@ -1,23 +1,23 @@
 //! A cutover for people and for programs.
 
-use regent_rpc::convert::words::{CutoverStage, CutoverState};
+use regent_rpc::convert::string_enums::{CutoverStage, CutoverState};
 use regent_rpc::pb::v1;
 use serde_json::json;
 
-use crate::context::Context;
+use crate::context::CommandContext;
 use crate::render::text;
 
-fn stage(it: &v1::Cutover) -> &str {
+fn current_phase(it: &v1::Cutover) -> &str {
     it.stages.last().map_or("", |stage| &stage.name)
 }
 
-fn is_in(it: &v1::Cutover, stage: CutoverStage) -> bool {
+fn is_in_phase(it: &v1::Cutover, stage: CutoverStage) -> bool {
     it.stages.last().is_some_and(|last| last.name() == Some(stage))
 }
 
 /// Whether the service has other data by now.
 pub(super) fn has_swapped(it: &v1::Cutover) -> bool {
-    is_in(it, CutoverStage::Swap)
+    is_in_phase(it, CutoverStage::Swap)
 }
 
 /// One line: where an open cutover stands, and what it waits for.
@@ -32,7 +32,7 @@ pub fn headline(service: &str, it: &v1::Cutover) -> String {
             due.join(", ")
         );
     }
-    if is_in(it, CutoverStage::Ask) || it.approval > 0 {
+    if is_in_phase(it, CutoverStage::Ask) || it.approval > 0 {
         return format!(
             "cutover {id} waits for approval: review this replacement of the service's data with \
              `regent database show {service}`, then run `regent database approve {service} {id} \
@@ -42,10 +42,10 @@ pub fn headline(service: &str, it: &v1::Cutover) -> String {
     let mut due: Vec<_> =
         it.due.iter().map(|(name, said)| format!("{name} {said}").trim_end().to_owned()).collect();
     due.sort();
-    format!("cutover {id}, {}: {}", stage(it), due.join("; "))
+    format!("cutover {id}, {}: {}", current_phase(it), due.join("; "))
 }
 
-pub(super) fn print(context: &Context, service: &str, it: &v1::Cutover) {
+pub(super) fn print(context: &CommandContext, service: &str, it: &v1::Cutover) {
     let ends = it.stages.iter().skip(1).map(|next| next.at_ms).chain([it.ended_ms]);
     let stages: Vec<_> = it
         .stages
@@ -55,11 +55,11 @@ pub(super) fn print(context: &Context, service: &str, it: &v1::Cutover) {
         .collect();
     let value = || {
         let stages = stages.iter().map(
-            |(it, took)| json!({ "name": it.name, "at": text::instant(it.at_ms), "took_ms": took }),
+            |(it, took)| json!({ "name": it.name, "at": text::timestamp(it.at_ms), "took_ms": took }),
         );
         json!({
             "service": service, "id": it.id, "goal": it.goal, "title": it.title, "state": it.state,
-            "stage": stage(it), "by": it.by, "reason": it.reason, "builder": it.builder,
+            "stage": current_phase(it), "by": it.by, "reason": it.reason, "builder": it.builder,
             "stages": stages.collect::<Vec<_>>(), "due": it.due, "notes": it.notes,
             "approvers": it.approvers, "given_up": it.given_up, "kept": (it.kept > 0).then_some(it.kept),
         })
@@ -82,7 +82,7 @@ pub(super) fn print(context: &Context, service: &str, it: &v1::Cutover) {
         );
         lines.join("\n")
     };
-    context.out.value(value, page);
+    context.out.print(value, page);
 }
 
 /// The reason for an abort starts with who aborted. The coordinators' own identity means nothing to a

@@ -2,34 +2,34 @@
 
 use std::cmp::Reverse;
 
-use regent_core::decide::doctor::{ClusterRisk, Finding, Severity};
-use regent_core::decide::summary::weak_fencer;
-use regent_rpc::convert::doctor::finding_out;
+use regent_core::decide::doctor::{ClusterRisk, DoctorFinding, FindingSeverity};
+use regent_core::decide::summary::weak_fencer_problem;
+use regent_rpc::convert::doctor::finding_to_proto;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use regent_rpc::tls::expiry_of_file;
 
 use super::nodes;
-use crate::command::status::gather::Status;
-use crate::connect::Cluster;
-use crate::error::{CliError, Kind, Outcome};
+use crate::command::status::gather::ClusterStatus;
+use crate::connect::ClusterClient;
+use crate::error::{CliError, CliErrorKind, CliResult};
 
 /// The result of one run.
 #[derive(Default)]
-pub struct Checkup {
+pub struct DoctorReport {
     /// The worst first, and those of one code together.
     pub findings: Vec<v1::Finding>,
     /// The services that the leader has examined.
     pub services: Vec<String>,
-    pub node_count: usize,
+    pub coordinator_count: usize,
     pub ignored_count: usize,
     /// The leader has examined each service that was asked for.
     pub is_complete: bool,
 }
 
-impl Checkup {
-    pub fn worst(&self) -> Option<Severity> {
-        self.findings.iter().map(|it| Severity::parse(&it.severity)).max()
+impl DoctorReport {
+    pub fn worst_severity(&self) -> Option<FindingSeverity> {
+        self.findings.iter().map(|it| FindingSeverity::parse(&it.severity)).max()
     }
 
     pub fn ignore(&mut self, codes: &[String]) {
@@ -39,7 +39,11 @@ impl Checkup {
     }
 
     /// Adds all pages, and returns the voters that follow the leader.
-    async fn ask_leader(&mut self, cluster: &Cluster, service: &str) -> Outcome<Vec<u64>> {
+    async fn add_leader_findings(
+        &mut self,
+        cluster: &ClusterClient,
+        service: &str,
+    ) -> CliResult<Vec<u64>> {
         loop {
             let after = self.services.last().cloned().unwrap_or_default();
             let request = v1::ListFindingsRequest { service: service.to_owned(), after };
@@ -54,41 +58,49 @@ impl Checkup {
     }
 
     /// Each node of each release knows pauses and weak fencers from its own copy of the log.
-    fn add_from_log(&mut self, status: Status) {
+    fn add_fallback_findings(&mut self, status: ClusterStatus) {
         for role in status.roles.into_iter().chain(status.last_known.into_iter().map(|it| it.role))
         {
-            let paused = role.paused.map(|it| Finding::Paused { by: it.by, why: it.reason });
+            let paused = role.paused.map(|it| DoctorFinding::Paused { by: it.by, why: it.reason });
             let weak = role.instances.iter().filter(|it| !it.armed);
             let weak = weak.filter_map(|it| it.instance.parse().ok());
-            let found = weak.map(|name| Finding::Listed(weak_fencer(&name))).chain(paused);
-            self.findings.extend(found.map(|it| finding_out(&role.service, &it)));
+            let found =
+                weak.map(|name| DoctorFinding::Listed(weak_fencer_problem(&name))).chain(paused);
+            self.findings.extend(found.map(|it| finding_to_proto(&role.service, &it)));
         }
     }
 }
 
 /// Examines the coordinators, and one service or all.
-pub async fn checkup(cluster: &Cluster, service: Option<&str>) -> Outcome<Checkup> {
-    let status = Status::gather(cluster, service, false).await?;
-    let node_count = status.views.iter().filter(|it| it.answer.is_ok()).count();
-    let mut checkup = Checkup { node_count, ..Checkup::default() };
-    let asked = match status.best.leader != 0 {
-        true => checkup.ask_leader(cluster, service.unwrap_or_default()).await,
+pub async fn examine_cluster(
+    cluster: &ClusterClient,
+    service: Option<&str>,
+) -> CliResult<DoctorReport> {
+    let status = ClusterStatus::gather(cluster, service, false).await?;
+    let coordinator_count = status.views.iter().filter(|it| it.answer.is_ok()).count();
+    let mut checkup = DoctorReport { coordinator_count, ..DoctorReport::default() };
+    let asked = match status.newest_view.leader != 0 {
+        true => checkup.add_leader_findings(cluster, service.unwrap_or_default()).await,
         false => Err(CliError::unreachable(
             "the coordinators have no leader, and only the leader receives the agents' reports",
         )),
     };
-    let mut risks = nodes::risks(&status.best, &status.views, asked.as_deref().unwrap_or_default());
+    let mut risks = nodes::cluster_risks(
+        &status.newest_view,
+        &status.views,
+        asked.as_deref().unwrap_or_default(),
+    );
     match asked {
         Ok(_) => checkup.is_complete = true,
         Err(error) => {
             let is_old_release = error.code == Some(tonic::Code::Unimplemented);
             let why = match error.kind {
                 _ if is_old_release => "the leader runs an older release".to_owned(),
-                Kind::Unreachable => error.causes.first().unwrap_or(&error.what).clone(),
+                CliErrorKind::Unreachable => error.causes.first().unwrap_or(&error.what).clone(),
                 _ => return Err(error),
             };
             risks.push(ClusterRisk::ServicesUnchecked { why, is_old_release });
-            checkup.add_from_log(status);
+            checkup.add_fallback_findings(status);
         }
     }
     let (cert, ca) = (&cluster.settings().cert, &cluster.settings().ca);
@@ -97,10 +109,12 @@ pub async fn checkup(cluster: &Cluster, service: Option<&str>) -> Outcome<Checku
         expiry_of_file("the certificate authority in your CA file", ca)
             .map(ClusterRisk::AuthorityExpires),
     );
-    checkup.findings.extend(risks.into_iter().map(|it| finding_out("", &Finding::Cluster(it))));
+    checkup
+        .findings
+        .extend(risks.into_iter().map(|it| finding_to_proto("", &DoctorFinding::Cluster(it))));
     checkup.findings.sort_by_cached_key(|it| {
         let v1::Finding { severity, code, problem, service, what, .. } = it.clone();
-        (Reverse(Severity::parse(&severity)), code, problem, service, what)
+        (Reverse(FindingSeverity::parse(&severity)), code, problem, service, what)
     });
     checkup.findings.dedup();
     Ok(checkup)

@@ -5,11 +5,11 @@ mod nodes;
 mod screen;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
-use regent_core::decide::doctor::Severity;
+use regent_core::decide::doctor::FindingSeverity;
 
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
 
 /// Options of `doctor`.
 #[derive(Debug, clap::Args)]
@@ -30,26 +30,26 @@ pub struct Args {
     pub all: bool,
     /// Exit with 1 if a finding has this severity or a higher one
     #[arg(long, value_name = "SEVERITY", default_value = "warning")]
-    #[arg(value_parser = PossibleValuesParser::new(Severity::ALL.map(Severity::as_str))
-        .map(|word| Severity::parse(&word)))]
-    pub fail_on: Severity,
+    #[arg(value_parser = PossibleValuesParser::new(FindingSeverity::ALL.map(FindingSeverity::as_str))
+        .map(|word| FindingSeverity::parse(&word)))]
+    pub fail_on: FindingSeverity,
     /// Ignore the findings with these codes
     #[arg(long, value_name = "CODE", value_delimiter = ',')]
     pub ignore: Vec<String>,
 }
 
 /// Runs it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
-    let mut checkup = gather::checkup(&cluster, args.service.as_deref()).await?;
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
+    let mut checkup = gather::examine_cluster(&cluster, args.service.as_deref()).await?;
     checkup.ignore(&args.ignore);
-    context.out.value(|| screen::as_json(&checkup), || screen::as_text(&checkup, args.all));
+    context.out.print(|| screen::as_json(&checkup), || screen::as_text(&checkup, args.all));
     if !checkup.is_complete {
         return Err(CliError::unreachable(
             "the result is incomplete, because the services could not be examined",
         ));
     }
-    match checkup.worst().filter(|worst| *worst >= args.fail_on) {
+    match checkup.worst_severity().filter(|worst| *worst >= args.fail_on) {
         None => Ok(()),
         Some(worst) => Err(CliError::refused(format!(
             "the most severe finding has severity {}",

@@ -1,52 +1,56 @@
 //! The findings in the own status of each node. Nodes of each release give it, with or without a leader.
 
-use regent_core::decide::doctor::{ClusterRisk, HistorySize, examine_history, examine_voters};
+use regent_core::decide::doctor::{AuditLogUsage, ClusterRisk, examine_audit_log, examine_voters};
 use regent_core::decide::voters::Voter;
 use regent_core::id::NodeId;
-use regent_core::limits::RHO_ALARM_PPM;
-use regent_rpc::convert::common::locality;
-use regent_rpc::convert::warnings::{WarningKind, warnings_in};
-use regent_rpc::convert::words::NodeRole;
+use regent_core::limits::CLOCK_DRIFT_ALARM_PPM;
+use regent_rpc::convert::common::parse_locality;
+use regent_rpc::convert::string_enums::NodeRole;
+use regent_rpc::convert::warnings::{WarningKind, warnings_from_proto};
 use regent_rpc::pb::v1;
 
-use crate::command::status::gather::View;
+use crate::command::status::gather::CoordinatorStatusReply;
 
 /// `current` are the voters that follow the leader by its own account, if it has given one.
-pub fn risks(newest: &v1::StatusResponse, views: &[View], current: &[u64]) -> Vec<ClusterRisk> {
+pub fn cluster_risks(
+    newest: &v1::StatusResponse,
+    views: &[CoordinatorStatusReply],
+    current: &[u64],
+) -> Vec<ClusterRisk> {
     let (leader, mut voters, mut found) = (newest.leader, Vec::new(), Vec::new());
     for member in &newest.members {
-        let (node, view) = (NodeId(member.id), views.iter().find(|it| it.is_of(member.id)));
+        let (node, view) = (NodeId(member.id), views.iter().find(|it| it.is_from(member.id)));
         let answer = view.and_then(|it| it.answer.as_ref().ok());
         let is_current = match current {
             [] => answer.is_some_and(|it| leader == 0 || it.leader == leader),
             _ => current.contains(&member.id),
         };
         match answer.and_then(|it| it.node.as_ref()) {
-            Some(status) => found.extend(own_risks(status)),
+            Some(status) => found.extend(coordinator_risks(status)),
             None if is_current || !member.voter => found.push(ClusterRisk::NodeUnchecked(node)),
             None => {}
         }
         if member.voter {
-            let place = locality("locality", member.locality.clone()).unwrap_or_default();
-            voters.push(Voter { node, place, leads: member.id == leader, is_current });
+            let locality = parse_locality("locality", member.locality.clone()).unwrap_or_default();
+            voters.push(Voter { node, locality, is_leader: member.id == leader, is_current });
         }
     }
     found.extend(examine_voters(&voters));
     found
 }
 
-fn own_risks(node: &v1::NodeStatus) -> Vec<ClusterRisk> {
+fn coordinator_risks(node: &v1::NodeStatus) -> Vec<ClusterRisk> {
     let (id, ppm) = (NodeId(node.id), node.clock_skew_ppm);
     let impaired = [
         (!node.storage_problem.is_empty()).then(|| format!("storage: {}", node.storage_problem)),
         (node.role() == NodeRole::Quarantined)
             .then(|| "its data directory has reverted to an older state".to_owned()),
-        (ppm > RHO_ALARM_PPM)
+        (ppm > CLOCK_DRIFT_ALARM_PPM)
             .then(|| format!("its clock drifts by {ppm} ppm relative to another coordinator's")),
     ];
     // Only the node knows the lifetime of a certificate, so its warning decides. Other warnings may name
     // services outside the caller's binding.
-    let expiring = warnings_in(node).into_iter().filter_map(|(kind, text)| match kind {
+    let expiring = warnings_from_proto(node).into_iter().filter_map(|(kind, text)| match kind {
         WarningKind::Authority { when } => Some(ClusterRisk::AuthorityExpires(format!(
             "the certificate authority of the coordinators {when}"
         ))),
@@ -59,7 +63,7 @@ fn own_risks(node: &v1::NodeStatus) -> Vec<ClusterRisk> {
     let impaired = impaired.into_iter().flatten().map(|why| ClusterRisk::NodeImpaired(id, why));
     let history = node.audit_history.and_then(|it| {
         let v1::AuditHistory { bytes, free_bytes, keep_records } = it;
-        examine_history(id, HistorySize { bytes, free_bytes, keep_records })
+        examine_audit_log(id, AuditLogUsage { bytes, free_bytes, keep_records })
     });
     impaired.chain(history).chain(expiring).collect()
 }
@@ -74,8 +78,9 @@ mod tests {
         let (node, members) =
             (Some(v1::NodeStatus { id: 1, ..Default::default() }), members.collect());
         let newest = v1::StatusResponse { leader: 1, node, members, ..Default::default() };
-        let views = [View { endpoint: String::new(), answer: Ok(newest.clone()) }];
-        let found = risks(&newest, &views, &[1, 2, 3]);
+        let views =
+            [CoordinatorStatusReply { endpoint: String::new(), answer: Ok(newest.clone()) }];
+        let found = cluster_risks(&newest, &views, &[1, 2, 3]);
         assert_eq!(found, [2, 3].map(|id| ClusterRisk::NodeUnchecked(NodeId(id))));
     }
 
@@ -84,8 +89,9 @@ mod tests {
         let fix = |mib: u64, free_mib: u64, keep_records| {
             let (bytes, free_bytes) = (mib << 20, Some(free_mib << 20));
             let audit_history = Some(v1::AuditHistory { bytes, free_bytes, keep_records });
-            let risk = own_risks(&v1::NodeStatus { audit_history, ..Default::default() }).pop()?;
-            Some(regent_core::decide::doctor::Finding::Cluster(risk).advice("").fix)
+            let risk =
+                coordinator_risks(&v1::NodeStatus { audit_history, ..Default::default() }).pop()?;
+            Some(regent_core::decide::doctor::DoctorFinding::Cluster(risk).advice("").fix)
         };
         let names = |fix: Option<String>, words| fix.is_some_and(|fix| fix.contains(words));
         assert!(names(fix(1_024, 9_000, None), "set `audit.keep_records`"));
@@ -108,12 +114,17 @@ mod tests {
         ];
         let found = |text: Option<&str>| {
             let mut warning_reasons: Vec<_> =
-                warnings.iter().filter_map(regent_rpc::convert::reason::reason_out).collect();
+                warnings.iter().filter_map(regent_rpc::convert::reason::reason_to_proto).collect();
             if let Some(text) = text {
                 warning_reasons[..3].iter_mut().for_each(|it| it.text = text.to_owned());
             }
             let warnings = warning_reasons.iter().map(|it| it.text.clone()).collect();
-            own_risks(&v1::NodeStatus { id: 2, warnings, warning_reasons, ..Default::default() })
+            coordinator_risks(&v1::NodeStatus {
+                id: 2,
+                warnings,
+                warning_reasons,
+                ..Default::default()
+            })
         };
         let expected = |of_peer: &str| {
             [
@@ -134,9 +145,9 @@ mod tests {
             "its certificate authority expires in 9 days",
             "theirs: pg1: certificate_expires: its certificate expires in 3 days",
         ];
-        let found = own_risks(&v1::NodeStatus {
+        let found = coordinator_risks(&v1::NodeStatus {
             storage_problem: "no room".into(),
-            clock_skew_ppm: RHO_ALARM_PPM + 1,
+            clock_skew_ppm: CLOCK_DRIFT_ALARM_PPM + 1,
             warnings: warnings.map(str::to_owned).into(),
             ..Default::default()
         });

@@ -19,14 +19,14 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::json;
 use tokio::process::{Child, Command};
 
-use super::fenced::{Fenced, Run};
-use crate::connect::{Cluster, from_call, from_status};
-use crate::context::{Context, Stop};
-use crate::error::{CliError, Context as _, Outcome};
+use super::fenced::{FencedRunner, LeasedCommand};
+use crate::connect::{ClusterClient, error_from_call, error_from_status};
+use crate::context::{CommandContext, ShutdownSignals};
+use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::render::{ids, text};
 
 /// The time that the command has for an orderly stop.
-const STOP_WITHIN: Duration = Duration::from_secs(10);
+const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Options of `election campaign`.
 #[derive(Debug, clap::Args)]
@@ -100,22 +100,26 @@ impl Args {
 }
 
 /// Runs it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let election = ElectionName::parse(&args.election)
         .or_usage(|| format!("{:?} is not a valid election name", args.election))?;
-    let cluster = Cluster::open(&context.globals)?;
+    let cluster = ClusterClient::open(&context.globals)?;
     if !args.hold && args.exec.is_empty() {
-        return once(context, &cluster, &args).await;
+        return campaign_once(context, &cluster, &args).await;
     }
-    hold(context, &cluster, &args, &election).await
+    campaign_and_renew(context, &cluster, &args, &election).await
 }
 
 /// Asks once; the session is left to lapse.
-async fn once(context: &Context, cluster: &Cluster, args: &Args) -> Outcome {
+async fn campaign_once(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    args: &Args,
+) -> CliResult {
     let what = format!("campaign in {:?}", args.election);
     let nonce = rand::random_range(1..=u64::MAX);
     let open = v1::OpenSessionRequest {
-        request: cluster.request(),
+        request: cluster.next_request_id(),
         ttl_ms: millis(args.ttl),
         renew_interval_ms: 0,
         fence_budget_ms: millis(args.fence_budget),
@@ -125,7 +129,7 @@ async fn once(context: &Context, cluster: &Cluster, args: &Args) -> Outcome {
     let opened = cluster.call("open a session", method::OPEN_SESSION, &open).await?;
     let session = opened.session;
     let bid = v1::CampaignRequest {
-        request: cluster.request(),
+        request: cluster.next_request_id(),
         election: args.election.clone(),
         session,
         nonce,
@@ -141,7 +145,7 @@ async fn once(context: &Context, cluster: &Cluster, args: &Args) -> Outcome {
     let epoch = match answer {
         Ok(v1::CampaignResponse { epoch: Some(epoch), .. }) => epoch,
         Ok(queued) => {
-            close(cluster, session, nonce).await;
+            close_session_by_id(cluster, session, nonce).await;
             let before = queued.ahead;
             return Err(CliError::refused(format!("cannot {what}"))
                 .because(format!(
@@ -150,15 +154,15 @@ async fn once(context: &Context, cluster: &Cluster, args: &Args) -> Outcome {
                 .hint("add --hold to wait in the queue"));
         }
         Err(error) => {
-            close(cluster, session, nonce).await;
+            close_session_by_id(cluster, session, nonce).await;
             return Err(error);
         }
     };
-    if let Err(error) = confirm(cluster, session, nonce, &epoch).await {
-        close(cluster, session, nonce).await;
+    if let Err(error) = confirm_lease(cluster, session, nonce, &epoch).await {
+        close_session_by_id(cluster, session, nonce).await;
         return Err(error);
     }
-    context.out.value(
+    context.out.print(
         || {
             json!({
                 "event": "held",
@@ -184,7 +188,12 @@ async fn once(context: &Context, cluster: &Cluster, args: &Args) -> Outcome {
 
 /// Names the grant in a renewal and waits for its acknowledgement: before that a grant must not be
 /// acted on (C8).
-async fn confirm(cluster: &Cluster, session: u64, nonce: u64, epoch: &v1::Epoch) -> Outcome {
+async fn confirm_lease(
+    cluster: &ClusterClient,
+    session: u64,
+    nonce: u64,
+    epoch: &v1::Epoch,
+) -> CliResult {
     let what = "confirm the lease";
     let known_grant = epoch.revision;
     let renewal = v1::Renewal { session, nonce, known_grant, ..v1::Renewal::default() };
@@ -193,7 +202,7 @@ async fn confirm(cluster: &Cluster, session: u64, nonce: u64, epoch: &v1::Epoch)
         let renewals = vec![v1::Renewal { number, ..renewal.clone() }];
         let request = v1::KeepAliveRequest { renewals, probe: 0 };
         let mut stream = cluster
-            .ask(what, |channel| {
+            .call_with(what, |channel| {
                 let requests = futures::stream::iter([request.clone()]);
                 async move { ElectionServiceClient::new(channel).keep_alive(requests).await }
             })
@@ -209,7 +218,7 @@ async fn confirm(cluster: &Cluster, session: u64, nonce: u64, epoch: &v1::Epoch)
                 }
                 _ => {}
             },
-            Ok(Err(status)) => return Err(from_status(what, "the coordinator", &status)),
+            Ok(Err(status)) => return Err(error_from_status(what, "the coordinator", &status)),
             Ok(Ok(None)) | Err(_) => {}
         }
     }
@@ -218,25 +227,25 @@ async fn confirm(cluster: &Cluster, session: u64, nonce: u64, epoch: &v1::Epoch)
 }
 
 /// Best effort: what cannot be closed lapses by itself.
-async fn close(cluster: &Cluster, session: u64, nonce: u64) {
-    let request = v1::CloseSessionRequest { request: cluster.request(), session, nonce };
+async fn close_session_by_id(cluster: &ClusterClient, session: u64, nonce: u64) {
+    let request = v1::CloseSessionRequest { request: cluster.next_request_id(), session, nonce };
     let closed = cluster.call("close the session", method::CLOSE_SESSION, &request).await;
     if let Err(error) = closed {
         tracing::debug!(%error, "could not close the session; it will expire automatically");
     }
 }
 
-async fn hold(
-    context: &Context,
-    cluster: &Cluster,
+async fn campaign_and_renew(
+    context: &CommandContext,
+    cluster: &ClusterClient,
     args: &Args,
     election: &ElectionName,
-) -> Outcome {
+) -> CliResult {
     let what = format!("campaign in {:?}", args.election);
     // This comes before the campaign, so that no signal is missed while the lease is held.
-    let mut stop = Stop::listen()?.or_hangup()?;
+    let mut stop = ShutdownSignals::listen()?.with_sighup()?;
     let fenced =
-        args.fencer.as_ref().map(|dir| Fenced::open(dir, args.fence_budget)).transpose()?;
+        args.fencer.as_ref().map(|dir| FencedRunner::open(dir, args.fence_budget)).transpose()?;
     let client = cluster.client()?;
     let options = SessionOptions {
         ttl: args.ttl,
@@ -246,14 +255,14 @@ async fn hold(
     };
     let session = Session::open(&client, options)
         .await
-        .map_err(|error| from_call("open a session", &error))?;
-    event(context, "waiting", args, None, &session, "");
+        .map_err(|error| error_from_call("open a session", &error))?;
+    print_event(context, "waiting", args, None, &session, "");
     let bid =
         CampaignOptions { priority: args.priority, locality: args.locality(), wait: args.wait };
     let won = tokio::select! {
         won = session.campaign(election, args.value.as_bytes(), bid) => won,
-        () = stop.told() => {
-            end(session).await;
+        () = stop.recv() => {
+            close_session(session).await;
             context.out.note("received a stop signal before winning the election");
             return Ok(());
         }
@@ -261,15 +270,15 @@ async fn hold(
     let lease = match won {
         Ok(lease) => lease,
         Err(error) => {
-            end(session).await;
-            return Err(from_lease(&what, error));
+            close_session(session).await;
+            return Err(from_lease_error(&what, error));
         }
     };
-    event(context, "held", args, Some(&lease), &session, "");
+    print_event(context, "held", args, Some(&lease), &session, "");
     let ending = if args.exec.is_empty() {
         tokio::select! {
-            () = lease.lost() => Ending::Lost,
-            () = stop.told() => Ending::Over(Ok(())),
+            () = lease.lost() => LeadershipEnd::Lost,
+            () = stop.recv() => LeadershipEnd::Over(Ok(())),
         }
     } else if let Some(fenced) = fenced {
         run_fenced(fenced, args, &lease, &session, &mut stop).await
@@ -277,41 +286,41 @@ async fn hold(
         run_while_held(args, &lease, &session, &mut stop).await
     };
     match ending {
-        Ending::Over(result) => {
+        LeadershipEnd::Over(result) => {
             let why = result.as_ref().err().map(ToString::to_string).unwrap_or_default();
-            event(context, "resigned", args, Some(&lease), &session, &why);
+            print_event(context, "resigned", args, Some(&lease), &session, &why);
             if let Err(error) = lease.resign().await {
                 tracing::warn!(%error,
                     "could not confirm the resignation; the lease will expire automatically");
             }
-            end(session).await;
+            close_session(session).await;
             result
         }
-        Ending::Lost => {
-            let error = lost(args, &session);
-            event(context, "lost", args, Some(&lease), &session, &error.causes.join("; "));
+        LeadershipEnd::Lost => {
+            let error = lease_lost_error(args, &session);
+            print_event(context, "lost", args, Some(&lease), &session, &error.causes.join("; "));
             drop(lease);
-            end(session).await;
+            close_session(session).await;
             Err(error)
         }
     }
 }
 
 /// Why the lease is not held any more. In both cases nothing acts on it any more either.
-enum Ending {
+enum LeadershipEnd {
     /// It was taken away, or ran out.
     Lost,
     /// It is not needed any more.
-    Over(Outcome),
+    Over(CliResult),
 }
 
-async fn end(session: Session) {
+async fn close_session(session: Session) {
     if let Err(error) = session.close().await {
         tracing::debug!(%error, "could not close the session; it will expire automatically");
     }
 }
 
-fn lost(args: &Args, session: &Session) -> CliError {
+fn lease_lost_error(args: &Args, session: &Session) -> CliError {
     let why = match session.over() {
         Some(VoidReason::SessionGone) => "the session has expired or was closed",
         Some(VoidReason::NonceStale) => "another process of this client has taken over the session",
@@ -332,9 +341,9 @@ fn lost(args: &Args, session: &Session) -> CliError {
     )
 }
 
-fn from_lease(what: &str, error: LeaseError) -> CliError {
+fn from_lease_error(what: &str, error: LeaseError) -> CliError {
     match error {
-        LeaseError::Call(error) => from_call(what, &error),
+        LeaseError::Call(error) => error_from_call(what, &error),
         LeaseError::NotWon { .. } => CliError::refused(format!("cannot {what}"))
             .caused_by(error)
             .hint("`regent election show` shows the current leader"),
@@ -342,8 +351,8 @@ fn from_lease(what: &str, error: LeaseError) -> CliError {
     }
 }
 
-fn event(
-    context: &Context,
+fn print_event(
+    context: &CommandContext,
     name: &str,
     args: &Args,
     lease: Option<&Lease>,
@@ -354,7 +363,7 @@ fn event(
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
     let epoch = lease.map(Lease::epoch);
-    context.out.value(
+    context.out.print(
         || {
             json!({
                 "event": name,
@@ -388,7 +397,7 @@ fn event(
     );
 }
 
-fn variables(args: &Args, lease: &Lease, session: &Session) -> Vec<(&'static str, String)> {
+fn command_env(args: &Args, lease: &Lease, session: &Session) -> Vec<(&'static str, String)> {
     vec![
         ("REGENT_ELECTION", args.election.clone()),
         ("REGENT_EPOCH", lease.epoch().to_string()),
@@ -397,51 +406,56 @@ fn variables(args: &Args, lease: &Lease, session: &Session) -> Vec<(&'static str
 }
 
 async fn run_fenced(
-    fenced: Fenced,
+    fenced: FencedRunner,
     args: &Args,
     lease: &Lease,
     session: &Session,
-    stop: &mut Stop,
-) -> Ending {
+    stop: &mut ShutdownSignals,
+) -> LeadershipEnd {
     let stops = Arc::new(AtomicBool::new(false));
-    let run = Run {
-        words: args.exec.clone(),
-        variables: variables(args, lease, session),
-        hold: session.hold(),
+    let run = LeasedCommand {
+        argv: args.exec.clone(),
+        env: command_env(args, lease, session),
+        lease: session.hold(),
         epoch: lease.epoch(),
-        stops: Arc::clone(&stops),
-        grace: STOP_WITHIN,
+        stop_requested: Arc::clone(&stops),
+        grace: STOP_GRACE_PERIOD,
     };
     let mut running = tokio::task::spawn_blocking(move || fenced.run(&run));
     let ended = tokio::select! {
         ended = &mut running => ended,
-        () = stop.told() => {
+        () = stop.recv() => {
             stops.store(true, Ordering::Relaxed);
             running.await
         }
     };
     match ended.or_internal(|| "cannot wait for the command".to_owned()).flatten() {
-        Ok(Some(status)) => Ending::Over(finished(&args.exec[0], status)),
-        Ok(None) => Ending::Lost,
-        Err(error) => Ending::Over(Err(error)),
+        Ok(Some(status)) => LeadershipEnd::Over(check_exit_status(&args.exec[0], status)),
+        Ok(None) => LeadershipEnd::Lost,
+        Err(error) => LeadershipEnd::Over(Err(error)),
     }
 }
 
 /// Runs the command until it ends, the lease is lost, or we are told to stop. In every case the
 /// command's process group is gone when this returns, so that resigning afterwards is safe.
-async fn run_while_held(args: &Args, lease: &Lease, session: &Session, stop: &mut Stop) -> Ending {
+async fn run_while_held(
+    args: &Args,
+    lease: &Lease,
+    session: &Session,
+    stop: &mut ShutdownSignals,
+) -> LeadershipEnd {
     let mut words = args.exec.iter();
     let program = words.next().expect("clap asks for at least one word");
     let started = Command::new(program)
         .args(words)
-        .envs(variables(args, lease, session))
+        .envs(command_env(args, lease, session))
         .process_group(0)
         .kill_on_drop(true)
         .spawn()
         .or_usage(|| format!("cannot run {program:?}"));
     let mut child = match started {
         Ok(child) => child,
-        Err(error) => return Ending::Over(Err(error)),
+        Err(error) => return LeadershipEnd::Over(Err(error)),
     };
     let group = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
     tokio::select! {
@@ -449,27 +463,27 @@ async fn run_while_held(args: &Args, lease: &Lease, session: &Session, stop: &mu
             // The command has ended; what it left running in its group must not act on.
             kill_group(group);
             let status = status.or_internal(|| format!("cannot wait for {program:?}"));
-            Ending::Over(status.and_then(|status| finished(program, status)))
+            LeadershipEnd::Over(status.and_then(|status| check_exit_status(program, status)))
         }
         () = lease.lost() => {
             // Half of the budget to end by itself; the other half is for the kill.
-            end_group(&mut child, group, args.fence_budget / 2).await;
-            Ending::Lost
+            terminate_group(&mut child, group, args.fence_budget / 2).await;
+            LeadershipEnd::Lost
         }
-        () = stop.told() => {
+        () = stop.recv() => {
             // The lease is still held and renewed: the command may take its time.
             tokio::select! {
-                () = end_group(&mut child, group, STOP_WITHIN) => Ending::Over(Ok(())),
+                () = terminate_group(&mut child, group, STOP_GRACE_PERIOD) => LeadershipEnd::Over(Ok(())),
                 () = lease.lost() => {
-                    end_group(&mut child, group, Duration::ZERO).await;
-                    Ending::Lost
+                    terminate_group(&mut child, group, Duration::ZERO).await;
+                    LeadershipEnd::Lost
                 }
             }
         }
     }
 }
 
-fn finished(program: &str, status: ExitStatus) -> Outcome {
+fn check_exit_status(program: &str, status: ExitStatus) -> CliResult {
     if status.success() {
         return Ok(());
     }
@@ -477,7 +491,7 @@ fn finished(program: &str, status: ExitStatus) -> Outcome {
 }
 
 /// Ends the command and everything it started in its group: SIGTERM, then SIGKILL after `grace`.
-async fn end_group(child: &mut Child, group: Option<Pid>, grace: Duration) {
+async fn terminate_group(child: &mut Child, group: Option<Pid>, grace: Duration) {
     if let Some(group) = group {
         // An error means that the group is gone already.
         let _ = kill_process_group(group, Signal::TERM);

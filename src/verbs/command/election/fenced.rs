@@ -12,42 +12,43 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use regent_core::id::{Epoch, Nonce};
-use regent_fencer::receipt::{self, Reason};
-use regent_fencer::wire::{Bound, Phase, StopMode};
+use regent_fencer::receipt::{self, TerminationReason};
+use regent_fencer::wire::{FencerPhase, StartDeadline, StopMode};
 use regent_fencer::{
-    AgentId, Arm, ClientError, Fencer, LaunchOptions, Options, Protection, Stage, StartCommand,
+    AgentId, Containment, FencerClient, FencerClientError, FencerDeadline, FencerOptions,
+    FencerStage, LaunchOptions, StartCommand,
 };
 use regent_rpc::client::SessionLease;
 use rustix::fs::{CWD, Mode, mkfifoat};
 
-use crate::error::{CliError, Context as _, Outcome};
+use crate::error::{CliError, CliResult, ErrorContext as _};
 
 /// The time between two looks at the lease and the command.
-const LOOK: Duration = Duration::from_millis(25);
-const END_WITHIN: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+const FENCER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A fencer of this process's own. Dropping it kills the command.
-pub(super) struct Fenced {
-    fencer: Fencer,
+pub(super) struct FencedRunner {
+    fencer: FencerClient,
     /// The command writes into this pipe, because the fencer passes no descriptor on.
-    output: PathBuf,
+    output_pipe: PathBuf,
     _lock: File,
 }
 
 /// A command, and the lease that it runs under.
-pub(super) struct Run {
-    pub words: Vec<String>,
-    pub variables: Vec<(&'static str, String)>,
-    pub hold: SessionLease,
+pub(super) struct LeasedCommand {
+    pub argv: Vec<String>,
+    pub env: Vec<(&'static str, String)>,
+    pub lease: SessionLease,
     pub epoch: Epoch,
     /// Asks for an orderly stop, which may take `grace`.
-    pub stops: Arc<AtomicBool>,
+    pub stop_requested: Arc<AtomicBool>,
     pub grace: Duration,
 }
 
-impl Fenced {
+impl FencedRunner {
     /// Launches a fencer in `dir`, after killing the one that a killed campaign has left there.
-    pub fn open(dir: &Path, fence_budget: Duration) -> Outcome<Self> {
+    pub fn open(dir: &Path, fence_budget: Duration) -> CliResult<Self> {
         let unusable = || format!("cannot use {} for the fencer", dir.display());
         DirBuilder::new().recursive(true).mode(0o700).create(dir).or_usage(unusable)?;
         let (dir, lock) =
@@ -58,25 +59,32 @@ impl Fenced {
         }
         let (state_dir, agent) =
             (dir.join("campaign-fencer"), AgentId { boot_count: 1, nonce: Nonce(1) });
-        if let Ok(mut left) = Fencer::attach(&state_dir, agent) {
-            left.kill(END_WITHIN).or_internal(unusable)?;
+        if let Ok(mut left) = FencerClient::attach(&state_dir, agent) {
+            left.kill(FENCER_TIMEOUT).or_internal(unusable)?;
         }
         // Its receipt could name a later epoch, of another election or cluster.
         let _ = std::fs::remove_dir_all(&state_dir);
-        let (stage, verb, output) =
-            (Stage::Launch, vec!["fencer".into()], state_dir.join("output"));
-        let options =
-            Options { stage, state_dir, verb, user: None, weak: None, log: None, watchdog: None };
+        let (stage, subcommand, output_pipe) =
+            (FencerStage::Launch, vec!["fencer".into()], state_dir.join("output"));
+        let options = FencerOptions {
+            stage,
+            state_dir,
+            subcommand,
+            user: None,
+            weak_reason: None,
+            log_file: None,
+            watchdog: None,
+        };
         let program = std::env::current_exe()
             .or_internal(|| "cannot find the path of the regent executable".to_owned())?;
         let fencer =
-            Fencer::launch(&LaunchOptions { program, options, agent }).or_usage(unusable)?;
-        let mut fenced = Self { fencer, output, _lock: lock };
+            FencerClient::launch(&LaunchOptions { program, options, agent }).or_usage(unusable)?;
+        let mut fenced = Self { fencer, output_pipe, _lock: lock };
         fenced.fencer.set_fence_budget(fence_budget);
         // The kernel keeps the deadline while the fencer is slow.
-        fenced.fencer.set_answer_within(END_WITHIN);
+        fenced.fencer.set_reply_timeout(FENCER_TIMEOUT);
         let status = fenced.fencer.status().or_internal(unusable)?;
-        if status.protection != Protection::Namespace || status.kernel.is_none() {
+        if status.protection != Containment::Namespace || status.kernel.is_none() {
             return Err(CliError::refused(
                 "cannot guarantee that the command is killed when the lease expires",
             )
@@ -86,17 +94,17 @@ impl Fenced {
             )
             .hint("run as root, or with the ambient capability CAP_SYS_ADMIN"));
         }
-        mkfifoat(CWD, &fenced.output, Mode::RUSR | Mode::WUSR).or_internal(unusable)?;
+        mkfifoat(CWD, &fenced.output_pipe, Mode::RUSR | Mode::WUSR).or_internal(unusable)?;
         Ok(fenced)
     }
 
     /// Blocks until no process of the command is left. `None`: the lease has ended first.
-    pub fn run(mut self, run: &Run) -> Outcome<Option<ExitStatus>> {
-        let failed = || format!("cannot run {:?}", run.words[0]);
+    pub fn run(mut self, run: &LeasedCommand) -> CliResult<Option<ExitStatus>> {
+        let failed = || format!("cannot run {:?}", run.argv[0]);
         // The reader finds the end of the pipe only when this writer has gone too.
         let writer =
-            File::options().read(true).write(true).open(&self.output).or_internal(failed)?;
-        let mut reader = File::open(&self.output).or_internal(failed)?;
+            File::options().read(true).write(true).open(&self.output_pipe).or_internal(failed)?;
+        let mut reader = File::open(&self.output_pipe).or_internal(failed)?;
         let copier = std::thread::spawn(move || io::copy(&mut reader, &mut io::stdout()));
         let ended = self.supervise(run);
         drop((self, writer));
@@ -104,24 +112,24 @@ impl Fenced {
         ended.or_usage(failed)
     }
 
-    fn supervise(&mut self, run: &Run) -> Result<Option<ExitStatus>, ClientError> {
+    fn supervise(&mut self, run: &LeasedCommand) -> Result<Option<ExitStatus>, FencerClientError> {
         let deadline = || {
-            let held = run.hold.deadline().filter(|_| run.hold.is_held(run.epoch.revision));
-            held.map(|it| Arm { epoch: run.epoch, number: it.number, until: it.until })
+            let held = run.lease.deadline().filter(|_| run.lease.is_held(run.epoch.revision));
+            held.map(|it| FencerDeadline { epoch: run.epoch, number: it.number, until: it.until })
         };
         let Some(mut armed) = deadline() else { return Ok(None) };
         let word = |text: &str| std::ffi::OsString::from(text).into();
-        let own = run.variables.iter().map(|(name, value)| (word(name), word(value)));
+        let own = run.env.iter().map(|(name, value)| (word(name), word(value)));
         self.fencer.start(&StartCommand {
-            program: word(&run.words[0]),
-            args: run.words[1..].iter().map(|it| word(it)).collect(),
+            program: word(&run.argv[0]),
+            args: run.argv[1..].iter().map(|it| word(it)).collect(),
             env: std::env::vars_os()
                 .map(|(name, it)| (name.into(), it.into()))
                 .chain(own)
                 .collect(),
             dir: std::env::current_dir().unwrap_or_else(|_| "/".into()).into(),
-            log: self.output.clone().into(),
-            bound: Bound::Until(armed),
+            log: self.output_pipe.clone().into(),
+            bound: StartDeadline::Until(armed),
             acknowledges: 0,
         })?;
         let mut is_stopping = false;
@@ -131,38 +139,38 @@ impl Fenced {
             if std::mem::replace(&mut armed, arm).number < arm.number {
                 let _ = self.fencer.arm(&arm);
             }
-            if !is_stopping && run.stops.load(Ordering::Relaxed) {
+            if !is_stopping && run.stop_requested.load(Ordering::Relaxed) {
                 is_stopping = self.fencer.request_stop(StopMode::Terminate, run.grace).is_ok();
             }
             let status = self.fencer.status()?;
-            if let Some(receipt) = status.receipt.filter(|_| status.phase == Phase::Idle) {
+            if let Some(receipt) = status.receipt.filter(|_| status.phase == FencerPhase::Idle) {
                 return Ok(match (receipt.reason, receipt.exit) {
-                    (Reason::Deadline, _) | (_, None) => None,
+                    (TerminationReason::Deadline, _) | (_, None) => None,
                     _ if is_stopping => Some(ExitStatus::default()),
-                    (_, Some(receipt::ExitStatus::Code(code))) => {
+                    (_, Some(receipt::ProgramExit::Code(code))) => {
                         Some(ExitStatus::from_raw(code << 8))
                     }
-                    (_, Some(receipt::ExitStatus::Signal(signal))) => {
+                    (_, Some(receipt::ProgramExit::Signal(signal))) => {
                         Some(ExitStatus::from_raw(signal))
                     }
                 });
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
 
-impl Drop for Fenced {
+impl Drop for FencedRunner {
     fn drop(&mut self) {
         // The caller resigns next, so it must not go on beside a process that is left.
         let mut has_warned = false;
-        while !self.fencer.has_ended()
-            && let Err(error) = self.fencer.kill(END_WITHIN)
+        while !self.fencer.has_exited()
+            && let Err(error) = self.fencer.kill(FENCER_TIMEOUT)
         {
             if !std::mem::replace(&mut has_warned, true) {
                 tracing::warn!(%error, "the killed command has not exited; waiting for it before resigning");
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }

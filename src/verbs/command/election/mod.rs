@@ -9,10 +9,10 @@ use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
-use crate::render::table::Table;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
+use crate::render::table::TextTable;
 use crate::render::{json, text};
 
 /// The verbs.
@@ -48,7 +48,7 @@ that is still running resigns automatically on SIGTERM or Ctrl-C.
         /// Name of the election
         election: String,
         #[command(flatten)]
-        read: Read,
+        read: ReadOptions,
     },
     /// List elections
     List {
@@ -56,12 +56,12 @@ that is still running resigns automatically on SIGTERM or Ctrl-C.
         #[arg(default_value = "", hide_default_value = true)]
         prefix: String,
         #[command(flatten)]
-        read: Read,
+        read: ReadOptions,
     },
     /// Set the preferred region or zone for the leader of an election
-    Prefer(prefer::Prefer),
+    Prefer(prefer::PreferArgs),
     /// Delete an election that has no leader and no waiting candidates
-    Delete(prefer::Delete),
+    Delete(prefer::DeleteElectionArgs),
     /// Change the value that the leader of an election publishes
     #[command(after_help = "\
 The command fails if the epoch is no longer current, so a former leader cannot overwrite the
@@ -87,14 +87,14 @@ Example:
 
 /// How fresh an answer must be.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Read {
+pub struct ReadOptions {
     /// Accept an answer that is out of date by at most this time, such as 5s; default: always read
     /// the latest state
     #[arg(long, value_parser = crate::duration::parse, value_name = "DURATION")]
     pub max_age: Option<std::time::Duration>,
 }
 
-impl Read {
+impl ReadOptions {
     /// As the request says it.
     pub fn to_wire(&self) -> Option<v1::Read> {
         self.max_age.map(|age| v1::Read { max_age_ms: age.as_millis() as u64 })
@@ -115,7 +115,7 @@ fn parse_epoch(text: &str) -> Result<v1::Epoch, String> {
 }
 
 /// Runs one of them.
-pub async fn run(context: &Context, verb: Verb) -> Outcome {
+pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
     match verb {
         Verb::Campaign(args) => campaign::run(context, args).await,
         Verb::Observe(args) => observe::run(context, args).await,
@@ -133,15 +133,15 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
 }
 
 async fn resign(
-    context: &Context,
+    context: &CommandContext,
     election: String,
     session: u64,
     nonce: u64,
     epoch: Option<v1::Epoch>,
-) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
+) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
     let request = v1::ResignRequest {
-        request: cluster.request(),
+        request: cluster.next_request_id(),
         election: election.clone(),
         session,
         nonce,
@@ -149,7 +149,7 @@ async fn resign(
     };
     let answer =
         cluster.call(&format!("resign from {election:?}"), method::RESIGN, &request).await?;
-    context.out.value(
+    context.out.print(
         || json!({ "election": election, "session": session, "stamp": json::stamp(&answer.stamp) }),
         || format!("session {session} has resigned from {election}"),
     );
@@ -157,15 +157,15 @@ async fn resign(
 }
 
 async fn proclaim(
-    context: &Context,
+    context: &CommandContext,
     election: String,
     session: u64,
     epoch: v1::Epoch,
     value: String,
-) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
+) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
     let request = v1::ProclaimRequest {
-        request: cluster.request(),
+        request: cluster.next_request_id(),
         election: election.clone(),
         session,
         epoch: Some(epoch),
@@ -175,15 +175,15 @@ async fn proclaim(
         .call(&format!("publish a value in {election:?}"), method::PROCLAIM, &request)
         .await?;
     let revision = answer.stamp.map(|stamp| stamp.revision).unwrap_or_default();
-    context.out.value(
+    context.out.print(
         || json!({ "election": election, "stamp": json::stamp(&answer.stamp) }),
         || format!("published the value in {election} at revision {revision}"),
     );
     Ok(())
 }
 
-async fn show(context: &Context, election: String, read: Read) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
+async fn show(context: &CommandContext, election: String, read: ReadOptions) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
     let request = v1::LeaderRequest { election: election.clone(), read: read.to_wire() };
     let answer =
         cluster.call(&format!("show election {election:?}"), method::LEADER, &request).await?;
@@ -192,7 +192,7 @@ async fn show(context: &Context, election: String, read: Read) -> Outcome {
             .because("there is no such election")
             .hint("`regent election list` lists the existing elections"));
     };
-    context.out.value(
+    context.out.print(
         || json!({ "stamp": json::stamp(&answer.stamp), "election": json::election(&row) }),
         || as_text(&row),
     );
@@ -200,7 +200,7 @@ async fn show(context: &Context, election: String, read: Read) -> Outcome {
 }
 
 fn as_text(row: &v1::Election) -> String {
-    let mut head = Table::pairs();
+    let mut head = TextTable::pairs();
     head.pair("election", &row.name);
     head.pair("epoch", row.epoch.as_ref().map(text::epoch).unwrap_or_default());
     match &row.holder {
@@ -216,7 +216,7 @@ fn as_text(row: &v1::Election) -> String {
                     "not yet: the holder has not confirmed its lease"
                 },
             );
-            head.pair("value", text::value(&holder.value));
+            head.pair("value", text::election_value(&holder.value));
         }
         None => head.pair("holder", "none that this coordinator can confirm"),
     }
@@ -225,8 +225,8 @@ fn as_text(row: &v1::Election) -> String {
         head.pair("waiting", "none");
         return head.to_string();
     }
-    let mut queue =
-        Table::new(["position", "session", "owner", "priority", "where", "since"]).fitted();
+    let mut queue = TextTable::new(["position", "session", "owner", "priority", "where", "since"])
+        .fit_to_screen();
     for (at, candidate) in row.queue.iter().enumerate() {
         queue.row([
             (at + 1).to_string(),
@@ -240,8 +240,8 @@ fn as_text(row: &v1::Election) -> String {
     format!("{head}\n{queue}")
 }
 
-async fn list(context: &Context, prefix: String, read: Read) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
+async fn list(context: &CommandContext, prefix: String, read: ReadOptions) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
     let request = v1::ListElectionsRequest { prefix, read: read.to_wire(), after: String::new() };
     let answer = cluster.list("list the elections", method::LIST_ELECTIONS, request).await?;
     context.out.table(
@@ -253,14 +253,14 @@ async fn list(context: &Context, prefix: String, read: Read) -> Outcome {
         },
         || {
             let mut table =
-                Table::new(["election", "epoch", "holder", "value", "waiting"]).fitted();
+                TextTable::new(["election", "epoch", "holder", "value", "waiting"]).fit_to_screen();
             for row in &answer.elections {
                 let holder = row.holder.clone().unwrap_or_default();
                 table.row([
                     row.name.clone(),
                     row.epoch.as_ref().map(text::epoch).unwrap_or_default(),
                     holder.owner,
-                    text::value(&holder.value),
+                    text::election_value(&holder.value),
                     row.queue.len().to_string(),
                 ]);
             }

@@ -8,10 +8,10 @@ use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::observe_response::Event;
 use serde_json::json;
 
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::Outcome;
-use crate::follow::{Mark, Step, follow};
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::CliResult;
+use crate::follow::{FollowEvent, ResumeMark, follow};
 use crate::render::{json, text};
 
 /// Options of `election observe`.
@@ -36,8 +36,8 @@ pub struct Args {
 }
 
 /// Watches until it is told to stop.
-pub async fn run(context: &Context, args: Args) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
     let election = args.election.clone().unwrap_or_default();
     let prefix = args.prefix.clone().unwrap_or_default();
     let all = election.is_empty() && prefix.is_empty();
@@ -51,26 +51,26 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
             method::OBSERVE.open(channel, &request)
         },
         |message: &v1::ObserveResponse| match &message.event {
-            Some(Event::Change(change)) => Mark::Change(change.revision),
-            Some(Event::SnapshotEnd(stamp)) => Mark::SnapshotEnd(*stamp),
-            Some(Event::Bookmark(stamp)) => Mark::Bookmark(*stamp),
-            None => Mark::None,
+            Some(Event::Change(change)) => ResumeMark::Change(change.revision),
+            Some(Event::SnapshotEnd(stamp)) => ResumeMark::SnapshotEnd(*stamp),
+            Some(Event::Bookmark(stamp)) => ResumeMark::Bookmark(*stamp),
+            None => ResumeMark::None,
         },
         |step| {
             match step {
-                Step::Begin { why } if !why.is_empty() => {
+                FollowEvent::Begin { why } if !why.is_empty() => {
                     let text = format!("the watch restarts from the current state: {why}");
-                    context.out.value(|| json!({ "event": "restarted", "why": why }), || text);
+                    context.out.print(|| json!({ "event": "restarted", "why": why }), || text);
                 }
-                Step::Message(message, snapshot) => {
+                FollowEvent::Message(message, snapshot) => {
                     if let Some(Event::Change(change)) = message.event {
-                        print(context, &change, snapshot);
+                        print_change(context, &change, snapshot);
                         if !snapshot && let Some(left) = &mut left {
                             *left = left.saturating_sub(1);
                         }
                     }
                 }
-                Step::Begin { .. } => {}
+                FollowEvent::Begin { .. } => {}
             }
             let done = left == Some(0);
             Ok(if done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
@@ -83,14 +83,14 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     }
 }
 
-fn print(context: &Context, change: &v1::ElectionChange, snapshot: bool) {
+fn print_change(context: &CommandContext, change: &v1::ElectionChange, snapshot: bool) {
     // A row of the snapshot is no change: what counts is when it last was one.
     let changed = change.election.as_ref().map_or(0, |row| row.changed);
     let revision = if change.revision == 0 { changed } else { change.revision };
     let at_ms = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
-    context.out.value(
+    context.out.print(
         || {
             json!({
                 "event": if snapshot { "snapshot" } else { "change" },
@@ -101,7 +101,7 @@ fn print(context: &Context, change: &v1::ElectionChange, snapshot: bool) {
             })
         },
         || {
-            let at = text::instant(at_ms);
+            let at = text::timestamp(at_ms);
             let what = match &change.election {
                 None => "deleted".to_owned(),
                 Some(row) => match &row.holder {
@@ -110,7 +110,7 @@ fn print(context: &Context, change: &v1::ElectionChange, snapshot: bool) {
                         holder.owner,
                         holder.epoch.as_ref().map(text::epoch).unwrap_or_default(),
                         if holder.confirmed { "" } else { " (lease not yet confirmed)" },
-                        text::value(&holder.value),
+                        text::election_value(&holder.value),
                     ),
                     None => format!("no holder, {} waiting", row.queue.len()),
                 },

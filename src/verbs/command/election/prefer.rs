@@ -4,9 +4,9 @@ use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::Outcome;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::CliResult;
 use crate::render::{json, text};
 
 /// Options of `election prefer`.
@@ -19,7 +19,7 @@ The preference affects only the next election: it never replaces the current lea
 Example:
   regent election prefer billing --region eu --zone eu-1
 ")]
-pub struct Prefer {
+pub struct PreferArgs {
     /// Name of the election; it need not exist yet
     pub election: String,
     /// Preferred zone
@@ -40,7 +40,7 @@ pub struct Prefer {
 If an election with the same name is created later, its epochs are higher than all earlier ones. A
 resource that checks epochs therefore needs no reset.
 ")]
-pub struct Delete {
+pub struct DeleteElectionArgs {
     /// Name of the election
     pub election: String,
     /// Proceed only if the election is still at this revision number, that is, it has not changed
@@ -49,26 +49,26 @@ pub struct Delete {
     pub expect_revision: Option<u64>,
 }
 
-fn expect(revision: Option<u64>) -> Option<v1::Expect> {
+fn revision_precondition(revision: Option<u64>) -> Option<v1::Expect> {
     let condition = v1::expect::Condition::Revision(revision?);
     Some(v1::Expect { condition: Some(condition) })
 }
 
 /// Sets the preference.
-pub async fn prefer(context: &Context, args: Prefer) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
-    let Prefer { election, zone, region, expect_revision } = args;
+pub async fn prefer(context: &CommandContext, args: PreferArgs) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
+    let PreferArgs { election, zone, region, expect_revision } = args;
     let preferred = Some(v1::Locality { region, zone, host: String::new() });
     let request = v1::PutElectionRequest {
-        request: cluster.request(),
+        request: cluster.next_request_id(),
         election: election.clone(),
         preferred: preferred.clone(),
-        expect: expect(expect_revision),
+        expect: revision_precondition(expect_revision),
     };
     let what = format!("set the preference of election {election:?}");
     let answer = cluster.call(&what, method::PUT_ELECTION, &request).await?;
     let place = text::locality(&preferred);
-    context.out.value(
+    context.out.print(
         || json!({ "election": election, "preferred": place, "stamp": json::stamp(&answer.stamp) }),
         || match place.is_empty() {
             true => format!("{election} has no preferred location"),
@@ -79,18 +79,18 @@ pub async fn prefer(context: &Context, args: Prefer) -> Outcome {
 }
 
 /// Removes the row.
-pub async fn delete(context: &Context, args: Delete) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
-    let Delete { election, expect_revision } = args;
+pub async fn delete(context: &CommandContext, args: DeleteElectionArgs) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
+    let DeleteElectionArgs { election, expect_revision } = args;
     let request = v1::DeleteElectionRequest {
-        request: cluster.request(),
+        request: cluster.next_request_id(),
         election: election.clone(),
-        expect: expect(expect_revision),
+        expect: revision_precondition(expect_revision),
     };
     let answer = cluster
         .call(&format!("delete election {election:?}"), method::DELETE_ELECTION, &request)
         .await?;
-    context.out.value(
+    context.out.print(
         || json!({ "election": election, "stamp": json::stamp(&answer.stamp) }),
         || format!("{election} is deleted"),
     );

@@ -1,49 +1,49 @@
 //! A move in a cluster that keeps none yet: this command plans it from answers, and runs its switchovers.
 
 use futures::future::join_all;
-use regent_core::decide::moves::plan::{self, Known, Last};
+use regent_core::decide::moves::plan::{self, LastOperation, MovePlanInput};
 use regent_core::decide::voters::Voter;
 use regent_core::id::{Locality, NodeId};
 use regent_core::spec::ServiceSpec;
-use regent_core::state::moves::{Area, MoveKind, Wish};
-use regent_rpc::convert::moves::step_out;
-use regent_rpc::convert::topology::service_in;
+use regent_core::state::moves::{Area, MoveKind, MoveRequest};
+use regent_rpc::convert::moves::step_to_proto;
+use regent_rpc::convert::topology::service_from_proto;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 
 use super::run;
-use crate::command::election::Read;
+use crate::command::election::ReadOptions;
 use crate::command::{role_change, services};
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Context as _, Outcome};
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult, ErrorContext as _};
 
 /// Operations that are asked for at the same time: the nodes may be far away.
-const AT_ONCE: usize = 32;
+const FETCH_CONCURRENCY: usize = 32;
 
 /// A declared service, its role, and its newest operation.
-struct Answers {
+struct ServiceSnapshot {
     spec: ServiceSpec,
     role: Option<v1::Role>,
-    last: Option<v1::Operation>,
+    last_operation: Option<v1::Operation>,
 }
 
-fn known(all: &[Answers]) -> Vec<Known<'_>> {
-    let known = all.iter().filter_map(|Answers { spec, role, last }| {
+fn planner_inputs(all: &[ServiceSnapshot]) -> Vec<MovePlanInput<'_>> {
+    let known = all.iter().filter_map(|ServiceSnapshot { spec, role, last_operation }| {
         let role = role.as_ref()?;
         let live = role.instances.iter().filter(|row| row.live && row.quarantined.is_empty());
-        Some(Known {
+        Some(MovePlanInput {
             spec,
-            holder: &role.holder,
+            primary: &role.holder,
             live: live.map(|row| row.instance.as_str()).collect(),
-            closed: Vec::new(),
+            evacuated: Vec::new(),
             is_quarantined: false,
             paused: role.paused.as_ref().map(|pause| (&*pause.by, &*pause.reason)),
-            last: last.as_ref().map(|row| Last {
-                under_way: (!row.over).then_some((&*row.kind, row.id)),
+            last_operation: last_operation.as_ref().map(|row| LastOperation {
+                in_progress: (!row.over).then_some((&*row.kind, row.id)),
                 is_fenced: role.fence.is_some(),
                 // Coordinators that keep no moves cannot switch over from such a primary.
-                is_unopened: false,
+                awaits_first_commit: false,
                 reason: &row.reason,
                 from: &row.from,
                 to: &row.to,
@@ -54,40 +54,49 @@ fn known(all: &[Answers]) -> Vec<Known<'_>> {
 }
 
 /// Shows the plan and, unless it is a dry run, carries it out.
-pub(super) async fn go(
-    context: &Context,
-    cluster: &Cluster,
-    wish: &Wish,
-    mode: super::Mode,
-) -> Outcome {
-    let all = look(cluster).await?;
+pub(super) async fn plan_and_run(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    wish: &MoveRequest,
+    mode: super::ExecutionMode,
+) -> CliResult {
+    let all = fetch_services(cluster).await?;
     let places = all.iter().flat_map(|one| &one.spec.instances).map(|one| &one.locality);
-    wish.check(places).map_err(|why| CliError::usage(why.to_string()))?;
-    let steps = plan::canary_first(wish, plan::steps(wish, &known(&all)));
-    super::show_plan(context, wish, &steps.iter().map(step_out).collect::<Vec<_>>(), mode)?;
-    if mode != super::Mode::Run {
+    wish.validate(places).map_err(|why| CliError::usage(why.to_string()))?;
+    let steps = plan::canary_first(wish, plan::remaining_steps(wish, &planner_inputs(&all)));
+    super::show_plan(context, wish, &steps.iter().map(step_to_proto).collect::<Vec<_>>(), mode)?;
+    if mode != super::ExecutionMode::Run {
         return Ok(());
     }
-    let moved =
-        run::all(context, cluster, &steps, wish.parallel as usize, &wish.marked_reason()).await;
+    let moved = run::switch_over_all(
+        context,
+        cluster,
+        &steps,
+        wish.parallel as usize,
+        &wish.operation_reason(),
+    )
+    .await;
     let (there, outside): (Vec<_>, Vec<_>) =
-        voters(cluster).await?.into_iter().partition(|one| wish.area.holds(&one.place));
-    let must_leave = wish.kind != MoveKind::Failback && there.iter().any(|one| one.leads);
+        fetch_voters(cluster).await?.into_iter().partition(|one| wish.area.contains(&one.locality));
+    let must_leave = wish.kind != MoveKind::Failback && there.iter().any(|one| one.is_leader);
     if let Some(next) = outside.first().filter(|_| must_leave) {
-        lead(context, cluster, next.node.0).await;
+        transfer_leadership(context, cluster, next.node.0).await;
     }
-    let (all, voters) = (look(cluster).await?, voters(cluster).await?);
-    let mut left = Vec::from_iter(all.iter().filter_map(|it| why_needed(&wish.area, it)));
-    left.extend(plan::coordinators_left(&wish.area, &voters));
-    super::end(context, cluster, wish, &left, moved).await
+    let (all, voters) = (fetch_services(cluster).await?, fetch_voters(cluster).await?);
+    let mut left = Vec::from_iter(all.iter().filter_map(|it| area_dependency(&wish.area, it)));
+    left.extend(plan::coordinator_dependencies(&wish.area, &voters));
+    super::report_area_status(context, cluster, wish, &left, moved).await
 }
 
 /// Coordinators of this age make no forecasts. Their services have no policy that needs an area for anything
 /// but the primary and the sync set.
-fn why_needed(area: &Area, Answers { spec, role, .. }: &Answers) -> Option<String> {
+fn area_dependency(
+    area: &Area,
+    ServiceSnapshot { spec, role, .. }: &ServiceSnapshot,
+) -> Option<String> {
     let (name, role) = (&spec.name, role.as_ref()?);
     let is_there = |name: &str| {
-        spec.instances.iter().any(|one| one.name.as_str() == name && area.holds(&one.locality))
+        spec.instances.iter().any(|one| one.name.as_str() == name && area.contains(&one.locality))
     };
     if is_there(&role.holder) {
         return Some(format!(
@@ -108,7 +117,7 @@ fn why_needed(area: &Area, Answers { spec, role, .. }: &Answers) -> Option<Strin
 }
 
 /// Hands the leadership to a node outside. Without the right to do that, the last lines name the leader.
-async fn lead(context: &Context, cluster: &Cluster, to: u64) {
+async fn transfer_leadership(context: &CommandContext, cluster: &ClusterClient, to: u64) {
     let request = v1::TransferLeaderRequest { to };
     let moved = cluster.call_once("transfer the leadership", method::TRANSFER_LEADER, &request);
     match moved.await {
@@ -118,42 +127,44 @@ async fn lead(context: &Context, cluster: &Cluster, to: u64) {
 }
 
 /// All services with their roles and their newest operations.
-async fn look(cluster: &Cluster) -> Outcome<Vec<Answers>> {
-    let read = Read { max_age: None };
+async fn fetch_services(cluster: &ClusterClient) -> CliResult<Vec<ServiceSnapshot>> {
+    let read = ReadOptions { max_age: None };
     // Without the roles every region would look free.
-    let roles = role_change::roles(cluster, "", &read).await;
+    let roles = role_change::try_fetch_roles(cluster, "", &read).await;
     let mut roles = roles.ok_or_else(|| {
         CliError::unreachable("cannot read which instances are primary")
             .hint("try again, and check that your certificate may read operations")
     })?;
     let mut known = Vec::new();
-    for service in services::all(cluster, &read).await?.services {
-        let service = service_in(service)
+    for service in services::fetch_all(cluster, &read).await?.services {
+        let service = service_from_proto(service)
             .or_internal(|| "cannot decode the coordinator's response".to_owned())?;
         let at = roles.iter().position(|role| role.service == service.spec.name.as_str());
         let role = at.map(|at| roles.swap_remove(at));
-        known.push(Answers { spec: service.spec, role, last: None });
+        known.push(ServiceSnapshot { spec: service.spec, role, last_operation: None });
     }
-    for some in known.chunks_mut(AT_ONCE) {
+    for some in known.chunks_mut(FETCH_CONCURRENCY) {
         let asked: Vec<_> = some
             .iter()
             .map(|known| known.role.as_ref().map(|role| (role.service.clone(), role.operation)))
             .map(|role| async move {
                 match role {
-                    Some((service, id)) if id > 0 => run::operation(cluster, &service, id).await,
+                    Some((service, id)) if id > 0 => {
+                        run::fetch_operation(cluster, &service, id).await
+                    }
                     _ => Ok(None),
                 }
             })
             .collect();
         for (known, last) in some.iter_mut().zip(join_all(asked).await) {
-            known.last = last?;
+            known.last_operation = last?;
         }
     }
     Ok(known)
 }
 
 /// The voters, the most current one first.
-pub async fn voters(cluster: &Cluster) -> Outcome<Vec<Voter>> {
+pub async fn fetch_voters(cluster: &ClusterClient) -> CliResult<Vec<Voter>> {
     let answer =
         cluster.call("list the coordinators", method::LIST_MEMBERS, &v1::ListMembersRequest {});
     let mut members = answer.await?.members;
@@ -162,8 +173,8 @@ pub async fn voters(cluster: &Cluster) -> Outcome<Vec<Voter>> {
         let v1::Locality { region, zone, host } = member.locality.unwrap_or_default();
         Voter {
             node: NodeId(member.id),
-            place: Locality { region, zone, host },
-            leads: member.leader,
+            locality: Locality { region, zone, host },
+            is_leader: member.leader,
             // Only the leader knows how far a member is behind, and these releases let any member answer.
             is_current: true,
         }

@@ -10,21 +10,21 @@ mod run;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use regent_core::state::moves::{Area, MoveKind, Wish};
+use regent_core::state::moves::{Area, MoveKind, MoveRequest};
 use regent_core::state::version::REGIONS_LEVEL;
-use regent_rpc::convert::words::StepProgress;
+use regent_rpc::convert::string_enums::StepProgress;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
-use super::causes::Causes;
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use super::stall_reporter::StallReporter;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
 
 /// How often a move is looked at.
-const LOOK_AGAIN: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// After the last service the leader leaves the area, and sync sets settle, within this time.
-const SETTLES_WITHIN: Duration = Duration::from_secs(6);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Options of `evacuate`.
 #[derive(Debug, clap::Args)]
@@ -42,7 +42,7 @@ the end, the command reports whether the region or zone can be powered off.
 
 The evacuation continues if you interrupt this command. To stop it, run `regent moves abort`.
 ")]
-pub struct Evacuate {
+pub struct EvacuateArgs {
     #[command(flatten)]
     area: AreaArgs,
     /// Region to move the primaries to; default: the nearest instance outside the evacuated area
@@ -57,7 +57,7 @@ pub struct Evacuate {
     #[arg(long, alias = "override", requires = "forced")]
     override_freeze: bool,
     #[command(flatten)]
-    how: How,
+    how: MoveOptions,
 }
 
 /// Options of `failback`.
@@ -70,11 +70,11 @@ Examples:
 A failback moves primaries back after an evacuation. Specify the same region or zone as for the
 evacuation. Services that an operator or a failover has moved since then stay where they are.
 ")]
-pub struct Failback {
+pub struct FailbackArgs {
     #[command(flatten)]
     area: AreaArgs,
     #[command(flatten)]
-    how: How,
+    how: MoveOptions,
 }
 
 #[derive(Debug, clap::Args)]
@@ -88,7 +88,7 @@ struct AreaArgs {
 }
 
 #[derive(Debug, clap::Args)]
-struct How {
+struct MoveOptions {
     /// Show which primaries would move and which cannot, without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -115,7 +115,7 @@ struct How {
 
 /// What follows the plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mode {
+enum ExecutionMode {
     Run,
     /// An obstacle is a warning, because scripts rely on exit code 0.
     DryRun,
@@ -123,17 +123,22 @@ enum Mode {
     Check,
 }
 
-impl How {
-    fn mode(&self) -> Mode {
+impl MoveOptions {
+    fn mode(&self) -> ExecutionMode {
         match (self.check, self.dry_run) {
-            (true, _) => Mode::Check,
-            (false, true) => Mode::DryRun,
-            (false, false) => Mode::Run,
+            (true, _) => ExecutionMode::Check,
+            (false, true) => ExecutionMode::DryRun,
+            (false, false) => ExecutionMode::Run,
         }
     }
 
-    fn wish(&self, kind: MoveKind, AreaArgs { region, zone }: AreaArgs, to_region: String) -> Wish {
-        Wish {
+    fn move_request(
+        &self,
+        kind: MoveKind,
+        AreaArgs { region, zone }: AreaArgs,
+        to_region: String,
+    ) -> MoveRequest {
+        MoveRequest {
             kind,
             area: Area { region, zone },
             to_region,
@@ -144,19 +149,24 @@ impl How {
 }
 
 /// Runs `evacuate`.
-pub async fn evacuate(context: &Context, args: Evacuate) -> Outcome {
-    context.out.note(crate::command::work::UNLOGGED);
+pub async fn evacuate(context: &CommandContext, args: EvacuateArgs) -> CliResult {
+    context.out.note(crate::command::work::UNLOGGED_TABLES_NOTE);
     let kind = if args.forced { MoveKind::Forced } else { MoveKind::Planned };
-    go(context, &args.how.wish(kind, args.area, args.to), args.how.mode(), args.override_freeze)
-        .await
+    plan_and_run(
+        context,
+        &args.how.move_request(kind, args.area, args.to),
+        args.how.mode(),
+        args.override_freeze,
+    )
+    .await
 }
 
 /// Runs `failback`.
-pub async fn failback(context: &Context, args: Failback) -> Outcome {
-    context.out.note(crate::command::work::UNLOGGED);
-    go(
+pub async fn failback(context: &CommandContext, args: FailbackArgs) -> CliResult {
+    context.out.note(crate::command::work::UNLOGGED_TABLES_NOTE);
+    plan_and_run(
         context,
-        &args.how.wish(MoveKind::Failback, args.area, String::new()),
+        &args.how.move_request(MoveKind::Failback, args.area, String::new()),
         args.how.mode(),
         false,
     )
@@ -164,15 +174,20 @@ pub async fn failback(context: &Context, args: Failback) -> Outcome {
 }
 
 /// Shows the plan and, unless it is a dry run, has it carried out.
-async fn go(context: &Context, wish: &Wish, mode: Mode, override_freeze: bool) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
+async fn plan_and_run(
+    context: &CommandContext,
+    wish: &MoveRequest,
+    mode: ExecutionMode,
+    override_freeze: bool,
+) -> CliResult {
+    let cluster = ClusterClient::open(&context.globals)?;
     if wish.kind == MoveKind::Forced {
-        crate::level::needs_level(&cluster, "--allow-failover", REGIONS_LEVEL).await?;
+        crate::level::require_level(&cluster, "--allow-failover", REGIONS_LEVEL).await?;
     } else if crate::level::feature_level(&cluster).await? < REGIONS_LEVEL {
-        return by_client::go(context, &cluster, wish, mode).await;
+        return by_client::plan_and_run(context, &cluster, wish, mode).await;
     }
     show_plan(context, wish, &moves::plan(&cluster, wish).await?.steps, mode)?;
-    if mode != Mode::Run {
+    if mode != ExecutionMode::Run {
         return Ok(());
     }
     let id = moves::begin(&cluster, wish, override_freeze).await?.id;
@@ -180,14 +195,14 @@ async fn go(context: &Context, wish: &Wish, mode: Mode, override_freeze: bool) -
         "move {id} has started, and continues if you interrupt this command; `regent moves abort \
          {id}` stops it"
     ));
-    let ended = follow(context, &cluster, id).await?;
+    let ended = wait_for_result(context, &cluster, id).await?;
     let moved = match has_moved_all(&ended) {
         true => Ok(()),
         false => Err(CliError::refused(ended.end.clone()).hint(format!(
             "see `regent moves show {id}`, fix the cause, and run this command again"
         ))),
     };
-    end(context, &cluster, wish, &ended.left, moved).await
+    report_area_status(context, &cluster, wish, &ended.left, moved).await
 }
 
 fn has_moved_all(seen: &v1::Move) -> bool {
@@ -196,20 +211,27 @@ fn has_moved_all(seen: &v1::Move) -> bool {
         .all(|step| matches!(step.progress(), StepProgress::Moved | StepProgress::Skipped))
 }
 
-fn show_plan(context: &Context, wish: &Wish, steps: &[v1::MoveStep], mode: Mode) -> Outcome {
+fn show_plan(
+    context: &CommandContext,
+    wish: &MoveRequest,
+    steps: &[v1::MoveStep],
+    mode: ExecutionMode,
+) -> CliResult {
     if steps.is_empty() {
-        context.out.note(&empty_plan(wish.kind, &wish.area));
-    } else if mode != Mode::Run || !context.out.is_json() {
-        context.out.table(|| json!({ "steps": moves::steps_json(steps) }), || moves::table(steps));
+        context.out.note(&empty_plan_message(wish.kind, &wish.area));
+    } else if mode != ExecutionMode::Run || !context.out.is_json() {
+        context
+            .out
+            .table(|| json!({ "steps": moves::steps_json(steps) }), || moves::steps_table(steps));
     }
-    if let Some(warning) = obstacles(steps, mode)? {
+    if let Some(warning) = check_obstacles(steps, mode)? {
         context.out.note(&warning);
     }
     Ok(())
 }
 
 /// A plan lacks the services that an interrupted run has moved, but the move still reports them.
-fn empty_plan(kind: MoveKind, area: &Area) -> String {
+fn empty_plan_message(kind: MoveKind, area: &Area) -> String {
     match kind {
         MoveKind::Failback => format!(
             "no further service has to return to {area}\nhint: specify the same area as in the \
@@ -225,25 +247,29 @@ fn empty_plan(kind: MoveKind, area: &Area) -> String {
 }
 
 /// The warning of a dry run about services that cannot move, or the refusal of `--check`.
-fn obstacles(steps: &[v1::MoveStep], mode: Mode) -> Outcome<Option<String>> {
+fn check_obstacles(steps: &[v1::MoveStep], mode: ExecutionMode) -> CliResult<Option<String>> {
     let blocked = steps.iter().filter(|step| !step.obstacle.is_empty()).count();
     let what = format!("{blocked} of {} services cannot move", steps.len());
     match (blocked, mode) {
-        (0, _) | (_, Mode::Run) => Ok(None),
-        (_, Mode::DryRun) => {
+        (0, _) | (_, ExecutionMode::Run) => Ok(None),
+        (_, ExecutionMode::DryRun) => {
             Ok(Some(format!("warning: {what}; add --check to exit with 1 in this case")))
         }
-        (_, Mode::Check) => Err(CliError::refused(what)
+        (_, ExecutionMode::Check) => Err(CliError::refused(what)
             .hint("the OBSTACLE column of the plan shows the reason for each service")),
     }
 }
 
 /// Tells what happens to each service, until the round is over.
-async fn follow(context: &Context, cluster: &Cluster, id: u64) -> Outcome<v1::Move> {
-    let (mut told, mut over, begun) = (BTreeMap::new(), None, Instant::now());
-    let mut causes = Causes::new();
+async fn wait_for_result(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    id: u64,
+) -> CliResult<v1::Move> {
+    let (mut printed, mut over, begun) = (BTreeMap::new(), None, Instant::now());
+    let mut causes = StallReporter::new();
     loop {
-        let seen = moves::show(cluster, id).await?;
+        let seen = moves::fetch_move(cluster, id).await?;
         for step in &seen.steps {
             let what = match step.progress() {
                 StepProgress::Moved => {
@@ -253,7 +279,7 @@ async fn follow(context: &Context, cluster: &Cluster, id: u64) -> Outcome<v1::Mo
                     format!(
                         "the failover waits for approval, because it may lose writes ({}); see \
                          `regent moves approve --help`",
-                        moves::loss(step)
+                        moves::loss_text(step)
                     )
                 }
                 StepProgress::Failed => {
@@ -261,42 +287,42 @@ async fn follow(context: &Context, cluster: &Cluster, id: u64) -> Outcome<v1::Mo
                 }
                 _ => continue,
             };
-            if told.insert(step.service.clone(), step.progress.clone()).as_ref()
+            if printed.insert(step.service.clone(), step.progress.clone()).as_ref()
                 != Some(&step.progress)
             {
                 context.out.note(&format!("{}: {what}", step.service));
-                causes.progress();
+                causes.record_progress();
             }
         }
-        if let Some(step) = seen.steps.iter().find(|step| !told.contains_key(&step.service)) {
-            causes.tell(context, cluster, &step.service).await;
+        if let Some(step) = seen.steps.iter().find(|step| !printed.contains_key(&step.service)) {
+            causes.report_if_stalled(context, cluster, &step.service).await;
         }
         if !seen.end.is_empty() {
             let waited = over.get_or_insert_with(Instant::now).elapsed();
-            if seen.left.is_empty() || !has_moved_all(&seen) || waited >= SETTLES_WITHIN {
+            if seen.left.is_empty() || !has_moved_all(&seen) || waited >= SETTLE_TIMEOUT {
                 return Ok(seen);
             }
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Says whether the area of an evacuation may be switched off.
-async fn end(
-    context: &Context,
-    cluster: &Cluster,
-    wish: &Wish,
+async fn report_area_status(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    wish: &MoveRequest,
     left: &[String],
-    moved: Outcome,
-) -> Outcome {
+    moved: CliResult,
+) -> CliResult {
     if wish.kind == MoveKind::Failback {
         return moved;
     }
-    let (area, voters) = (&wish.area, by_client::voters(cluster).await?);
+    let (area, voters) = (&wish.area, by_client::fetch_voters(cluster).await?);
     let (outside, all) =
-        (voters.iter().filter(|one| !area.holds(&one.place)).count(), voters.len());
+        (voters.iter().filter(|one| !area.contains(&one.locality)).count(), voters.len());
     let free = "it has no primary, no required standby and no leading coordinator";
-    context.out.value(
+    context.out.print(
         || json!({ "area": area.to_string(), "may_be_switched_off": left.is_empty(), "left": left }),
         || match left {
             [] => format!(
@@ -321,16 +347,21 @@ mod tests {
     fn an_obstacle_warns_in_a_dry_run_and_fails_a_check() {
         let steps =
             ["", "paused"].map(|it| v1::MoveStep { obstacle: it.to_owned(), ..Default::default() });
-        assert_eq!(obstacles(&steps[..1], Mode::Check), Ok(None));
-        assert_eq!(obstacles(&steps, Mode::Run), Ok(None));
-        assert!(matches!(obstacles(&steps, Mode::DryRun), Ok(Some(it)) if it.contains("1 of 2")));
-        assert_eq!(obstacles(&steps, Mode::Check).map_err(|it| it.kind.exit_code()), Err(1));
+        assert_eq!(check_obstacles(&steps[..1], ExecutionMode::Check), Ok(None));
+        assert_eq!(check_obstacles(&steps, ExecutionMode::Run), Ok(None));
+        assert!(
+            matches!(check_obstacles(&steps, ExecutionMode::DryRun), Ok(Some(it)) if it.contains("1 of 2"))
+        );
+        assert_eq!(
+            check_obstacles(&steps, ExecutionMode::Check).map_err(|it| it.kind.exit_code()),
+            Err(1)
+        );
     }
 
     #[test]
     fn an_empty_plan_names_its_likely_cause() {
         let area = Area { region: "eu".to_owned(), zone: String::new() };
-        assert!(empty_plan(MoveKind::Failback, &area).contains("the same area"));
-        assert!(empty_plan(MoveKind::Planned, &area).contains("an earlier run"));
+        assert!(empty_plan_message(MoveKind::Failback, &area).contains("the same area"));
+        assert!(empty_plan_message(MoveKind::Planned, &area).contains("an earlier run"));
     }
 }

@@ -2,18 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use regent_core::state::moves::{Area, Wish};
-use regent_rpc::convert::moves::{wish_in, wish_out};
+use regent_core::state::moves::{Area, MoveRequest};
+use regent_rpc::convert::moves::{move_request_from_proto, move_request_to_proto};
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use crate::connect::Cluster;
-use crate::context::Context;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
 use crate::duration;
-use crate::error::{CliError, Context as _, Outcome};
-use crate::render::table::Table;
-use crate::render::{question, text};
+use crate::error::{CliError, CliResult, ErrorContext as _};
+use crate::render::table::TextTable;
+use crate::render::{approval_request, text};
 
 /// The verbs of `moves`.
 #[derive(Debug, clap::Subcommand)]
@@ -33,21 +33,21 @@ pub enum Verb {
     /// Exclude one service from an evacuation or failback, so that its primary stays where it is
     Skip {
         #[command(flatten)]
-        which: Which,
+        which: MoveActionArgs,
         /// Name of the service
         service: String,
     },
     /// Abort an evacuation or failback, and allow primaries in its region or zone again. Primaries
     /// that have already moved are not moved back
-    Abort(Which),
+    Abort(MoveActionArgs),
     /// Approve all failovers of an evacuation whose possible data loss is within --max-loss
     Approve {
         #[command(flatten)]
-        which: Which,
+        which: MoveActionArgs,
         /// Maximum span of lost commits for each service tier; 0=95s,1=any allows 95 seconds in
         /// tier 0, and any loss in tier 1
         #[arg(long, value_name = "TIER=TIME,...", required = true)]
-        #[arg(value_delimiter = ',', value_parser = ceiling)]
+        #[arg(value_delimiter = ',', value_parser = parse_tier_loss_limit)]
         max_loss: Vec<(u32, u64)>,
         /// Promote without proof that the old primaries have stopped, at the risk of split brain
         #[arg(long)]
@@ -57,7 +57,7 @@ pub enum Verb {
 
 /// A move that is acted on.
 #[derive(Debug, clap::Args)]
-pub struct Which {
+pub struct MoveActionArgs {
     /// Number of the evacuation or failback, as `regent moves list` shows it
     id: u64,
     /// Reason for this action, which is recorded in the audit log
@@ -65,7 +65,7 @@ pub struct Which {
     reason: String,
 }
 
-fn ceiling(text: &str) -> Result<(u32, u64), String> {
+fn parse_tier_loss_limit(text: &str) -> Result<(u32, u64), String> {
     let (tier, time) = text.split_once('=').ok_or("write a tier and a time, such as 1=95s")?;
     let tier = tier.parse().map_err(|_| format!("{tier:?} is not a valid tier number"))?;
     match time {
@@ -75,28 +75,28 @@ fn ceiling(text: &str) -> Result<(u32, u64), String> {
 }
 
 /// Runs a verb of `moves`.
-pub async fn run(context: &Context, verb: Verb) -> Outcome {
-    let cluster = &Cluster::open(&context.globals)?;
+pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+    let cluster = &ClusterClient::open(&context.globals)?;
     let seen = match verb {
         Verb::List => return list(context, cluster).await,
-        Verb::Show { id } => show(cluster, id).await?,
+        Verb::Show { id } => fetch_move(cluster, id).await?,
         Verb::Resume { id } => {
-            let wish = wish_in(show(cluster, id).await?.wish)
+            let wish = move_request_from_proto(fetch_move(cluster, id).await?.wish)
                 .or_internal(|| "cannot decode the coordinator's response".to_owned())?;
-            return super::go(context, &wish, super::Mode::Run, false).await;
+            return super::plan_and_run(context, &wish, super::ExecutionMode::Run, false).await;
         }
-        Verb::Skip { which: Which { id, reason }, service } => {
+        Verb::Skip { which: MoveActionArgs { id, reason }, service } => {
             let request =
-                v1::SkipServiceRequest { request: cluster.request(), id, service, reason };
+                v1::SkipServiceRequest { request: cluster.next_request_id(), id, service, reason };
             let answer = cluster.call("skip the service", method::SKIP_SERVICE, &request);
             answer.await?.state.unwrap_or_default()
         }
-        Verb::Abort(Which { id, reason }) => {
-            let request = v1::AbortMoveRequest { request: cluster.request(), id, reason };
+        Verb::Abort(MoveActionArgs { id, reason }) => {
+            let request = v1::AbortMoveRequest { request: cluster.next_request_id(), id, reason };
             let answer = cluster.call("abort the move", method::ABORT_MOVE, &request);
             answer.await?.state.unwrap_or_default()
         }
-        Verb::Approve { which: Which { id, reason }, max_loss, unproven_fence } => {
+        Verb::Approve { which: MoveActionArgs { id, reason }, max_loss, unproven_fence } => {
             let max_loss_ms = BTreeMap::from_iter(max_loss);
             return approve(
                 context,
@@ -107,48 +107,58 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
         }
     };
     let left: String = seen.left.iter().flat_map(|what| ["\nstill needed: ", what]).collect();
-    context.out.value(
+    context.out.print(
         || as_json(&seen),
-        || format!("{}\n{}{left}", heads(std::slice::from_ref(&seen)), table(&seen.steps)),
+        || {
+            format!(
+                "{}\n{}{left}",
+                moves_table(std::slice::from_ref(&seen)),
+                steps_table(&seen.steps)
+            )
+        },
     );
     Ok(())
 }
 
-pub(super) async fn plan(cluster: &Cluster, wish: &Wish) -> Outcome<v1::Move> {
-    let request = v1::PlanMoveRequest { wish: Some(wish_out(wish)) };
+pub(super) async fn plan(cluster: &ClusterClient, wish: &MoveRequest) -> CliResult<v1::Move> {
+    let request = v1::PlanMoveRequest { wish: Some(move_request_to_proto(wish)) };
     Ok(cluster.call("plan the move", method::PLAN_MOVE, &request).await?.state.unwrap_or_default())
 }
 
 pub(super) async fn begin(
-    cluster: &Cluster,
-    wish: &Wish,
+    cluster: &ClusterClient,
+    wish: &MoveRequest,
     override_freeze: bool,
-) -> Outcome<v1::Move> {
+) -> CliResult<v1::Move> {
     let request = v1::BeginMoveRequest {
-        request: cluster.request(),
-        wish: Some(wish_out(wish)),
+        request: cluster.next_request_id(),
+        wish: Some(move_request_to_proto(wish)),
         override_freeze,
     };
     let answer = cluster.call("start the move", method::BEGIN_MOVE, &request);
     Ok(answer.await?.state.unwrap_or_default())
 }
 
-pub(super) async fn show(cluster: &Cluster, id: u64) -> Outcome<v1::Move> {
+pub(super) async fn fetch_move(cluster: &ClusterClient, id: u64) -> CliResult<v1::Move> {
     let answer = cluster.call("show the move", method::SHOW_MOVE, &v1::ShowMoveRequest { id });
     Ok(answer.await?.state.unwrap_or_default())
 }
 
-async fn list(context: &Context, cluster: &Cluster) -> Outcome {
+async fn list(context: &CommandContext, cluster: &ClusterClient) -> CliResult {
     let answer = cluster.call("list the moves", method::LIST_MOVES, &v1::ListMovesRequest {});
     let moves = answer.await?.moves;
     context.out.table(
         || json!({ "moves": moves.iter().map(as_json).collect::<Vec<_>>() }),
-        || heads(&moves),
+        || moves_table(&moves),
     );
     Ok(())
 }
 
-async fn approve(context: &Context, cluster: &Cluster, request: v1::ApproveMoveRequest) -> Outcome {
+async fn approve(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    request: v1::ApproveMoveRequest,
+) -> CliResult {
     let answer = cluster.call("approve the move", method::APPROVE_MOVE, &request);
     let v1::ApproveMoveResponse { approved, refused, .. } = answer.await?;
     if approved.is_empty() && refused.is_empty() {
@@ -158,7 +168,7 @@ async fn approve(context: &Context, cluster: &Cluster, request: v1::ApproveMoveR
         ))
         .hint("`regent moves show` shows the progress of each service"));
     }
-    context.out.value(
+    context.out.print(
         || json!({ "approved": approved, "refused": refused }),
         || {
             format!(
@@ -182,7 +192,7 @@ async fn approve(context: &Context, cluster: &Cluster, request: v1::ApproveMoveR
 fn kind_and_area(seen: &v1::Move) -> (String, String) {
     let wish = seen.wish.clone().unwrap_or_default();
     (
-        text::word(wish.kind().as_str_name()),
+        text::kebab_case(wish.kind().as_str_name()),
         Area { region: wish.region, zone: wish.zone }.to_string(),
     )
 }
@@ -203,8 +213,9 @@ fn as_json(seen: &v1::Move) -> Value {
     })
 }
 
-fn heads(moves: &[v1::Move]) -> Table {
-    let mut table = Table::new(["move", "kind", "area", "by", "since", "state"]).fitted();
+fn moves_table(moves: &[v1::Move]) -> TextTable {
+    let mut table =
+        TextTable::new(["move", "kind", "area", "by", "since", "state"]).fit_to_screen();
     for seen in moves {
         let (kind, area) = kind_and_area(seen);
         let area = if seen.closed { format!("{area} (closed)") } else { area };
@@ -214,7 +225,7 @@ fn heads(moves: &[v1::Move]) -> Table {
             kind,
             area,
             seen.by.clone(),
-            text::second(seen.at_ms),
+            text::timestamp_to_second(seen.at_ms),
             state.to_owned(),
         ]);
     }
@@ -231,29 +242,30 @@ pub(super) fn steps_json(steps: &[v1::MoveStep]) -> Vec<Value> {
             "obstacle": (!step.obstacle.is_empty()).then_some(&step.obstacle),
             "forced": step.forced,
             "progress": step.progress,
-            "approval": step.approval.as_ref().map(question::as_json),
+            "approval": step.approval.as_ref().map(approval_request::as_json),
         })
     };
     steps.iter().map(step).collect()
 }
 
 /// What a step may lose, for people.
-pub(super) fn loss(step: &v1::MoveStep) -> String {
+pub(super) fn loss_text(step: &v1::MoveStep) -> String {
     let Some(asked) = &step.approval else {
         return if step.forced { "within loss_bound, or as approved" } else { "none" }.to_owned();
     };
-    let most = asked.loss.and_then(|loss| loss.ms).map_or("unknown".to_owned(), duration::human);
+    let most =
+        asked.loss.and_then(|loss| loss.ms).map_or("unknown".to_owned(), duration::format_rounded);
     match asked.terms.as_ref().and_then(|terms| terms.likely_ms) {
-        Some(ms) => format!("{most}, likely {}", duration::human(ms)),
+        Some(ms) => format!("{most}, likely {}", duration::format_rounded(ms)),
         None => most,
     }
 }
 
-pub(super) fn table(steps: &[v1::MoveStep]) -> Table {
-    let mut table =
-        Table::new(["service", "tier", "from", "to", "loss", "state", "obstacle"]).fitted();
+pub(super) fn steps_table(steps: &[v1::MoveStep]) -> TextTable {
+    let mut table = TextTable::new(["service", "tier", "from", "to", "loss", "state", "obstacle"])
+        .fit_to_screen();
     for step in steps {
-        let loss = if step.to.is_empty() { String::new() } else { loss(step) };
+        let loss = if step.to.is_empty() { String::new() } else { loss_text(step) };
         let v1::MoveStep { service, tier, from, to, progress, obstacle, .. } = step.clone();
         table.row([service, tier.to_string(), from, to, loss, progress, obstacle]);
     }

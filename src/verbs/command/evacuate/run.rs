@@ -5,33 +5,33 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use regent_cli_base::page::count;
-use regent_core::decide::moves::plan::Step;
+use regent_cli_base::page::pluralize;
+use regent_core::decide::moves::plan::MoveStep;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use tokio::time::sleep;
 
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
 
 /// How often an operation is looked at.
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A switchover is given up after five minutes by itself.
-const OVER_WITHIN: Duration = Duration::from_secs(400);
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Moves everything that can move.
 ///
 /// # Errors
 /// What failed, and how many services were not begun because of it.
-pub async fn all(
-    context: &Context,
-    cluster: &Cluster,
-    steps: &[Step],
+pub async fn switch_over_all(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    steps: &[MoveStep],
     parallel: usize,
     reason: &str,
-) -> Outcome {
-    let mut waiting: Vec<(&Step, &str, &str)> = steps
+) -> CliResult {
+    let mut waiting: Vec<(&MoveStep, &str, &str)> = steps
         .iter()
         .filter_map(|step| step.to.as_ref().ok().map(|(to, host)| (step, to.as_str(), &**host)))
         .collect();
@@ -47,7 +47,9 @@ pub async fn all(
             };
             let (step, to, host) = waiting.remove(at);
             hosts.insert(host);
-            running.push(async move { (step, to, host, one(cluster, step, to, reason).await) });
+            running.push(async move {
+                (step, to, host, switch_over_service(cluster, step, to, reason).await)
+            });
         }
         let Some((step, to, host, done)) = running.next().await else { break };
         hosts.remove(host);
@@ -65,19 +67,30 @@ pub async fn all(
     }
     match failed {
         None if stay == 0 => Ok(()),
-        None => Err(CliError::refused(format!("{} cannot move", count(stay as u64, "service")))
-            .hint("fix the obstacles that the plan shows, and run this command again")),
+        None => {
+            Err(CliError::refused(format!("{} cannot move", pluralize(stay as u64, "service")))
+                .hint("fix the obstacles that the plan shows, and run this command again"))
+        }
         Some(service) => Err(CliError::refused(format!("the primary of {service} did not move"))
-            .because(format!("{} moved, {} not started", count(moved, "service"), waiting.len()))
+            .because(format!(
+                "{} moved, {} not started",
+                pluralize(moved, "service"),
+                waiting.len()
+            ))
             .hint("see `regent operations show`, fix the cause, and run this command again")),
     }
 }
 
 /// Moves one service, and waits until that is over.
-async fn one(cluster: &Cluster, step: &Step, to: &str, reason: &str) -> Outcome<Duration> {
+async fn switch_over_service(
+    cluster: &ClusterClient,
+    step: &MoveStep,
+    to: &str,
+    reason: &str,
+) -> CliResult<Duration> {
     let request = v1::SwitchoverRequest {
         override_freeze: false,
-        request: cluster.request(),
+        request: cluster.next_request_id(),
         service: step.service.to_string(),
         to: to.to_owned(),
         reason: reason.to_owned(),
@@ -87,9 +100,9 @@ async fn one(cluster: &Cluster, step: &Step, to: &str, reason: &str) -> Outcome<
     let begun = Instant::now();
     let what = format!("switch {} over", step.service);
     let id = cluster.call(&what, method::SWITCHOVER, &request).await?.operation;
-    while begun.elapsed() < OVER_WITHIN {
+    while begun.elapsed() < SWITCHOVER_TIMEOUT {
         if let Some(row) =
-            operation(cluster, step.service.as_str(), id).await?.filter(|row| row.over)
+            fetch_operation(cluster, step.service.as_str(), id).await?.filter(|row| row.over)
         {
             return match row.to == to {
                 true => Ok(begun.elapsed()),
@@ -99,17 +112,19 @@ async fn one(cluster: &Cluster, step: &Step, to: &str, reason: &str) -> Outcome<
                 ))),
             };
         }
-        sleep(LOOK_AGAIN).await;
+        sleep(POLL_INTERVAL).await;
     }
-    Err(CliError::unreachable(format!("operation {id} has not finished after {OVER_WITHIN:?}")))
+    Err(CliError::unreachable(format!(
+        "operation {id} has not finished after {SWITCHOVER_TIMEOUT:?}"
+    )))
 }
 
 /// An operation of a service, if it is still kept.
-pub async fn operation(
-    cluster: &Cluster,
+pub async fn fetch_operation(
+    cluster: &ClusterClient,
     service: &str,
     id: u64,
-) -> Outcome<Option<v1::Operation>> {
+) -> CliResult<Option<v1::Operation>> {
     let request = v1::ShowOperationRequest {
         service: service.to_owned(),
         operation: id,

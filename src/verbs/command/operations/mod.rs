@@ -7,14 +7,14 @@ use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
-use super::election::Read;
+use super::election::ReadOptions;
 use super::work;
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
 use crate::render::{json, role};
 
-const KINDS: [&str; 15] = [
+const OPERATION_KINDS: [&str; 15] = [
     "failover",
     "switchover",
     "restart",
@@ -49,10 +49,10 @@ Examples:
         #[arg(long)]
         open: bool,
         /// Show only these kinds of operation, such as failover,switchover
-        #[arg(long, value_delimiter = ',', value_parser = KINDS, hide_possible_values = true)]
+        #[arg(long, value_delimiter = ',', value_parser = OPERATION_KINDS, hide_possible_values = true)]
         kind: Vec<String>,
         #[command(flatten)]
-        read: Read,
+        read: ReadOptions,
     },
     /// Show one operation, stage by stage
     Show {
@@ -62,7 +62,7 @@ Examples:
         #[arg(default_value_t = 0, hide_default_value = true)]
         operation: u64,
         #[command(flatten)]
-        read: Read,
+        read: ReadOptions,
     },
     /// Print the stages of operations as they start, and the changes of a service's primary
     Watch {
@@ -104,29 +104,31 @@ Examples:
 }
 
 /// Runs a verb of `operations`.
-pub async fn run(context: &Context, verb: Verb) -> Outcome {
-    let cluster = &Cluster::open(&context.globals)?;
+pub async fn run(context: &CommandContext, verb: Verb) -> CliResult {
+    let cluster = &ClusterClient::open(&context.globals)?;
     match verb {
         Verb::List { service, open, kind, read } => {
             let mut all =
                 fetch(cluster, &service, open.then_some(u64::MAX), read.to_wire()).await?;
             all.operations
                 .retain(|row| !(open && row.over) && (kind.is_empty() || kind.contains(&row.kind)));
-            let rows = || all.operations.iter().map(role::operation).collect::<Vec<_>>();
+            let rows = || all.operations.iter().map(role::operation_json).collect::<Vec<_>>();
             let value = || json!({ "stamp": json::stamp(&all.stamp), "operations": rows() });
-            context.out.table(value, || role::operations(&all.operations));
+            context.out.table(value, || role::operations_table(&all.operations));
             Ok(())
         }
         Verb::Show { service, operation, read } => {
-            show(context, cluster, resolve(cluster, service, operation).await?, read).await
+            show(context, cluster, resolve_operation(cluster, service, operation).await?, read)
+                .await
         }
         Verb::Watch { service } => watch::run(context, cluster, &service).await,
         Verb::Abort { service, operation, reason } => {
-            abort(context, cluster, resolve(cluster, service, operation).await?, reason).await
+            abort(context, cluster, resolve_operation(cluster, service, operation).await?, reason)
+                .await
         }
         Verb::Acknowledge { service, operation, primary_is_gone, reason } => {
-            let (service, operation) = resolve(cluster, service, operation).await?;
-            let request = cluster.request();
+            let (service, operation) = resolve_operation(cluster, service, operation).await?;
+            let request = cluster.next_request_id();
             let request = v1::AcknowledgeFailoverRequest {
                 request,
                 service,
@@ -140,10 +142,10 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
 }
 
 async fn acknowledge(
-    context: &Context,
-    cluster: &Cluster,
+    context: &CommandContext,
+    cluster: &ClusterClient,
     request: &v1::AcknowledgeFailoverRequest,
-) -> Outcome {
+) -> CliResult {
     let answer =
         cluster.call("acknowledge the failover", method::ACKNOWLEDGE_FAILOVER, request).await?;
     let text = match (answer.changed, request.primary_is_gone) {
@@ -159,7 +161,7 @@ async fn acknowledge(
         }
     };
     let service = &request.service;
-    context.out.value(
+    context.out.print(
         || json!({ "service": service, "changed": answer.changed, "stamp": json::stamp(&answer.stamp) }),
         || format!("{service}: {text}"),
     );
@@ -168,11 +170,11 @@ async fn acknowledge(
 
 /// All pages of the operations of one service, or of all.
 pub async fn fetch(
-    cluster: &Cluster,
+    cluster: &ClusterClient,
     service: &str,
     open_since: Option<u64>,
     read: Option<v1::Read>,
-) -> Outcome<v1::ListOperationsResponse> {
+) -> CliResult<v1::ListOperationsResponse> {
     let request = v1::ListOperationsRequest {
         service: service.to_owned(),
         read,
@@ -184,7 +186,11 @@ pub async fn fetch(
 }
 
 /// A number alone names an operation, unless a service with operations has that name.
-async fn resolve(cluster: &Cluster, service: String, operation: u64) -> Outcome<(String, u64)> {
+async fn resolve_operation(
+    cluster: &ClusterClient,
+    service: String,
+    operation: u64,
+) -> CliResult<(String, u64)> {
     let (Ok(id), 0) = (service.parse::<u64>(), operation) else { return Ok((service, operation)) };
     let all = fetch(cluster, "", None, None).await?.operations;
     if all.iter().any(|row| row.service == service) {
@@ -194,11 +200,11 @@ async fn resolve(cluster: &Cluster, service: String, operation: u64) -> Outcome<
 }
 
 async fn show(
-    context: &Context,
-    cluster: &Cluster,
+    context: &CommandContext,
+    cluster: &ClusterClient,
     (service, operation): (String, u64),
-    read: Read,
-) -> Outcome {
+    read: ReadOptions,
+) -> CliResult {
     let what = if service.is_empty() {
         format!("show operation {operation}")
     } else {
@@ -208,15 +214,18 @@ async fn show(
         v1::ShowOperationRequest { service, operation, read: read.to_wire(), all_kinds: true };
     let answer = cluster.call(&what, method::SHOW_OPERATION, &request).await?;
     let row = answer.operation.unwrap_or_default();
-    context.out.value(
-        || json!({ "stamp": json::stamp(&answer.stamp), "operation": role::operation(&row) }),
+    context.out.print(
+        || json!({ "stamp": json::stamp(&answer.stamp), "operation": role::operation_json(&row) }),
         || role::operation_text(&row),
     );
     Ok(())
 }
 
 /// The operation that an abort without a number means, if no work is open. `None`: a role change.
-fn only_open<'a>(service: &str, open: &'a [v1::Operation]) -> Outcome<Option<&'a v1::Operation>> {
+fn default_abort_target<'a>(
+    service: &str,
+    open: &'a [v1::Operation],
+) -> CliResult<Option<&'a v1::Operation>> {
     match open {
         _ if open.iter().any(role::is_role_change) => Ok(None),
         [] | [_] => Ok(open.first()),
@@ -230,24 +239,24 @@ fn only_open<'a>(service: &str, open: &'a [v1::Operation]) -> Outcome<Option<&'a
 }
 
 async fn abort(
-    context: &Context,
-    cluster: &Cluster,
+    context: &CommandContext,
+    cluster: &ClusterClient,
     (service, operation): (String, u64),
     reason: String,
-) -> Outcome {
+) -> CliResult {
     let mut open = fetch(cluster, &service, Some(u64::MAX), None).await?.operations;
     open.retain(|row| !row.over && row.service == service);
     // First the work: it would begin its switchover again. Pairs and moves have none.
     let has_work =
         !service.is_empty() && super::pairs::find(cluster, &service, None).await.is_empty();
     let was_work =
-        has_work && work::give_up(context, cluster, &service, operation, &reason).await?;
+        has_work && work::abort_running(context, cluster, &service, operation, &reason).await?;
     if was_work && operation != 0 {
         return Ok(());
     }
     let named = match operation {
         0 if was_work => None,
-        0 => only_open(&service, &open)?,
+        0 => default_abort_target(&service, &open)?,
         id => open.iter().find(|row| row.id == id && !role::is_role_change(row)),
     };
     let what = match named {
@@ -260,7 +269,7 @@ async fn abort(
     let operation = named.map_or(operation, |row| row.id);
     let id = named.or_else(|| open.iter().rfind(|row| role::is_role_change(row))).map(|row| row.id);
     let request = v1::AbortOperationRequest {
-        request: cluster.request(),
+        request: cluster.next_request_id(),
         service: service.clone(),
         operation,
         reason,
@@ -280,7 +289,7 @@ async fn abort(
         }
         other => other?,
     };
-    context.out.value(
+    context.out.print(
         || json!({ "service": service, "operation": id, "stamp": json::stamp(&answer.stamp) }),
         || format!("{what} is aborted"),
     );

@@ -9,20 +9,24 @@ use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
 use super::super::pairs;
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{Kind, Outcome};
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliErrorKind, CliResult};
 use crate::render::role;
 
 /// A record lists all its stages, so a slower poll would miss none.
-const POLL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What the stream has sent last. Each line of JSON repeats it.
-type LastRole = Mutex<v1::WatchOperationsResponse>;
+type LastRoleMessage = Mutex<v1::WatchOperationsResponse>;
 
-pub(super) async fn run(context: &Context, cluster: &Cluster, service: &str) -> Outcome {
+pub(super) async fn run(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    service: &str,
+) -> CliResult {
     let has_role = !service.is_empty() && pairs::find(cluster, service, None).await.is_empty();
-    let last = LastRole::default();
+    let last = LastRoleMessage::default();
     tokio::select! {
         result = follow_role(context, cluster, service, &last), if has_role => result,
         result = poll(context, cluster, service, has_role.then_some(&last)) => result,
@@ -33,20 +37,20 @@ pub(super) async fn run(context: &Context, cluster: &Cluster, service: &str) -> 
 /// Prints the present stage of each open operation, and then each new stage. With `last`, the stream has the
 /// role changes.
 async fn poll(
-    context: &Context,
-    cluster: &Cluster,
+    context: &CommandContext,
+    cluster: &ClusterClient,
     service: &str,
-    last: Option<&LastRole>,
-) -> Outcome {
+    last: Option<&LastRoleMessage>,
+) -> CliResult {
     let (mut since, mut printed, mut is_cut_off) = (None, BTreeMap::new(), false);
     loop {
         let all = match super::fetch(cluster, service, since.or(Some(u64::MAX)), None).await {
             // A watch outlasts a time without a leader.
-            Err(error) if since.is_some() && error.kind == Kind::Unreachable => {
+            Err(error) if since.is_some() && error.kind == CliErrorKind::Unreachable => {
                 if !std::mem::replace(&mut is_cut_off, true) {
                     context.out.note("warning: the leading coordinator is unreachable; retrying");
                 }
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
             other => other?,
@@ -65,13 +69,13 @@ async fn poll(
             if known < row.history.len() {
                 let seen =
                     last.map(|last| last.lock().unwrap_or_else(PoisonError::into_inner).clone());
-                let value = || line(revision, &seen.unwrap_or_default(), Some(row));
-                context.out.value(value, || stages_text(row, known));
+                let value = || json_line(revision, &seen.unwrap_or_default(), Some(row));
+                context.out.print(value, || stages_text(row, known));
             }
             printed.insert(key, (row.history.len(), row.phase.clone()));
         }
         (since, is_cut_off) = (Some(revision), false);
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -86,27 +90,27 @@ fn stages_text(row: &v1::Operation, known: usize) -> String {
 }
 
 /// `operation` is the newest role change, and `changed` the operation that this line is about.
-fn line(
+fn json_line(
     revision: u64,
     seen: &v1::WatchOperationsResponse,
     changed: Option<&v1::Operation>,
 ) -> Value {
     json!({
         "revision": revision,
-        "role": seen.role.as_ref().map(role::role),
-        "operation": seen.operation.as_ref().map(role::operation),
-        "changed": changed.map(role::operation),
+        "role": seen.role.as_ref().map(role::role_json),
+        "operation": seen.operation.as_ref().map(role::operation_json),
+        "changed": changed.map(role::operation_json),
     })
 }
 
 /// Each message is the whole of it, so after a break the watch just begins anew elsewhere; what was
 /// printed last is not printed again.
 async fn follow_role(
-    context: &Context,
-    cluster: &Cluster,
+    context: &CommandContext,
+    cluster: &ClusterClient,
     service: &str,
-    last: &LastRole,
-) -> Outcome {
+    last: &LastRoleMessage,
+) -> CliResult {
     loop {
         let request = v1::WatchOperationsRequest { service: service.to_owned() };
         let mut stream = cluster
@@ -127,10 +131,10 @@ async fn follow_role(
     }
 }
 
-fn print(context: &Context, service: &str, seen: &v1::WatchOperationsResponse) {
+fn print(context: &CommandContext, service: &str, seen: &v1::WatchOperationsResponse) {
     let revision = seen.stamp.unwrap_or_default().revision;
-    context.out.value(
-        || line(revision, seen, seen.operation.as_ref()),
+    context.out.print(
+        || json_line(revision, seen, seen.operation.as_ref()),
         || {
             let Some(found) = &seen.role else {
                 return format!("r{revision} {service}: no agent has started");
@@ -139,7 +143,7 @@ fn print(context: &Context, service: &str, seen: &v1::WatchOperationsResponse) {
             let operation = seen.operation.as_ref().filter(|row| !row.over);
             let operation =
                 operation.map(|row| format!(", {} {}: {}", row.kind, row.id, row.phase));
-            let note = role::note(found);
+            let note = role::role_warnings(found);
             let note = if note.is_empty() { note } else { format!(" ({note})") };
             let operation = operation.unwrap_or_default();
             format!("r{revision} {service}: {primary} is primary{operation}{note}")

@@ -1,38 +1,38 @@
 //! What `regent services apply` and `delete` do for a pair.
 
 use regent_core::spec::PairSpec;
-use regent_rpc::convert::pairs::pair_spec_out;
+use regent_rpc::convert::pairs::pair_spec_to_proto;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
 use super::{open, show};
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::Outcome;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::CliResult;
 use crate::render::json;
 
 /// Declares a pair.
 pub async fn apply(
-    context: &Context,
+    context: &CommandContext,
     spec: &PairSpec,
     expect: Option<v1::Expect>,
     dry_run: bool,
-) -> Outcome {
+) -> CliResult {
     declare(context, spec, expect, dry_run).await.map(drop)
 }
 
 /// [`apply`], which also returns whether the declaration differs from the stored one.
 pub async fn declare(
-    context: &Context,
+    context: &CommandContext,
     spec: &PairSpec,
     expect: Option<v1::Expect>,
     dry_run: bool,
-) -> Outcome<bool> {
+) -> CliResult<bool> {
     let (cluster, name) = (open(context).await?, &spec.name);
     let request = v1::ApplyPairRequest {
-        request: cluster.request(),
-        spec: Some(pair_spec_out(spec)),
+        request: cluster.next_request_id(),
+        spec: Some(pair_spec_to_proto(spec)),
         expect,
         dry_run,
     };
@@ -40,7 +40,7 @@ pub async fn declare(
     let answer = cluster.call(&what, method::APPLY_PAIR, &request);
     let v1::PairsResponse { stamp, pairs, changed, revision } = answer.await?;
     let pair = pairs.first().map(show::as_json);
-    context.out.value(
+    context.out.print(
         || json!({ "stamp": json::stamp(&stamp), "dry_run": dry_run, "changed": changed, "pair": pair }),
         || match (dry_run, changed) {
             (true, true) => format!("{name} would change; nothing was changed, because this is a \
@@ -60,15 +60,16 @@ pub async fn declare(
 
 /// Removes the declaration of a pair.
 pub async fn delete(
-    context: &Context,
-    cluster: &Cluster,
+    context: &CommandContext,
+    cluster: &ClusterClient,
     name: String,
     expect: Option<v1::Expect>,
-) -> Outcome {
-    let request = v1::DeletePairRequest { request: cluster.request(), name: name.clone(), expect };
+) -> CliResult {
+    let request =
+        v1::DeletePairRequest { request: cluster.next_request_id(), name: name.clone(), expect };
     let what = format!("delete pair {name:?}");
     let stamp = cluster.call(&what, method::DELETE_PAIR, &request).await?.stamp;
-    context.out.value(
+    context.out.print(
         || json!({ "deleted": name, "stamp": json::stamp(&stamp) }),
         || format!("{name} is deleted"),
     );

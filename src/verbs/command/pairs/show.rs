@@ -1,15 +1,15 @@
 //! Pairs and their approval requests, for operators and for programs.
 
-use regent_cli_base::page::count;
-use regent_rpc::convert::words::Phase;
+use regent_cli_base::page::pluralize;
+use regent_rpc::convert::string_enums::Phase;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use crate::context::Context;
+use crate::context::CommandContext;
 use crate::duration;
-use crate::error::{CliError, Outcome};
-use crate::render::table::Table;
-use crate::render::{question, role, text};
+use crate::error::{CliError, CliResult};
+use crate::render::table::TextTable;
+use crate::render::{approval_request, role, text};
 
 /// A pair for programs.
 pub fn as_json(pair: &v1::Pair) -> Value {
@@ -40,7 +40,7 @@ pub fn as_json(pair: &v1::Pair) -> Value {
         "hand_over": pair.hand_over.as_ref().map(|it| {
             json!({ "id": it.id, "partition": it.partition, "to": it.to, "stage": it.stage, "why": it.why })
         }),
-        "takeover": pair.takeover.as_ref().map(role::operation),
+        "takeover": pair.takeover.as_ref().map(role::operation_json),
         "lost": pair.lost.as_ref().map(|it| {
             json!({ "site": it.site, "takeover": it.takeover,
                 "transaction_count": it.transaction_count, "row_count": it.row_count, "file": it.file })
@@ -57,20 +57,20 @@ pub fn state_text(site: &v1::PairSite) -> String {
 /// What a takeover waits for, or what it has cost.
 pub fn takeover_text(pair: &v1::Pair) -> Option<String> {
     let open = pair.takeover.as_ref()?;
-    let v1::Operation { service, id, from, wanted, out, .. } = open;
+    let v1::Operation { service, id, from, wanted: target_site, out, .. } = open;
     Some(match (open.phase(), &pair.lost) {
         (Phase::Approval, _) if !open.over => {
             format!("approval request {id} is open: see `regent approvals show {service}`")
         }
         (Phase::Fence, _) => {
             format!(
-                "{from} is declared lost; {wanted} waits for proof that it has stopped, before \
+                "{from} is declared lost; {target_site} waits for proof that it has stopped, before \
                 taking over its partitions: {out}"
             )
         }
         (Phase::Pledge, _) => {
             format!(
-                "{from} is declared lost; {wanted} is stopping the replication from it, before \
+                "{from} is declared lost; {target_site} is stopping the replication from it, before \
                 taking over its partitions"
             )
         }
@@ -79,8 +79,8 @@ pub fn takeover_text(pair: &v1::Pair) -> Option<String> {
              that the other site never received), and reloads its data from the other site"
         ),
         (_, Some(v1::LostTransactions { transaction_count, row_count, file, site, takeover })) => {
-            let transactions = count(*transaction_count, "transaction");
-            let rows = count(*row_count, "row");
+            let transactions = pluralize(*transaction_count, "transaction");
+            let rows = pluralize(*row_count, "row");
             format!("{site} lost {transactions} with {rows} in takeover {takeover}: {file}")
         }
         _ => return None,
@@ -89,7 +89,7 @@ pub fn takeover_text(pair: &v1::Pair) -> Option<String> {
 
 fn as_text(pair: &v1::Pair) -> String {
     let spec = pair.spec.clone().unwrap_or_default();
-    let mut partitions = Table::new(["partition", "value", "home", "owner", "epoch", "writes"]);
+    let mut partitions = TextTable::new(["partition", "value", "home", "owner", "epoch", "writes"]);
     for (one, now) in spec.partitions.iter().zip(&pair.partitions) {
         let has_primary =
             pair.sites.iter().any(|site| site.name == now.owner && !site.primary.is_empty());
@@ -102,7 +102,7 @@ fn as_text(pair: &v1::Pair) -> String {
             if now.open && has_primary { "open" } else { "closed" }.to_owned(),
         ]);
     }
-    let mut sites = Table::new(["site", "primary", "state"]).fitted();
+    let mut sites = TextTable::new(["site", "primary", "state"]).fit_to_screen();
     for site in &pair.sites {
         sites.row([site.name.clone(), site.primary.clone(), state_text(site)]);
     }
@@ -113,8 +113,8 @@ fn as_text(pair: &v1::Pair) -> String {
 }
 
 /// Prints pairs.
-pub fn pairs(context: &Context, pairs: &[v1::Pair]) {
-    context.out.value(
+pub fn print_pairs(context: &CommandContext, pairs: &[v1::Pair]) {
+    context.out.print(
         || json!({ "pairs": Value::from_iter(pairs.iter().map(as_json)) }),
         || match pairs {
             [] => "no pair is declared".to_owned(),
@@ -124,37 +124,38 @@ pub fn pairs(context: &Context, pairs: &[v1::Pair]) {
 }
 
 /// Prints what approvers are asked about a pair.
-pub fn question(context: &Context, pair: &v1::Pair) -> Outcome {
+pub fn print_approval_request(context: &CommandContext, pair: &v1::Pair) -> CliResult {
     let open = pair.takeover.as_ref().filter(|it| !it.over && it.to.is_empty());
     let Some((open, asked)) = open.and_then(|it| Some((it, it.approval.as_ref()?))) else {
         return Err(CliError::refused("this pair has no open approval request")
             .hint("see `regent partitions list`"));
     };
-    context.out.value(|| as_json(pair), || screen(pair, open, asked));
+    context.out.print(|| as_json(pair), || approval_request_text(pair, open, asked));
     Ok(())
 }
 
-fn screen(pair: &v1::Pair, open: &v1::Operation, asked: &v1::Approval) -> String {
-    let v1::Operation { service, id, from, wanted, .. } = open;
+fn approval_request_text(pair: &v1::Pair, open: &v1::Operation, asked: &v1::Approval) -> String {
+    let v1::Operation { service, id, from, wanted: target_site, .. } = open;
     let terms = asked.terms.clone().unwrap_or_default();
-    let moves = pair.partitions.iter().filter(|it| it.owner != *wanted).map(|it| it.name.as_str());
-    let human = |ms: Option<u64>| ms.map_or("not known".to_owned(), duration::human);
-    let mut table = Table::pairs().fitted();
+    let moves =
+        pair.partitions.iter().filter(|it| it.owner != *target_site).map(|it| it.name.as_str());
+    let human = |ms: Option<u64>| ms.map_or("not known".to_owned(), duration::format_rounded);
+    let mut table = TextTable::pairs().fit_to_screen();
     table.pair("request", &asked.question);
     table.pair("why", format!("{} (requested by {})", open.reason, open.by));
     table.pair("partitions", moves.collect::<Vec<_>>().join(", "));
     table.pair("loss at most", human(asked.loss.and_then(|it| it.ms)));
     table.pair("likely loss", format!("{}, or more if {from} still runs", human(terms.likely_ms)));
-    table.pair("if it still runs", question::goes_on(&terms));
-    table.pair("needs", question::needs(&terms));
+    table.pair("if it still runs", approval_request::describe_commit_time_limit(&terms));
+    table.pair("needs", approval_request::approval_progress(&terms));
     table.pair(
         "yes",
-        format!("{from} is fenced; {wanted} takes over after proof that {from} has stopped"),
+        format!("{from} is fenced; {target_site} takes over after proof that {from} has stopped"),
     );
     table.pair(" ", format!("regent approve {service} {id} --reason ..."));
     table.pair(
         "yes, now",
-        format!("{wanted} takes over at once. Risk: split brain until {from} has stopped"),
+        format!("{target_site} takes over at once. Risk: split brain until {from} has stopped"),
     );
     table.pair(" ", format!("regent approve {service} {id} --unproven-fence --reason ..."));
     table.pair(

@@ -4,30 +4,30 @@ use std::time::Duration;
 
 use tokio_postgres::{Client, Config, NoTls};
 
-use crate::error::{CliError, Outcome};
+use crate::error::{CliError, CliResult};
 
 /// PgBouncer answers its console in its event loop; PAUSE alone takes longer.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const CONSOLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long PAUSE may still take once there is a new primary: sessions of the old one are over.
-const PAUSE_ENDS_WITHIN: Duration = Duration::from_millis(50);
+const PAUSE_GRACE_PERIOD: Duration = Duration::from_millis(50);
 
 /// How to reach it, and for which databases.
 #[derive(Clone)]
-pub struct Admin {
+pub struct AdminConsole {
     config: Config,
     databases: Vec<String>,
 }
 
-impl Admin {
+impl AdminConsole {
     /// From a connection string.
     ///
     /// # Errors
     /// It is none.
-    pub fn new(text: &str, databases: Vec<String>) -> Outcome<Self> {
+    pub fn new(text: &str, databases: Vec<String>) -> CliResult<Self> {
         let mut config: Config = text.parse().map_err(|error: tokio_postgres::Error| {
             CliError::usage("--admin is not a valid connection string").because(error.to_string())
         })?;
-        config.dbname("pgbouncer").connect_timeout(ANSWER_WITHIN);
+        config.dbname("pgbouncer").connect_timeout(CONSOLE_TIMEOUT);
         // The environment may have the password, as with libpq: every user of this machine can see
         // arguments.
         if let (None, Ok(password)) = (config.get_password(), std::env::var("PGPASSWORD")) {
@@ -37,10 +37,10 @@ impl Admin {
     }
 
     async fn open(&self) -> Result<Client, String> {
-        let opened = tokio::time::timeout(ANSWER_WITHIN, self.config.connect(NoTls)).await;
+        let opened = tokio::time::timeout(CONSOLE_TIMEOUT, self.config.connect(NoTls)).await;
         let opened =
             opened.map_err(|_| "PgBouncer's admin console is not responding".to_owned())?;
-        let (client, connection) = opened.map_err(|error| said(&error))?;
+        let (client, connection) = opened.map_err(|error| error_message(&error))?;
         tokio::spawn(connection);
         Ok(client)
     }
@@ -62,14 +62,14 @@ impl Admin {
 
     /// Makes PgBouncer read its files again.
     pub async fn reload(&self) -> Result<(), String> {
-        answered(&self.open().await?, "RELOAD").await
+        run_command(&self.open().await?, "RELOAD").await
     }
 
     /// Lets clients go on.
     pub async fn resume(&self) -> Result<(), String> {
         let client = self.open().await?;
         for name in &self.databases {
-            match answered(&client, &format!("RESUME \"{name}\"")).await {
+            match run_command(&client, &format!("RESUME \"{name}\"")).await {
                 // It was never paused, or no client has used it yet.
                 Err(why) if why.contains("not paused") => {}
                 other => other?,
@@ -79,21 +79,22 @@ impl Admin {
     }
 
     /// Ends the clients of each database that still has a server connection in use.
-    pub async fn kill_who_hangs(&self) -> Result<(), String> {
+    pub async fn kill_stuck_clients(&self) -> Result<(), String> {
         let client = self.open().await?;
         for name in &self.databases {
-            if !self.is_free(&client, name).await {
-                answered(&client, &format!("KILL \"{name}\"")).await?;
+            if !self.is_drained(&client, name).await {
+                run_command(&client, &format!("KILL \"{name}\"")).await?;
             }
         }
         Ok(())
     }
 
     /// Whether no client uses a server connection of `name`, now or in a moment.
-    async fn is_free(&self, client: &Client, name: &str) -> bool {
-        let until = tokio::time::Instant::now() + PAUSE_ENDS_WITHIN;
+    async fn is_drained(&self, client: &Client, name: &str) -> bool {
+        let until = tokio::time::Instant::now() + PAUSE_GRACE_PERIOD;
         loop {
-            let servers = tokio::time::timeout(ANSWER_WITHIN, client.simple_query("SHOW SERVERS"));
+            let servers =
+                tokio::time::timeout(CONSOLE_TIMEOUT, client.simple_query("SHOW SERVERS"));
             let Ok(Ok(rows)) = servers.await else { return false };
             let is_of = |row: &tokio_postgres::SimpleQueryMessage| match row {
                 tokio_postgres::SimpleQueryMessage::Row(row) => row.get("database") == Some(name),
@@ -114,19 +115,19 @@ async fn pause_one(client: &Client, name: &str) -> Result<(), String> {
     match client.simple_query(&format!("PAUSE \"{name}\"")).await {
         Ok(_) => Ok(()),
         // Another program paused it, or this one before it was started again.
-        Err(error) if said(&error).contains("already") => Ok(()),
-        Err(error) => Err(said(&error)),
+        Err(error) if error_message(&error).contains("already") => Ok(()),
+        Err(error) => Err(error_message(&error)),
     }
 }
 
-async fn answered(client: &Client, command: &str) -> Result<(), String> {
-    match tokio::time::timeout(ANSWER_WITHIN, client.simple_query(command)).await {
+async fn run_command(client: &Client, command: &str) -> Result<(), String> {
+    match tokio::time::timeout(CONSOLE_TIMEOUT, client.simple_query(command)).await {
         Ok(Ok(_)) => Ok(()),
-        Ok(Err(error)) => Err(format!("{command}: {}", said(&error))),
+        Ok(Err(error)) => Err(format!("{command}: {}", error_message(&error))),
         Err(_) => Err(format!("{command}: no answer")),
     }
 }
 
-fn said(error: &tokio_postgres::Error) -> String {
+fn error_message(error: &tokio_postgres::Error) -> String {
     error.as_db_error().map_or_else(|| error.to_string(), |it| it.message().to_owned())
 }

@@ -4,16 +4,16 @@ use std::path::Path;
 
 use regent_core::id::{Epoch, Revision, ServiceName};
 use regent_core::route::pgbouncer;
-use regent_files::{Atomic, Flush};
+use regent_files::{AtomicWrite, Flush};
 use regent_rpc::pb::v1;
 
-use crate::error::{CliError, Outcome};
+use crate::error::{CliError, CliResult};
 
 /// Refuses what would end a line of the file, or is no name in the console's language.
 ///
 /// # Errors
 /// Which one.
-pub fn check(names: &[String], read_ending: Option<&str>, settings: &str) -> Outcome {
+pub fn validate_options(names: &[String], read_ending: Option<&str>, settings: &str) -> CliResult {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
     let odd = |name: &&String| name.is_empty() || !name.chars().all(is_plain);
     if let Some(name) = names.iter().find(odd) {
@@ -40,7 +40,7 @@ pub fn check(names: &[String], read_ending: Option<&str>, settings: &str) -> Out
 }
 
 /// Its text.
-pub fn text(
+pub fn primary_entries(
     service: &ServiceName,
     routes: &v1::Routes,
     names: &[String],
@@ -51,18 +51,23 @@ pub fn text(
         incarnation: epoch.incarnation,
         revision: Revision(epoch.revision),
     });
-    pgbouncer::databases(service, epoch, names, address, settings)
+    pgbouncer::render_databases(service, epoch, names, address, settings)
 }
 
 /// The lines for sessions that read: at the nearest standbys, or at the primary if there are none.
-pub fn reads(routes: &v1::Routes, names: &[String], ending: &str, settings: &str) -> String {
+pub fn read_only_entries(
+    routes: &v1::Routes,
+    names: &[String],
+    ending: &str,
+    settings: &str,
+) -> String {
     let nearest = routes.reads.iter().find(|tier| !tier.endpoints.is_empty());
     let addresses: Vec<&str> = nearest
         .into_iter()
         .flat_map(|tier| &tier.endpoints)
         .map(|one| one.address.as_str())
         .collect();
-    pgbouncer::reads(names, ending, &addresses, settings)
+    pgbouncer::render_read_databases(names, ending, &addresses, settings)
 }
 
 /// Replaces the content of the file by `text`, so that no reader ever sees half of it. Returns
@@ -74,7 +79,7 @@ pub fn replace(path: &Path, text: &str) -> Result<bool, String> {
     if std::fs::read_to_string(path).is_ok_and(|was| was == text) {
         return Ok(false);
     }
-    let atomic = Atomic { flush: Flush::Content, ..Atomic::PUBLIC };
+    let atomic = AtomicWrite { flush: Flush::Content, ..AtomicWrite::PUBLIC };
     atomic
         .replace(path, text.as_bytes())
         .map_err(|error| format!("{}: {error}", path.display()))?;
@@ -87,13 +92,13 @@ mod tests {
 
     #[test]
     fn a_name_that_would_end_its_line_is_refused() {
-        assert!(check(&["app".into()], Some("_ro"), "pool_size=5").is_ok());
-        assert!(check(&["app".into()], Some(" = host=x"), "").is_err());
-        assert!(check(&["app".into()], Some(""), "").is_err());
+        assert!(validate_options(&["app".into()], Some("_ro"), "pool_size=5").is_ok());
+        assert!(validate_options(&["app".into()], Some(" = host=x"), "").is_err());
+        assert!(validate_options(&["app".into()], Some(""), "").is_err());
         for bad in ["", "a b", "a;", "a\nb", "pgbouncer"] {
-            assert!(check(&[bad.into()], None, "").is_err(), "{bad:?}");
+            assert!(validate_options(&[bad.into()], None, "").is_err(), "{bad:?}");
         }
-        assert!(check(&["app".into()], None, "a=1\nb = host=x").is_err());
+        assert!(validate_options(&["app".into()], None, "a=1\nb = host=x").is_err());
     }
 
     #[test]

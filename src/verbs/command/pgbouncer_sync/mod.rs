@@ -23,15 +23,15 @@ use serde_json::json;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use self::admin::Admin;
-use super::routes::follow::{Follower, Wanted, own_name};
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Kind, Outcome};
+use self::admin::AdminConsole;
+use super::routes::follow::{RouteFollower, RouteSubscription, default_router_name};
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliErrorKind, CliResult};
 use crate::render::text;
 
 /// Pause between two tries to reach a PgBouncer that does not answer.
-const AGAIN_AFTER: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Options of `pgbouncer-sync`.
 #[derive(Debug, clap::Args)]
@@ -88,7 +88,7 @@ pub struct Args {
 
 /// What the routes ask of PgBouncer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Wish {
+enum RouteAction {
     /// Clients go there.
     Serve(String),
     /// Clients wait.
@@ -97,16 +97,16 @@ enum Wish {
     Leave,
 }
 
-fn wish(routes: &v1::Routes) -> Wish {
+fn required_action(routes: &v1::Routes) -> RouteAction {
     match &routes.write {
-        Some(one) => Wish::Serve(one.address.clone()),
-        None if routes.holds || routes.unproven => Wish::Leave,
-        None => Wish::Hold,
+        Some(one) => RouteAction::Serve(one.address.clone()),
+        None if routes.holds || routes.unproven => RouteAction::Leave,
+        None => RouteAction::Hold,
     }
 }
 
 /// Runs it until it is told to end.
-pub async fn run(context: &Context, mut args: Args) -> Outcome {
+pub async fn run(context: &CommandContext, mut args: Args) -> CliResult {
     let service = service_name("service", &args.service).map_err(|bad| {
         CliError::usage(format!("{:?} is not a valid service name", args.service))
             .because(bad.to_string())
@@ -114,44 +114,45 @@ pub async fn run(context: &Context, mut args: Args) -> Outcome {
     if args.databases.is_empty() {
         args.databases.push(args.service.clone());
     }
-    file::check(&args.databases, args.read_ending.as_deref(), &args.settings)?;
-    let admin = Admin::new(&args.admin, args.databases.clone())?;
-    let cluster = Cluster::open(&context.globals)?;
-    let mut stop = crate::context::Stop::listen()?;
-    let name = args.name.clone().unwrap_or_else(|| own_name("pgbouncer-sync"));
-    let wanted = Wanted { service: args.service.clone(), client: None, router: Some(name) };
-    let mut follower = Follower::new(&cluster, wanted);
-    let mut sync = Sync::new(context, &args, service, admin);
+    file::validate_options(&args.databases, args.read_ending.as_deref(), &args.settings)?;
+    let admin = AdminConsole::new(&args.admin, args.databases.clone())?;
+    let cluster = ClusterClient::open(&context.globals)?;
+    let mut stop = crate::context::ShutdownSignals::listen()?;
+    let name = args.name.clone().unwrap_or_else(|| default_router_name("pgbouncer-sync"));
+    let subscription =
+        RouteSubscription { service: args.service.clone(), client: None, router: Some(name) };
+    let mut follower = RouteFollower::new(&cluster, subscription);
+    let mut sync = PgBouncerSync::new(context, &args, service, admin);
     let ended = loop {
         // Slow work is done after this `select!`, because it may drop any of its branches half-way.
         let mut paused = None;
         tokio::select! {
             next = follower.next() => match next {
-                Ok((_, routes)) => sync.wanted = Some(routes),
+                Ok((_, routes)) => sync.pending_routes = Some(routes),
                 // This process goes on without the nodes, as PgBouncer does.
-                Err(error) if error.kind == Kind::Unreachable => {
+                Err(error) if error.kind == CliErrorKind::Unreachable => {
                     tracing::warn!(%error, "no coordinator is reachable; retrying");
                 }
                 Err(error) => break Err(error),
             },
-            said = sync.wakes() => paused = said,
-            () = stop.told() => break Ok(()),
+            pause_result = sync.wait_for_event() => paused = pause_result,
+            () = stop.recv() => break Ok(()),
         }
-        if let Some(said) = paused {
-            sync.paused(said).await;
+        if let Some(pause_result) = paused {
+            sync.finish_pause(pause_result).await;
         }
-        sync.limit().await;
-        match sync.go_on().await {
-            Done::Applied(routes) => {
-                follower.applied(&routes).await;
-                sync.told(&routes);
+        sync.enforce_pause_limit().await;
+        match sync.apply_routes().await {
+            ApplyOutcome::Applied(routes) => {
+                follower.acknowledge(&routes).await;
+                sync.print_applied(&routes);
             }
-            Done::Nothing => {}
-            Done::Unproven => follower.leave().await,
+            ApplyOutcome::Nothing => {}
+            ApplyOutcome::Unproven => follower.switch_coordinator().await,
         }
     };
     // This process ends and could not let clients go on later, so they must not be held.
-    if sync.holds_since.is_some()
+    if sync.paused_since.is_some()
         && let Err(why) = sync.admin.resume().await
     {
         tracing::warn!(
@@ -163,7 +164,7 @@ pub async fn run(context: &Context, mut args: Args) -> Outcome {
 }
 
 /// How far PAUSE is.
-enum Pause {
+enum PauseProgress {
     /// Not asked for.
     No,
     /// It waits for the last server connection.
@@ -173,7 +174,7 @@ enum Pause {
 }
 
 /// What came of the newest table.
-enum Done {
+enum ApplyOutcome {
     /// PgBouncer does what it says.
     Applied(Box<v1::Routes>),
     /// Not yet, or it was done before.
@@ -183,64 +184,69 @@ enum Done {
 }
 
 /// PgBouncer, and what it was told.
-struct Sync<'a> {
-    context: &'a Context,
+struct PgBouncerSync<'a> {
+    context: &'a CommandContext,
     args: &'a Args,
     service: ServiceName,
-    admin: Admin,
+    admin: AdminConsole,
     /// The newest table, while PgBouncer does not do what it says.
-    wanted: Option<v1::Routes>,
+    pending_routes: Option<v1::Routes>,
     /// The address that it has surely read from its file.
-    loaded: Option<String>,
+    loaded_address: Option<String>,
     /// The file has changed since PgBouncer read it.
-    is_unread: bool,
-    pause: Pause,
+    needs_reload: bool,
+    pause: PauseProgress,
     /// Since when PgBouncer may hold clients. An earlier run of this verb may have paused it.
-    holds_since: Option<Instant>,
+    paused_since: Option<Instant>,
     /// Clients were held for the longest allowed time. They are not held again before an instance
     /// takes writes.
     limit_passed: bool,
     /// No new try before this time, because PgBouncer refused something.
-    again_at: Instant,
+    retry_at: Instant,
 }
 
-impl<'a> Sync<'a> {
-    fn new(context: &'a Context, args: &'a Args, service: ServiceName, admin: Admin) -> Self {
+impl<'a> PgBouncerSync<'a> {
+    fn new(
+        context: &'a CommandContext,
+        args: &'a Args,
+        service: ServiceName,
+        admin: AdminConsole,
+    ) -> Self {
         let now = Instant::now();
         Self {
             context,
             args,
             service,
             admin,
-            wanted: None,
-            loaded: None,
-            is_unread: false,
-            pause: Pause::No,
-            holds_since: Some(now),
+            pending_routes: None,
+            loaded_address: None,
+            needs_reload: false,
+            pause: PauseProgress::No,
+            paused_since: Some(now),
             limit_passed: false,
-            again_at: now,
+            retry_at: now,
         }
     }
 
     /// Returns when something is to be done without news from the nodes. The result is what PAUSE
     /// said at its end.
-    async fn wakes(&mut self) -> Option<Result<(), String>> {
+    async fn wait_for_event(&mut self) -> Option<Result<(), String>> {
         let limit =
-            self.holds_since.map(|since| (since + self.args.pause_limit).max(self.again_at));
-        let is_pending = matches!(self.pause, Pause::Pending(_));
-        let again = (self.wanted.is_some() && !is_pending).then_some(self.again_at);
+            self.paused_since.map(|since| (since + self.args.pause_limit).max(self.retry_at));
+        let is_pending = matches!(self.pause, PauseProgress::Pending(_));
+        let again = (self.pending_routes.is_some() && !is_pending).then_some(self.retry_at);
         let until = |at: Option<Instant>| tokio::time::sleep_until(at.unwrap_or_else(Instant::now));
         let pause = &mut self.pause;
         let paused = async {
             match pause {
-                Pause::Pending(pause) => pause.await,
+                PauseProgress::Pending(pause) => pause.await,
                 _ => std::future::pending().await,
             }
         };
         tokio::select! {
-            said = paused => {
-                self.pause = Pause::No;
-                Some(said.unwrap_or_else(|end| Err(end.to_string())))
+            pause_result = paused => {
+                self.pause = PauseProgress::No;
+                Some(pause_result.unwrap_or_else(|end| Err(end.to_string())))
             }
             () = until(limit), if limit.is_some() => None,
             () = until(again), if again.is_some() => None,
@@ -248,127 +254,132 @@ impl<'a> Sync<'a> {
     }
 
     /// PAUSE has come to its end.
-    async fn paused(&mut self, said: Result<(), String>) {
-        match said {
-            Ok(()) => self.pause = Pause::Done,
+    async fn finish_pause(&mut self, pause_result: Result<(), String>) {
+        match pause_result {
+            Ok(()) => self.pause = PauseProgress::Done,
             Err(why) => {
                 tracing::warn!(why, "could not pause PgBouncer; resuming its clients");
                 // Some of several databases may be paused already.
-                self.release().await;
+                self.resume_clients().await;
             }
         }
     }
 
     /// Lets clients go on where they were; what fails is tried again.
-    async fn release(&mut self) {
-        self.again_at = Instant::now() + AGAIN_AFTER;
+    async fn resume_clients(&mut self) {
+        self.retry_at = Instant::now() + RETRY_DELAY;
         match self.admin.resume().await {
-            Ok(()) => (self.pause, self.holds_since) = (Pause::No, None),
+            Ok(()) => (self.pause, self.paused_since) = (PauseProgress::No, None),
             Err(why) => tracing::warn!(why, "could not resume PgBouncer's clients; retrying"),
         }
     }
 
     /// Lets clients go on once they have been held for the longest allowed time.
-    async fn limit(&mut self) {
+    async fn enforce_pause_limit(&mut self) {
         let limit = self.args.pause_limit;
-        let is_over = self.holds_since.is_some_and(|since| since.elapsed() >= limit);
-        if is_over && Instant::now() >= self.again_at {
+        let is_over = self.paused_since.is_some_and(|since| since.elapsed() >= limit);
+        if is_over && Instant::now() >= self.retry_at {
             tracing::warn!(
                 ?limit,
                 "no instance accepted writes within --pause-limit; resuming PgBouncer's clients"
             );
             self.limit_passed = true;
-            self.release().await;
+            self.resume_clients().await;
         }
     }
 
     /// Makes PgBouncer do what the newest table says.
-    async fn go_on(&mut self) -> Done {
-        if Instant::now() < self.again_at {
-            return Done::Nothing;
+    async fn apply_routes(&mut self) -> ApplyOutcome {
+        if Instant::now() < self.retry_at {
+            return ApplyOutcome::Nothing;
         }
-        let Some(routes) = self.wanted.clone() else { return Done::Nothing };
-        let done = match wish(&routes) {
-            Wish::Leave => {
-                self.wanted = None;
-                return if routes.holds { Done::Nothing } else { Done::Unproven };
+        let Some(routes) = self.pending_routes.clone() else { return ApplyOutcome::Nothing };
+        let done = match required_action(&routes) {
+            RouteAction::Leave => {
+                self.pending_routes = None;
+                return if routes.holds { ApplyOutcome::Nothing } else { ApplyOutcome::Unproven };
             }
-            Wish::Hold => self.hold(&routes).await,
-            Wish::Serve(address) => self.serve(&routes, &address).await,
+            RouteAction::Hold => self.pause_clients(&routes).await,
+            RouteAction::Serve(address) => self.route_to_primary(&routes, &address).await,
         };
         match done {
             Ok(true) => {
-                self.wanted = None;
-                Done::Applied(Box::new(routes))
+                self.pending_routes = None;
+                ApplyOutcome::Applied(Box::new(routes))
             }
-            Ok(false) => Done::Nothing,
+            Ok(false) => ApplyOutcome::Nothing,
             Err(why) => {
-                self.again_at = Instant::now() + AGAIN_AFTER;
+                self.retry_at = Instant::now() + RETRY_DELAY;
                 tracing::warn!(why, "could not apply the current routes to PgBouncer; retrying");
-                Done::Nothing
+                ApplyOutcome::Nothing
             }
         }
     }
 
-    async fn hold(&mut self, routes: &v1::Routes) -> Result<bool, String> {
+    async fn pause_clients(&mut self, routes: &v1::Routes) -> Result<bool, String> {
         // PgBouncer does not start without its file, and there may never have been a primary.
         if let Some(one) = routes.instances.first()
             && !self.args.databases_file.exists()
         {
-            self.write(routes, &one.address)?;
+            self.write_databases_file(routes, &one.address)?;
         }
         match self.pause {
-            Pause::Done => Ok(true),
-            Pause::Pending(_) => Ok(false),
+            PauseProgress::Done => Ok(true),
+            PauseProgress::Pending(_) => Ok(false),
             // Nothing is acknowledged, because PgBouncer holds no clients.
-            Pause::No if self.limit_passed => {
-                self.again_at = Instant::now() + AGAIN_AFTER;
+            PauseProgress::No if self.limit_passed => {
+                self.retry_at = Instant::now() + RETRY_DELAY;
                 Ok(false)
             }
-            Pause::No => {
+            PauseProgress::No => {
                 let pause = self.admin.pause().await?;
-                self.pause = Pause::Pending(tokio::spawn(pause));
-                self.holds_since = Some(Instant::now());
+                self.pause = PauseProgress::Pending(tokio::spawn(pause));
+                self.paused_since = Some(Instant::now());
                 Ok(false)
             }
         }
     }
 
-    async fn serve(&mut self, routes: &v1::Routes, address: &str) -> Result<bool, String> {
-        self.write(routes, address)?;
-        let moved = self.loaded.as_deref() != Some(address);
-        if moved || self.is_unread {
+    async fn route_to_primary(
+        &mut self,
+        routes: &v1::Routes,
+        address: &str,
+    ) -> Result<bool, String> {
+        self.write_databases_file(routes, address)?;
+        let moved = self.loaded_address.as_deref() != Some(address);
+        if moved || self.needs_reload {
             self.admin.reload().await?;
-            self.is_unread = false;
+            self.needs_reload = false;
         }
         // PAUSE has not ended, and the address is a new one: a client waits for the old server,
         // which may never answer. With the same address, no client has to be ended.
-        if moved && self.loaded.is_some() && matches!(self.pause, Pause::Pending(_)) {
-            self.admin.kill_who_hangs().await?;
+        if moved && self.loaded_address.is_some() && matches!(self.pause, PauseProgress::Pending(_))
+        {
+            self.admin.kill_stuck_clients().await?;
         }
-        self.loaded = Some(address.to_owned());
-        if self.holds_since.is_some() {
+        self.loaded_address = Some(address.to_owned());
+        if self.paused_since.is_some() {
             self.admin.resume().await?;
         }
-        (self.pause, self.holds_since, self.limit_passed) = (Pause::No, None, false);
+        (self.pause, self.paused_since, self.limit_passed) = (PauseProgress::No, None, false);
         Ok(true)
     }
 
-    fn write(&mut self, routes: &v1::Routes, address: &str) -> Result<(), String> {
+    fn write_databases_file(&mut self, routes: &v1::Routes, address: &str) -> Result<(), String> {
         let names = &self.args.databases;
         let settings = &self.args.settings;
-        let mut text = file::text(&self.service, routes, names, address, settings);
+        let mut text = file::primary_entries(&self.service, routes, names, address, settings);
         if let Some(ending) = &self.args.read_ending {
-            text += &file::reads(routes, names, ending, settings);
+            text += &file::read_only_entries(routes, names, ending, settings);
         }
-        self.is_unread |= file::replace(&self.args.databases_file, &text)?;
+        self.needs_reload |= file::replace(&self.args.databases_file, &text)?;
         Ok(())
     }
 
-    fn told(&self, routes: &v1::Routes) {
+    fn print_applied(&self, routes: &v1::Routes) {
         let epoch = routes.epoch.as_ref().map(text::epoch).unwrap_or_default();
         let primary = routes.write.as_ref().map(|one| &one.instance);
-        self.context.out.value(
+        self.context.out.print(
             || json!({ "epoch": epoch, "primary": primary, "paused": primary.is_none() }),
             || match primary {
                 Some(primary) => format!("epoch {epoch}: clients are routed to {primary}"),
@@ -385,11 +396,23 @@ mod tests {
     #[test]
     fn clients_wait_while_nobody_takes_writes_but_for_a_primary_that_holds() {
         let nobody = v1::Routes::default();
-        assert_eq!(wish(&nobody), Wish::Hold);
-        assert_eq!(wish(&v1::Routes { drains: true, ..nobody.clone() }), Wish::Hold);
-        assert_eq!(wish(&v1::Routes { holds: true, ..nobody.clone() }), Wish::Leave);
-        assert_eq!(wish(&v1::Routes { unproven: true, ..nobody.clone() }), Wish::Leave);
+        assert_eq!(required_action(&nobody), RouteAction::Hold);
+        assert_eq!(
+            required_action(&v1::Routes { drains: true, ..nobody.clone() }),
+            RouteAction::Hold
+        );
+        assert_eq!(
+            required_action(&v1::Routes { holds: true, ..nobody.clone() }),
+            RouteAction::Leave
+        );
+        assert_eq!(
+            required_action(&v1::Routes { unproven: true, ..nobody.clone() }),
+            RouteAction::Leave
+        );
         let write = Some(v1::RouteEndpoint { address: "a:1".into(), ..Default::default() });
-        assert_eq!(wish(&v1::Routes { write, ..nobody }), Wish::Serve("a:1".into()));
+        assert_eq!(
+            required_action(&v1::Routes { write, ..nobody }),
+            RouteAction::Serve("a:1".into())
+        );
     }
 }

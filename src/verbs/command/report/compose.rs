@@ -2,34 +2,36 @@
 
 use std::collections::BTreeSet;
 
-use regent_cli_base::page::{Block, Event, Page, Section, Tone, count, date};
-use regent_core::role::OutProof;
-use regent_rpc::convert::words::{Cause, OperationKind, Phase, Writes};
+use regent_cli_base::page::{
+    ReportBlock, ReportPage, ReportSection, StatusColor, TimelineEvent, format_date_time, pluralize,
+};
+use regent_core::role::FencingProof;
+use regent_rpc::convert::string_enums::{Cause, OperationKind, Phase, WriteAvailability};
 use regent_rpc::pb::v1;
 use serde_json::{Map, Value, json};
 
-use super::impact::{Impact, Outage};
-use super::sources::Sources;
-use super::{sections, timeline, words};
-use crate::render::{drill, json, question, role};
+use super::impact::{OperationImpact, Outage};
+use super::sources::ReportSources;
+use super::{sections, timeline, wording};
+use crate::render::{approval_request, drill, json, role};
 
-pub fn page(sources: &Sources) -> Page {
-    let (row, impact) = (&sources.operation, Impact::of(sources));
+pub fn page(sources: &ReportSources) -> ReportPage {
+    let (row, impact) = (&sources.operation, OperationImpact::of(sources));
     let events = timeline::events(sources, &impact);
     let mut page = match &sources.drill {
         Some(measured) => drill::report(measured, sources.origin.clone()),
-        None => head(sources, &impact),
+        None => page_header(sources, &impact),
     };
-    page.data = data(sources, &impact, &events);
+    page.data = json_data(sources, &impact, &events);
     let sections = [
-        Some(Section::new("Timeline", [Block::Timeline(events)])),
+        Some(ReportSection::new("Timeline", [ReportBlock::Timeline(events)])),
         sections::services(sources),
         sections::outages(sources, &impact),
         sections::proofs(row, &impact),
         sections::rewinds(row),
         Some(sections::approvals(sources)),
         sections::open_questions(row),
-        Some(sections::record(sources)),
+        Some(sections::operation_record(sources)),
         Some(sections::audit(sources)),
     ];
     page.sections.extend(sections.into_iter().flatten());
@@ -45,20 +47,20 @@ fn outcome(row: &v1::Operation) -> &'static str {
     }
 }
 
-fn head(sources: &Sources, impact: &Impact<'_>) -> Page {
+fn page_header(sources: &ReportSources, impact: &OperationImpact<'_>) -> ReportPage {
     let row = &sources.operation;
     let of = if row.service.is_empty() { "" } else { " of " };
-    let mut title = format!("{} {}{of}{}", words::kind(row), row.id, row.service);
+    let mut title = format!("{} {}{of}{}", wording::kind(row), row.id, row.service);
     if let Some(first) = title.get_mut(..1) {
         first.make_ascii_uppercase();
     }
     let (status, tone) = match row.phase() {
-        phase if !row.over || phase == Phase::GivenUp => (outcome(row), Tone::Warn),
-        Phase::Done if impact.has_missed_target() => ("done, missed a target", Tone::Bad),
-        Phase::Done => ("done", Tone::Good),
-        _ => ("missed its goal", Tone::Bad),
+        phase if !row.over || phase == Phase::GivenUp => (outcome(row), StatusColor::Warn),
+        Phase::Done if impact.has_missed_target() => ("done, missed a target", StatusColor::Bad),
+        Phase::Done => ("done", StatusColor::Good),
+        _ => ("missed its goal", StatusColor::Bad),
     };
-    Page {
+    ReportPage {
         title,
         status: status.to_owned(),
         tone,
@@ -66,16 +68,16 @@ fn head(sources: &Sources, impact: &Impact<'_>) -> Page {
         began_at_ms: sources.began_at_ms(),
         summary: summary(sources, impact),
         figures: impact.figures(),
-        ..Page::default()
+        ..ReportPage::default()
     }
 }
 
-fn summary(sources: &Sources, impact: &Impact<'_>) -> Vec<String> {
+fn summary(sources: &ReportSources, impact: &OperationImpact<'_>) -> Vec<String> {
     let (row, mut all) = (&sources.operation, Vec::new());
-    let kind = words::kind(row);
+    let kind = wording::kind(row);
     if row.kind() == OperationKind::Failover {
         // The outage knows the first cause, also where an operator began the failover.
-        all.extend(words::cause(impact.main.map_or(&row.verdict, |it| &it.row.cause)));
+        all.extend(wording::cause(impact.main_outage.map_or(&row.verdict, |it| &it.row.cause)));
     }
     all.push(match row.reason.as_str() {
         _ if row.kind() == OperationKind::Failover && row.verdict() != Cause::Operator => {
@@ -84,24 +86,26 @@ fn summary(sources: &Sources, impact: &Impact<'_>) -> Vec<String> {
         "" => format!("The {kind} was started by {}.", starter(row)),
         reason => format!("The {kind} was started by {} ({reason}).", starter(row)),
     });
-    all.extend(approvals(sources));
-    all.extend(result(row, impact));
-    all.extend(impact.time_sentences());
+    all.extend(approval_sentences(sources));
+    all.extend(result_sentences(row, impact));
+    all.extend(impact.downtime_sentences());
     if impact.is_granted {
         all.extend(impact.loss_sentences());
     }
-    if row.out == OutProof::Approved.as_str() {
+    if row.out == FencingProof::Approved.as_str() {
         all.push(format!(
             "There was no proof that {} had stopped, so any write that it accepted afterwards is \
              lost.",
             row.from
         ));
     }
-    if let Some(health) = sources.health.as_ref().filter(|it| it.writes() == Some(Writes::Down)) {
+    if let Some(health) =
+        sources.health.as_ref().filter(|it| it.writes() == Some(WriteAvailability::Down))
+    {
         let earlier = if health.since_exact { "" } else { " or earlier" };
         all.push(format!(
             "As of this draft, writes are down, since {}{earlier}.",
-            date(health.since_ms)
+            format_date_time(health.since_ms)
         ));
     }
     all
@@ -111,27 +115,27 @@ fn starter(row: &v1::Operation) -> &str {
     if row.by.is_empty() { "an unrecorded caller" } else { &row.by }
 }
 
-fn approvals(sources: &Sources) -> Vec<String> {
+fn approval_sentences(sources: &ReportSources) -> Vec<String> {
     let (mut yes, mut no, mut open_count) = (BTreeSet::new(), BTreeSet::new(), 0);
     for (_, asked) in sources.approvals() {
         match &asked.answer {
             Some(it) if it.granted => {
-                yes.extend(sections::answers(asked).into_iter().map(|[by, ..]| by))
+                yes.extend(sections::answer_rows(asked).into_iter().map(|[by, ..]| by))
             }
             Some(it) => no.extend([it.by.clone()]),
             None => open_count += 1,
         }
     }
     let decided = [("given", yes), ("denied", no)].into_iter().filter(|(_, who)| !who.is_empty());
-    let open = format!("Approvers have not decided {}.", count(open_count, "request"));
+    let open = format!("Approvers have not decided {}.", pluralize(open_count, "request"));
     decided
         .map(|(said, who)| format!("Approval was {said} by {}.", Vec::from_iter(who).join(" and ")))
         .chain((open_count > 0).then_some(open))
         .collect()
 }
 
-fn result(row: &v1::Operation, impact: &Impact<'_>) -> Vec<String> {
-    let (kind, old, new) = (words::kind(row), &row.from, &row.to);
+fn result_sentences(row: &v1::Operation, impact: &OperationImpact<'_>) -> Vec<String> {
+    let (kind, old, new) = (wording::kind(row), &row.from, &row.to);
     let mut all = Vec::new();
     if impact.is_granted {
         all.push(match row.history.iter().any(|stage| stage.phase() == Phase::Repair) {
@@ -163,34 +167,41 @@ fn result(row: &v1::Operation, impact: &Impact<'_>) -> Vec<String> {
     all
 }
 
-fn data(sources: &Sources, impact: &Impact<'_>, events: &[Event]) -> Value {
+fn json_data(
+    sources: &ReportSources,
+    impact: &OperationImpact<'_>,
+    events: &[TimelineEvent],
+) -> Value {
     let (row, trail) = (&sources.operation, &sources.trail);
     let known = |at_ms: u64| (at_ms > 0).then_some(at_ms);
     let events = events.iter().map(|it| {
         json!({ "at_ms": known(it.at_ms), "event": it.name, "took_ms": it.took_ms, "text": it.text })
     });
     let approvals = sources.approvals().map(|(service, asked)| {
-        let mut value = question::as_json(asked);
+        let mut value = approval_request::as_json(asked);
         value["service"] = json!(service);
         value
     });
     let steps = sources.steps.iter().map(|it| {
         json!({ "service": it.service, "from": it.from, "to": it.to, "progress": it.progress })
     });
-    let unread = sources.unread.iter().map(|(source, error)| {
+    let unread = sources.read_errors.iter().map(|(source, error)| {
         let is_denied = error.code == Some(tonic::Code::PermissionDenied);
-        ((*source).to_owned(), json!({ "denied": is_denied, "text": sources.lack(source) }))
+        (
+            (*source).to_owned(),
+            json!({ "denied": is_denied, "text": sources.read_error_text(source) }),
+        )
     });
     let if_read =
-        |source: &str, value: Value| (!sources.unread.contains_key(source)).then_some(value);
+        |source: &str, value: Value| (!sources.read_errors.contains_key(source)).then_some(value);
     let records = Value::from_iter(trail.records.iter().map(json::audit));
-    let proofs = json!({ "out": words::out(row), "complete": words::complete(row) });
+    let proofs = json!({ "out": wording::describe_fencing_proof(row), "complete": wording::describe_completeness_proof(row) });
     json!({
         "version": 1,
-        "drafted_at_ms": sources.drafted_at_ms,
-        "ended_at_ms": sources.end().and_then(|stage| known(stage.at_ms)),
+        "drafted_at_ms": sources.generated_at_ms,
+        "ended_at_ms": sources.final_phase().and_then(|stage| known(stage.at_ms)),
         "outcome": outcome(row),
-        "operation": role::operation(row),
+        "operation": role::operation_json(row),
         "impact": impact.as_json(),
         "timeline": Value::from_iter(events),
         "proofs": impact.is_granted.then_some(proofs),

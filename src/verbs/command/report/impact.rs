@@ -2,13 +2,13 @@
 //!
 //! A figure that nothing has measured is `None`, and never 0.
 
-use regent_cli_base::page::{Figure, Tone, count, length};
-use regent_core::role::CompleteProof;
-use regent_rpc::convert::words::{Cause, OperationKind, Phase, Writes};
+use regent_cli_base::page::{KeyFigure, StatusColor, format_duration, pluralize};
+use regent_core::role::CompletenessProof;
+use regent_rpc::convert::string_enums::{Cause, OperationKind, Phase, WriteAvailability};
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use super::sources::Sources;
+use super::sources::ReportSources;
 use crate::render::role::is_role_change;
 
 /// One recorded outage, with the targets of its service.
@@ -32,7 +32,7 @@ impl Outage<'_> {
     }
 
     /// A new leader has had no good report of the primary, so its record begins with the detection.
-    fn began_unseen(&self) -> bool {
+    fn is_start_unknown(&self) -> bool {
         self.row.detect_ms == 0
             && !matches!(self.row.cause(), Cause::Switchover | Cause::Operator | Cause::Drill)
     }
@@ -41,7 +41,7 @@ impl Outage<'_> {
     fn is_rto_met(&self) -> Option<bool> {
         let is_met = self.length_ms().saturating_sub(self.row.planned_ms) <= self.targets.rto_ms?;
         // A lower bound can only prove a miss.
-        (!is_met || !self.began_unseen()).then_some(is_met)
+        (!is_met || !self.is_start_unknown()).then_some(is_met)
     }
 
     pub fn as_json(&self) -> Value {
@@ -58,16 +58,16 @@ impl Outage<'_> {
 }
 
 /// The figures of one operation.
-pub struct Impact<'a> {
-    sources: &'a Sources,
+pub struct OperationImpact<'a> {
+    sources: &'a ReportSources,
     /// The outages that touch the operation, or the outage that it ended.
     pub outages: Vec<Outage<'a>>,
     /// The outage that the operation ended, or else the longest one.
-    pub main: Option<Outage<'a>>,
-    pub down_ms: Option<u64>,
+    pub main_outage: Option<Outage<'a>>,
+    pub downtime_ms: Option<u64>,
     /// The log has granted the role, so both proofs and the bound are final.
     pub is_granted: bool,
-    bound: v1::Loss,
+    loss_bound: v1::Loss,
     targets: v1::RecoveryTargets,
 }
 
@@ -75,8 +75,8 @@ fn targets_of(recovery: &v1::Recovery) -> v1::RecoveryTargets {
     recovery.targets.and_then(|tier| tier.recovery).unwrap_or_default()
 }
 
-impl<'a> Impact<'a> {
-    pub fn of(sources: &'a Sources) -> Self {
+impl<'a> OperationImpact<'a> {
+    pub fn of(sources: &'a ReportSources) -> Self {
         let row = &sources.operation;
         let mut outages = Vec::new();
         for recovery in &sources.recoveries {
@@ -91,32 +91,36 @@ impl<'a> Impact<'a> {
         }
         let own = outages.iter().copied().find(|it| it.row.operation == row.id);
         // An outage during the repair is another incident.
-        let end = row.history.iter().find(|stage| stage.phase() == Phase::Repair).or(sources.end());
+        let end = row
+            .history
+            .iter()
+            .find(|stage| stage.phase() == Phase::Repair)
+            .or(sources.final_phase());
         let (from_ms, until_ms) = match own {
             Some(own) => (own.time.from_ms, own.time.until_ms),
             None => (sources.began_at_ms(), end.map_or(u64::MAX, |stage| stage.at_ms)),
         };
         outages
             .retain(|it| from_ms > 0 && it.time.until_ms >= from_ms && it.time.from_ms <= until_ms);
-        let main = own.or(outages.iter().copied().max_by_key(Outage::length_ms));
+        let main_outage = own.or(outages.iter().copied().max_by_key(Outage::length_ms));
         let targets = match &sources.recoveries[..] {
             [only] => targets_of(only),
-            _ => main.map(|it| it.targets).unwrap_or_default(),
+            _ => main_outage.map(|it| it.targets).unwrap_or_default(),
         };
         let is_granted = is_role_change(row) && !row.complete.is_empty();
-        let bound = row.loss.filter(|_| is_granted).unwrap_or_default();
-        let down_ms = main.map(|it| it.length_ms()).or(row.outage_ms);
-        Self { sources, outages, main, down_ms, is_granted, bound, targets }
+        let loss_bound = row.loss.filter(|_| is_granted).unwrap_or_default();
+        let downtime_ms = main_outage.map(|it| it.length_ms()).or(row.outage_ms);
+        Self { sources, outages, main_outage, downtime_ms, is_granted, loss_bound, targets }
     }
 
     fn is_rto_met(&self) -> Option<bool> {
-        self.main?.is_rto_met()
+        self.main_outage?.is_rto_met()
     }
 
     /// The target is a time and a rewind counts transactions, so the bound is what is compared.
     fn is_rpo_met(&self) -> Option<bool> {
         let target = self.targets.rpo_ms.filter(|_| self.is_granted)?;
-        Some(self.bound.ms.is_some_and(|ms| ms <= target))
+        Some(self.loss_bound.ms.is_some_and(|ms| ms <= target))
     }
 
     pub fn has_missed_target(&self) -> bool {
@@ -126,7 +130,7 @@ impl<'a> Impact<'a> {
 
     /// The counts of instances overlap, so the largest one counts. It is exact (`true`) only with a whole
     /// count of the old primary, which may have had more than any standby.
-    fn discarded(&self) -> Option<(u64, bool)> {
+    fn discarded_transactions(&self) -> Option<(u64, bool)> {
         let row = &self.sources.operation;
         let all = row.measured_losses.iter();
         let mut all = all.filter_map(|it| Some((&it.instance, it.discarded.as_ref()?)));
@@ -136,23 +140,31 @@ impl<'a> Impact<'a> {
     }
 
     fn discarded_text(&self) -> Option<String> {
-        let (most, is_exact) = self.discarded()?;
-        Some(format!("{}{}", if is_exact { "" } else { "at least " }, count(most, "transaction")))
+        let (most, is_exact) = self.discarded_transactions()?;
+        Some(format!(
+            "{}{}",
+            if is_exact { "" } else { "at least " },
+            pluralize(most, "transaction")
+        ))
     }
 
     /// The new primary has the whole WAL of the old one, so no rewind will count anything.
     fn has_all_wal(&self) -> bool {
-        let proofs = [CompleteProof::HoldsResign, CompleteProof::LastHolder, CompleteProof::NoData];
+        let proofs = [
+            CompletenessProof::HoldsResign,
+            CompletenessProof::LastHolder,
+            CompletenessProof::NoData,
+        ];
         proofs.iter().any(|proof| proof.as_str() == self.sources.operation.complete)
     }
 
     /// Why there is no time without writes: in a few words, and as a sentence.
-    fn without_time(&self) -> (&'static str, &'static str) {
-        let Sources { operation, recoveries, health, .. } = self.sources;
+    fn missing_downtime_reason(&self) -> (&'static str, &'static str) {
+        let ReportSources { operation, recoveries, health, .. } = self.sources;
         if recoveries.is_empty() {
             ("unknown", "The time without writes is unknown.")
         } else if !operation.over
-            || health.as_ref().is_some_and(|it| it.writes() != Some(Writes::Ok))
+            || health.as_ref().is_some_and(|it| it.writes() != Some(WriteAvailability::Ok))
         {
             (
                 "not yet measured",
@@ -165,21 +177,25 @@ impl<'a> Impact<'a> {
         }
     }
 
-    pub fn figures(&self) -> Vec<Figure> {
+    pub fn figures(&self) -> Vec<KeyFigure> {
         let row = &self.sources.operation;
-        let time = |ms: Option<u64>| ms.map_or(self.without_time().0.to_owned(), length);
+        let time = |ms: Option<u64>| {
+            ms.map_or(self.missing_downtime_reason().0.to_owned(), format_duration)
+        };
         let judged = |name, value: String, label, target, is_met| {
-            let figure = Figure::new(name, value, "the target is unknown");
-            let is_known = self.sources.recoveries.len() == 1 || self.main.is_some();
-            if is_known { figure.against(label, target, is_met) } else { figure }
+            let figure = KeyFigure::new(name, value, "the target is unknown");
+            let is_known = self.sources.recoveries.len() == 1 || self.main_outage.is_some();
+            if is_known { figure.with_target(label, target, is_met) } else { figure }
         };
         let mut all = Vec::new();
-        let detect_ms = self.main.and_then(|it| it.detect_ms());
-        if row.kind() == OperationKind::Failover && (detect_ms.is_some() || self.main.is_none()) {
+        let detect_ms = self.main_outage.and_then(|it| it.detect_ms());
+        if row.kind() == OperationKind::Failover
+            && (detect_ms.is_some() || self.main_outage.is_none())
+        {
             let note = "measured from the primary's last healthy report";
-            all.push(Figure::new("Time to detect", time(detect_ms), note));
-        } else if self.main.is_some_and(|it| it.began_unseen()) {
-            all.push(Figure::new(
+            all.push(KeyFigure::new("Time to detect", time(detect_ms), note));
+        } else if self.main_outage.is_some_and(|it| it.is_start_unknown()) {
+            all.push(KeyFigure::new(
                 "Time to detect",
                 "unknown".to_owned(),
                 "the leading coordinator changed",
@@ -187,14 +203,20 @@ impl<'a> Impact<'a> {
         }
         let name =
             if is_role_change(row) { "Time without writes" } else { "Longest time without writes" };
-        all.push(judged(name, time(self.down_ms), "RTO", self.targets.rto_ms, self.is_rto_met()));
+        all.push(judged(
+            name,
+            time(self.downtime_ms),
+            "RTO",
+            self.targets.rto_ms,
+            self.is_rto_met(),
+        ));
         if !self.is_granted {
             return all;
         }
-        let bound = self.bound.ms.map_or("no bound".to_owned(), length);
+        let bound = self.loss_bound.ms.map_or("no bound".to_owned(), format_duration);
         all.push(judged("Loss bound", bound, "RPO", self.targets.rpo_ms, self.is_rpo_met()));
-        let is_lossless = self.bound.ms == Some(0);
-        let is_zero = self.discarded() == Some((0, true));
+        let is_lossless = self.loss_bound.ms == Some(0);
+        let is_zero = self.discarded_transactions() == Some((0, true));
         let (value, note) = match self.discarded_text() {
             Some(text) if is_lossless && !is_zero => {
                 (text, "none was confirmed by the synchronous standbys")
@@ -203,22 +225,22 @@ impl<'a> Impact<'a> {
             None if self.has_all_wal() => ("no rewind".to_owned(), "the primary has the whole WAL"),
             None => ("not yet measured".to_owned(), "counted if the old primary is rewound"),
         };
-        let tone = if is_lossless || is_zero { Tone::Plain } else { Tone::Warn };
-        all.push(Figure { tone, ..Figure::new("Measured loss", value, note) });
+        let tone = if is_lossless || is_zero { StatusColor::Plain } else { StatusColor::Warn };
+        all.push(KeyFigure { tone, ..KeyFigure::new("Measured loss", value, note) });
         all
     }
 
     /// The time without writes, for the summary.
-    pub fn time_sentences(&self) -> Vec<String> {
-        let Some(down) = self.down_ms.map(length) else {
-            return vec![self.without_time().1.to_owned()];
+    pub fn downtime_sentences(&self) -> Vec<String> {
+        let Some(down) = self.downtime_ms.map(format_duration) else {
+            return vec![self.missing_downtime_reason().1.to_owned()];
         };
-        let target = match self.is_rto_met().zip(self.targets.rto_ms.map(length)) {
+        let target = match self.is_rto_met().zip(self.targets.rto_ms.map(format_duration)) {
             Some((true, target)) => format!(", which meets the RTO target of {target}"),
             Some((false, target)) => format!(", which misses the RTO target of {target}"),
             None => String::new(),
         };
-        let mut all = vec![match self.main {
+        let mut all = vec![match self.main_outage {
             Some(it) if it.row.operation != self.sources.operation.id => {
                 format!(
                     "In the longest outage at that time, {} took no writes for {down}{target}.",
@@ -227,16 +249,16 @@ impl<'a> Impact<'a> {
             }
             _ => format!("The service took no writes for {down}{target}."),
         }];
-        if self.main.is_some_and(|it| it.began_unseen()) {
+        if self.main_outage.is_some_and(|it| it.is_start_unknown()) {
             let why = "A newly elected leading coordinator measured this only from its detection \
                 of the failure, not from the failure itself, so the outage was longer.";
             all.push(why.to_owned());
         }
-        if let Some(planned_ms @ 1..) = self.main.map(|it| it.row.planned_ms) {
-            all.push(format!("Of that, {} was planned maintenance.", length(planned_ms)));
+        if let Some(planned_ms @ 1..) = self.main_outage.map(|it| it.row.planned_ms) {
+            all.push(format!("Of that, {} was planned maintenance.", format_duration(planned_ms)));
         }
         if self.outages.len() > 1 && self.sources.recoveries.len() == 1 {
-            let sum = length(self.outages.iter().map(Outage::length_ms).sum());
+            let sum = format_duration(self.outages.iter().map(Outage::length_ms).sum());
             all.push(format!("The {} outages listed below add up to {sum}.", self.outages.len()));
         }
         all
@@ -244,13 +266,16 @@ impl<'a> Impact<'a> {
 
     /// The loss of a granted role change, for the summary.
     pub fn loss_sentences(&self) -> Vec<String> {
-        let bound = match self.bound.ms {
+        let bound = match self.loss_bound.ms {
             Some(0) => return vec!["No acknowledged write was lost.".to_owned()],
-            Some(ms) => format!("Up to {} of acknowledged writes were at risk", length(ms)),
+            Some(ms) => {
+                format!("Up to {} of acknowledged writes were at risk", format_duration(ms))
+            }
             None => "The possible loss of acknowledged writes had no known limit".to_owned(),
         };
         let missed = self.targets.rpo_ms.filter(|_| self.is_rpo_met() == Some(false));
-        let missed = missed.map(|ms| format!(", which misses the RPO target of {}", length(ms)));
+        let missed =
+            missed.map(|ms| format!(", which misses the RPO target of {}", format_duration(ms)));
         let measured = self.discarded_text().unwrap_or("not yet measured".to_owned());
         vec![
             format!("{bound}{}.", missed.unwrap_or_default()),
@@ -259,12 +284,12 @@ impl<'a> Impact<'a> {
     }
 
     pub fn as_json(&self) -> Value {
-        let (discarded_count, is_exact) = self.discarded().unzip();
+        let (discarded_count, is_exact) = self.discarded_transactions().unzip();
         json!({
-            "time_to_detect_ms": self.main.and_then(|it| it.detect_ms()),
-            "time_without_writes_ms": self.down_ms,
-            "loss_bound_ms": self.bound.ms,
-            "loss_estimate_bytes": self.bound.bytes,
+            "time_to_detect_ms": self.main_outage.and_then(|it| it.detect_ms()),
+            "time_without_writes_ms": self.downtime_ms,
+            "loss_bound_ms": self.loss_bound.ms,
+            "loss_estimate_bytes": self.loss_bound.bytes,
             "discarded_transactions": discarded_count,
             "discarded_exact": is_exact,
             "rto_target_ms": self.targets.rto_ms,

@@ -10,13 +10,13 @@ mod sources;
 mod tests;
 mod timeline;
 mod trail;
-mod words;
+mod wording;
 
-use regent_cli_base::page::Page;
+use regent_cli_base::page::ReportPage;
 
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
 use crate::render::{self, Output};
 
 /// Options of `report`.
@@ -35,11 +35,11 @@ pub struct Args {
     number: Option<u64>,
     /// Format of the report [default: md, or json with `-o json`]
     #[arg(long, value_enum)]
-    format: Option<Format>,
+    format: Option<ReportFormat>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Format {
+enum ReportFormat {
     #[value(alias = "markdown")]
     Md,
     Html,
@@ -47,22 +47,22 @@ enum Format {
 }
 
 /// Prints the report.
-pub async fn run(context: &Context, args: Args) -> Outcome {
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let out = match args.format {
-        Some(Format::Json) => Output { format: render::Format::Json },
+        Some(ReportFormat::Json) => Output { format: render::OutputFormat::Json },
         Some(_) if context.out.is_json() => {
             return Err(CliError::usage("--format conflicts with -o json")
                 .hint("use only one of the two options"));
         }
         _ => context.out,
     };
-    let cluster = Cluster::open(&context.globals)?;
+    let cluster = ClusterClient::open(&context.globals)?;
     let page = match (args.operation.parse(), args.number) {
-        (Ok(id), None) => draft(&cluster, None, id).await?,
-        (_, id) => draft(&cluster, Some(&args.operation), id.unwrap_or(0)).await?,
+        (Ok(id), None) => generate(&cluster, None, id).await?,
+        (_, id) => generate(&cluster, Some(&args.operation), id.unwrap_or(0)).await?,
     };
-    let is_html = args.format == Some(Format::Html);
-    out.verbatim(|| page.json(), || if is_html { page.html() } else { page.markdown() });
+    let is_html = args.format == Some(ReportFormat::Html);
+    out.print_verbatim(|| page.json(), || if is_html { page.html() } else { page.markdown() });
     Ok(())
 }
 
@@ -70,6 +70,10 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
 ///
 /// # Errors
 /// The operation cannot be read. If any other source cannot, the page says so.
-pub async fn draft(cluster: &Cluster, service: Option<&str>, id: u64) -> Outcome<Page> {
+pub async fn generate(
+    cluster: &ClusterClient,
+    service: Option<&str>,
+    id: u64,
+) -> CliResult<ReportPage> {
     Ok(compose::page(&sources::read(cluster, service, id).await?))
 }

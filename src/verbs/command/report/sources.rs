@@ -2,27 +2,27 @@
 
 use std::collections::BTreeMap;
 
-use regent_cli_base::page::Origin;
+use regent_cli_base::page::ReportOrigin;
 use regent_rpc::clock::{Clock as _, SystemClock};
-use regent_rpc::convert::words::OperationKind;
+use regent_rpc::convert::string_enums::OperationKind;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use tonic::Code;
 
-use super::trail::{self, Trail};
+use super::trail::{self, AuditTrail};
 use crate::command::operations;
-use crate::connect::Cluster;
-use crate::error::{CliError, Outcome};
+use crate::connect::ClusterClient;
+use crate::error::{CliError, CliResult};
 
 /// A period that has every outage that the nodes keep.
-const ALL_DAYS: u32 = 36_500;
+const FULL_HISTORY_DAYS: u32 = 36_500;
 
 /// What the nodes know of one operation.
 #[derive(Debug, Default)]
-pub struct Sources {
+pub struct ReportSources {
     pub operation: v1::Operation,
-    pub origin: Origin,
-    pub drafted_at_ms: u64,
+    pub origin: ReportOrigin,
+    pub generated_at_ms: u64,
     /// Targets and outages of its services. A pair of sites has none.
     pub recoveries: Vec<v1::Recovery>,
     /// Its service at present.
@@ -30,19 +30,19 @@ pub struct Sources {
     /// The services of an evacuation or a failback.
     pub steps: Vec<v1::MoveStep>,
     pub drill: Option<v1::Drill>,
-    pub trail: Trail,
+    pub trail: AuditTrail,
     /// The sources that could not be read, by their names in JSON.
-    pub unread: BTreeMap<&'static str, CliError>,
+    pub read_errors: BTreeMap<&'static str, CliError>,
 }
 
-impl Sources {
+impl ReportSources {
     /// When the operation began; 0: unknown.
     pub fn began_at_ms(&self) -> u64 {
         self.operation.history.first().map_or(0, |stage| stage.at_ms)
     }
 
     /// The last stage of an operation that is over.
-    pub fn end(&self) -> Option<&v1::PhaseBegan> {
+    pub fn final_phase(&self) -> Option<&v1::PhaseBegan> {
         self.operation.history.last().filter(|_| self.operation.over)
     }
 
@@ -60,8 +60,8 @@ impl Sources {
     }
 
     /// Why the report lacks a source, as a sentence.
-    pub fn lack(&self, source: &str) -> Option<String> {
-        let error = self.unread.get(source)?;
+    pub fn read_error_text(&self, source: &str) -> Option<String> {
+        let error = self.read_errors.get(source)?;
         let why = match error.code {
             Some(Code::PermissionDenied) => {
                 "the certificate in use does not have that permission".to_owned()
@@ -71,57 +71,74 @@ impl Sources {
         Some(format!("The report {}: {why}.", error.what))
     }
 
-    fn or_unread<T: Default>(&mut self, source: &'static str, answer: Outcome<T>) -> T {
+    fn unwrap_or_record_error<T: Default>(
+        &mut self,
+        source: &'static str,
+        answer: CliResult<T>,
+    ) -> T {
         answer.unwrap_or_else(|error| {
-            self.unread.insert(source, error);
+            self.read_errors.insert(source, error);
             T::default()
         })
     }
 }
 
-pub async fn read(cluster: &Cluster, service: Option<&str>, id: u64) -> Outcome<Sources> {
+pub async fn read(
+    cluster: &ClusterClient,
+    service: Option<&str>,
+    id: u64,
+) -> CliResult<ReportSources> {
     let operation = match service {
-        Some(service) => show(cluster, service, id).await?,
+        Some(service) => fetch_operation(cluster, service, id).await?,
         None => find(cluster, id).await?,
     };
     let (id, service) = (operation.id, operation.service.clone());
-    let (origin, drafted_at_ms) = (Origin::of(cluster).await, SystemClock.wall().0);
-    let mut all = Sources { operation, origin, drafted_at_ms, ..Sources::default() };
+    let (origin, generated_at_ms) = (ReportOrigin::fetch(cluster).await, SystemClock.wall().0);
+    let mut all = ReportSources { operation, origin, generated_at_ms, ..ReportSources::default() };
     if service.is_empty() {
         let request = v1::ShowMoveRequest { id };
         let answer = cluster.call("read the services of the move", method::SHOW_MOVE, &request);
-        all.steps = all.or_unread("services", answer.await).state.unwrap_or_default().steps;
+        all.steps =
+            all.unwrap_or_record_error("services", answer.await).state.unwrap_or_default().steps;
     } else {
         let request = v1::ListHealthRequest { service: service.clone(), ..Default::default() };
         let answer = cluster.call("read the current health", method::LIST_HEALTH, &request);
-        all.health = all.or_unread("health", or_empty(answer.await)).services.pop();
+        all.health =
+            all.unwrap_or_record_error("health", default_if_not_found(answer.await)).services.pop();
     }
     if all.operation.kind() == OperationKind::Drill {
         let request = v1::ShowDrillRequest { id, explains: false };
         let answer = cluster.call("read the drill's measurements", method::SHOW_DRILL, &request);
-        all.drill = all.or_unread("drill", answer.await).drill;
+        all.drill = all.unwrap_or_record_error("drill", answer.await).drill;
     }
-    let mut recoveries = all.or_unread("outages", or_empty(recoveries(cluster, &service).await));
+    let mut recoveries = all.unwrap_or_record_error(
+        "outages",
+        default_if_not_found(recoveries(cluster, &service).await),
+    );
     recoveries.retain(|it| all.concerns(&it.service));
     all.recoveries = recoveries;
     let trail = trail::read(cluster, &all).await;
-    all.trail = all.or_unread("audit", trail);
+    all.trail = all.unwrap_or_record_error("audit", trail);
     Ok(all)
 }
 
 /// Takes "not found" as an empty answer. A pair of sites, for one, has operations and is no service.
-fn or_empty<T: Default>(answer: Outcome<T>) -> Outcome<T> {
+fn default_if_not_found<T: Default>(answer: CliResult<T>) -> CliResult<T> {
     match answer {
         Err(error) if error.code == Some(Code::NotFound) => Ok(T::default()),
         other => other,
     }
 }
 
-async fn show(cluster: &Cluster, service: &str, operation: u64) -> Outcome<v1::Operation> {
+async fn fetch_operation(
+    cluster: &ClusterClient,
+    service: &str,
+    operation: u64,
+) -> CliResult<v1::Operation> {
     let (read, all_kinds) = (None, true);
     let request = v1::ShowOperationRequest { service: service.into(), operation, read, all_kinds };
     let answer = cluster.call("read the operation", method::SHOW_OPERATION, &request);
-    or_empty(answer.await)?.operation.ok_or_else(|| match operation {
+    default_if_not_found(answer.await)?.operation.ok_or_else(|| match operation {
         0 => not_found(format!("no operation of {service:?} is found")),
         id => not_found(format!("operation {id} of {service:?} is not found")),
     })
@@ -133,15 +150,15 @@ fn not_found(what: String) -> CliError {
 }
 
 /// The operation with this id, or else the newest one of a service that has the number as its name.
-async fn find(cluster: &Cluster, id: u64) -> Outcome<v1::Operation> {
+async fn find(cluster: &ClusterClient, id: u64) -> CliResult<v1::Operation> {
     let (all, name) =
         (operations::fetch(cluster, "", None, None).await?.operations, id.to_string());
     let found = all.iter().find(|row| row.id == id).or(all.iter().rfind(|row| row.service == name));
     found.cloned().ok_or_else(|| not_found(format!("operation {id} is not found")))
 }
 
-async fn recoveries(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::Recovery>> {
+async fn recoveries(cluster: &ClusterClient, service: &str) -> CliResult<Vec<v1::Recovery>> {
     let (service, after) = (service.to_owned(), String::new());
-    let request = v1::ShowRecoveryRequest { service, days: ALL_DAYS, after };
+    let request = v1::ShowRecoveryRequest { service, days: FULL_HISTORY_DAYS, after };
     Ok(cluster.list("read the outages and targets", method::SHOW_RECOVERY, request).await?.services)
 }

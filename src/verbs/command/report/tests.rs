@@ -3,20 +3,20 @@
 use std::cell::Cell;
 
 use regent_core::reason;
-use regent_core::role::{CompleteProof, OutProof};
-use regent_rpc::convert::reason::reason_out;
+use regent_core::role::{CompletenessProof, FencingProof};
+use regent_rpc::convert::reason::reason_to_proto;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
 use super::compose::page;
-use super::sources::Sources;
+use super::sources::ReportSources;
 use super::trail;
 use crate::error::CliError;
 
 const ID: u64 = 700_000;
 
 /// A region dies, an operator asks for the failover, and two people approve a loss.
-fn failover() -> Sources {
+fn failover() -> ReportSources {
     let stages = [("prepare", 3), ("fence", 20), ("promote", 21), ("repair", 22), ("done", 30)];
     let history = stages.map(|(phase, second)| v1::PhaseBegan {
         phase: phase.into(),
@@ -42,8 +42,8 @@ fn failover() -> Sources {
         by: "operator/c".into(),
         from: "pg1".into(),
         to: "pg4".into(),
-        out: OutProof::HoldLapsed.as_str().into(),
-        complete: CompleteProof::Approved.as_str().into(),
+        out: FencingProof::HoldLapsed.as_str().into(),
+        complete: CompletenessProof::Approved.as_str().into(),
         loss: Some(v1::Loss { ms: Some(6_000), bytes: None }),
         phase: "done".into(),
         over: true,
@@ -69,10 +69,10 @@ fn failover() -> Sources {
         outages: vec![outage(ID, 1_000, 22_000), outage(0, 40_000, 99_000)],
         ..Default::default()
     };
-    Sources { operation, recoveries: vec![recovery], ..Sources::default() }
+    ReportSources { operation, recoveries: vec![recovery], ..ReportSources::default() }
 }
 
-fn rewound(sources: &mut Sources, instance: &str, count: u64) {
+fn rewound(sources: &mut ReportSources, instance: &str, count: u64) {
     let discarded = Some(v1::Discarded { count, ..Default::default() });
     sources
         .operation
@@ -81,7 +81,7 @@ fn rewound(sources: &mut Sources, instance: &str, count: u64) {
 }
 
 #[track_caller]
-fn says(sources: &Sources, words: &str) {
+fn says(sources: &ReportSources, words: &str) {
     let text = page(sources).markdown();
     assert!(text.contains(words), "{words:?} is not in\n{text}");
 }
@@ -191,9 +191,11 @@ fn a_restore_has_the_outage_of_its_time_and_claims_nothing_about_loss() {
 
 #[test]
 fn a_source_that_cannot_be_read_is_not_shown_as_empty() {
-    let mut sources = Sources { recoveries: Vec::new(), ..failover() };
+    let mut sources = ReportSources { recoveries: Vec::new(), ..failover() };
     let code = Some(tonic::Code::PermissionDenied);
-    sources.unread.insert("outages", CliError { code, ..CliError::refused("cannot read them") });
+    sources
+        .read_errors
+        .insert("outages", CliError { code, ..CliError::refused("cannot read them") });
     says(
         &sources,
         "> The report cannot read them: the certificate in use does not have that permission.",
@@ -211,7 +213,7 @@ async fn the_records_are_found_in_a_long_chain_with_a_late_loss_and_a_gap_is_not
         revision: 10 * number,
         resource: if number == 70_001 { "orders2" } else { "orders/pg1" }.into(),
         what: if number == 72_000 { "loss.measured" } else { "role.set" }.into(),
-        why_reason: reason_out(&reason!(rewind_after, id = ID)),
+        why_reason: reason_to_proto(&reason!(rewind_after, id = ID)),
         ..Default::default()
     };
     for (oldest, numbers) in [(1, &[70_000, 70_002, 72_000][..]), (70_002, &[70_002, 72_000])] {

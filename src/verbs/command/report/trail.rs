@@ -5,14 +5,14 @@
 
 use regent_rpc::pb::v1;
 
-use super::sources::Sources;
+use super::sources::ReportSources;
 use crate::audit;
-use crate::connect::Cluster;
-use crate::error::{CliError, Outcome};
+use crate::connect::ClusterClient;
+use crate::error::{CliError, CliResult};
 use crate::render::json;
 
 /// Records in one request.
-const BATCH: u64 = 1_000;
+const BATCH_SIZE: u64 = 1_000;
 /// A long operation in a busy cluster must not export the whole chain.
 const MAX_BATCHES: usize = 50;
 /// Nobody reads more records in a report.
@@ -20,13 +20,13 @@ const MAX_RECORDS: usize = 500;
 
 /// The records about an operation's services, from its first entry to its last, and its measured losses.
 #[derive(Debug, Default)]
-pub struct Trail {
+pub struct AuditTrail {
     pub records: Vec<v1::AuditRecord>,
     /// No record was left out for a limit, or is gone from the nodes.
     pub is_complete: bool,
 }
 
-pub async fn read(cluster: &Cluster, sources: &Sources) -> Outcome<Trail> {
+pub async fn read(cluster: &ClusterClient, sources: &ReportSources) -> CliResult<AuditTrail> {
     let list = |from, limit| async move {
         let mut records = Vec::new();
         let request = v1::ListAuditRequest { from, limit, last: 0 };
@@ -48,26 +48,27 @@ pub async fn read(cluster: &Cluster, sources: &Sources) -> Outcome<Trail> {
 }
 
 /// `list(from, limit)` reads a chain whose newest record has the number `head`.
-pub async fn search<F: Future<Output = Outcome<Vec<v1::AuditRecord>>>>(
-    sources: &Sources,
+pub async fn search<F: Future<Output = CliResult<Vec<v1::AuditRecord>>>>(
+    sources: &ReportSources,
     head: u64,
     list: impl Fn(u64, u64) -> F,
-) -> Outcome<Trail> {
+) -> CliResult<AuditTrail> {
     let row = &sources.operation;
     let (mut next, mut high) = (1, head);
-    while next + BATCH < high {
+    while next + BATCH_SIZE < high {
         let middle = next.midpoint(high);
         match list(middle, 1).await?.first() {
             Some(record) if record.revision < row.id => next = record.number,
             _ => high = middle,
         }
     }
-    let last = sources.end().map(|stage| stage.revision).filter(|it| *it > 0).unwrap_or(u64::MAX);
-    let mut trail = Trail { records: Vec::new(), is_complete: true };
+    let last =
+        sources.final_phase().map(|stage| stage.revision).filter(|it| *it > 0).unwrap_or(u64::MAX);
+    let mut trail = AuditTrail { records: Vec::new(), is_complete: true };
     // The old primary may return, and have its loss counted, long after the operation.
     let mut loss_count = 0;
     for _ in 0..MAX_BATCHES {
-        for record in list(next, BATCH).await? {
+        for record in list(next, BATCH_SIZE).await? {
             trail.is_complete &= record.number == next || record.revision < row.id;
             next = record.number + 1;
             if record.revision > last && loss_count >= row.measured_losses.len() {
@@ -77,7 +78,7 @@ pub async fn search<F: Future<Output = Outcome<Vec<v1::AuditRecord>>>>(
             loss_count += usize::from(is_loss);
             if is_loss || (row.id..=last).contains(&record.revision) && is_about(&record, sources) {
                 if trail.records.len() == MAX_RECORDS {
-                    return Ok(Trail { is_complete: false, ..trail });
+                    return Ok(AuditTrail { is_complete: false, ..trail });
                 }
                 trail.records.push(record);
             }
@@ -86,7 +87,7 @@ pub async fn search<F: Future<Output = Outcome<Vec<v1::AuditRecord>>>>(
             return Ok(trail);
         }
     }
-    Ok(Trail { is_complete: false, ..trail })
+    Ok(AuditTrail { is_complete: false, ..trail })
 }
 
 fn is_loss_of(record: &v1::AuditRecord, id: u64) -> bool {
@@ -94,7 +95,7 @@ fn is_loss_of(record: &v1::AuditRecord, id: u64) -> bool {
         && record.why_reason.as_ref().is_some_and(|why| json::reason(why)["fields"]["id"] == id)
 }
 
-fn is_about(record: &v1::AuditRecord, sources: &Sources) -> bool {
+fn is_about(record: &v1::AuditRecord, sources: &ReportSources) -> bool {
     let row = &sources.operation;
     // An election may have the name of a service.
     let is_of_service = !record.what.starts_with("election.")

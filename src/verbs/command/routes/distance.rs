@@ -7,16 +7,16 @@ use regent_rpc::pb::v1;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use crate::context::Context;
+use crate::context::CommandContext;
 
 /// Connections to each agent. The quickest one counts, because a busy host or a lost packet delays others.
-const TRIES: usize = 3;
+const CONNECT_ATTEMPTS: usize = 3;
 /// An agent that accepts no connection within this time is not measured.
-const PATIENCE: Duration = Duration::from_secs(2);
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The round trip to the farthest agent, measured from here. An agent that does not answer is left out, and a
 /// remark says so.
-pub async fn measure(context: &Context, instances: &[v1::RouteEndpoint]) -> RoundTrip {
+pub async fn measure(context: &CommandContext, instances: &[v1::RouteEndpoint]) -> RoundTrip {
     let mut tasks = JoinSet::new();
     for one in instances.iter().filter(|one| !one.check.is_empty()).cloned() {
         tasks.spawn(async move { (connect_us(&one.check).await, one.instance) });
@@ -37,9 +37,9 @@ pub async fn measure(context: &Context, instances: &[v1::RouteEndpoint]) -> Roun
 
 /// Microseconds until the quickest connection was accepted, which is one round trip.
 async fn connect_us(address: &str) -> Option<u64> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + MEASURE_TIMEOUT;
     let mut best = None;
-    for _ in 0..TRIES {
+    for _ in 0..CONNECT_ATTEMPTS {
         let begun = Instant::now();
         let left = deadline.saturating_duration_since(begun);
         let Ok(Ok(_)) = tokio::time::timeout(left, TcpStream::connect(address)).await else {

@@ -7,15 +7,15 @@ use regent_core::route::distance::RoundTrip;
 use regent_core::route::{haproxy, libpq, pgbouncer};
 use regent_rpc::convert::common::{instance_name, service_name};
 use regent_rpc::pb::v1;
-use regent_xds::bootstrap::{Listens, Who};
+use regent_xds::bootstrap::{ClientIdentity, ListenAddresses};
 use serde_json::json;
 
 use super::bootstrap::envoy;
 use super::grpc::{grpc, usage};
 use super::{distance, resolve};
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Context as _, Outcome};
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult, ErrorContext as _};
 
 /// Options of `routes export`.
 #[derive(Debug, clap::Args)]
@@ -33,7 +33,7 @@ pub struct Args {
     pub service: String,
     /// Load balancer or client library to print a configuration for
     #[arg(long, value_enum)]
-    pub format: Format,
+    pub format: RouteExportFormat,
     /// Listen address for writes (haproxy, envoy, pgbouncer)
     #[arg(long, value_name = "HOST:PORT", default_value = "0.0.0.0:6432")]
     pub write: String,
@@ -118,7 +118,7 @@ pub struct Args {
 
 /// What can be printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Format {
+pub enum RouteExportFormat {
     /// A complete HAProxy configuration
     Haproxy,
     /// An Envoy bootstrap file. It uses this command's certificate, which should have the router
@@ -139,20 +139,20 @@ pub enum Format {
     Npgsql,
 }
 
-impl Format {
-    const fn dialect(self) -> Option<libpq::Dialect> {
+impl RouteExportFormat {
+    const fn dialect(self) -> Option<libpq::ConnectionSyntax> {
         match self {
-            Self::Libpq => Some(libpq::Dialect::Words),
-            Self::Uri => Some(libpq::Dialect::Uri),
-            Self::Jdbc => Some(libpq::Dialect::Jdbc),
-            Self::Npgsql => Some(libpq::Dialect::Npgsql),
+            Self::Libpq => Some(libpq::ConnectionSyntax::Words),
+            Self::Uri => Some(libpq::ConnectionSyntax::Uri),
+            Self::Jdbc => Some(libpq::ConnectionSyntax::Jdbc),
+            Self::Npgsql => Some(libpq::ConnectionSyntax::Npgsql),
             Self::Haproxy | Self::Envoy | Self::Pgbouncer | Self::Grpc => None,
         }
     }
 }
 
 /// Runs it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     let values = [&args.write, &args.read, &args.databases_file, &args.users_file, &args.database];
     if let Some(it) =
         values.into_iter().chain(&args.socket).find(|it| it.contains(char::is_control))
@@ -161,7 +161,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
             "{it:?} contains a line break or another control character"
         )));
     }
-    let cluster = Cluster::open(&context.globals)?;
+    let cluster = ClusterClient::open(&context.globals)?;
     let answer = resolve(&cluster, &args.service, None).await?;
     let v1::Routes { instances, partition, .. } = answer.routes.unwrap_or_default();
     if !partition.is_empty() && args.format.dialect().is_some() && !args.reads {
@@ -174,54 +174,65 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     }
     let round_trip = match args.round_trip_ms {
         Some(ms) => RoundTrip(ms),
-        None if matches!(args.format, Format::Haproxy | Format::Envoy) => {
+        None if matches!(args.format, RouteExportFormat::Haproxy | RouteExportFormat::Envoy) => {
             distance::measure(context, &instances).await
         }
         None => RoundTrip::default(),
     };
     let Args { service, write, read, region, zone, .. } = &args;
     let bootstrap = match args.format {
-        Format::Envoy => {
-            let who = Who { id: args.id.as_deref().unwrap_or("envoy"), region, zone, round_trip };
-            Some(envoy(cluster.settings(), &who, &Listens { service, write, read })?)
+        RouteExportFormat::Envoy => {
+            let who = ClientIdentity {
+                id: args.id.as_deref().unwrap_or("envoy"),
+                region,
+                zone,
+                round_trip,
+            };
+            Some(envoy(cluster.settings(), &who, &ListenAddresses { service, write, read })?)
         }
-        Format::Grpc => {
-            let who = Who { id: args.id.as_deref().unwrap_or("grpc"), region, zone, round_trip };
+        RouteExportFormat::Grpc => {
+            let who = ClientIdentity {
+                id: args.id.as_deref().unwrap_or("grpc"),
+                region,
+                zone,
+                round_trip,
+            };
             Some(grpc(cluster.settings(), &who, args.nodes_at.as_deref()))
         }
         _ => None,
     };
     if let Some(bootstrap) = bootstrap {
-        context.out.value(|| bootstrap.clone(), || format!("{bootstrap:#}"));
-        if args.format == Format::Grpc {
+        context.out.print(|| bootstrap.clone(), || format!("{bootstrap:#}"));
+        if args.format == RouteExportFormat::Grpc {
             context.out.note(&usage(service));
         }
         return Ok(());
     }
     let text = match args.format {
-        Format::Haproxy => {
+        RouteExportFormat::Haproxy => {
             let servers = instances.iter().map(|one| server(one, args.check_port));
-            haproxy::render(&haproxy::Plan {
-                service: service_name("service", &args.service).or_internal(odd)?,
+            haproxy::render(&haproxy::HaproxyConfig {
+                service: service_name("service", &args.service)
+                    .or_internal(invalid_name_message)?,
                 partition: partition.parse().ok(),
                 write: args.write,
                 read: args.read,
                 check_interval_ms: args.check_interval_ms,
                 // One answer of agent-check moves clients. By HTTP it takes four, and from afar that is
                 // a second.
-                ask: if args.agent_check || round_trip > RoundTrip::NEAR {
-                    haproxy::Ask::AgentCheck
+                check_method: if args.agent_check || round_trip > RoundTrip::NEAR {
+                    haproxy::CheckMethod::AgentCheck
                 } else {
-                    haproxy::Ask::Http
+                    haproxy::CheckMethod::Http
                 },
                 socket: args.socket,
                 max_sessions: args.max_sessions,
                 round_trip,
-                servers: servers.collect::<Outcome<_>>()?,
+                servers: servers.collect::<CliResult<_>>()?,
             })
         }
-        Format::Pgbouncer => pgbouncer::render(&pgbouncer::Plan {
-            service: service_name("service", &args.service).or_internal(odd)?,
+        RouteExportFormat::Pgbouncer => pgbouncer::render(&pgbouncer::PgBouncerOptions {
+            service: service_name("service", &args.service).or_internal(invalid_name_message)?,
             listen: args.write,
             databases: args.databases_file,
             users: args.users_file,
@@ -235,18 +246,23 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         format => {
             // No health check is configured here, so the port for checks does not matter.
             let servers = instances.iter().map(|one| server(one, Some(1)));
-            let dialect = format.dialect().unwrap_or(libpq::Dialect::Words);
-            let always = matches!(dialect, libpq::Dialect::Jdbc | libpq::Dialect::Npgsql);
-            let plan = libpq::Plan {
+            let dialect = format.dialect().unwrap_or(libpq::ConnectionSyntax::Words);
+            let always =
+                matches!(dialect, libpq::ConnectionSyntax::Jdbc | libpq::ConnectionSyntax::Npgsql);
+            let plan = libpq::ConnectionStringOptions {
                 dialect,
-                want: if args.reads { libpq::Want::Read } else { libpq::Want::Write },
+                purpose: if args.reads {
+                    libpq::ConnectionIntent::Read
+                } else {
+                    libpq::ConnectionIntent::Write
+                },
                 database: &args.database,
                 balance: args.balance || always && args.reads,
             };
-            libpq::render_as(&servers.collect::<Outcome<Vec<_>>>()?, &plan)
+            libpq::render_as(&servers.collect::<CliResult<Vec<_>>>()?, &plan)
         }
     };
-    context.out.value(|| json!({ "text": text }), || text.clone());
+    context.out.print(|| json!({ "text": text }), || text.clone());
     Ok(())
 }
 
@@ -256,11 +272,11 @@ fn version_of(pgbouncer: &Path) -> String {
     said.map(|said| String::from_utf8_lossy(&said.stdout).into_owned()).unwrap_or_default()
 }
 
-fn odd() -> String {
+fn invalid_name_message() -> String {
     "the coordinator returned an invalid service or instance name".to_owned()
 }
 
-fn server(one: &v1::RouteEndpoint, check_port: Option<u16>) -> Outcome<haproxy::Server> {
+fn server(one: &v1::RouteEndpoint, check_port: Option<u16>) -> CliResult<haproxy::BackendServer> {
     let host = one.address.rsplit_once(':').map_or(one.address.as_str(), |(host, _)| host);
     let health = match (one.check.is_empty(), check_port) {
         (false, _) => one.check.clone(),
@@ -275,6 +291,6 @@ fn server(one: &v1::RouteEndpoint, check_port: Option<u16>) -> Outcome<haproxy::
             return Err(CliError::refused(what).hint(hint));
         }
     };
-    let name = instance_name("instance", &one.instance).or_internal(odd)?;
-    Ok(haproxy::Server { name, address: one.address.clone(), health })
+    let name = instance_name("instance", &one.instance).or_internal(invalid_name_message)?;
+    Ok(haproxy::BackendServer { name, address: one.address.clone(), health })
 }

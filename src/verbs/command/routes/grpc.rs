@@ -1,17 +1,21 @@
 //! What clients within a gRPC library are started with: the nodes, how to reach them, and where the
 //! client is. Everything else comes from the nodes (gRFC A27, A65).
 
-use regent_xds::bootstrap::Who;
+use regent_xds::bootstrap::ClientIdentity;
 use serde_json::{Value, json};
 
-use crate::connect::Settings;
+use crate::connect::ConnectionSettings;
 
 /// The bootstrap, with the certificate of these settings: it should be a router's.
 ///
 /// `nodes_at` is one address for all nodes. Without it each node is a server of its own, and a
 /// client leaves a node that is gone only if it lacks something (gRFC A71). A client that has all
 /// that it asked for goes on with that. It hears of no new primary until the same node is back.
-pub fn grpc(settings: &Settings, who: &Who<'_>, nodes_at: Option<&str>) -> Value {
+pub fn grpc(
+    settings: &ConnectionSettings,
+    who: &ClientIdentity<'_>,
+    nodes_at: Option<&str>,
+) -> Value {
     let file = |path: &std::path::Path| std::path::absolute(path).unwrap_or_else(|_| path.into());
     let credentials = json!([{
         "type": "tls",
@@ -58,7 +62,7 @@ mod tests {
 
     #[test]
     fn each_node_is_a_server_unless_one_name_stands_for_all_and_paths_are_found_from_anywhere() {
-        let settings = Settings {
+        let settings = ConnectionSettings {
             endpoints: vec!["n1:7400".into(), "n2:7400".into()],
             cert: "a.crt".into(),
             key: "/k/a.key".into(),
@@ -66,7 +70,8 @@ mod tests {
             trust_domain: None,
             timeout: std::time::Duration::from_secs(1),
         };
-        let who = Who { id: "web", region: "eu", zone: "a", round_trip: RoundTrip::NEAR };
+        let who =
+            ClientIdentity { id: "web", region: "eu", zone: "a", round_trip: RoundTrip::NEAR };
         let uris = |printed: &Value| {
             let all = printed["xds_servers"].as_array().unwrap().clone();
             all.iter().map(|one| one["server_uri"].as_str().unwrap().to_owned()).collect::<Vec<_>>()

@@ -11,12 +11,12 @@ use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::Outcome;
-use crate::render::table::Table;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::CliResult;
+use crate::render::table::TextTable;
 use crate::render::{ids, json, text};
-use follow::{Follower, Wanted};
+use follow::{RouteFollower, RouteSubscription};
 
 /// Options of `routes`.
 #[derive(Debug, clap::Args)]
@@ -57,11 +57,11 @@ pub enum Verb {
 }
 
 /// Runs it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     if let Some(Verb::Export(export)) = args.verb {
         return export::run(context, export).await;
     }
-    let cluster = Cluster::open(&context.globals)?;
+    let cluster = ClusterClient::open(&context.globals)?;
     let service = args.service.unwrap_or_default();
     let host = String::new();
     let client = v1::Locality { region: args.region, zone: args.zone, host };
@@ -72,14 +72,14 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         };
     }
     let answer = resolve(&cluster, &service, Some(client)).await?;
-    let routers = routers(&cluster, &service).await?;
+    let routers = list_routers(&cluster, &service).await?;
     let routes = answer.routes.unwrap_or_default();
-    context.out.value(
+    context.out.print(
         || {
             json!({
                 "stamp": json::stamp(&answer.stamp),
                 "routes": as_json(&routes),
-                "routers": routers.routers.iter().map(router).collect::<Vec<_>>(),
+                "routers": routers.routers.iter().map(router_json).collect::<Vec<_>>(),
                 "silent_nodes": routers.silent_nodes,
             })
         },
@@ -89,33 +89,36 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
 }
 
 /// The routers that follow a service.
-pub async fn routers(cluster: &Cluster, service: &str) -> Outcome<v1::ListRoutersResponse> {
+pub async fn list_routers(
+    cluster: &ClusterClient,
+    service: &str,
+) -> CliResult<v1::ListRoutersResponse> {
     let request = v1::ListRoutersRequest { service: service.to_owned() };
     cluster.call(&format!("list the routers of {service:?}"), method::LIST_ROUTERS, &request).await
 }
 
 /// The routes of a service, now.
 pub async fn resolve(
-    cluster: &Cluster,
+    cluster: &ClusterClient,
     service: &str,
     client: Option<v1::Locality>,
-) -> Outcome<v1::ResolveResponse> {
+) -> CliResult<v1::ResolveResponse> {
     let request = v1::ResolveRequest { service: service.to_owned(), client: client.clone() };
     cluster.call(&format!("resolve {service:?}"), method::RESOLVE, &request).await
 }
 
 async fn watch(
-    context: &Context,
-    cluster: &Cluster,
+    context: &CommandContext,
+    cluster: &ClusterClient,
     service: String,
     client: v1::Locality,
-) -> Outcome {
-    let wanted = Wanted { service, client: Some(client), router: None };
-    let mut follower = Follower::new(cluster, wanted);
+) -> CliResult {
+    let requested = RouteSubscription { service, client: Some(client), router: None };
+    let mut follower = RouteFollower::new(cluster, requested);
     loop {
         let (stamp, routes) = follower.next().await?;
         let stamp = Some(stamp);
-        context.out.value(
+        context.out.print(
             || json!({ "stamp": json::stamp(&stamp), "routes": as_json(&routes) }),
             || one_line(&routes),
         );
@@ -125,15 +128,15 @@ async fn watch(
 pub fn as_json(routes: &v1::Routes) -> Value {
     let tier = |tier: &v1::RouteTier| {
         json!({
-            "distance": text::word(tier.distance().as_str_name()),
-            "endpoints": tier.endpoints.iter().map(endpoint).collect::<Vec<_>>(),
+            "distance": text::kebab_case(tier.distance().as_str_name()),
+            "endpoints": tier.endpoints.iter().map(endpoint_json).collect::<Vec<_>>(),
         })
     };
     json!({
         "service": routes.service,
         "epoch": ids::epoch(&routes.epoch),
         "revision": routes.revision,
-        "write": routes.write.as_ref().map(endpoint),
+        "write": routes.write.as_ref().map(endpoint_json),
         "closed": (!routes.closed.is_empty()).then_some(&routes.closed),
         "holds": routes.holds,
         "reads_unknown": routes.reads_unknown,
@@ -141,7 +144,7 @@ pub fn as_json(routes: &v1::Routes) -> Value {
     })
 }
 
-fn endpoint(one: &v1::RouteEndpoint) -> Value {
+fn endpoint_json(one: &v1::RouteEndpoint) -> Value {
     json!({
         "instance": one.instance,
         "address": one.address,
@@ -152,7 +155,7 @@ fn endpoint(one: &v1::RouteEndpoint) -> Value {
     })
 }
 
-pub fn router(one: &v1::Router) -> Value {
+pub fn router_json(one: &v1::Router) -> Value {
     json!({
         "principal": one.principal,
         "name": one.name,
@@ -186,8 +189,8 @@ fn as_text(
     routers: &v1::ListRoutersResponse,
 ) -> String {
     let mut table =
-        Table::new(["route", "to", "address", "distance", "lag", "weight", "health check"])
-            .fitted();
+        TextTable::new(["route", "to", "address", "distance", "lag", "weight", "health check"])
+            .fit_to_screen();
     let mut row = |route: &str, distance: String, one: &v1::RouteEndpoint| {
         table.row([
             route.to_owned(),
@@ -204,7 +207,7 @@ fn as_text(
     }
     for tier in &routes.reads {
         for one in &tier.endpoints {
-            row("read", text::word(tier.distance().as_str_name()), one);
+            row("read", text::kebab_case(tier.distance().as_str_name()), one);
         }
     }
     let mut parts = Vec::new();
@@ -242,18 +245,18 @@ fn as_text(
     parts.join("\n")
 }
 
-pub fn router_state(one: &v1::Router, wanted: Option<v1::Epoch>) -> String {
-    match (one.epoch, wanted) {
+pub fn router_state(one: &v1::Router, requested: Option<v1::Epoch>) -> String {
+    match (one.epoch, requested) {
         _ if !one.refused.is_empty() => format!("refused: {}", one.refused),
         (None, _) => "no routes confirmed yet".to_owned(),
-        (has, wanted) if has == wanted => format!("applied {} ms ago", one.applied_ms),
+        (has, requested) if has == requested => format!("applied {} ms ago", one.applied_ms),
         _ => "outdated routes".to_owned(),
     }
 }
 
-fn routers_table(routers: &v1::ListRoutersResponse) -> Table {
-    let mut table =
-        Table::new(["router", "name", "coordinator", "protocol", "epoch", "state"]).fitted();
+fn routers_table(routers: &v1::ListRoutersResponse) -> TextTable {
+    let mut table = TextTable::new(["router", "name", "coordinator", "protocol", "epoch", "state"])
+        .fit_to_screen();
     for one in &routers.routers {
         table.row([
             one.principal.clone(),

@@ -6,31 +6,32 @@ use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
 use crate::duration;
-use crate::render::table::Table;
+use crate::render::table::TextTable;
 use crate::render::text;
 
 pub fn as_json(all: &BTreeMap<&String, &v1::Restorable>) -> Value {
     let window = |it: &v1::restorable::Window| {
-        let [from, to] = [it.from_ms, it.to_ms].map(text::instant);
+        let [from, to] = [it.from_ms, it.to_ms].map(text::timestamp);
         json!({ "from": from, "to": to })
     };
     let one = |(service, it): (&&String, &&v1::Restorable)| {
         json!({
             "service": service,
             "windows": it.windows.iter().map(window).collect::<Vec<_>>(),
-            "newest_backup": it.newest_backup_ms.map(text::instant),
+            "newest_backup": it.newest_backup_ms.map(text::timestamp),
         })
     };
     all.iter().map(one).collect()
 }
 
 /// One row for each window.
-pub fn table(all: &BTreeMap<&String, &v1::Restorable>) -> Table {
-    let mut table = Table::new(["service", "restorable from", "to", "newest backup"]).fitted();
+pub fn table(all: &BTreeMap<&String, &v1::Restorable>) -> TextTable {
+    let mut table =
+        TextTable::new(["service", "restorable from", "to", "newest backup"]).fit_to_screen();
     // A backup program lists whole seconds.
     let age = |at: u64| match crate::instant::now_ms().saturating_sub(at) {
         ms @ ..10_000 => format!("{}s", ms / 1_000),
-        ms => duration::human(ms),
+        ms => duration::format_rounded(ms),
     };
     for (service, it) in all {
         let Some(backup) = it.newest_backup_ms else {
@@ -43,7 +44,10 @@ pub fn table(all: &BTreeMap<&String, &v1::Restorable>) -> Table {
             table.row([service.as_str(), "-", "-", &unusable].map(str::to_owned));
         }
         for window in &it.windows {
-            let (from, to) = (text::second(window.from_ms), text::second(window.to_ms));
+            let (from, to) = (
+                text::timestamp_to_second(window.from_ms),
+                text::timestamp_to_second(window.to_ms),
+            );
             table.row([(*service).clone(), from, to, format!("{} ago", age(backup))]);
         }
     }

@@ -9,54 +9,55 @@ use regent_rpc::method;
 use regent_rpc::pb::v1;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::leaderless::{self, LastKnown};
-use crate::command::election::Read;
+use super::leaderless::{self, LastKnownService};
+use crate::command::election::ReadOptions;
 use crate::command::{role_change, windows};
-use crate::connect::{Cluster, from_status};
-use crate::error::{CliError, Outcome};
+use crate::connect::{ClusterClient, error_from_status};
+use crate::error::{CliError, CliResult};
 
 /// After the first answer, the other nodes have this long, and three times as long as that answer took. A
 /// dead region must not hold the screen for the whole timeout.
-const STRAGGLERS: Duration = Duration::from_secs(1);
+const STRAGGLER_WAIT: Duration = Duration::from_secs(1);
 
 /// One node's answer, or why there is none.
-pub struct View {
+pub struct CoordinatorStatusReply {
     pub endpoint: String,
-    pub answer: Outcome<v1::StatusResponse>,
+    pub answer: CliResult<v1::StatusResponse>,
 }
 
 /// What one call has learnt.
-pub struct Status {
+pub struct ClusterStatus {
     /// The service that the caller has named.
     pub service: Option<String>,
     /// The newest view.
-    pub best: v1::StatusResponse,
-    pub views: Vec<View>,
-    pub health: Outcome<Vec<v1::ServiceHealth>>,
+    pub newest_view: v1::StatusResponse,
+    pub views: Vec<CoordinatorStatusReply>,
+    pub health: CliResult<Vec<v1::ServiceHealth>>,
     pub roles: Vec<v1::Role>,
     pub windows: Vec<v1::Window>,
     /// Empty while there is a leader.
-    pub last_known: Vec<LastKnown>,
+    pub last_known: Vec<LastKnownService>,
 }
 
-impl Status {
+impl ClusterStatus {
     /// With `waits_for_all`, the views are those of the endpoints, and each has the whole timeout.
     pub async fn gather(
-        cluster: &Cluster,
+        cluster: &ClusterClient,
         service: Option<&str>,
         waits_for_all: bool,
-    ) -> Outcome<Self> {
-        let mut status = Self::of_nodes(cluster, service, waits_for_all).await?;
-        if status.best.leader != 0 {
-            status.ask_or_drop_leader(cluster, waits_for_all).await?;
+    ) -> CliResult<Self> {
+        let mut status = Self::from_coordinators(cluster, service, waits_for_all).await?;
+        if status.newest_view.leader != 0 {
+            status.query_or_discard_leader(cluster, waits_for_all).await?;
         }
-        if status.best.leader == 0 && status.best.services > 0 {
-            let id = status.best.node.as_ref().map_or(0, |node| node.id);
-            if let Some(view) = status.views.iter().find(|view| view.is_of(id)) {
+        if status.newest_view.leader == 0 && status.newest_view.services > 0 {
+            let id = status.newest_view.node.as_ref().map_or(0, |node| node.id);
+            if let Some(view) = status.views.iter().find(|view| view.is_from(id)) {
                 cluster.prefer(&view.endpoint);
             }
             let read = leaderless::read(cluster, service.unwrap_or_default());
-            status.last_known = timeout(STRAGGLERS, read).await.ok().flatten().unwrap_or_default();
+            status.last_known =
+                timeout(STRAGGLER_WAIT, read).await.ok().flatten().unwrap_or_default();
         }
         Ok(status)
     }
@@ -64,72 +65,82 @@ impl Status {
     /// Whether so many nodes are silent that the others cannot elect a leader.
     pub fn lacks_majority(&self) -> bool {
         let silent_count = self.views.iter().filter(|view| view.answer.is_err()).count();
-        2 * silent_count >= self.best.members.iter().filter(|it| it.voter).count()
+        2 * silent_count >= self.newest_view.members.iter().filter(|it| it.voter).count()
     }
 
-    async fn ask_or_drop_leader(&mut self, cluster: &Cluster, wants_roles: bool) -> Outcome {
+    async fn query_or_discard_leader(
+        &mut self,
+        cluster: &ClusterClient,
+        wants_roles: bool,
+    ) -> CliResult {
         if !self.lacks_majority() {
-            return self.ask_leader(cluster, wants_roles).await;
+            return self.query_leader(cluster, wants_roles).await;
         }
-        if let Ok(outcome) = timeout(3 * STRAGGLERS, self.ask_leader(cluster, wants_roles)).await {
+        if let Ok(outcome) =
+            timeout(3 * STRAGGLER_WAIT, self.query_leader(cluster, wants_roles)).await
+        {
             return outcome;
         }
         if self.health.is_err() {
             // A node that has just lost its majority still names itself for some seconds, and answers no
             // read.
-            self.best.leader = 0;
-            self.best.leader_address.clear();
-            self.best.members.iter_mut().for_each(|it| it.leader = false);
+            self.newest_view.leader = 0;
+            self.newest_view.leader_address.clear();
+            self.newest_view.members.iter_mut().for_each(|it| it.leader = false);
         }
         Ok(())
     }
 
-    async fn of_nodes(
-        cluster: &Cluster,
+    async fn from_coordinators(
+        cluster: &ClusterClient,
         service: Option<&str>,
         waits_for_all: bool,
-    ) -> Outcome<Self> {
+    ) -> CliResult<Self> {
         let endpoints = cluster.nodes().iter().map(|(endpoint, _)| endpoint.clone()).collect();
         let mut views =
-            ask_all(cluster, endpoints, cluster.settings().timeout, waits_for_all).await;
+            query_coordinators(cluster, endpoints, cluster.settings().timeout, waits_for_all).await;
         if !waits_for_all {
             let mut members = newest(&views)?.members.clone();
             members.retain(|it| {
-                !views.iter().any(|view| view.endpoint == it.address || view.is_of(it.id))
+                !views.iter().any(|view| view.endpoint == it.address || view.is_from(it.id))
             });
             let others = members.into_iter().map(|it| it.address).collect();
-            views.extend(ask_all(cluster, others, 2 * STRAGGLERS, false).await);
+            views.extend(query_coordinators(cluster, others, 2 * STRAGGLER_WAIT, false).await);
         }
-        let best = newest(&views)?.clone();
+        let newest_view = newest(&views)?.clone();
         let health = Err(CliError::unreachable("the coordinators have no leader"));
         let service = service.map(str::to_owned);
         let (roles, windows, last_known) = Default::default();
-        Ok(Self { service, best, views, health, roles, windows, last_known })
+        Ok(Self { service, newest_view, views, health, roles, windows, last_known })
     }
 
-    async fn ask_leader(&mut self, cluster: &Cluster, wants_roles: bool) -> Outcome {
-        let leader = self.views.iter().find(|view| view.is_of(self.best.leader));
+    async fn query_leader(&mut self, cluster: &ClusterClient, wants_roles: bool) -> CliResult {
+        let leader = self.views.iter().find(|view| view.is_from(self.newest_view.leader));
         if let Some(view) = leader.or(self.views.iter().find(|view| view.answer.is_ok())) {
             cluster.prefer(&view.endpoint);
         }
         let service = self.service.as_deref().unwrap_or_default();
-        if self.best.services == 0 && service.is_empty() {
+        if self.newest_view.services == 0 && service.is_empty() {
             self.health = Ok(Vec::new());
         } else {
             self.health = health(cluster, service).await;
         }
         if let Err(error) = &self.health
-            && matches!(error.kind, crate::error::Kind::Refused | crate::error::Kind::Usage)
+            && matches!(
+                error.kind,
+                crate::error::CliErrorKind::Refused | crate::error::CliErrorKind::Usage
+            )
             && !service.is_empty()
         {
             return Err(error.clone());
         }
         // Any age will do, so that this verb does not wait for a cluster that is not well.
-        let read = Read { max_age: Some(Duration::from_secs(86_400)) };
-        if self.best.services > 0 && (wants_roles || self.health.is_err()) {
-            self.roles = role_change::roles(cluster, service, &read).await.unwrap_or_default();
+        let read = ReadOptions { max_age: Some(Duration::from_secs(86_400)) };
+        if self.newest_view.services > 0 && (wants_roles || self.health.is_err()) {
+            self.roles =
+                role_change::try_fetch_roles(cluster, service, &read).await.unwrap_or_default();
         }
-        if self.best.feature_level >= DRILLS_LEVEL && service.is_empty() {
+        if self.newest_view.feature_level >= DRILLS_LEVEL && service.is_empty() {
             self.windows = windows::list(cluster, read.to_wire()).await.unwrap_or_default();
             self.windows.retain(|window| window.next.is_some());
         }
@@ -137,15 +148,15 @@ impl Status {
     }
 }
 
-impl View {
+impl CoordinatorStatusReply {
     /// Whether this node has answered here.
-    pub fn is_of(&self, id: u64) -> bool {
+    pub fn is_from(&self, id: u64) -> bool {
         self.answer.as_ref().is_ok_and(|it| it.node.as_ref().is_some_and(|node| node.id == id))
     }
 }
 
 /// The view of the highest term wins, because an isolated old leader still believes in itself.
-fn newest(views: &[View]) -> Outcome<&v1::StatusResponse> {
+fn newest(views: &[CoordinatorStatusReply]) -> CliResult<&v1::StatusResponse> {
     let answers = views.iter().filter_map(|view| view.answer.as_ref().ok());
     let best = answers
         .max_by_key(|it| (it.term, it.leader != 0, it.node.as_ref().map(|node| node.applied)));
@@ -159,22 +170,22 @@ fn newest(views: &[View]) -> Outcome<&v1::StatusResponse> {
     })
 }
 
-async fn ask_all(
-    cluster: &Cluster,
+async fn query_coordinators(
+    cluster: &ClusterClient,
     endpoints: Vec<String>,
     within: Duration,
     waits_for_all: bool,
-) -> Vec<View> {
+) -> Vec<CoordinatorStatusReply> {
     let began = Instant::now();
     let (mut until, mut answers) = (began + within, vec![None; endpoints.len()]);
     let mut calls = FuturesUnordered::new();
     for (at, endpoint) in endpoints.iter().cloned().enumerate() {
-        calls.push(async move { (at, ask_one(cluster, &endpoint).await) });
+        calls.push(async move { (at, query_coordinator(cluster, &endpoint).await) });
     }
     while let Ok(Some((at, answer))) = timeout_at(until, calls.next()).await {
         // A node without a leader may be the isolated one, and the slower ones know better.
         if !waits_for_all && let Ok(answer) = &answer {
-            let patience = if answer.leader == 0 { 3 * STRAGGLERS } else { STRAGGLERS };
+            let patience = if answer.leader == 0 { 3 * STRAGGLER_WAIT } else { STRAGGLER_WAIT };
             until = until.min(Instant::now() + patience + 3 * began.elapsed());
         }
         answers[at] = Some(answer);
@@ -183,19 +194,22 @@ async fn ask_all(
         let late = format!("{endpoint}: no answer in {:.0?}", until - began);
         let answer = answer
             .unwrap_or_else(|| Err(CliError::unreachable("cannot read the status").because(late)));
-        View { endpoint, answer }
+        CoordinatorStatusReply { endpoint, answer }
     };
     endpoints.into_iter().zip(answers).map(view).collect()
 }
 
-async fn ask_one(cluster: &Cluster, endpoint: &str) -> Outcome<v1::StatusResponse> {
+async fn query_coordinator(
+    cluster: &ClusterClient,
+    endpoint: &str,
+) -> CliResult<v1::StatusResponse> {
     let answer = method::STATUS.call(cluster.node_at(endpoint)?.1, &v1::StatusRequest {}).await;
     answer
         .map(tonic::Response::into_inner)
-        .map_err(|it| from_status("read the status", endpoint, &it))
+        .map_err(|it| error_from_status("read the status", endpoint, &it))
 }
 
-pub async fn health(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::ServiceHealth>> {
+pub async fn health(cluster: &ClusterClient, service: &str) -> CliResult<Vec<v1::ServiceHealth>> {
     let request = v1::ListHealthRequest { service: service.to_owned(), after: String::new() };
     Ok(cluster.list("read the health of services", method::LIST_HEALTH, request).await?.services)
 }

@@ -3,39 +3,39 @@
 
 use std::time::Duration;
 
-use regent_rpc::convert::words::Phase;
+use regent_rpc::convert::string_enums::Phase;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::placement::OnRpo;
 use regent_rpc::pb::v1::policy::CoordinatorLoss;
 use serde_json::{Value, json};
 
-use crate::command::election::Read;
+use crate::command::election::ReadOptions;
 use crate::command::{role_change, services};
-use crate::connect::Cluster;
+use crate::connect::ClusterClient;
 use crate::render::health;
-use crate::render::table::Table;
+use crate::render::table::TextTable;
 
 const HEADLINE: &str = "\
 Writes are UNKNOWN: the coordinators have no leader, so Regent cannot check them or fail over.
 ";
-const BY_MODE: &str = "\
+const BEHAVIOR_BY_MODE: &str = "\
 A primary in quorum mode continues while its standbys confirm commits, unless its policy limits that.
 A primary in lease mode stops when its lease expires.
 ";
-const NEXT: &str = "\
+const NEXT_STEP_HINT: &str = "\
 Next: start the missing coordinators. To test a primary: curl -f http://HOST:8008/primary
 ";
 
 /// A service in the last state of one node.
-pub struct LastKnown {
+pub struct LastKnownService {
     pub role: v1::Role,
     pub policy: v1::Policy,
 }
 
-impl LastKnown {
+impl LastKnownService {
     /// What the policy does with writes while no lease is renewed (protocol.md K).
-    fn expected(&self) -> String {
-        let expected = self.expected_by_hold();
+    fn expected_writes(&self) -> String {
+        let expected = self.expected_writes_ignoring_rpo();
         let blocks = self.policy.placement.as_ref().is_some_and(|it| it.on_rpo() == OnRpo::Block);
         // Only a renewal can release the primary from a remote standby that it has named (H7).
         match blocks && !expected.starts_with("no writes") {
@@ -47,7 +47,7 @@ impl LastKnown {
         }
     }
 
-    fn expected_by_hold(&self) -> String {
+    fn expected_writes_ignoring_rpo(&self) -> String {
         let Self { role, policy } = self;
         let holds = policy.on_coordinator_loss() == CoordinatorLoss::Hold
             && role.set.as_ref().is_some_and(|set| set.k > 0);
@@ -67,45 +67,49 @@ impl LastKnown {
                     .to_owned()
             }
             _ if !holds => {
-                let ttl = policy.ttl_ms.map_or("one lease".to_owned(), health::span);
+                let ttl = policy.ttl_ms.map_or("one lease".to_owned(), health::format_duration);
                 format!("writes stop within {ttl} without coordinators")
             }
             0 => "writes continue while the primary and its sync standbys run".to_owned(),
-            ms => format!("writes stop within {} without coordinators", health::span(ms)),
+            ms => {
+                format!("writes stop within {} without coordinators", health::format_duration(ms))
+            }
         }
     }
 }
 
 /// `service` is empty for all. A node that has had no leader since its start does not answer.
-pub async fn read(cluster: &Cluster, service: &str) -> Option<Vec<LastKnown>> {
-    let read = Read { max_age: Some(Duration::from_secs(365 * 86_400)) };
-    let (roles, declared) =
-        tokio::join!(role_change::roles(cluster, service, &read), services::all(cluster, &read));
+pub async fn read(cluster: &ClusterClient, service: &str) -> Option<Vec<LastKnownService>> {
+    let read = ReadOptions { max_age: Some(Duration::from_secs(365 * 86_400)) };
+    let (roles, declared) = tokio::join!(
+        role_change::try_fetch_roles(cluster, service, &read),
+        services::fetch_all(cluster, &read)
+    );
     let specs: Vec<_> = declared.ok()?.services.into_iter().filter_map(|it| it.spec).collect();
     let with_policy = |role: v1::Role| {
         let policy = specs.iter().find(|it| it.name == role.service)?.policy.clone()?;
-        Some(LastKnown { role, policy })
+        Some(LastKnownService { role, policy })
     };
     Some(roles?.into_iter().filter_map(with_policy).collect())
 }
 
-pub fn as_json(all: &[LastKnown]) -> Value {
-    let one = |it: &LastKnown| {
+pub fn as_json(all: &[LastKnownService]) -> Value {
+    let one = |it: &LastKnownService| {
         let v1::Role { service, holder, .. } = &it.role;
-        json!({ "service": service, "primary": holder, "expected": it.expected() })
+        json!({ "service": service, "primary": holder, "expected": it.expected_writes() })
     };
     all.iter().map(one).collect()
 }
 
-pub fn as_text(all: &[LastKnown]) -> String {
+pub fn as_text(all: &[LastKnownService]) -> String {
     if all.is_empty() {
-        return [HEADLINE, BY_MODE, NEXT].concat();
+        return [HEADLINE, BEHAVIOR_BY_MODE, NEXT_STEP_HINT].concat();
     }
-    let mut table =
-        Table::new(["service", "writes", "last primary", "expected by its policy"]).fitted();
+    let mut table = TextTable::new(["service", "writes", "last primary", "expected by its policy"])
+        .fit_to_screen();
     for it in all {
         let v1::Role { service, holder, .. } = &it.role;
-        table.row([service.clone(), "UNKNOWN".to_owned(), holder.clone(), it.expected()]);
+        table.row([service.clone(), "UNKNOWN".to_owned(), holder.clone(), it.expected_writes()]);
     }
-    format!("{HEADLINE}\n{table}\n{NEXT}")
+    format!("{HEADLINE}\n{table}\n{NEXT_STEP_HINT}")
 }

@@ -14,13 +14,13 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use self::gather::Status;
-use crate::connect::Cluster;
-use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use self::gather::ClusterStatus;
+use crate::connect::ClusterClient;
+use crate::context::CommandContext;
+use crate::error::{CliError, CliResult};
 use crate::render::{health, text};
 
-const WATCH_EACH: Duration = Duration::from_secs(1);
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Options of `status`.
 #[derive(Debug, Default, clap::Args)]
@@ -48,18 +48,19 @@ pub struct Args {
 }
 
 /// Runs it.
-pub async fn run(context: &Context, args: Args) -> Outcome {
+pub async fn run(context: &CommandContext, args: Args) -> CliResult {
     if args.check {
-        let status = async { ask(context, &Cluster::open(&context.globals)?, &args).await };
+        let status =
+            async { fetch_status(context, &ClusterClient::open(&context.globals)?, &args).await };
         check(context, status.await);
     }
-    let cluster = Cluster::open(&context.globals)?;
+    let cluster = ClusterClient::open(&context.globals)?;
     if args.watch {
         return watch(context, &cluster, &args).await;
     }
-    let status = ask(context, &cluster, &args).await?;
+    let status = fetch_status(context, &cluster, &args).await?;
     show(context, &status, &args);
-    if status.best.leader == 0 {
+    if status.newest_view.leader == 0 {
         return Err(no_leader());
     }
     Ok(())
@@ -74,17 +75,21 @@ pub(super) fn no_leader() -> CliError {
         )
 }
 
-async fn ask(context: &Context, cluster: &Cluster, args: &Args) -> Outcome<Status> {
+async fn fetch_status(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    args: &Args,
+) -> CliResult<ClusterStatus> {
     let waits_for_all = args.nodes || context.out.is_json() && !args.check;
-    Status::gather(cluster, args.service.as_deref(), waits_for_all).await
+    ClusterStatus::gather(cluster, args.service.as_deref(), waits_for_all).await
 }
 
-fn show(context: &Context, status: &Status, args: &Args) {
-    context.out.screen(
+fn show(context: &CommandContext, status: &ClusterStatus, args: &Args) {
+    context.out.print_styled(
         || screen::as_json(status),
         || {
             if args.nodes {
-                nodes::as_text(&status.best, &status.views) + &versions::table(status)
+                nodes::as_text(&status.newest_view, &status.views) + &versions::table(status)
             } else {
                 screen::as_text(status)
             }
@@ -93,35 +98,35 @@ fn show(context: &Context, status: &Status, args: &Args) {
 }
 
 /// An outage of the coordinators does not end a watch.
-async fn watch(context: &Context, cluster: &Cluster, args: &Args) -> Outcome {
+async fn watch(context: &CommandContext, cluster: &ClusterClient, args: &Args) -> CliResult {
     loop {
-        let status = ask(context, cluster, args).await;
+        let status = fetch_status(context, cluster, args).await;
         if !context.out.is_json() {
             let clear = if std::io::stdout().is_terminal() { "\x1b[H\x1b[2J" } else { "\n" };
-            let now = text::second(crate::instant::now_ms());
-            context.out.verbatim(|| json!(null), || format!("{clear}{now}"));
+            let now = text::timestamp_to_second(crate::instant::now_ms());
+            context.out.print_verbatim(|| json!(null), || format!("{clear}{now}"));
         }
         match status {
             Ok(status) => show(context, &status, args),
-            Err(error) if error.kind == crate::error::Kind::Unreachable => {
+            Err(error) if error.kind == crate::error::CliErrorKind::Unreachable => {
                 context.out.error(&error)
             }
             Err(error) => return Err(error),
         }
-        tokio::time::sleep(WATCH_EACH).await;
+        tokio::time::sleep(WATCH_INTERVAL).await;
     }
 }
 
 /// The exit codes of a plugin are not those of the other verbs, so this ends the process itself.
-fn check(context: &Context, status: Outcome<Status>) -> ! {
+fn check(context: &CommandContext, status: CliResult<ClusterStatus>) -> ! {
     let (severity, line) = match &status {
         Ok(status) => screen::verdict(status),
         Err(error) => ("unknown", screen::one_line(error)),
     };
-    context.out.value(
+    context.out.print(
         || json!({ "severity": severity, "summary": line }),
         // Nagios reads performance data behind a bar.
         || format!("REGENT {} - {}", severity.to_uppercase(), line.replace(['|', '\n'], " ")),
     );
-    std::process::exit(health::SEVERITIES[health::rank(severity)].1.into())
+    std::process::exit(health::SEVERITIES[health::severity_rank(severity)].1.into())
 }

@@ -1,19 +1,19 @@
 //! The own view of each coordinator, side by side. A node that does not answer has a row too.
 
-use regent_rpc::convert::warnings::{WarningKind, warnings_in};
-use regent_rpc::convert::words::NodeRole;
+use regent_rpc::convert::string_enums::NodeRole;
+use regent_rpc::convert::warnings::{WarningKind, warnings_from_proto};
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use super::gather::View;
+use super::gather::CoordinatorStatusReply;
 use crate::duration;
-use crate::render::table::Table;
+use crate::render::table::TextTable;
 use crate::render::{json, text};
 
 /// A certificate that runs out sooner than this is worth a warning, of a node that gives none itself.
 const CERTIFICATE_WARNING_MS: u64 = 14 * 86_400_000;
 
-pub fn as_json(best: &v1::StatusResponse, views: &[View]) -> Value {
+pub fn as_json(best: &v1::StatusResponse, views: &[CoordinatorStatusReply]) -> Value {
     let nodes: Vec<Value> = views
         .iter()
         .map(|view| match &view.answer {
@@ -34,9 +34,9 @@ pub fn as_json(best: &v1::StatusResponse, views: &[View]) -> Value {
     whole
 }
 
-pub fn as_text(best: &v1::StatusResponse, views: &[View]) -> String {
+pub fn as_text(best: &v1::StatusResponse, views: &[CoordinatorStatusReply]) -> String {
     let stamp = best.stamp.unwrap_or_default();
-    let mut head = Table::pairs();
+    let mut head = TextTable::pairs();
     head.pair("cluster", &best.cluster);
     head.pair("incarnation", format!("{}-{:016x}", stamp.incarnation, stamp.incarnation_id));
     head.pair(
@@ -57,8 +57,8 @@ pub fn as_text(best: &v1::StatusResponse, views: &[View]) -> String {
             best.services, best.sessions, best.elections, best.audit_records
         ),
     );
-    head.pair("smallest ttl", duration::human(best.least_ttl_ms));
-    let mut table = Table::new([
+    head.pair("smallest ttl", duration::format_rounded(best.least_ttl_ms));
+    let mut table = TextTable::new([
         "id",
         "endpoint",
         "role",
@@ -69,7 +69,7 @@ pub fn as_text(best: &v1::StatusResponse, views: &[View]) -> String {
         "certificate",
         "version",
     ])
-    .fitted();
+    .fit_to_screen();
     for view in views {
         match &view.answer {
             Ok(status) => {
@@ -82,8 +82,8 @@ pub fn as_text(best: &v1::StatusResponse, views: &[View]) -> String {
                     member.map(|member| text::locality(&member.locality)).unwrap_or_default(),
                     node.applied.to_string(),
                     node.last_log.to_string(),
-                    duration::human(node.uptime_ms),
-                    duration::human(node.certificate_expires_in_ms),
+                    duration::format_rounded(node.uptime_ms),
+                    duration::format_rounded(node.certificate_expires_in_ms),
                     node.version,
                 ]);
             }
@@ -106,7 +106,11 @@ pub fn as_text(best: &v1::StatusResponse, views: &[View]) -> String {
 }
 
 /// What a person should look at, most urgent first.
-pub fn warnings(best: &v1::StatusResponse, views: &[View], with_conditions: bool) -> Vec<String> {
+pub fn warnings(
+    best: &v1::StatusResponse,
+    views: &[CoordinatorStatusReply],
+    with_conditions: bool,
+) -> Vec<String> {
     let mut warnings = Vec::new();
     for view in views {
         match &view.answer {
@@ -116,7 +120,7 @@ pub fn warnings(best: &v1::StatusResponse, views: &[View], with_conditions: bool
                 if !node.storage_problem.is_empty() {
                     warnings.push(format!("coordinator {id}: storage: {}", node.storage_problem));
                 }
-                for (kind, warning) in warnings_in(&node) {
+                for (kind, warning) in warnings_from_proto(&node) {
                     if with_conditions || kind != WarningKind::Condition {
                         warnings.push(format!("coordinator {id}: {warning}"));
                     }
@@ -136,11 +140,11 @@ pub fn warnings(best: &v1::StatusResponse, views: &[View], with_conditions: bool
                     ("certificate authority", node.ca_expires_in_ms),
                 ] {
                     if left < CERTIFICATE_WARNING_MS && !node.warns_of_expiry {
-                        let left = duration::human(left);
+                        let left = duration::format_rounded(left);
                         warnings.push(format!("coordinator {id}: its {what} expires in {left}"));
                     }
                 }
-                if node.clock_skew_ppm > regent_core::limits::RHO_ALARM_PPM {
+                if node.clock_skew_ppm > regent_core::limits::CLOCK_DRIFT_ALARM_PPM {
                     warnings.push(format!(
                         "coordinator {id}: its clock drifts by {} ppm relative to another \
                          coordinator's",
@@ -155,7 +159,7 @@ pub fn warnings(best: &v1::StatusResponse, views: &[View], with_conditions: bool
         }
     }
     if best.grants_held_ms > 0 {
-        let ttl = duration::human(best.grants_held_ms);
+        let ttl = duration::format_rounded(best.grants_held_ms);
         warnings.push(format!(
             "the coordinators were restored or recovered, and grant no lease until all earlier \
              leases have expired, which takes up to {ttl}"

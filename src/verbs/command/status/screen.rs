@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use regent_rpc::convert::words::{Severity, Writes};
+use regent_rpc::convert::string_enums::{Severity, WriteAvailability};
 use regent_rpc::pb::v1;
 use serde_json::Value;
 
-use super::gather::Status;
+use super::gather::ClusterStatus;
 use super::{archives, leaderless, nodes};
 use crate::command::windows;
 use crate::error::CliError;
@@ -15,9 +15,9 @@ use crate::render::{health, role};
 /// The line of `--check` has room for so many findings.
 const MAX_FINDINGS: usize = 3;
 
-pub fn as_json(status: &Status) -> Value {
-    let mut whole = nodes::as_json(&status.best, &status.views);
-    whole["roles"] = status.roles.iter().map(role::role).collect();
+pub fn as_json(status: &ClusterStatus) -> Value {
+    let mut whole = nodes::as_json(&status.newest_view, &status.views);
+    whole["roles"] = status.roles.iter().map(role::role_json).collect();
     whole["windows"] = windows::as_json(&status.windows);
     whole["restorable"] = archives::as_json(&restorable(status));
     whole["last_known"] = leaderless::as_json(&status.last_known);
@@ -26,38 +26,42 @@ pub fn as_json(status: &Status) -> Value {
     whole
 }
 
-pub fn as_text(status: &Status) -> String {
+pub fn as_text(status: &ClusterStatus) -> String {
     let services = match status.health.as_deref() {
         Ok([]) => "No database service to show.\n".to_owned(),
         Ok([one]) if status.service.is_some() => health::service(one),
         Ok(all) => health::overview(all),
-        Err(_) if status.best.leader == 0 => leaderless::as_text(&status.last_known),
+        Err(_) if status.newest_view.leader == 0 => leaderless::as_text(&status.last_known),
         Err(error) => format!("Writes are UNKNOWN: {}\n", one_line(error)),
     };
     let restorable = restorable(status);
     let warnings: String = warnings(status).iter().map(|it| format!("warning: {it}\n")).collect();
     let parts = [
         Some(services),
-        (!status.roles.is_empty()).then(|| role::roles(&status.roles).to_string()),
+        (!status.roles.is_empty()).then(|| role::roles_table(&status.roles).to_string()),
         (!restorable.is_empty()).then(|| archives::table(&restorable).to_string()),
         (!status.windows.is_empty()).then(|| windows::table(&status.windows).to_string()),
-        Some(format!("{}\n{}{warnings}", coordinators(status), super::versions::line(status))),
+        Some(format!(
+            "{}\n{}{warnings}",
+            coordinators_summary(status),
+            super::versions::mismatch_line(status)
+        )),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join("\n")
 }
 
 /// The worst severity, and its causes. With a named service, only a missing leader counts of the
 /// coordinators.
-pub fn verdict(status: &Status) -> (&str, String) {
+pub fn verdict(status: &ClusterStatus) -> (&str, String) {
     let all = match &status.health {
         Ok(all) => all,
-        Err(error) if status.best.leader == 0 => return ("critical", one_line(error)),
+        Err(error) if status.newest_view.leader == 0 => return ("critical", one_line(error)),
         Err(error) => return ("unknown", one_line(error)),
     };
     let mut findings = Vec::new();
     for it in all.iter().filter(|it| it.severity() != Some(Severity::Ok)) {
         let worst = it.problems.iter().find(|problem| problem.severity == it.severity);
-        let fact = worst.map(health::fact).unwrap_or_default();
+        let fact = worst.map(health::problem_text).unwrap_or_default();
         findings
             .push((it.severity.as_str(), format!("{} (writes {}): {fact}", it.service, it.writes)));
     }
@@ -66,9 +70,10 @@ pub fn verdict(status: &Status) -> (&str, String) {
             warnings(status).into_iter().map(|it| ("warning", format!("coordinators: {it}"))),
         );
     }
-    findings.sort_by_key(|(severity, _)| health::rank(severity));
+    findings.sort_by_key(|(severity, _)| health::severity_rank(severity));
     let Some(&(worst, _)) = findings.first() else {
-        let following = all.iter().filter(|it| it.writes() == Some(Writes::Follows)).count();
+        let following =
+            all.iter().filter(|it| it.writes() == Some(WriteAvailability::Follows)).count();
         let writable = format!("{} services take writes", all.len() - following);
         return match (&all[..], following) {
             ([one], _) => ("ok", health::headline(one)),
@@ -85,33 +90,33 @@ pub fn one_line(error: &CliError) -> String {
     error.causes.first().map_or_else(|| error.what.clone(), |why| format!("{}: {why}", error.what))
 }
 
-fn restorable(status: &Status) -> BTreeMap<&String, &v1::Restorable> {
+fn restorable(status: &ClusterStatus) -> BTreeMap<&String, &v1::Restorable> {
     let answers = status.views.iter().filter_map(|view| view.answer.as_ref().ok());
     let all = answers.flat_map(|it| &it.restorable);
     all.filter(|(name, _)| status.service.as_ref().is_none_or(|one| one == *name)).collect()
 }
 
 /// The summaries have the conditions of instances, which the leader also sends as its own warnings.
-pub fn warnings(status: &Status) -> Vec<String> {
-    nodes::warnings(&status.best, &status.views, status.health.is_err())
+pub fn warnings(status: &ClusterStatus) -> Vec<String> {
+    nodes::warnings(&status.newest_view, &status.views, status.health.is_err())
 }
 
-pub fn coordinators(status: &Status) -> String {
-    let voters: Vec<_> = status.best.members.iter().filter(|it| it.voter).collect();
+pub fn coordinators_summary(status: &ClusterStatus) -> String {
+    let voters: Vec<_> = status.newest_view.members.iter().filter(|it| it.voter).collect();
     let (up, down): (Vec<&v1::Member>, Vec<_>) =
-        voters.iter().partition(|it| status.views.iter().any(|view| view.is_of(it.id)));
+        voters.iter().partition(|it| status.views.iter().any(|view| view.is_from(it.id)));
     let regions = |of: &[&v1::Member]| -> BTreeSet<String> {
         of.iter().filter_map(|it| Some(it.locality.as_ref()?.region.clone())).collect()
     };
-    let dark = match Vec::from_iter(&regions(&down) - &regions(&up)).join(" or ") {
+    let unreachable_regions = match Vec::from_iter(&regions(&down) - &regions(&up)).join(" or ") {
         names if names.is_empty() => names,
         names => format!(" (none in {names})"),
     };
     let majority = voters.len() / 2 + 1;
-    let outlook = match status.best.leader {
+    let outlook = match status.newest_view.leader {
         0 => format!("To elect a leader, {majority} must be able to reach each other."),
         _ if up.len() == majority => "If one more fails, no failover is possible.".to_owned(),
         leader => format!("The leader is coordinator {leader}."),
     };
-    format!("Coordinators: {} of {} answer{dark}. {outlook}", up.len(), voters.len())
+    format!("Coordinators: {} of {} answer{unreachable_regions}. {outlook}", up.len(), voters.len())
 }

@@ -2,20 +2,21 @@
 #![allow(clippy::unwrap_used)]
 
 use regent_core::decide::summary::{
-    Code, Exposure, InstanceState, InstanceSummary, Lag, Problem, ServiceSummary, Severity, Writes,
+    Code, HealthProblem, InstanceState, InstanceSummary, Lag, LossExposure, ServiceSummary,
+    Severity, WriteAvailability,
 };
 use regent_core::id::Locality;
 use regent_core::reason;
 use regent_core::reason::Reason;
-use regent_core::role::observe::{Restorable, Run, Versions};
-use regent_core::spec::Engine;
+use regent_core::role::observe::{InstanceVersions, RestorableRanges, ServerRunState};
+use regent_core::spec::EngineKind;
 use regent_core::time::WallMs;
-use regent_rpc::convert::summary::summary_out;
+use regent_rpc::convert::summary::summary_to_proto;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::policy::CoordinatorLoss::{self, Hold, Stop};
 
-use super::gather::{Status, View};
-use super::leaderless::LastKnown;
+use super::gather::{ClusterStatus, CoordinatorStatusReply};
+use super::leaderless::LastKnownService;
 use super::screen;
 use crate::error::CliError;
 
@@ -33,23 +34,23 @@ fn well(service: &str) -> ServiceSummary {
         locality: Locality { region: region.into(), zone: zone.into(), host: String::new() },
         is_old_primary: false,
         relay: None,
-        bundle: None,
+        ca_bundle_hash: None,
         versions: None,
         is_sync: name == "pg2",
         state: if name == "pg1" {
-            InstanceState::Runs(Run::Primary)
+            InstanceState::Runs(ServerRunState::Primary)
         } else {
             InstanceState::Streaming
         },
         report_age_ms: Some(100),
         lag: Some(Lag::default()),
         replay_bytes: Some(0),
-        stop: regent_core::state::permits::Answer::Safe,
+        stop_check: regent_core::state::permits::StopCheckResult::Safe,
     };
     let mut summary = ServiceSummary {
         service: service.parse().unwrap(),
-        engine: Engine::Postgres,
-        writes: Writes::Ok,
+        engine: EngineKind::Postgres,
+        writes: WriteAvailability::Ok,
         since: WallMs(NOW - 134_000),
         is_since_exact: true,
         primary: Some("pg1".parse().unwrap()),
@@ -57,9 +58,9 @@ fn well(service: &str) -> ServiceSummary {
             .map(instance)
             .into(),
         regions: Default::default(),
-        primary_loss: Exposure::Nothing,
-        region_loss: Exposure::Unknown,
-        restorable: Some(Restorable {
+        primary_loss: LossExposure::Nothing,
+        region_loss: LossExposure::Unknown,
+        restorable: Some(RestorableRanges {
             windows: Vec::new(),
             newest_backup: Some(WallMs(NOW - 15_000_000)),
             highest_timeline: None,
@@ -70,10 +71,10 @@ fn well(service: &str) -> ServiceSummary {
     summary
 }
 
-fn last_known((service, holder, on_loss): (&str, &str, CoordinatorLoss)) -> LastKnown {
+fn last_known((service, holder, on_loss): (&str, &str, CoordinatorLoss)) -> LastKnownService {
     let (service, holder, on_coordinator_loss) = (service.into(), holder.into(), on_loss.into());
     let set = Some(v1::SyncSet { k: 1, ..Default::default() });
-    LastKnown {
+    LastKnownService {
         role: v1::Role { service, holder, set, ..Default::default() },
         policy: v1::Policy { on_coordinator_loss, ttl_ms: Some(10_000), ..Default::default() },
     }
@@ -81,7 +82,7 @@ fn last_known((service, holder, on_loss): (&str, &str, CoordinatorLoss)) -> Last
 
 fn set_lag(summary: &mut ServiceSummary, ms: u64) {
     let lag = Lag { ms, bytes: ms * 90, is_lower_bound: false };
-    (summary.instances[2].lag, summary.region_loss) = (Some(lag), Exposure::About(lag));
+    (summary.instances[2].lag, summary.region_loss) = (Some(lag), LossExposure::About(lag));
     summary.regions.insert("us".into(), Some(lag));
 }
 
@@ -93,19 +94,19 @@ impl Scene {
     fn with(mut self, severity: Severity, what: Reason, next: Reason) -> Self {
         self.orders
             .problems
-            .push(Problem { severity, ..Problem::new(Code::StandbyIdle, what, next) });
+            .push(HealthProblem { severity, ..HealthProblem::new(Code::StandbyIdle, what, next) });
         self
     }
 
     fn down(mut self, what: Reason, next: Reason) -> Self {
-        self.orders.writes = Writes::Down;
-        if self.orders.instances[0].state != InstanceState::Runs(Run::Primary) {
+        self.orders.writes = WriteAvailability::Down;
+        if self.orders.instances[0].state != InstanceState::Runs(ServerRunState::Primary) {
             let lag = Lag { is_lower_bound: true, ..self.orders.instances[2].lag.unwrap() };
             (self.orders.instances[2].lag, self.orders.region_loss) =
-                (Some(lag), Exposure::About(lag));
+                (Some(lag), LossExposure::About(lag));
             self.orders.regions.insert("us".into(), Some(lag));
-            if self.orders.primary_loss != Exposure::Nothing {
-                self.orders.primary_loss = Exposure::About(lag);
+            if self.orders.primary_loss != LossExposure::Nothing {
+                self.orders.primary_loss = LossExposure::About(lag);
             }
         }
         self.with(Severity::Critical, what, next)
@@ -117,7 +118,7 @@ impl Scene {
         self
     }
 
-    fn runs(mut self, which: &[usize], run: Run) -> Self {
+    fn runs(mut self, which: &[usize], run: ServerRunState) -> Self {
         which.iter().for_each(|at| self.orders.instances[*at].state = InstanceState::Runs(run));
         self
     }
@@ -135,7 +136,7 @@ impl Scene {
         self
     }
 
-    fn status(&self, service: Option<&str>) -> Status {
+    fn status(&self, service: Option<&str>) -> ClusterStatus {
         let member = |(id, region): (u64, &str)| v1::Member {
             id,
             voter: true,
@@ -144,24 +145,24 @@ impl Scene {
         };
         let members = [(1, "eu"), (2, "us"), (3, "ap")].map(member).into();
         let leader = if self.dead_nodes < 2 { 3 } else { 0 };
-        let best = v1::StatusResponse { leader, members, ..Default::default() };
+        let newest_view = v1::StatusResponse { leader, members, ..Default::default() };
         let view = |id| {
             let endpoint = format!("node{id}:7400");
             let node = Some(v1::NodeStatus { id, warns_of_expiry: true, ..Default::default() });
             let answer = match id > self.dead_nodes {
-                true => Ok(v1::StatusResponse { node, ..best.clone() }),
+                true => Ok(v1::StatusResponse { node, ..newest_view.clone() }),
                 false => {
                     Err(CliError::unreachable("").because(format!("{endpoint}: tcp connect error")))
                 }
             };
-            View { endpoint, answer }
+            CoordinatorStatusReply { endpoint, answer }
         };
         let mut billing = well("billing");
         for (it, name) in billing.instances.iter_mut().zip(["db1", "db2", "db3"]) {
             (it.name, it.locality.region) = (name.parse().unwrap(), "us".into());
         }
         (billing.primary, billing.regions) = ("db1".parse().ok(), Default::default());
-        let all = [billing, self.orders.clone()].map(|it| summary_out(&it, WallMs(NOW)));
+        let all = [billing, self.orders.clone()].map(|it| summary_to_proto(&it, WallMs(NOW)));
         let health = match leader {
             0 => Err(CliError::unreachable("the coordinators have no leader")),
             _ => Ok(all[usize::from(service.is_some())..].to_vec()),
@@ -169,7 +170,15 @@ impl Scene {
         let known = [("billing", "db1", Stop), ("orders", "pg1", Hold)].map(last_known);
         let last_known = known.into_iter().skip(usize::from(service.is_some())).collect();
         let (service, views) = (service.map(str::to_owned), (1..=3).map(view).collect());
-        Status { service, views, best, health, roles: Vec::new(), windows: Vec::new(), last_known }
+        ClusterStatus {
+            service,
+            views,
+            newest_view,
+            health,
+            roles: Vec::new(),
+            windows: Vec::new(),
+            last_known,
+        }
     }
 
     fn shows(&self, name: &str, severity: &str) {
@@ -215,13 +224,13 @@ fn screens_of_outages() {
     let mut scene = Scene::new();
     scene.orders.since = WallMs(NOW - 900);
     let wait = reason!(next_wait_or_explain, service, kind = "failover");
-    (scene.silent(&[0]).runs(&[1, 2], Run::Standby))
+    (scene.silent(&[0]).runs(&[1, 2], ServerRunState::Standby))
         .down(reason!(health_host_silent, primary), wait.clone())
         .with(Severity::Ok, reason!(health_role_change, kind = "failover"), wait)
         .minor()
         .shows("failover", "critical");
     let paused = reason!(health_paused, by = "operator/ann", why = "disk swap");
-    (Scene::new().runs(&[0], Run::Down).runs(&[1, 2], Run::Standby))
+    (Scene::new().runs(&[0], ServerRunState::Down).runs(&[1, 2], ServerRunState::Standby))
         .down(reason!(health_not_running, primary, state = "down"), reason!(next_resume, service))
         .with(Severity::Warning, paused, reason!(next_resume, service))
         .shows("paused", "critical");
@@ -255,7 +264,7 @@ fn screens_of_outages_that_wait_for_an_operator() {
         )
         .shows("read-only", "critical");
     let asks = reason!(health_failover_asks, to = "pg3", region = "us", have, need = 2_u64);
-    (Scene { dead_nodes: 1, ..Scene::new() }.silent(&[0, 1]).runs(&[2], Run::Standby))
+    (Scene { dead_nodes: 1, ..Scene::new() }.silent(&[0, 1]).runs(&[2], ServerRunState::Standby))
         .down(reason!(health_region_silent, region = "eu", primary), approve.clone())
         .with(Severity::Warning, asks, approve)
         .with(
@@ -264,20 +273,20 @@ fn screens_of_outages_that_wait_for_an_operator() {
             reason!(next_check_hosts, instances),
         )
         .shows("approval", "critical");
-    (Scene::new().runs(&[0], Run::Stopping))
+    (Scene::new().runs(&[0], ServerRunState::Stopping))
         .down(reason!(health_cutover, kind = "upgrade"), reason!(next_database_show, service))
         .shows("upgrade", "critical");
 }
 
 #[test]
 fn screens_of_other_engines_have_none_of_the_terms_of_postgresql() {
-    for (engine, name) in [(Engine::Driver, "driver"), (Engine::Exec, "program")] {
+    for (engine, name) in [(EngineKind::Driver, "driver"), (EngineKind::Exec, "program")] {
         let mut scene = Scene::new();
         (scene.orders.engine, scene.orders.restorable) = (engine, None);
-        scene.orders.primary_loss = Exposure::About(Lag::default());
+        scene.orders.primary_loss = LossExposure::About(Lag::default());
         for it in &mut scene.orders.instances[1..] {
             it.is_sync = false;
-            it.state = if engine == Engine::Exec { InstanceState::Ready } else { it.state };
+            it.state = if engine == EngineKind::Exec { InstanceState::Ready } else { it.state };
         }
         scene.shows(name, "ok");
         let text = screen::as_text(&scene.status(Some("orders"))).to_lowercase();
@@ -292,7 +301,8 @@ fn screens_without_evidence() {
         reason!(next_check_agent, instance = "pg1"),
     );
     let mut scene = Scene::new().silent(&[0]).with(Severity::Unknown, what, next);
-    (scene.orders.writes, scene.orders.region_loss) = (Writes::Unknown, Exposure::Unknown);
+    (scene.orders.writes, scene.orders.region_loss) =
+        (WriteAvailability::Unknown, LossExposure::Unknown);
     scene.orders.regions.insert("us".into(), None);
     scene.orders.instances.iter_mut().for_each(|it| it.lag = None);
     scene.shows("agent-silent", "unknown");
@@ -301,7 +311,7 @@ fn screens_without_evidence() {
 
 #[test]
 fn a_lower_bound_of_zero_is_shown_as_unknown() {
-    let mut scene = Scene::new().silent(&[0]).runs(&[1, 2], Run::Standby);
+    let mut scene = Scene::new().silent(&[0]).runs(&[1, 2], ServerRunState::Standby);
     set_lag(&mut scene.orders, 0);
     let scene = scene.down("the primary is gone".into(), Reason::NONE);
     let words = |service| {
@@ -317,7 +327,7 @@ fn a_lower_bound_of_zero_is_shown_as_unknown() {
 fn the_check_does_not_say_that_a_following_service_takes_writes() {
     let mut scene = Scene::new();
     assert_eq!(screen::verdict(&scene.status(None)).1, "2 services take writes.");
-    scene.orders.writes = Writes::Follows;
+    scene.orders.writes = WriteAvailability::Follows;
     let line = "1 services take writes, and 1 replicate from an external primary.";
     assert_eq!(screen::verdict(&scene.status(None)), ("ok", line.into()));
 }
@@ -336,7 +346,7 @@ fn a_lost_coordinator_is_a_warning_of_the_cluster_and_not_of_a_service() {
 fn each_problem_code_is_on_the_screen_and_in_the_json_and_decides_the_check() {
     for code in Code::all() {
         let mut scene = Scene::new();
-        scene.orders.problems.push(Problem::new(code, "the fact".into(), "the step".into()));
+        scene.orders.problems.push(HealthProblem::new(code, "the fact".into(), "the step".into()));
         let (status, severity) = (scene.status(Some("orders")), code.severity().as_str());
         assert_eq!(screen::verdict(&status).0, severity, "{code:?}");
         let text = screen::as_text(&status);
@@ -352,7 +362,8 @@ fn each_problem_code_is_on_the_screen_and_in_the_json_and_decides_the_check() {
 fn the_screen_counts_versions_only_while_they_differ() {
     let status = |fencer: &str| {
         let mut scene = Scene::new();
-        let versions = |fencer: &str| Some(Versions { agent: "9+a".into(), fencer: fencer.into() });
+        let versions =
+            |fencer: &str| Some(InstanceVersions { agent: "9+a".into(), fencer: fencer.into() });
         scene.orders.instances[0].versions = versions("9+a");
         scene.orders.instances[1].versions = versions(fencer);
         let mut status = scene.status(None);

@@ -4,38 +4,38 @@ use std::collections::BTreeMap;
 
 use regent_rpc::pb::v1::service_health::Instance;
 
-use super::gather::Status;
-use crate::render::table::Table;
+use super::gather::ClusterStatus;
+use crate::render::table::TextTable;
 
-fn instances(status: &Status) -> impl Iterator<Item = (&str, &Instance)> {
+fn instances(status: &ClusterStatus) -> impl Iterator<Item = (&str, &Instance)> {
     let services = status.health.iter().flatten();
     services.flat_map(|one| one.instances.iter().map(|it| (one.service.as_str(), it)))
 }
 
-fn named(version: &str) -> &str {
+fn version_label(version: &str) -> &str {
     if version.is_empty() { "before 0.3.0" } else { version }
 }
 
 /// A row for each instance, below that of the nodes. Empty if the leader knows no version.
-pub fn table(status: &Status) -> String {
+pub fn table(status: &ClusterStatus) -> String {
     if instances(status).all(|(_, it)| it.agent_version.is_none()) {
         return String::new();
     }
-    let mut table = Table::new(["service", "instance", "agent", "fencer"]).fitted();
+    let mut table = TextTable::new(["service", "instance", "agent", "fencer"]).fit_to_screen();
     for (service, it) in instances(status) {
         let [agent, fencer] = [&it.agent_version, &it.fencer_version]
-            .map(|it| it.as_deref().map_or("unknown", named));
+            .map(|it| it.as_deref().map_or("unknown", version_label));
         table.row([service, &it.name, agent, fencer].map(str::to_owned));
     }
     format!("\n{table}")
 }
 
 /// A line that counts the programs of each version. Empty while all run the same one.
-pub fn line(status: &Status) -> String {
+pub fn mismatch_line(status: &ClusterStatus) -> String {
     let nodes = status.views.iter().filter_map(|it| it.answer.as_ref().ok()?.node.as_ref());
     let of_instances = instances(status)
         .flat_map(|(_, it)| [("agent", &it.agent_version), ("fencer", &it.fencer_version)])
-        .filter_map(|(kind, version)| Some((kind, named(version.as_deref()?))));
+        .filter_map(|(kind, version)| Some((kind, version_label(version.as_deref()?))));
     let mut counts = BTreeMap::<&str, BTreeMap<&str, usize>>::new();
     for (kind, version) in nodes.map(|it| ("coordinator", it.version.as_str())).chain(of_instances)
     {

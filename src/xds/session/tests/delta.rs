@@ -7,8 +7,8 @@ use envoy_types::pb::envoy::service::discovery::v3::{
 };
 
 impl Rendered for DeltaDiscoveryResponse {
-    fn nonce(&self) -> (Kind, String) {
-        (Kind::of(&self.type_url).expect("a known kind"), self.nonce.clone())
+    fn nonce(&self) -> (ResourceKind, String) {
+        (ResourceKind::from_type_url(&self.type_url).expect("a known kind"), self.nonce.clone())
     }
     fn line(&self) -> String {
         let resources =
@@ -19,7 +19,7 @@ impl Rendered for DeltaDiscoveryResponse {
 
 #[derive(Default)]
 struct Peer {
-    session: Delta,
+    session: DeltaSession,
     nonces: Nonces,
     node: Option<Node>,
     /// What it had before the stream.
@@ -31,17 +31,17 @@ impl Peer {
         Self { node: Some(envoy_node(names)), ..Self::default() }
     }
 
-    fn send(&mut self, request: DeltaDiscoveryRequest) -> Result<String, Refusal> {
+    fn send(&mut self, request: DeltaDiscoveryRequest) -> Result<String, InvalidXdsRequest> {
         let initial_resource_versions = std::mem::take(&mut self.had).into_iter().collect();
         let node = self.node.take();
         let request = DeltaDiscoveryRequest { node, initial_resource_versions, ..request };
-        let output = self.session.asked(request)?;
+        let output = self.session.handle_request(request)?;
         self.nonces.see(&output);
         Ok(lines(&output))
     }
 
     /// `+name` subscribes, `-name` unsubscribes. Not an answer to anything.
-    fn ask(&mut self, kind: Kind, names: &[&str]) -> String {
+    fn ask(&mut self, kind: ResourceKind, names: &[&str]) -> String {
         let with = |sign| names.iter().filter_map(move |name| name.strip_prefix(sign));
         let request = DeltaDiscoveryRequest {
             type_url: kind.type_url().into(),
@@ -53,7 +53,7 @@ impl Peer {
     }
 
     /// Answers the last response of a kind: an ACK, or a NACK in these words.
-    fn answer(&mut self, kind: Kind, error: Option<&str>) -> String {
+    fn answer(&mut self, kind: ResourceKind, error: Option<&str>) -> String {
         let error = error.map(|text| Status { code: 3, message: text.into(), details: Vec::new() });
         let request = DeltaDiscoveryRequest {
             type_url: kind.type_url().into(),
@@ -65,7 +65,7 @@ impl Peer {
     }
 
     fn tell(&mut self, routes: Option<Arc<Routes>>) -> String {
-        let output = self.session.told([(service("s"), routes)]);
+        let output = self.session.update_routes([(service("s"), routes)]);
         self.nonces.see(&output);
         lines(&output)
     }
@@ -74,7 +74,8 @@ impl Peer {
 /// The version of endpoints of `s.write` with this primary.
 fn version(name: &str, epoch: u64) -> String {
     let routes = primary(name, epoch).expect("it is there");
-    let made = crate::resources::endpoints(&routes, crate::names::Side::Write, &Client::default());
+    let made =
+        crate::resources::endpoints(&routes, crate::names::RouteSide::Write, &XdsClient::default());
     made.resource.expect("it is known").version
 }
 
@@ -202,5 +203,8 @@ fn names_are_bounded_over_all_requests_of_a_stream() {
         DeltaDiscoveryRequest { type_url, resource_names_subscribe: names, ..Default::default() }
     };
     assert!(peer.send(names(0, MAX_NAMES)).is_ok());
-    assert_eq!(peer.send(names(MAX_NAMES, 1)), Err(Refusal::TooMany { have: MAX_NAMES + 1 }));
+    assert_eq!(
+        peer.send(names(MAX_NAMES, 1)),
+        Err(InvalidXdsRequest::TooMany { count: MAX_NAMES + 1 })
+    );
 }

@@ -14,15 +14,15 @@ use envoy_types::pb::envoy::config::route::v3::RouteConfiguration;
 use envoy_types::pb::google::protobuf::{Any, value::Kind as Is};
 use prost::Message;
 use regent_core::id::ServiceName;
-use regent_core::route::table::{Closed, Routes, Write};
+use regent_core::route::table::{NoWriteRouteReason, Routes, WriteRoute};
 
 use super::*;
 use crate::testing::{routes, to};
 
-const CDS: Kind = Kind::Cluster;
-const EDS: Kind = Kind::Endpoints;
-const LDS: Kind = Kind::Listener;
-const RDS: Kind = Kind::Route;
+const CDS: ResourceKind = ResourceKind::Cluster;
+const EDS: ResourceKind = ResourceKind::Endpoints;
+const LDS: ResourceKind = ResourceKind::Listener;
+const RDS: ResourceKind = ResourceKind::Route;
 
 fn service(text: &str) -> ServiceName {
     text.parse().expect("a name")
@@ -33,14 +33,14 @@ fn primary(name: &str, epoch: u64) -> Option<Arc<Routes>> {
     Some(Arc::new(routes("s", epoch, to(name, 1))))
 }
 
-fn nobody(closed: Closed, epoch: u64) -> Option<Arc<Routes>> {
-    Some(Arc::new(routes("s", epoch, Write::Nobody(closed))))
+fn nobody(closed: NoWriteRouteReason, epoch: u64) -> Option<Arc<Routes>> {
+    Some(Arc::new(routes("s", epoch, WriteRoute::Nobody(closed))))
 }
 
-const HOLDS: Closed = Closed::Unproven { holds: true };
+const HOLDS: NoWriteRouteReason = NoWriteRouteReason::Unproven { keeps_route: true };
 
 fn closed_listener_of(name: &str) -> Listener {
-    let closed = crate::resources::closed_listener(name);
+    let closed = crate::resources::placeholder_listener(name);
     Listener::decode(closed.body.value.as_slice()).expect("a listener")
 }
 
@@ -48,15 +48,15 @@ fn closed_listener_of(name: &str) -> Listener {
 /// with their instances: `s.write=a`.
 fn named(any: &Any) -> String {
     let bytes = any.value.as_slice();
-    match Kind::of(&any.type_url).expect("a known kind") {
-        Kind::Cluster => Cluster::decode(bytes).expect("a cluster").name,
-        Kind::Listener => {
+    match ResourceKind::from_type_url(&any.type_url).expect("a known kind") {
+        ResourceKind::Cluster => Cluster::decode(bytes).expect("a cluster").name,
+        ResourceKind::Listener => {
             let listener = Listener::decode(bytes).expect("a listener");
             let closed = listener == closed_listener_of(&listener.name);
             format!("{}{}", if closed { "no-" } else { "" }, listener.name)
         }
-        Kind::Route => RouteConfiguration::decode(bytes).expect("a route").name,
-        Kind::Endpoints => {
+        ResourceKind::Route => RouteConfiguration::decode(bytes).expect("a route").name,
+        ResourceKind::Endpoints => {
             let all = ClusterLoadAssignment::decode(bytes).expect("endpoints");
             let hosts = all.endpoints.iter().flat_map(|group| &group.lb_endpoints);
             let instance = |host: &envoy_types::pb::envoy::config::endpoint::v3::LbEndpoint| {
@@ -74,7 +74,7 @@ fn named(any: &Any) -> String {
 
 /// A response in one line: its kind, what is in it, and after `-` what there is not.
 trait Rendered {
-    fn nonce(&self) -> (Kind, String);
+    fn nonce(&self) -> (ResourceKind, String);
     fn line(&self) -> String;
 }
 
@@ -83,7 +83,7 @@ fn line<'a>(
     resources: impl Iterator<Item = &'a Any>,
     gone: impl Iterator<Item = String>,
 ) -> String {
-    let kind = Kind::of(type_url).expect("a known kind").as_str();
+    let kind = ResourceKind::from_type_url(type_url).expect("a known kind").as_str();
     let resources = resources.map(|any| {
         assert_eq!(any.type_url, type_url);
         format!(" {}", named(any))
@@ -93,22 +93,23 @@ fn line<'a>(
 }
 
 /// What came out, in lines; follows and notes after the responses.
-fn lines<A: Rendered>(output: &Output<A>) -> String {
+fn lines<A: Rendered>(output: &SessionOutput<A>) -> String {
     let mut lines: Vec<String> = output.responses.iter().map(Rendered::line).collect();
     lines.extend(output.follow.iter().map(|one| format!("follow {one}")));
     lines.extend(output.unfollow.iter().map(|one| format!("unfollow {one}")));
-    for note in &output.notes {
+    for note in &output.events {
         lines.push(match note {
-            Note::Applied { kind, reached, .. } => {
-                let reached = reached.iter().map(|one| format!(" {}@{}", one.name, one.epoch));
-                format!("applied {}{}", kind.as_str(), reached.collect::<String>())
+            StreamEvent::Applied { kind, routes, .. } => {
+                let routes = routes.iter().map(|one| format!(" {}@{}", one.name, one.epoch));
+                format!("applied {}{}", kind.as_str(), routes.collect::<String>())
             }
-            Note::Refused { kind, why, good, .. } => {
-                let good = if good.is_some() { "has an older one" } else { "has none" };
-                format!("refused {}: {why}; {good}", kind.as_str())
+            StreamEvent::Refused { kind, why, last_accepted, .. } => {
+                let last_accepted =
+                    if last_accepted.is_some() { "has an older one" } else { "has none" };
+                format!("refused {}: {why}; {last_accepted}", kind.as_str())
             }
-            Note::UnknownKind { type_url } => format!("unknown {type_url}"),
-            Note::LeftOut { name, unroutable } => {
+            StreamEvent::UnknownKind { type_url } => format!("unknown {type_url}"),
+            StreamEvent::LeftOut { name, unroutable } => {
                 let who: String =
                     unroutable.iter().map(|one| format!(" {}", one.instance)).collect();
                 format!("left out of {name}:{who}")
@@ -120,14 +121,14 @@ fn lines<A: Rendered>(output: &Output<A>) -> String {
 
 /// The last nonce of each kind that a client has seen.
 #[derive(Default)]
-struct Nonces(BTreeMap<Kind, String>);
+struct Nonces(BTreeMap<ResourceKind, String>);
 
 impl Nonces {
-    fn see<A: Rendered>(&mut self, output: &Output<A>) {
+    fn see<A: Rendered>(&mut self, output: &SessionOutput<A>) {
         self.0.extend(output.responses.iter().map(Rendered::nonce));
     }
 
-    fn of(&self, kind: Kind) -> String {
+    fn of(&self, kind: ResourceKind) -> String {
         self.0.get(&kind).cloned().unwrap_or_default()
     }
 }

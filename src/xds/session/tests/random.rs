@@ -2,8 +2,8 @@
 //! with what is true of all that it wants, and then it is quiet.
 
 use super::*;
-use crate::names::Name;
-use crate::resources::{endpoints, lasting};
+use crate::names::ResourceName;
+use crate::resources::{endpoints, static_resource};
 use crate::testing::{envoy_node, one};
 use envoy_types::pb::envoy::service::discovery::v3 as ads;
 use proptest::prelude::*;
@@ -17,7 +17,7 @@ const LISTED: [&str; 3] = ["s.write", "t.read", "u.write"];
 #[derive(Clone, Debug)]
 enum Op {
     /// The client wants these of a kind from now on; the last flag: and all there is.
-    Want(Kind, Vec<bool>, bool),
+    Want(ResourceKind, Vec<bool>, bool),
     /// A service changes.
     Change(usize, Fate),
     /// The client reads one response and answers it: with a refusal if so flagged.
@@ -36,7 +36,7 @@ enum Fate {
 }
 
 fn ops() -> impl Strategy<Value = Vec<Op>> {
-    let kind = prop::sample::select(Kind::MAKE.to_vec());
+    let kind = prop::sample::select(ResourceKind::ADD_ORDER.to_vec());
     let fate = prop_oneof![
         Just(Fate::Gone),
         Just(Fate::Fenced),
@@ -68,27 +68,39 @@ struct Kept {
 }
 
 impl Kept {
-    fn wants(&self, kind: Kind, name: &str, listed: &Client) -> bool {
-        let lists = |name: &str| Name::parse(name).is_some_and(|n| listed.listens.contains_key(&n));
-        self.names.contains(name) || kind.is_whole() && self.all && lists(name)
+    fn wants(&self, kind: ResourceKind, name: &str, listed: &XdsClient) -> bool {
+        let lists = |name: &str| {
+            ResourceName::parse(name).is_some_and(|n| listed.listen_addresses.contains_key(&n))
+        };
+        self.names.contains(name) || kind.supports_wildcard() && self.all && lists(name)
     }
 }
 
-type Cache = BTreeMap<Kind, Kept>;
+type Cache = BTreeMap<ResourceKind, Kept>;
 
 /// A form of the protocol from the client's side.
-trait Form: Protocol {
+trait Form: XdsVariant {
     /// The client's wish changes to these names, and all there is if `all`.
-    fn want(kind: Kind, kept: &mut Kept, names: BTreeSet<String>, all: bool) -> Self::Ask;
+    fn want(
+        kind: ResourceKind,
+        kept: &mut Kept,
+        names: BTreeSet<String>,
+        all: bool,
+    ) -> Self::RequestMessage;
     /// The first request of a kind on a new stream, for what it wanted before.
-    fn again(kind: Kind, kept: &mut Kept) -> Self::Ask;
+    fn again(kind: ResourceKind, kept: &mut Kept) -> Self::RequestMessage;
     /// Applies a response, and answers it.
-    fn read(kept: &mut Cache, listed: &Client, answer: Self::Answer, refuse: bool) -> Self::Ask;
+    fn read(
+        kept: &mut Cache,
+        listed: &XdsClient,
+        answer: Self::ResponseMessage,
+        refuse: bool,
+    ) -> Self::RequestMessage;
     /// Drops what it does not want any more.
-    fn drop_unwanted(kind: Kind, kept: &mut Kept, listed: &Client);
+    fn drop_unwanted(kind: ResourceKind, kept: &mut Kept, listed: &XdsClient);
     /// The last answer to a kind once more.
-    fn repeat(kind: Kind, kept: &Kept) -> Self::Ask;
-    fn with_node(ask: Self::Ask, node: Node) -> Self::Ask;
+    fn repeat(kind: ResourceKind, kept: &Kept) -> Self::RequestMessage;
+    fn with_node(ask: Self::RequestMessage, node: Node) -> Self::RequestMessage;
 }
 
 fn name_of(any: &Any) -> String {
@@ -101,27 +113,37 @@ fn no(refuse: bool) -> Option<Status> {
 
 impl Form for super::super::sotw::StateOfTheWorld {
     /// Nothing: the server need not have seen that it was not wanted for a while.
-    fn drop_unwanted(_: Kind, _: &mut Kept, _: &Client) {}
+    fn drop_unwanted(_: ResourceKind, _: &mut Kept, _: &XdsClient) {}
 
-    fn want(kind: Kind, kept: &mut Kept, names: BTreeSet<String>, all: bool) -> Self::Ask {
+    fn want(
+        kind: ResourceKind,
+        kept: &mut Kept,
+        names: BTreeSet<String>,
+        all: bool,
+    ) -> Self::RequestMessage {
         let nothing = names.is_empty() && !all;
         kept.nameless = (kept.nameless || !kept.asked) && nothing;
         (kept.names, kept.all, kept.asked) = (names, all || kept.nameless, true);
         Self::repeat(kind, kept)
     }
 
-    fn again(kind: Kind, kept: &mut Kept) -> Self::Ask {
+    fn again(kind: ResourceKind, kept: &mut Kept) -> Self::RequestMessage {
         kept.nonce.clear();
         kept.asked = false;
         let all = kept.all && !kept.nameless;
         Self::want(kind, kept, kept.names.clone(), all)
     }
 
-    fn read(kept: &mut Cache, _: &Client, answer: Self::Answer, refuse: bool) -> Self::Ask {
-        let kind = Kind::of(&answer.type_url).expect("a known kind");
+    fn read(
+        kept: &mut Cache,
+        _: &XdsClient,
+        answer: Self::ResponseMessage,
+        refuse: bool,
+    ) -> Self::RequestMessage {
+        let kind = ResourceKind::from_type_url(&answer.type_url).expect("a known kind");
         let kept = kept.get_mut(&kind).expect("it was asked for");
         kept.nonce = answer.nonce;
-        if kind.is_whole() {
+        if kind.supports_wildcard() {
             kept.cache.clear();
         }
         for any in &answer.resources {
@@ -133,7 +155,7 @@ impl Form for super::super::sotw::StateOfTheWorld {
         ads::DiscoveryRequest { error_detail: no(refuse), ..Self::repeat(kind, kept) }
     }
 
-    fn repeat(kind: Kind, kept: &Kept) -> Self::Ask {
+    fn repeat(kind: ResourceKind, kept: &Kept) -> Self::RequestMessage {
         let mut resource_names: Vec<_> = kept.names.iter().cloned().collect();
         if kept.all && !kept.nameless {
             resource_names.push("*".into());
@@ -146,19 +168,24 @@ impl Form for super::super::sotw::StateOfTheWorld {
         }
     }
 
-    fn with_node(ask: Self::Ask, node: Node) -> Self::Ask {
-        Self::Ask { node: Some(node), ..ask }
+    fn with_node(ask: Self::RequestMessage, node: Node) -> Self::RequestMessage {
+        Self::RequestMessage { node: Some(node), ..ask }
     }
 }
 
 impl Form for super::super::delta::Incremental {
-    fn drop_unwanted(kind: Kind, kept: &mut Kept, listed: &Client) {
+    fn drop_unwanted(kind: ResourceKind, kept: &mut Kept, listed: &XdsClient) {
         let mut cache = std::mem::take(&mut kept.cache);
         cache.retain(|name, _| kept.wants(kind, name, listed));
         kept.cache = cache;
     }
 
-    fn want(kind: Kind, kept: &mut Kept, names: BTreeSet<String>, all: bool) -> Self::Ask {
+    fn want(
+        kind: ResourceKind,
+        kept: &mut Kept,
+        names: BTreeSet<String>,
+        all: bool,
+    ) -> Self::RequestMessage {
         let mut add: Vec<_> = names.difference(&kept.names).cloned().collect();
         let mut drop: Vec<_> = kept.names.difference(&names).cloned().collect();
         if all && !kept.all {
@@ -177,7 +204,7 @@ impl Form for super::super::delta::Incremental {
         }
     }
 
-    fn again(kind: Kind, kept: &mut Kept) -> Self::Ask {
+    fn again(kind: ResourceKind, kept: &mut Kept) -> Self::RequestMessage {
         let (names, all) = (std::mem::take(&mut kept.names), std::mem::take(&mut kept.all));
         kept.nonce.clear();
         kept.asked = false;
@@ -189,8 +216,13 @@ impl Form for super::super::delta::Incremental {
         }
     }
 
-    fn read(kept: &mut Cache, listed: &Client, answer: Self::Answer, refuse: bool) -> Self::Ask {
-        let kind = Kind::of(&answer.type_url).expect("a known kind");
+    fn read(
+        kept: &mut Cache,
+        listed: &XdsClient,
+        answer: Self::ResponseMessage,
+        refuse: bool,
+    ) -> Self::RequestMessage {
+        let kind = ResourceKind::from_type_url(&answer.type_url).expect("a known kind");
         let kept = kept.get_mut(&kind).expect("it was asked for");
         kept.nonce = answer.nonce;
         for one in answer.resources {
@@ -205,22 +237,22 @@ impl Form for super::super::delta::Incremental {
         ads::DeltaDiscoveryRequest { error_detail: no(refuse), ..Self::repeat(kind, kept) }
     }
 
-    fn repeat(kind: Kind, kept: &Kept) -> Self::Ask {
+    fn repeat(kind: ResourceKind, kept: &Kept) -> Self::RequestMessage {
         let (type_url, response_nonce) = (kind.type_url().into(), kept.nonce.clone());
         ads::DeltaDiscoveryRequest { type_url, response_nonce, ..Default::default() }
     }
 
-    fn with_node(ask: Self::Ask, node: Node) -> Self::Ask {
-        Self::Ask { node: Some(node), ..ask }
+    fn with_node(ask: Self::RequestMessage, node: Node) -> Self::RequestMessage {
+        Self::RequestMessage { node: Some(node), ..ask }
     }
 }
 
 /// A client, its stream, and what is true.
 struct World<P: Form> {
-    session: Session<P>,
-    client: Client,
+    session: XdsSession<P>,
+    client: XdsClient,
     kept: Cache,
-    inbox: VecDeque<P::Answer>,
+    inbox: VecDeque<P::ResponseMessage>,
     followed: BTreeSet<ServiceName>,
     truth: BTreeMap<ServiceName, Option<Arc<Routes>>>,
     epoch: u64,
@@ -230,8 +262,8 @@ impl<P: Form> World<P> {
     fn new() -> Self {
         let truth = SERVICES.iter().map(|name| (service(name), None)).collect();
         Self {
-            session: Session::default(),
-            client: Client::of(&envoy_node(&LISTED)).expect("it is readable"),
+            session: XdsSession::default(),
+            client: XdsClient::of(&envoy_node(&LISTED)).expect("it is readable"),
             kept: Cache::default(),
             inbox: VecDeque::new(),
             followed: BTreeSet::new(),
@@ -240,8 +272,8 @@ impl<P: Form> World<P> {
         }
     }
 
-    fn ask(&mut self, ask: P::Ask) -> usize {
-        let output = self.session.asked(P::with_node(ask, envoy_node(&LISTED)));
+    fn ask(&mut self, ask: P::RequestMessage) -> usize {
+        let output = self.session.handle_request(P::with_node(ask, envoy_node(&LISTED)));
         let output = output.expect("it is not refused");
         for one in &output.unfollow {
             assert!(self.followed.remove(one), "{one} was not followed");
@@ -251,7 +283,7 @@ impl<P: Form> World<P> {
         for one in output.follow {
             assert!(self.followed.insert(one), "it was followed already");
         }
-        let told = self.session.told(first);
+        let told = self.session.update_routes(first);
         let count = output.responses.len() + told.responses.len();
         self.inbox.extend(output.responses);
         self.inbox.extend(told.responses);
@@ -266,15 +298,17 @@ impl<P: Form> World<P> {
         let write = match fate {
             Fate::Gone => None,
             Fate::Primary(who, _) => Some(to(&format!("i{who}"), *who)),
-            Fate::Fenced => Some(Write::Nobody(Closed::Fenced { kind: "failover" })),
-            Fate::Held => Some(Write::Nobody(HOLDS)),
+            Fate::Fenced => {
+                Some(WriteRoute::Nobody(NoWriteRouteReason::Fenced { kind: "failover" }))
+            }
+            Fate::Held => Some(WriteRoute::Nobody(HOLDS)),
         };
         let all = (0..3).map(|who| one(&format!("i{who}"), who, Default::default()));
         let all: Vec<_> = all.collect();
         let routes = write.map(|write| Routes { all, ..routes(name, self.epoch, write) });
         let routes = routes.map(Arc::new);
         self.truth.insert(service(name), routes.clone());
-        let output = self.session.told([(service(name), routes)]);
+        let output = self.session.update_routes([(service(name), routes)]);
         if !self.followed.contains(&service(name)) {
             assert!(output.responses.is_empty(), "{name} is not followed");
         }
@@ -301,10 +335,10 @@ impl<P: Form> World<P> {
             Op::Change(at, fate) => self.change(*at, fate),
             Op::Read(refuse) => self.read(*refuse),
             Op::Reconnect => {
-                self.session = Session::default();
+                self.session = XdsSession::default();
                 self.inbox.clear();
                 self.followed.clear();
-                for kind in Kind::MAKE {
+                for kind in ResourceKind::ADD_ORDER {
                     if let Some(kept) = self.kept.get_mut(&kind) {
                         let ask = P::again(kind, kept);
                         self.ask(ask);
@@ -318,7 +352,7 @@ impl<P: Form> World<P> {
     fn settle(&mut self) {
         for (at, name) in SERVICES.iter().enumerate() {
             let held = self.truth[&service(name)].as_ref().map(|routes| routes.write.clone());
-            if held == Some(Write::Nobody(HOLDS)) {
+            if held == Some(WriteRoute::Nobody(HOLDS)) {
                 self.change(at, &Fate::Primary(1, false));
             }
         }
@@ -327,14 +361,14 @@ impl<P: Form> World<P> {
         }
         assert!(self.inbox.is_empty(), "it never ends");
         for (kind, kept) in &self.kept {
-            let listed = LISTED.iter().filter(|_| kept.all && kind.is_whole());
+            let listed = LISTED.iter().filter(|_| kept.all && kind.supports_wildcard());
             for name in kept.names.iter().map(String::as_str).chain(listed.copied()) {
                 let have = kept.cache.get(name).map(|(_, body)| body);
                 let same = have == self.truly(*kind, name).as_ref();
                 assert!(same, "{} {name}: {have:?}", kind.as_str());
             }
         }
-        for kind in Kind::MAKE {
+        for kind in ResourceKind::ADD_ORDER {
             if let Some(kept) = self.kept.get(&kind) {
                 let ask = P::repeat(kind, kept);
                 assert_eq!(self.ask(ask), 0, "an ACK of {} was answered", kind.as_str());
@@ -342,12 +376,12 @@ impl<P: Form> World<P> {
         }
     }
 
-    fn truly(&self, kind: Kind, name: &str) -> Option<Vec<u8>> {
-        let name = Name::parse(name)?;
+    fn truly(&self, kind: ResourceKind, name: &str) -> Option<Vec<u8>> {
+        let name = ResourceName::parse(name)?;
         let routes = self.truth[&name.service].as_ref()?;
         let resource = match kind {
-            Kind::Endpoints => endpoints(routes, name.side, &self.client).resource,
-            _ => lasting(kind, &name, &self.client),
+            ResourceKind::Endpoints => endpoints(routes, name.side, &self.client).resource,
+            _ => static_resource(kind, &name, &self.client),
         };
         resource.map(|resource| resource.body.value)
     }
@@ -375,7 +409,7 @@ fn hostile() -> impl Strategy<Value = Vec<Result<Hostile, (usize, bool)>>> {
 }
 
 fn url(kind: usize) -> String {
-    Kind::MAKE.get(kind).map_or("x/Other", |kind| kind.type_url()).to_owned()
+    ResourceKind::ADD_ORDER.get(kind).map_or("x/Other", |kind| kind.type_url()).to_owned()
 }
 
 fn names_of(picks: &[usize]) -> Vec<String> {
@@ -383,7 +417,10 @@ fn names_of(picks: &[usize]) -> Vec<String> {
     picks.iter().map(pick).collect()
 }
 
-fn attack<P: Form>(events: &[Result<Hostile, (usize, bool)>], ask: impl Fn(&Hostile) -> P::Ask) {
+fn attack<P: Form>(
+    events: &[Result<Hostile, (usize, bool)>],
+    ask: impl Fn(&Hostile) -> P::RequestMessage,
+) {
     let mut world = World::<P>::new();
     for event in events {
         match event {

@@ -5,8 +5,8 @@ use crate::testing::{envoy_node, one};
 use envoy_types::pb::envoy::service::discovery::v3::{DiscoveryRequest, DiscoveryResponse};
 
 impl Rendered for DiscoveryResponse {
-    fn nonce(&self) -> (Kind, String) {
-        (Kind::of(&self.type_url).expect("a known kind"), self.nonce.clone())
+    fn nonce(&self) -> (ResourceKind, String) {
+        (ResourceKind::from_type_url(&self.type_url).expect("a known kind"), self.nonce.clone())
     }
     fn line(&self) -> String {
         let missing = self.resource_errors.iter().map(|error| {
@@ -20,7 +20,7 @@ impl Rendered for DiscoveryResponse {
 /// A client that answers with the newest nonce unless it is told otherwise.
 #[derive(Default)]
 struct Peer {
-    session: Sotw,
+    session: SotwSession,
     nonces: Nonces,
     node: Option<Node>,
 }
@@ -30,20 +30,20 @@ impl Peer {
         Self { node: Some(envoy_node(names)), ..Self::default() }
     }
 
-    fn send(&mut self, request: DiscoveryRequest) -> Result<String, Refusal> {
+    fn send(&mut self, request: DiscoveryRequest) -> Result<String, InvalidXdsRequest> {
         let request = DiscoveryRequest { node: self.node.take(), ..request };
-        let output = self.session.asked(request)?;
+        let output = self.session.handle_request(request)?;
         self.nonces.see(&output);
         Ok(lines(&output))
     }
 
     /// Asks for `names`, which is an ACK too.
-    fn ask(&mut self, kind: Kind, names: &[&str]) -> String {
+    fn ask(&mut self, kind: ResourceKind, names: &[&str]) -> String {
         let nonce = self.nonces.of(kind);
         self.ask_with(kind, names, &nonce)
     }
 
-    fn ask_with(&mut self, kind: Kind, names: &[&str], nonce: &str) -> String {
+    fn ask_with(&mut self, kind: ResourceKind, names: &[&str], nonce: &str) -> String {
         let request = DiscoveryRequest {
             type_url: kind.type_url().into(),
             resource_names: strings(names),
@@ -53,7 +53,7 @@ impl Peer {
         self.send(request).expect("it is not refused")
     }
 
-    fn nack(&mut self, kind: Kind, names: &[&str]) -> String {
+    fn nack(&mut self, kind: ResourceKind, names: &[&str]) -> String {
         let error = Status { code: 3, message: "no\u{1b}good\n".into(), details: vec![] };
         let request = DiscoveryRequest {
             type_url: kind.type_url().into(),
@@ -73,7 +73,7 @@ impl Peer {
         let routes = routes.map(|routes| {
             Arc::new(Routes { service: service(name), ..Arc::unwrap_or_clone(routes) })
         });
-        let output = self.session.told([(service(name), routes)]);
+        let output = self.session.update_routes([(service(name), routes)]);
         self.nonces.see(&output);
         lines(&output)
     }
@@ -91,7 +91,10 @@ fn a_grpc_client_asks_its_way_from_the_listener_to_the_endpoints() {
     assert_eq!(peer.ask(CDS, &["s.write"]), "applied cds");
     assert_eq!(peer.ask(EDS, &["s.write"]), "eds: s.write=a");
     assert_eq!(peer.ask(EDS, &["s.write"]), "applied eds s.write@1.7");
-    assert_eq!(peer.tell(nobody(Closed::Fenced { kind: "failover" }, 7)), "eds: s.write=");
+    assert_eq!(
+        peer.tell(nobody(NoWriteRouteReason::Fenced { kind: "failover" }, 7)),
+        "eds: s.write="
+    );
     assert_eq!(peer.tell(primary("b", 9)), "eds: s.write=b", "it does not wait for the ACK");
     assert_eq!(peer.ask(EDS, &["s.write"]), "applied eds s.write@1.9");
 }
@@ -216,12 +219,12 @@ fn to_an_envoy_no_listener_stands_for_what_there_is_not() {
 #[test]
 fn new_things_come_before_what_refers_to_them_and_old_things_go_after() {
     let mut peer = Peer::default();
-    for kind in Kind::BREAK {
+    for kind in ResourceKind::REMOVE_ORDER {
         peer.ask(kind, &["s.write"]);
     }
     let made = "cds: s.write\neds: s.write=a\nlds: s.write\nrds: s.write";
     assert_eq!(peer.tell(primary("a", 7)), made);
-    for kind in Kind::MAKE {
+    for kind in ResourceKind::ADD_ORDER {
         peer.ask(kind, &["s.write"]);
     }
     assert_eq!(peer.tell(None), "lds: no-s.write\nrds: -s.write\ncds: -s.write\neds: -s.write");
@@ -264,7 +267,7 @@ fn who_follows_reads_alone_acknowledges_that_nobody_takes_writes_and_that_somebo
     let mut peer = Peer::default();
     peer.ask(EDS, &["s.read"]);
     assert_eq!(peer.tell(primary("a", 7)), "eds: s.read=a");
-    assert_eq!(peer.tell(nobody(Closed::Draining, 8)), "eds: s.read=");
+    assert_eq!(peer.tell(nobody(NoWriteRouteReason::Draining, 8)), "eds: s.read=");
     assert_eq!(peer.ask(EDS, &["s.read"]), "applied eds s.read@1.8");
     assert_eq!(peer.tell(primary("b", 9)), "eds: s.read=b");
     assert_eq!(peer.ask(EDS, &["s.read"]), "applied eds s.read@1.9");
@@ -275,7 +278,7 @@ fn a_hold_keeps_what_was_closed_closed_and_does_not_outlast_its_epoch() {
     let mut peer = Peer::default();
     peer.ask(EDS, &["s.write"]);
     peer.tell(primary("a", 7));
-    assert_eq!(peer.tell(nobody(Closed::Promoting, 8)), "eds: s.write=");
+    assert_eq!(peer.tell(nobody(NoWriteRouteReason::Promoting, 8)), "eds: s.write=");
     assert_eq!(peer.tell(nobody(HOLDS, 8)), "");
     assert_eq!(peer.tell(primary("b", 8)), "eds: s.write=b");
     assert_eq!(peer.tell(nobody(HOLDS, 9)), "eds: s.write=", "b was followed by somebody");
@@ -300,7 +303,10 @@ fn other_kinds_are_not_answered_and_noted_once() {
     for at in 0..100 {
         let type_url = format!("x/{at}");
         let noted = peer.send(DiscoveryRequest { type_url, ..Default::default() });
-        assert_eq!(noted.expect("it is not refused").is_empty(), at >= MAX_UNKNOWN_NOTED - 1);
+        assert_eq!(
+            noted.expect("it is not refused").is_empty(),
+            at >= MAX_REPORTED_UNKNOWN_TYPES - 1
+        );
     }
 }
 
@@ -310,11 +316,11 @@ fn what_is_beyond_a_bound_ends_the_stream() {
     let ask = |resource_names| {
         let type_url = EDS.type_url().into();
         let request = DiscoveryRequest { type_url, resource_names, ..Default::default() };
-        Sotw::default().asked(request).map(|output| output.follow.len())
+        SotwSession::default().handle_request(request).map(|output| output.follow.len())
     };
     assert_eq!(ask(names(MAX_NAMES)), Ok(MAX_NAMES));
-    assert_eq!(ask(names(MAX_NAMES + 1)), Err(Refusal::TooMany { have: MAX_NAMES + 1 }));
-    assert_eq!(ask(vec!["x".repeat(2_000)]), Err(Refusal::LongName { have: 2_000 }));
+    assert_eq!(ask(names(MAX_NAMES + 1)), Err(InvalidXdsRequest::TooMany { count: MAX_NAMES + 1 }));
+    assert_eq!(ask(vec!["x".repeat(2_000)]), Err(InvalidXdsRequest::LongName { length: 2_000 }));
     assert_eq!(ask(vec!["s.write".into(); 3]), Ok(1), "a name that comes twice counts once");
     let mut peer = Peer::envoy(&["s.write"]);
     if let Some(Some(metadata)) = peer.node.as_mut().map(|node| node.metadata.as_mut()) {
@@ -338,7 +344,7 @@ fn of_ten_thousand_services_a_stream_hears_of_its_own() {
 fn who_is_left_out_is_noted_when_that_changes() {
     let with = |address: &str| {
         let mut routes = Arc::unwrap_or_clone(primary("a", 7).expect("it is there"));
-        if let Write::To(primary) = &mut routes.write {
+        if let WriteRoute::To(primary) = &mut routes.write {
             primary.address = address.into();
         }
         Some(Arc::new(routes))

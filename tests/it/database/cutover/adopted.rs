@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::process::Command;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 
 use super::restores::{archived, drill};
 use super::site::{Site, ask_as, well};
@@ -13,7 +13,7 @@ use crate::cluster::until;
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_with_another_superuser_an_older_timeline_and_roots_directory_is_restored() {
     let trust = |text: String, _: &_| text.replace("local all postgres", "local all all");
-    let site = Site::up("restore-adopted", Mode::Quorum, trust).await;
+    let site = Site::up("restore-adopted", ReplicationMode::Quorum, trust).await;
     let at = site.switch_over(site.rig.redundant().await).await;
     site.sql(at, "CREATE TABLE t AS SELECT 1 n; CREATE ROLE other LOGIN SUPERUSER").await;
     well(&site.backup(at, &[]));

@@ -2,8 +2,8 @@
 
 use std::process::{Command, Stdio};
 
-use regent_core::authz::Role;
-use regent_core::spec::{Approvals, Mode};
+use regent_core::authz::AccessRole;
+use regent_core::spec::{ApprovalPolicy, ReplicationMode};
 use regent_lab::databases::SERVICE;
 use serde_json::Value;
 
@@ -12,8 +12,8 @@ use crate::approvals::{person, says};
 use crate::cluster::{REGENT, until};
 
 pub const COUNT: &str = "SELECT count(*) FROM t";
-pub const BOB: (Role, &str) = (Role::Approver, "bob");
-pub const CY: (Role, &str) = (Role::Approver, "cy");
+pub const BOB: (AccessRole, &str) = (AccessRole::Approver, "bob");
+pub const CY: (AccessRole, &str) = (AccessRole::Approver, "cy");
 
 impl Site {
     /// Lets two approvers guard the service, and deletes 500 rows. Returns the moment before.
@@ -21,7 +21,9 @@ impl Site {
         let primary = self.rig.redundant().await;
         well(&self.backup(primary, &[]));
         self.rig
-            .declare(|it| it.approvals = Approvals { needed: 2, expire_ms, ..Approvals::default() })
+            .declare(|it| {
+                it.approvals = ApprovalPolicy { needed: 2, expire_ms, ..ApprovalPolicy::default() }
+            })
             .await;
         self.sql(primary, "CREATE TABLE t AS SELECT generate_series(1, 500)").await;
         let moment = self.moment(primary).await;
@@ -54,7 +56,7 @@ impl Site {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_request_of_a_restore_is_listed_pages_expires_and_is_answered_like_any_other() {
-    let mut site = Site::up("restore-asks", Mode::Quorum, |text, _| text).await;
+    let mut site = Site::up("restore-asks", ReplicationMode::Quorum, |text, _| text).await;
     let (pages, watched) = (site.rig.dir().join("pages"), site.rig.dir().join("watched"));
     let hook = format!("echo $REGENT_HOOK_KIND $REGENT_HOOK_APPROVAL >> {}", pages.display());
     site.rig.cluster.configure(&format!("hooks.question = [\"/bin/sh\", \"-c\", {hook:?}]")).await;
@@ -95,10 +97,15 @@ async fn the_request_of_a_restore_is_listed_pages_expires_and_is_answered_like_a
     let second = site.request();
     assert_eq!(second["votes"], serde_json::json!([]));
     until("its page", async || read(&pages).contains(&format!("restore {}\n", second["id"]))).await;
-    says(cluster, (Role::Operator, "ann"), "operations abort orders --reason enough", "is aborted");
     says(
         cluster,
-        (Role::Operator, "ann"),
+        (AccessRole::Operator, "ann"),
+        "operations abort orders --reason enough",
+        "is aborted",
+    );
+    says(
+        cluster,
+        (AccessRole::Operator, "ann"),
         &format!("operations abort {aborted} --reason again"),
         "has already ended",
     );

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::{SERVICE, http};
 use serde_json::Value;
 
@@ -39,7 +39,7 @@ impl Site {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gap_starts_a_backup_and_no_host_begins_an_archive_of_its_own() {
-    let mut site = Site::up("archive-gap", Mode::Quorum, |text, _| text).await;
+    let mut site = Site::up("archive-gap", ReplicationMode::Quorum, |text, _| text).await;
     let primary = site.rig.redundant().await;
     site.sql(primary, "CREATE TABLE t (n int)").await;
     // Only the stanza's own section names the repository.
@@ -107,7 +107,7 @@ async fn a_gap_starts_a_backup_and_no_host_begins_an_archive_of_its_own() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_to_the_time_of_a_drop_database_names_what_it_gives_up() {
-    let site = Site::up("restore-drop", Mode::Quorum, |text, _| text).await;
+    let site = Site::up("restore-drop", ReplicationMode::Quorum, |text, _| text).await;
     for at in 0..3 {
         site.sql(at, "ALTER SYSTEM SET max_prepared_transactions = 2").await;
     }
@@ -151,7 +151,7 @@ async fn a_restore_to_the_time_of_a_drop_database_names_what_it_gives_up() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_lists_the_loss_among_a_hundred_thousand_tables() {
-    let site = Site::up("restore-many", Mode::Quorum, |text, _| text).await;
+    let site = Site::up("restore-many", ReplicationMode::Quorum, |text, _| text).await;
     let primary = site.rig.redundant().await;
     let many = "DO $$ BEGIN FOR i IN 1..100000 LOOP EXECUTE format('CREATE TABLE \
       tenant_invoice_lines_%s (n int)', i);

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 
 use super::conformance;
 use super::restores::{archived, drill};
@@ -37,7 +37,7 @@ impl Drop for Minio {
 impl Minio {
     /// Serves the bucket `archive` from the store, and makes Barman the store's backup program.
     fn start(server: &str, store: &Path) -> Self {
-        let port = regent_lab::ports::free(1).unwrap()[0];
+        let port = regent_lab::ports::find_free(1).unwrap()[0];
         fs::create_dir_all(store.join("repo/archive")).unwrap();
         let mut minio = Command::new(server);
         minio.args(["server", "--address", &format!("127.0.0.1:{port}")]).arg(store.join("repo"));
@@ -64,7 +64,7 @@ async fn up(what: &str, more: &str) -> Option<(Site, Minio)> {
     eprint!("{}", String::from_utf8_lossy(&out.stderr));
     let server = out.status.success().then(|| String::from_utf8(out.stdout).unwrap())?;
     let minio = OnceCell::new();
-    let site = Site::up(what, Mode::Quorum, |text, dir| {
+    let site = Site::up(what, ReplicationMode::Quorum, |text, dir| {
         let store = dir.ancestors().map(|it| it.join("store")).find(|it| it.exists()).unwrap();
         minio.get_or_init(|| Minio::start(server.trim(), &store));
         let line = text.lines().find(|it| it.starts_with("program")).unwrap();

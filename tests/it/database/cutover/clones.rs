@@ -3,9 +3,9 @@
 use std::fs;
 use std::time::Duration;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::{SERVICE, signal_agent};
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 
 use super::site::{Site, well};
 use crate::cluster::{until, within};
@@ -32,7 +32,8 @@ fn number(text: &str, words: &str) -> Option<u64> {
 async fn a_clone_continues_from_the_archive_and_takes_a_standby_when_that_is_damaged() {
     let more = "[postgres]\ncopy_max_mib_s = 20\ncopy_compression = \"lz4\"\n";
     let mut site =
-        Site::up("clones", Mode::Quorum, |text, _| text.replace("[postgres]\n", more)).await;
+        Site::up("clones", ReplicationMode::Quorum, |text, _| text.replace("[postgres]\n", more))
+            .await;
     let (at, load) = (site.rig.redundant().await, Load::start(&site.rig).await);
     site.sql(at, TABLES).await;
     well(&site.backup(at, &[]));
@@ -60,7 +61,7 @@ async fn a_clone_continues_from_the_archive_and_takes_a_standby_when_that_is_dam
         number(&shown, "clone of the archive: ") > Some(40) && shown.contains("MiB/s")
     })
     .await;
-    assert!(signal_agent(&site.rig.instances()[at], Fault::Kill).unwrap());
+    assert!(signal_agent(&site.rig.instances()[at], ProcessSignal::Kill).unwrap());
     site.rig.heal().await;
     let log = site.rig.log(at)[seen..].to_owned();
     assert!(log.contains("from=the archive") && number(&log, "present_mib=") > Some(35), "{log}");

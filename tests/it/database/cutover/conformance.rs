@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use regent_core::spec::Mode;
-use regent_lab::process::Fault;
+use regent_core::spec::ReplicationMode;
+use regent_lab::process::ProcessSignal;
 
 use super::site::{Site, refused, well};
 use crate::cluster::until;
@@ -21,7 +21,7 @@ pub(super) fn passes(site: &Site) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_test_of_a_backup_program_names_the_broken_rule() {
-    let site = Site::up("conformance", Mode::Quorum, |text, _| text).await;
+    let site = Site::up("conformance", ReplicationMode::Quorum, |text, _| text).await;
     passes(&site);
     let path = site.store().join("pgbackrest");
     let hook = fs::read_to_string(&path).unwrap();
@@ -43,12 +43,14 @@ async fn the_test_of_a_backup_program_names_the_broken_rule() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_changed_backup_program_archives_from_the_next_start_of_the_agent() {
-    let mut site = Site::up("program-change", Mode::Quorum, |text, _| text).await;
+    let mut site = Site::up("program-change", ReplicationMode::Quorum, |text, _| text).await;
     let at = site.rig.redundant().await;
-    let path = site.rig.instances()[at].config();
+    let path = site.rig.instances()[at].config_file();
     let text = fs::read_to_string(&path).unwrap();
     fs::write(&path, text.replace("/conf\"]", "/conf\", \"--io-timeout=77\"]")).unwrap();
-    assert!(site.rig.instances()[at].process.as_ref().unwrap().signal(Fault::Kill).unwrap());
+    assert!(
+        site.rig.instances()[at].process.as_ref().unwrap().signal(ProcessSignal::Kill).unwrap()
+    );
     site.rig.heal().await;
     until("the new command", async || {
         site.sql(at, "SHOW archive_command").await.contains("timeout=77")

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 
 use super::site::{Site, ask, refused, well};
 use super::upgrades::{is_tidy, up};
@@ -35,7 +35,7 @@ pub(super) async fn begin(site: &Site, primary: usize, to: &str) -> (std::path::
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_difference_gives_an_upgrade_up_and_an_ordinary_database_passes() {
-    let Some((site, to)) = up("upgrade-equal", Mode::Quorum).await else { return };
+    let Some((site, to)) = up("upgrade-equal", ReplicationMode::Quorum).await else { return };
     let (primary, old) = (site.rig.redundant().await, site.versions().await);
     let outdated = "CREATE COLLATION aged (provider = icu, locale = 'und', version = '1'); \
         CREATE DOMAIN word AS text COLLATE aged";
@@ -161,7 +161,7 @@ async fn in_database(site: &Site, at: usize, database: &str, sql: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_plan_refuses_what_would_fail_late_and_odd_keys_pass() {
-    let Some((site, to)) = up("upgrade-plan", Mode::Quorum).await else { return };
+    let Some((site, to)) = up("upgrade-plan", ReplicationMode::Quorum).await else { return };
     if (&*site.versions().await[0], &*to) != ("15", "18") {
         return eprintln!("note: the obstacles are those from 15 to 18: the plan is NOT RUN");
     }

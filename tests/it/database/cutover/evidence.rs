@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Output;
 use std::time::Duration;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
 use serde_json::Value;
 
@@ -33,7 +33,7 @@ fn back_up(site: &Site, at: usize) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_fails_if_its_backup_is_later_than_the_target_although_the_list_denies_that() {
-    let site = Site::up("late-backup", Mode::Quorum, |text, _| text).await;
+    let site = Site::up("late-backup", ReplicationMode::Quorum, |text, _| text).await;
     let primary = site.rig.redundant().await;
     site.sql(primary, ROWS).await;
     let moment = site.moment(primary).await;
@@ -58,7 +58,7 @@ async fn a_restore_fails_if_its_backup_is_later_than_the_target_although_the_lis
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_without_later_wal_is_restored_to_its_own_end() {
-    let site = Site::up("lone-backup", Mode::Quorum, |text, _| text).await;
+    let site = Site::up("lone-backup", ReplicationMode::Quorum, |text, _| text).await;
     let primary = site.rig.redundant().await;
     site.sql(primary, ROWS).await;
     let ended = back_up(&site, primary);
@@ -87,7 +87,7 @@ async fn a_backup_without_later_wal_is_restored_to_its_own_end() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clone_uses_no_backup_from_before_the_repair_of_a_difference() {
-    let mut site = Site::up("repaired", Mode::Quorum, |text, _| text).await;
+    let mut site = Site::up("repaired", ReplicationMode::Quorum, |text, _| text).await;
     let first = site.rig.redundant().await;
     let (wrong, third) = ((first + 1) % 3, (first + 2) % 3);
     site.sql(first, ROWS).await;
@@ -113,7 +113,7 @@ async fn a_clone_uses_no_backup_from_before_the_repair_of_a_difference() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_host_gets_the_present_files_of_the_primary_from_any_source() {
-    let mut site = Site::up("primary-files", Mode::Quorum, |text, _| text).await;
+    let mut site = Site::up("primary-files", ReplicationMode::Quorum, |text, _| text).await;
     let primary = site.rig.redundant().await;
     let (new, other) = ((primary + 1) % 3, (primary + 2) % 3);
     let instances = site.rig.instances().to_vec();
@@ -178,7 +178,9 @@ async fn a_new_host_gets_the_present_files_of_the_primary_from_any_source() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_physical_upgrade_links_no_files_of_a_standby_while_instances_differ() {
-    let Some((mut site, to)) = super::upgrades::up("differs", Mode::Quorum).await else { return };
+    let Some((mut site, to)) = super::upgrades::up("differs", ReplicationMode::Quorum).await else {
+        return;
+    };
     let primary = site.rig.redundant().await;
     let wrong = (primary + 1) % 3;
     site.sql(primary, ROWS).await;

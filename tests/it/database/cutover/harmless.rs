@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
 
 use super::equal::begin;
@@ -20,7 +20,7 @@ fn files_below(dir: &Path) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_writes_to_no_path_that_its_wal_its_settings_or_its_checks_name() {
-    let site = Site::up("harmless", Mode::Quorum, |text, _| text).await;
+    let site = Site::up("harmless", ReplicationMode::Quorum, |text, _| text).await;
     let at = site.rig.redundant().await;
     let (one, outside) = (&site.rig.instances()[at], site.store().join("outside"));
     fs::create_dir(&outside).unwrap();
@@ -67,7 +67,7 @@ async fn a_copy_writes_to_no_path_that_its_wal_its_settings_or_its_checks_name()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_migration_commits_during_a_logical_upgrade_and_aborts_it() {
-    let Some((site, to)) = up("upgrade-migration", Mode::Quorum).await else { return };
+    let Some((site, to)) = up("upgrade-migration", ReplicationMode::Quorum).await else { return };
     let at = site.rig.redundant().await;
     let tables = r#"SET ROLE app; CREATE TABLE keyed (n int PRIMARY KEY); INSERT INTO keyed VALUES (1);
       CREATE TABLE cache (LIKE keyed INCLUDING ALL); CREATE TABLE "A (b)" (n int PRIMARY KEY)"#;
@@ -94,7 +94,7 @@ async fn a_migration_commits_during_a_logical_upgrade_and_aborts_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_upgrade_aborts_before_its_copy_fills_the_disk() {
     let _disk;
-    let Some((mut site, to)) = up("upgrade-room", Mode::Quorum).await else { return };
+    let Some((mut site, to)) = up("upgrade-room", ReplicationMode::Quorum).await else { return };
     let at = (site.rig.redundant().await + 1) % 3;
     let Some(disk) = lead_from_a_disk(&mut site.rig, SERVICE, at, "1G").await else { return };
     _disk = disk;
@@ -150,7 +150,7 @@ impl Drop for Publisher {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_subscriber_has_each_published_row_once_after_a_rehearsal_and_an_upgrade() {
-    let Some((site, to)) = up("subscriber", Mode::Quorum).await else { return };
+    let Some((site, to)) = up("subscriber", ReplicationMode::Quorum).await else { return };
     let (at, publisher) = (site.rig.redundant().await, Publisher::up(&site));
     let publish = async |sql: &str| ask(&publisher.dir, 5432, sql).await;
     publish("CREATE TABLE t (n serial); CREATE TABLE u (n int); CREATE PUBLICATION p FOR TABLE t")

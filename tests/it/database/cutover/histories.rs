@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
 
 use super::restores::{archived, drill, in_archive};
@@ -15,7 +15,7 @@ const ROWS: &str = "SELECT string_agg(n::text, '' ORDER BY n) FROM t";
 #[tokio::test(flavor = "multi_thread")]
 async fn each_moment_has_its_own_rows_after_a_restore_and_the_way_back() {
     let with_slash = |text: String, _: &_| text.replace("/data\"", "/data/\"");
-    let site = Site::up("histories", Mode::Quorum, with_slash).await;
+    let site = Site::up("histories", ReplicationMode::Quorum, with_slash).await;
     let at = site.rig.redundant().await;
     let copy = site.rig.instances()[at].dir.join("data.before-upgrade");
     fs::create_dir_all(copy.join("base")).unwrap();
@@ -85,7 +85,7 @@ async fn the_wal_that_a_slow_archive_missed_at_the_stop_of_a_restore_is_archived
         let script = format!("{hangs}; {fails}; exec \"$@\"");
         text.replace("program = [", &format!("program = ['/bin/sh', '-c', '{script}', {host:?}, "))
     };
-    let site = Site::up("slow-archive", Mode::Quorum, slow).await;
+    let site = Site::up("slow-archive", ReplicationMode::Quorum, slow).await;
     let at = site.rig.redundant().await;
     site.sql(at, "CREATE TABLE t (n int)").await;
     well(&site.backup(at, &[]));
@@ -121,7 +121,7 @@ async fn failures_of_the_archiver_before_the_archive_was_prepared_raise_no_condi
         let script = format!("{waits}; exec \"$@\"");
         text.replace("program = [", &format!("program = ['/bin/sh', '-c', '{script}', {host:?}, "))
     };
-    let site = Site::up("late-archive", Mode::Quorum, late).await;
+    let site = Site::up("late-archive", ReplicationMode::Quorum, late).await;
     let at = site.rig.redundant().await;
     let archiver = async |what: &str| {
         site.sql(at, &format!("SELECT {what} FROM pg_stat_archiver")).await == "t"
@@ -136,7 +136,7 @@ async fn failures_of_the_archiver_before_the_archive_was_prepared_raise_no_condi
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_that_was_prepared_in_the_last_segment_before_a_failover_is_open_again() {
-    let mut site = Site::up("prepared-fork", Mode::Quorum, |text, _| text).await;
+    let mut site = Site::up("prepared-fork", ReplicationMode::Quorum, |text, _| text).await;
     for at in 0..3 {
         site.sql(at, "ALTER SYSTEM SET max_prepared_transactions = 2").await;
     }

@@ -3,7 +3,7 @@
 
 use std::process::Output;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 
 use super::restores::{archived, drill};
 use super::site::{Site, said, well};
@@ -102,7 +102,7 @@ async fn after_ten_drawn_steps_the_end_and_each_moment_have_the_rows_of_the_ledg
     let mut steps = vec![
         Switchover, Switchover, Failover, Failover, Backup, Restore, Restore, Restore, Back, Back,
     ];
-    let site = Site::up("ledger", Mode::Quorum, |text, _| text).await;
+    let site = Site::up("ledger", ReplicationMode::Quorum, |text, _| text).await;
     let seed = std::env::var("REGENT_SEED").map_or(1, |it| it.parse().unwrap());
     let first = site.rig.redundant().await;
     site.sql(first, "CREATE TABLE t (n int)").await;

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
 
 use super::site::{Site, programs, well};
@@ -46,7 +46,7 @@ async fn old_servers_load_no_new_library_and_a_rolling_restart_ends_the_upgrade(
         let line = text.lines().find(|line| line.starts_with("bin_dir")).unwrap();
         text.replace(line, &format!("bin_dir = {:?}", home.join("bin")))
     };
-    let site = Site::up("minor", Mode::Quorum, own_programs).await;
+    let site = Site::up("minor", ReplicationMode::Quorum, own_programs).await;
     let (rig, load) = (&site.rig, Load::start(&site.rig).await);
     let (home, first) = (rig.instances()[0].dir.with_file_name("programs"), rig.redundant().await);
     unpack(&new, &home);

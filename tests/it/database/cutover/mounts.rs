@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Mutex;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::{SERVICE, signal_agent};
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 
 use super::site::{Site, give, programs, well, without_archive};
 use super::upgrades::upgrade;
@@ -40,7 +40,7 @@ async fn a_mount_point_is_restored_and_upgraded_and_keeps_its_way_back_through_a
  {
     let Some(new) = programs("18").filter(|_| can_cut()) else { return };
     let (mounts, more) = (Mounts::default(), format!("[postgres]\nother_bin_dirs = [{new:?}]\n"));
-    let mut site = Site::up("mounts", Mode::Quorum, |text, home| {
+    let mut site = Site::up("mounts", ReplicationMode::Quorum, |text, home| {
         let dir = home.join("data");
         fs::create_dir(&dir).unwrap();
         well(
@@ -118,10 +118,13 @@ async fn a_mount_point_is_restored_and_upgraded_and_keeps_its_way_back_through_a
 
     for at in 0..3 {
         let one = site.rig.instances()[at].clone();
-        fs::write(one.config(), without_archive(&fs::read_to_string(one.config()).unwrap()))
-            .unwrap();
-        assert!(signal_agent(&one, Fault::Kill).unwrap());
-        until("the agent's end", async || !signal_agent(&one, Fault::Kill).unwrap()).await;
+        fs::write(
+            one.config_file(),
+            without_archive(&fs::read_to_string(one.config_file()).unwrap()),
+        )
+        .unwrap();
+        assert!(signal_agent(&one, ProcessSignal::Kill).unwrap());
+        until("the agent's end", async || !signal_agent(&one, ProcessSignal::Kill).unwrap()).await;
         site.rig.heal().await;
     }
     upgrade(&site, "--to 18 --way physical").await;

@@ -38,7 +38,9 @@ impl Site {
         // Below an instance's directory, so that the lab ends its processes.
         let like = &rig.instances()[2];
         let (dir, pki) = (like.dir.join("copy"), rig.cluster.lab.pki_dir());
-        let [port, http] = regent_lab::ports::free(2).unwrap()[..] else { panic!("two ports") };
+        let [port, http] = regent_lab::ports::find_free(2).unwrap()[..] else {
+            panic!("two ports")
+        };
         for dir in [&dir, &dir.join("agent")] {
             fs::create_dir(dir).unwrap();
             give(dir, &like.dir);
@@ -48,7 +50,7 @@ impl Site {
         fs::copy(like.passfile(), dir.join("regent.pgpass")).unwrap();
         fs::write(dir.join("regent.pgpass"), passwords.concat()).unwrap();
         give(&dir.join("regent.pgpass"), &like.dir);
-        let mut text = fs::read_to_string(like.config()).unwrap();
+        let mut text = fs::read_to_string(like.config_file()).unwrap();
         for name in ["agent", "data", "regent.pgpass"] {
             text = text
                 .replace(&format!("{:?}", like.dir.join(name)), &format!("{:?}", dir.join(name)));

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Instant;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::{SERVICE, start_agent};
-use regent_lab::writer::Fate;
+use regent_lab::writer::WriteOutcome;
 
 use super::site::{Site, program, refused, said, well, without_archive};
 use crate::cluster::until;
@@ -61,7 +61,7 @@ pub fn drill(site: &Site, sql: &str, rpo_ms: u64) -> serde_json::Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_brings_deleted_rows_back_lists_what_it_gives_up_and_can_be_undone() {
-    let mut site = Site::up("restore", Mode::Quorum, |text, _| text).await;
+    let mut site = Site::up("restore", ReplicationMode::Quorum, |text, _| text).await;
     let first = site.rig.redundant().await;
     let early = site.moment(first).await;
     refused(&site.database("restore", "--to end"), "has no backup");
@@ -106,7 +106,7 @@ async fn a_restore_brings_deleted_rows_back_lists_what_it_gives_up_and_can_be_un
     let (restored, table) = (Instant::now(), load.table.name().to_owned());
     load.progress(20).await;
     let (ledger, verdict) = load.ended(&site.rig).await;
-    let acked = ledger.attempts().iter().filter(|it| it.fate == Fate::Acked);
+    let acked = ledger.attempts().iter().filter(|it| it.outcome == WriteOutcome::Acked);
     for row in acked.filter(|it| it.done < before || it.begun > restored) {
         assert!(!verdict.lost.contains(&row.id), "{row:?} is not after the moment, and is lost");
     }
@@ -144,7 +144,7 @@ async fn a_restore_brings_deleted_rows_back_lists_what_it_gives_up_and_can_be_un
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_archives_and_small_disks_are_refused_before_anything_stops() {
-    let site = Site::up("restore-bad", Mode::Quorum, |text, _| text).await;
+    let site = Site::up("restore-bad", ReplicationMode::Quorum, |text, _| text).await;
     let primary = site.rig.redundant().await;
     well(&site.backup(primary, &[]));
     site.sql(primary, ROWS).await;
@@ -190,7 +190,7 @@ async fn bad_archives_and_small_disks_are_refused_before_anything_stops() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_service_gets_the_rows_of_a_moment_and_the_old_one_goes_on() {
-    let site = Site::up("restore-new", Mode::Quorum, |text, _| text).await;
+    let site = Site::up("restore-new", ReplicationMode::Quorum, |text, _| text).await;
     let (primary, rig) = (site.rig.redundant().await, &site.rig);
     well(&site.backup(primary, &[]));
     site.sql(primary, ROWS).await;
@@ -213,7 +213,7 @@ async fn a_delayed_standby_stays_behind_through_a_failover_and_gives_deleted_row
         without_archive(&text)
             .replace("[postgres]", &format!("[postgres]\nwal_dir = {:?}", dir.join("wal")))
     };
-    let site = Site::up("delayed", Mode::Quorum, no_archive).await;
+    let site = Site::up("delayed", ReplicationMode::Quorum, no_archive).await;
     let first = site.rig.redundant().await;
     let late = (first + 1) % 3;
     let mut service =
@@ -278,7 +278,7 @@ fn suggested(out: &std::process::Output) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_beside_a_lost_standby_suggests_the_command_that_lets_it_succeed() {
-    let mut site = Site::up("restore-lost", Mode::Quorum, |text, _| text).await;
+    let mut site = Site::up("restore-lost", ReplicationMode::Quorum, |text, _| text).await;
     let primary = site.rig.redundant().await;
     let (lost, last) = ((primary + 1) % 3, (primary + 2) % 3);
     well(&site.backup(primary, &[]));

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::{SERVICE, start_agent};
 use serde_json::Value;
 use tokio_postgres::{NoTls, SimpleQueryMessage};
@@ -56,7 +56,11 @@ pub fn give(path: &Path, like: &Path) {
 
 impl Site {
     /// `change` gets the text of each agent's file, with the directory of its instance.
-    pub async fn up(what: &str, mode: Mode, change: impl Fn(String, &Path) -> String) -> Self {
+    pub async fn up(
+        what: &str,
+        mode: ReplicationMode,
+        change: impl Fn(String, &Path) -> String,
+    ) -> Self {
         Self::up_from(what, REGENT.as_ref(), mode, change).await
     }
 
@@ -64,7 +68,7 @@ impl Site {
     pub async fn up_from(
         what: &str,
         binary: &Path,
-        mode: Mode,
+        mode: ReplicationMode,
         change: impl Fn(String, &Path) -> String,
     ) -> Self {
         let (mut rig, _) = Rig::laid_out_from(what, binary, mode).await;
@@ -87,8 +91,9 @@ impl Site {
                 program(&store),
                 one.dir
             );
-            let text = fs::read_to_string(one.config()).unwrap().replace("[postgres]\n", &more);
-            fs::write(one.config(), change(text, &one.dir)).unwrap();
+            let text =
+                fs::read_to_string(one.config_file()).unwrap().replace("[postgres]\n", &more);
+            fs::write(one.config_file(), change(text, &one.dir)).unwrap();
         }
         let (lab, secret) = (rig.cluster.lab.databases.clone().unwrap(), store.join("password"));
         fs::write(&secret, &lab.password).unwrap();
@@ -99,7 +104,7 @@ impl Site {
                 .arg("--app-password-file")
                 .arg(&secret)
                 .arg("--config")
-                .arg(instances[0].config())
+                .arg(instances[0].config_file())
                 .output()
                 .unwrap(),
         );
@@ -134,7 +139,7 @@ impl Site {
         let mut command = Command::new(REGENT);
         command
             .args(["agent", "backup", "--config"])
-            .arg(self.rig.instances()[at].config())
+            .arg(self.rig.instances()[at].config_file())
             .args(words);
         tokio::task::block_in_place(|| {
             let out = command.output().unwrap();

@@ -3,9 +3,9 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::{SERVICE, signal_agent};
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 
 use super::site::{Site, programs, refused, well, without_archive};
 use crate::cluster::{until, within};
@@ -22,7 +22,7 @@ const LONG: Duration = Duration::from_secs(90);
 
 /// A lab, and the version that it can be upgraded to. Debian 12's pgBackRest knows no later version, so
 /// `tests/hosts/database` has the upgrade with an archive.
-pub(super) async fn up(what: &str, mode: Mode) -> Option<(Site, String)> {
+pub(super) async fn up(what: &str, mode: ReplicationMode) -> Option<(Site, String)> {
     let to = std::env::var("REGENT_UPGRADE_TO").unwrap_or_else(|_| "18".to_owned());
     let more = format!("[postgres]\nother_bin_dirs = [{:?}]\n", programs(&to)?);
     let site =
@@ -60,7 +60,7 @@ pub(super) async fn is_tidy(site: &Site) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_logical_upgrade_keeps_each_row_and_sequence_and_has_a_way_back() {
-    let Some((site, to)) = up("upgrade", Mode::Quorum).await else { return };
+    let Some((site, to)) = up("upgrade", ReplicationMode::Quorum).await else { return };
     let (primary, old) = (site.rig.redundant().await, site.versions().await);
     let bad = "CREATE TABLE keyless (n int); CREATE EXTENSION tcn;
                UPDATE pg_extension SET extname = 'gone' WHERE extname = 'tcn'";
@@ -117,7 +117,7 @@ async fn a_logical_upgrade_keeps_each_row_and_sequence_and_has_a_way_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rehearsal_changes_nothing_and_the_physical_way_carries_all() {
-    let Some((site, to)) = up("upgrade-physical", Mode::Lease).await else { return };
+    let Some((site, to)) = up("upgrade-physical", ReplicationMode::Lease).await else { return };
     let (primary, old) = (site.rig.redundant().await, site.versions().await);
     site.sql(
         primary,
@@ -176,7 +176,7 @@ async fn a_rehearsal_changes_nothing_and_the_physical_way_carries_all() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_upgrade_that_is_interrupted_in_any_stage_ends_on_one_version_with_all_rows() {
-    let Some((mut site, to)) = up("upgrade-faults", Mode::Quorum).await else { return };
+    let Some((mut site, to)) = up("upgrade-faults", ReplicationMode::Quorum).await else { return };
     let old = site.versions().await;
     for (stage, fault) in [
         ("check", "agent"),
@@ -211,7 +211,9 @@ async fn an_upgrade_that_is_interrupted_in_any_stage_ends_on_one_version_with_al
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         match fault {
-            "agent" => assert!(signal_agent(&site.rig.instances()[primary], Fault::Kill).unwrap()),
+            "agent" => {
+                assert!(signal_agent(&site.rig.instances()[primary], ProcessSignal::Kill).unwrap())
+            }
             "schema" => drop(site.sql(primary, "CREATE TABLE newer (n int PRIMARY KEY)").await),
             "role" => drop(site.sql(primary, "CREATE ROLE newer").await),
             "abort" => drop(site.database("abort", "--reason second-thoughts")),
@@ -251,7 +253,7 @@ async fn an_upgrade_that_is_interrupted_in_any_stage_ends_on_one_version_with_al
 /// `REGENT_UPGRADE_MIB` is the size of the database. The disk needs five times as much.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_pause_of_a_logical_upgrade_does_not_grow_with_the_database() {
-    let Some((site, to)) = up("upgrade-large", Mode::Quorum).await else { return };
+    let Some((site, to)) = up("upgrade-large", ReplicationMode::Quorum).await else { return };
     let mib: u64 = std::env::var("REGENT_UPGRADE_MIB").map_or(1_024, |it| it.parse().unwrap());
     let primary = site.rig.redundant().await;
     // Two instances, because each needs room for two copies.
@@ -265,7 +267,7 @@ async fn the_pause_of_a_logical_upgrade_does_not_grow_with_the_database() {
     site.rig
         .declare_all(|spec| {
             spec.instances.remove(spare);
-            spec.policy.survive = regent_core::spec::Survive::Instance;
+            spec.policy.survive = regent_core::spec::SurvivalTarget::Instance;
         })
         .await;
     site.sql(primary, "CREATE TABLE large (id bigint PRIMARY KEY, body text)").await;
@@ -291,9 +293,10 @@ async fn the_pause_of_a_logical_upgrade_does_not_grow_with_the_database() {
 async fn a_backup_program_without_its_repository_or_the_new_version_fails_the_plan() {
     let Some(new) = programs("18") else { return };
     let more = format!("[postgres]\nother_bin_dirs = [{new:?}]\n");
-    let site =
-        Site::up("upgrade-archive", Mode::Quorum, |text, _| text.replace("[postgres]\n", &more))
-            .await;
+    let site = Site::up("upgrade-archive", ReplicationMode::Quorum, |text, _| {
+        text.replace("[postgres]\n", &more)
+    })
+    .await;
     well(&site.backup(site.rig.redundant().await, &[]));
     // This program knows each version, and lists an empty archive.
     fs::write(site.store().join("pgbackrest"), "#!/bin/sh\n").unwrap();

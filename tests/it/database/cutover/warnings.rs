@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
 
 use super::restores::{archived, drill};
@@ -32,7 +32,7 @@ impl Site {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_backup_is_a_condition_and_a_restore_takes_or_names_a_clean_one() {
-    let site = Site::up("damaged-backup", Mode::Quorum, |text, _| text).await;
+    let site = Site::up("damaged-backup", ReplicationMode::Quorum, |text, _| text).await;
     let at = site.rig.redundant().await;
     site.sql(at, COLD).await;
     site.sql(at, "VACUUM FREEZE cold").await;
@@ -69,7 +69,7 @@ async fn a_damaged_backup_is_a_condition_and_a_restore_takes_or_names_a_clean_on
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_unreadable_repository_of_two_is_a_condition_and_the_other_does_not_pass_for_the_end() {
-    let site = Site::up("two-repositories", Mode::Quorum, |text, _| text).await;
+    let site = Site::up("two-repositories", ReplicationMode::Quorum, |text, _| text).await;
     let (at, store) = (site.rig.redundant().await, site.store());
     let conf = fs::read_to_string(store.join("conf")).unwrap();
     let second = format!("repo2-path={}/second\nrepo2-retention-full=9\n", store.display());

@@ -6,7 +6,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
-use regent_core::spec::Mode;
+use regent_core::spec::ReplicationMode;
 use regent_lab::databases::SERVICE;
 
 use super::clones::reinit;
@@ -23,7 +23,7 @@ const TIMELINE: &str = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)";
 impl Site {
     /// A lab with a backup, and one archived row in `t`. Returns the primary too.
     async fn with_backup(what: &str) -> (Self, usize) {
-        let site = Self::up(what, Mode::Quorum, |text, _| text).await;
+        let site = Self::up(what, ReplicationMode::Quorum, |text, _| text).await;
         let at = site.rig.redundant().await;
         well(&site.backup(at, &[]));
         site.sql(at, "CREATE TABLE t AS SELECT 'of the service' AS v").await;

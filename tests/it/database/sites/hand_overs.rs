@@ -4,7 +4,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use regent_lab::databases::signal_agent;
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 use tokio_postgres::error::SqlState;
 
 use super::pair::{DECLARATION, EU, Pair, SITES, US, column, said};
@@ -104,10 +104,10 @@ async fn two_hundred_hand_overs_lose_nothing() {
 /// What interrupts a hand-over.
 #[derive(Clone, Copy, Debug)]
 enum Strike {
-    Agent(usize, Fault),
+    Agent(usize, ProcessSignal),
     Postmaster(usize),
     Cut(usize),
-    Leader(Fault),
+    Leader(ProcessSignal),
 }
 
 async fn strike(pair: &Pair, strike: Strike, primaries: [usize; 2], leader: u64) {
@@ -144,8 +144,8 @@ async fn a_hand_over_that_is_interrupted_leaves_one_owner_with_all_rows() {
     let writers = Writers::start(&pair).await;
     let of_site = |site| {
         [
-            Strike::Agent(site, Fault::Kill),
-            Strike::Agent(site, Fault::Freeze),
+            Strike::Agent(site, ProcessSignal::Kill),
+            Strike::Agent(site, ProcessSignal::Freeze),
             Strike::Postmaster(site),
             Strike::Cut(site),
         ]
@@ -153,7 +153,7 @@ async fn a_hand_over_that_is_interrupted_leaves_one_owner_with_all_rows() {
     let strikes = [of_site(EU), of_site(US)]
         .concat()
         .into_iter()
-        .chain([Strike::Leader(Fault::Kill), Strike::Leader(Fault::Freeze)]);
+        .chain([Strike::Leader(ProcessSignal::Kill), Strike::Leader(ProcessSignal::Freeze)]);
     let mut ends = [0, 0];
     for (fault, after_ms) in strikes.flat_map(|it| [(it, None), (it, Some(100)), (it, Some(300))]) {
         pair.calm().await;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use regent_lab::process::Fault;
+use regent_lab::process::ProcessSignal;
 use serde_json::Value;
 
 use super::pair::{EU, Pair, SITES, US, said};
@@ -59,7 +59,7 @@ async fn a_killed_site_is_taken_over_and_returns_with_its_lost_rows_exported() {
         let title =
             std::fs::read_to_string(format!("/proc/{}/cmdline", process.pid)).unwrap_or_default();
         if title.contains("walsender regent_link") {
-            process.signal(Fault::Freeze).unwrap();
+            process.signal(ProcessSignal::Freeze).unwrap();
         }
     }
     writers.first(1, Some(EU), Instant::now() + Duration::from_millis(300)).await;

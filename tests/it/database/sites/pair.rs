@@ -3,7 +3,7 @@
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use regent_lab::databases::{ADMIN, REDUNDANT, wait_redundant};
+use regent_lab::databases::{ADMIN, REDUNDANCY_TIMEOUT, wait_redundant};
 use serde_json::Value;
 use tokio_postgres::config::TargetSessionAttrs;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
@@ -150,14 +150,17 @@ impl Pair {
             if holds(&shown) {
                 return shown;
             }
-            assert!(began.elapsed() < patience(REDUNDANT), "{what} did not come: {shown:#}");
+            assert!(
+                began.elapsed() < patience(REDUNDANCY_TIMEOUT),
+                "{what} did not come: {shown:#}"
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
     /// Waits until each site has its standbys, and a hand-over could begin.
     pub async fn calm(&self) -> Value {
-        wait_redundant(&self.rig.cluster.lab, patience(REDUNDANT), &|_| {}).await.unwrap();
+        wait_redundant(&self.rig.cluster.lab, patience(REDUNDANCY_TIMEOUT), &|_| {}).await.unwrap();
         self.until("a calm pair", |shown| shown["busy"] == "").await
     }
 
@@ -170,7 +173,7 @@ impl Pair {
             let began = Instant::now();
             while column(&client, sql).await.is_empty() {
                 assert!(
-                    began.elapsed() < patience(REDUNDANT),
+                    began.elapsed() < patience(REDUNDANCY_TIMEOUT),
                     "instance {at} got no trailing slot"
                 );
                 tokio::time::sleep(Duration::from_millis(100)).await;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use regent_lab::databases::REDUNDANT;
+use regent_lab::databases::REDUNDANCY_TIMEOUT;
 use tokio_postgres::Client;
 
 use super::pair::{DECLARATION, EU, Pair, SITES, US, column, connect, programs, said};
@@ -44,13 +44,15 @@ async fn refill(pair: &Pair) {
     let before = pair.refills();
     let words = ["partitions", "refill", "shop", SITES[US], "--reason", "a repair"];
     tokio::task::block_in_place(|| pair.verb(&words));
-    within(REDUNDANT, "the refill", async || pair.refills() > before).await;
+    within(REDUNDANCY_TIMEOUT, "the refill", async || pair.refills() > before).await;
     pair.calm().await;
 }
 
 async fn equal(eu: &Client, us: &Client) {
-    within(REDUNDANT, "equal rows", async || column(eu, HASH).await == column(us, HASH).await)
-        .await;
+    within(REDUNDANCY_TIMEOUT, "equal rows", async || {
+        column(eu, HASH).await == column(us, HASH).await
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -137,7 +139,7 @@ async fn the_slots_of_an_absent_site_go_before_the_disk_is_full_and_it_is_refill
     pair.app(EU).await.batch_execute("INSERT INTO orders (token) VALUES ('late')").await.unwrap();
     assert!(pair.rig.log(at).contains("the other site will have to load this site's data again"));
     pair.heal().await;
-    within(REDUNDANT, "the refill", async || pair.refills() > refills).await;
+    within(REDUNDANCY_TIMEOUT, "the refill", async || pair.refills() > refills).await;
     pair.calm().await;
     pair.equal().await;
 }

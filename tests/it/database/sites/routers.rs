@@ -17,7 +17,7 @@ const ROUTE: &str = "shop/emea";
 const WRITE: &str = "INSERT INTO orders (part, token) VALUES (1, 'routed')";
 
 fn haproxy(pair: &Pair, more: &[&str]) -> (Running, u16) {
-    let [write, read] = ports::free(2).unwrap()[..] else { panic!("two ports") };
+    let [write, read] = ports::find_free(2).unwrap()[..] else { panic!("two ports") };
     let (write_at, read_at) = (format!("127.0.0.1:{write}"), format!("127.0.0.1:{read}"));
     let args = [
         "routes", "export", ROUTE, "--format", "haproxy", "--write", &write_at, "--read", &read_at,
@@ -26,7 +26,7 @@ fn haproxy(pair: &Pair, more: &[&str]) -> (Running, u16) {
     let printed = pair.rig.cluster.verb(&[&args, more].concat());
     assert!(printed.status.success(), "{}", said(&printed));
     std::fs::write(&file, printed.stdout).unwrap();
-    let mut command = Command::new(regent_lab::databases::proxy::program().unwrap());
+    let mut command = Command::new(regent_lab::databases::proxy::haproxy_path().unwrap());
     (
         Running(command.args(["-db", "-q", "-f"]).arg(file).stdin(Stdio::null()).spawn().unwrap()),
         write,

@@ -11,9 +11,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use regent_core::cutover::{Goal, Stage};
+use regent_core::cutover::{CutoverGoal, CutoverPhase};
 use regent_core::id::Revision;
-use regent_core::state::cutover::row::Cutover;
+use regent_core::state::cutover::row::CutoverRow;
 use regent_core::time::WallMs;
 
 use crate::agents::machine::MS;
@@ -65,7 +65,7 @@ pub struct Cutovers {
     /// For each swap: the data that it has put aside, and the writes that this data owes.
     kept: BTreeMap<Revision, (Revision, Vec<Acked>)>,
     /// The newest cutover, its stage, and whether it is open.
-    seen: Option<(Revision, Stage, bool)>,
+    seen: Option<(Revision, CutoverPhase, bool)>,
 }
 
 impl World {
@@ -79,27 +79,28 @@ impl World {
         self.say(|| format!("cutover {} ({}): {}, {:?}", row.id, row.title(), row.stage, row.end));
         let counts = &mut self.check.stats.cutovers;
         match (row.stage, row.is_open()) {
-            (Stage::Swap, true) => self.judge_swap(&row),
-            (Stage::Swap, false) => counts.partial += u64::from(!row.due.is_empty()),
-            (Stage::Stop | Stage::Seal, false) => counts.given_up += 1,
+            (CutoverPhase::Swap, true) => self.judge_swap(&row),
+            (CutoverPhase::Swap, false) => counts.partial += u64::from(!row.due.is_empty()),
+            (CutoverPhase::Stop | CutoverPhase::Seal, false) => counts.given_up += 1,
             _ => {}
         }
         self.disturb_stage(&row);
     }
 
-    fn judge_swap(&mut self, row: &Cutover) {
+    fn judge_swap(&mut self, row: &CutoverRow) {
         let id = row.id;
         if let Some(i) = self.hosts.iter().position(|host| host.runs_fenced()) {
             self.check.broken(format!("R4: cutover {id} swaps while the server of {i} runs"));
         }
-        if self.plan.guarded && row.goal.loses() && !self.cutovers.approved.contains(&id) {
+        if self.plan.guarded && row.goal.loses_commits() && !self.cutovers.approved.contains(&id) {
             self.check.broken(format!("R5: cutover {id} swaps without an approval"));
         }
         let acked = std::mem::take(&mut self.check.acked);
         let (data, owed) = self.promised(row, &acked);
         // Kept standbys may lag.
         let builder = index_of(&row.builder);
-        for i in (0..self.plan.instances).filter(|i| *i == builder || row.goal != Goal::Back) {
+        for i in (0..self.plan.instances).filter(|i| *i == builder || row.goal != CutoverGoal::Back)
+        {
             let copy = self.hosts[i].aside.incoming(&row.order_for(&instance_name(i)));
             let lacks = |it: &&Acked| copy.is_none_or(|copy| !copy.wal.holds(it.end, it.id));
             if let Some(first) = owed.iter().find(lacks) {
@@ -115,10 +116,10 @@ impl World {
     }
 
     /// The data that the service gets, and the acknowledged writes that it must hold.
-    fn promised(&mut self, row: &Cutover, acked: &[Acked]) -> (Revision, Vec<Acked>) {
+    fn promised(&mut self, row: &CutoverRow, acked: &[Acked]) -> (Revision, Vec<Acked>) {
         let counts = &mut self.check.stats.cutovers;
         match row.goal {
-            Goal::Restore { to, .. } => {
+            CutoverGoal::Restore { to, .. } => {
                 let is_before = |it: &Acked| to.is_none_or(|to| it.at / MS < to.0);
                 let (owed, later): (Vec<_>, Vec<_>) = acked.iter().copied().partition(is_before);
                 let wal = &self.hosts[index_of(&row.builder)].dir.wal;
@@ -127,11 +128,11 @@ impl World {
                     later.iter().filter(|it| !wal.holds(it.end, it.id)).count() as u64;
                 (row.id, owed)
             }
-            Goal::Upgrade { .. } => {
+            CutoverGoal::Upgrade { .. } => {
                 counts.upgraded += 1;
                 (row.id, acked.to_vec())
             }
-            Goal::Back | Goal::Discard => {
+            CutoverGoal::Back | CutoverGoal::Discard => {
                 counts.returned += 1;
                 row.returns_to.and_then(|id| self.cutovers.kept.remove(&id)).unwrap_or_default()
             }
@@ -159,7 +160,7 @@ impl World {
     /// Whether a cutover has work left that needs no person.
     pub fn is_cutting_over(&self) -> bool {
         self.cutover().is_some_and(|row| match row.is_open() {
-            true => row.stage != Stage::Ask && !self.swap_needs_people(),
+            true => row.stage != CutoverPhase::Ask && !self.swap_needs_people(),
             false => row.due.iter().any(|name| self.hosts[index_of(name)].up),
         })
     }
@@ -168,7 +169,9 @@ impl World {
     pub fn swap_needs_people(&self) -> bool {
         self.cutover().is_some_and(|row| {
             let is_gone = !self.hosts[index_of(&row.builder)].up;
-            row.is_open() && (row.stage, &row.goal) == (Stage::Swap, &Goal::Back) && is_gone
+            row.is_open()
+                && (row.stage, &row.goal) == (CutoverPhase::Swap, &CutoverGoal::Back)
+                && is_gone
         })
     }
 

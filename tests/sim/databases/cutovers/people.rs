@@ -3,10 +3,10 @@
 //! The stages without writes are short, so chance alone would hit them too seldom. No cutover must begin
 //! after the last fault: the judge waits for the open one to end.
 
-use regent_core::command::Command;
-use regent_core::cutover::{Depth, Goal, Stage, Way};
+use regent_core::command::StateCommand;
+use regent_core::cutover::{CutoverGoal, CutoverMode, CutoverPhase, UpgradeMethod};
 use regent_core::state::cutover::CutoverChange;
-use regent_core::state::cutover::row::Cutover;
+use regent_core::state::cutover::row::CutoverRow;
 use regent_core::time::WallMs;
 
 use crate::agents::machine::{MS, SECOND};
@@ -16,7 +16,7 @@ use crate::databases::world::{Place, World};
 
 impl World {
     /// The newest cutover, as it is committed.
-    pub(super) fn cutover(&self) -> Option<&Cutover> {
+    pub(super) fn cutover(&self) -> Option<&CutoverRow> {
         self.coord.state.cutovers().get(&service_name()).map(AsRef::as_ref)
     }
 
@@ -27,7 +27,7 @@ impl World {
         let (reason, is_calm) = ("because".to_owned(), self.now >= self.calm);
         let open = self.cutover().filter(|row| row.is_open()).map(|row| (row.id, row.stage));
         match open {
-            Some((id, Stage::Ask)) if !is_calm && self.random.chance(600) => {
+            Some((id, CutoverPhase::Ask)) if !is_calm && self.random.chance(600) => {
                 self.cutovers.approved.insert(id);
                 self.change_cutover(CutoverChange::Approve { id, reason: reason.into() });
             }
@@ -40,7 +40,7 @@ impl World {
     }
 
     fn change_cutover(&mut self, change: CutoverChange) {
-        self.person(&Command::Cutover(service_name(), Box::new(change)));
+        self.person(&StateCommand::Cutover(service_name(), Box::new(change)));
     }
 
     fn begin_cutover(&mut self) {
@@ -50,25 +50,25 @@ impl World {
                 let first = self.fresh();
                 self.cutovers.moments.entry(moment).or_insert(first);
                 wait = self.random.between(MS, 2 * SECOND).min(self.calm - self.now);
-                Goal::Restore { of: service_name(), to: Some(moment), delayed: None }
+                CutoverGoal::Restore { of: service_name(), to: Some(moment), delayed: None }
             }
-            6..10 => Goal::Upgrade { version: 18, way: Way::Logical },
-            10..14 => Goal::Upgrade { version: 18, way: Way::Physical },
-            14..19 => Goal::Back,
-            _ => Goal::Discard,
+            6..10 => CutoverGoal::Upgrade { version: 18, way: UpgradeMethod::Logical },
+            10..14 => CutoverGoal::Upgrade { version: 18, way: UpgradeMethod::Physical },
+            14..19 => CutoverGoal::Back,
+            _ => CutoverGoal::Discard,
         };
         let depth = match self.random.below(20) {
-            0 => Depth::DryRun,
-            1 => Depth::Rehearsal,
-            _ => Depth::Whole,
+            0 => CutoverMode::DryRun,
+            1 => CutoverMode::Rehearsal,
+            _ => CutoverMode::Whole,
         };
         let begin = CutoverChange::Begin { goal, depth, reason: "because".into() };
         self.later(wait, Place::World, move |world| world.change_cutover(begin));
     }
 
     /// The cutover has entered a stage, or has ended.
-    pub(super) fn disturb_stage(&mut self, row: &Cutover) {
-        if row.stage < Stage::Ready || self.now + 3 * SECOND >= self.calm {
+    pub(super) fn disturb_stage(&mut self, row: &CutoverRow) {
+        if row.stage < CutoverPhase::Ready || self.now + 3 * SECOND >= self.calm {
             return;
         }
         let wait = self.random.between(1, 150 * MS);
@@ -82,12 +82,12 @@ impl World {
                 world.power_cycle(victim, lasts, false);
             }),
             19..26 => self.lag_a_node(victim),
-            26..50 if row.stage == Stage::Ready && any != builder => {
+            26..50 if row.stage == CutoverPhase::Ready && any != builder => {
                 // The data that this standby keeps lacks the last commits.
                 let (one, other) = (End::Instance(builder), End::Instance(any));
                 self.cut_for(vec![(one, other), (other, one)], SECOND);
             }
-            26..45 if row.stage == Stage::Swap && row.is_open() && any != builder => {
+            26..45 if row.stage == CutoverPhase::Swap && row.is_open() && any != builder => {
                 // The grant comes without this standby, and the new primary ends before it has covered a set.
                 let lasts = self.random.between(6 * SECOND, 10 * SECOND);
                 self.later(1, Place::World, move |world| world.power_cycle(any, lasts, false));

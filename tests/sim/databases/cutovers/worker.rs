@@ -6,9 +6,11 @@
 use std::collections::BTreeMap;
 
 use clap::ValueEnum;
-use regent_core::agent::Halt;
-use regent_core::agent::machine::Event;
-use regent_core::cutover::{CutoverOrder, Goal, Said, Stage, Staged, Way};
+use regent_core::agent::HaltLevel;
+use regent_core::agent::machine::AgentEvent;
+use regent_core::cutover::{
+    CutoverGoal, CutoverOrder, CutoverPhase, CutoverPhaseStatus, StagedCopyInfo, UpgradeMethod,
+};
 use regent_core::id::Revision;
 use regent_core::role::Lsn;
 
@@ -50,9 +52,9 @@ pub struct Part {
     /// The logical upgrade whose copy needs the primary no more.
     drained: Revision,
     /// Its newest report.
-    report: Option<(Revision, Stage, Said)>,
+    report: Option<(Revision, CutoverPhase, CutoverPhaseStatus)>,
     /// The order that it has begun on; `None`: no node has spoken.
-    task: Option<Option<(Revision, Stage, bool)>>,
+    task: Option<Option<(Revision, CutoverPhase, bool)>>,
     /// The server of the staged copy runs, so other agents can copy it.
     serves_copy: bool,
 }
@@ -95,7 +97,7 @@ fn wait_until(is_ready: bool) -> Attempt {
 
 const GONE: Unfinished = Unfinished::Fails("the staged copy is gone");
 
-fn task(order: &CutoverOrder) -> Option<(Revision, Stage, bool)> {
+fn task(order: &CutoverOrder) -> Option<(Revision, CutoverPhase, bool)> {
     (!order.is_over || order.is_due).then_some((order.id, order.stage, order.is_due))
 }
 
@@ -112,19 +114,20 @@ impl World {
         let order = order.clone();
         let is_new = before.flatten().map(|(id, ..)| id) != Some(order.id);
         // A staged copy that is found during a swap is the service's data.
-        if mine.is_none() || is_new && order.stage < Stage::Swap {
+        if mine.is_none() || is_new && order.stage < CutoverPhase::Swap {
             part.serves_copy = false;
             self.hosts[i].aside.staged.clear();
         }
         if !order.is_due {
             return;
         }
-        if order.stage == Stage::Check {
-            let said = Said::Progress("checks".to_owned());
+        if order.stage == CutoverPhase::Check {
+            let said = CutoverPhaseStatus::Progress("checks".to_owned());
             self.agent(i).cutover.report = Some((order.id, order.stage, said));
             self.wake_loop(i);
         }
-        let is_long = matches!(order.stage, Stage::Build | Stage::Copy) || self.random.chance(100);
+        let is_long = matches!(order.stage, CutoverPhase::Build | CutoverPhase::Copy)
+            || self.random.chance(100);
         let wait = self.random.between(MS, if is_long { 1_500 * MS } else { 80 * MS });
         self.work_after(i, wait, order, self.now + PATIENCE);
     }
@@ -136,7 +139,8 @@ impl World {
     fn wake_loop(&mut self, i: usize) {
         self.later(0, self.agent_place(i), move |world| {
             let part = &world.agent(i).cutover;
-            let news = Event::CutoverWorked { drained: part.drained, report: part.report.clone() };
+            let news =
+                AgentEvent::CutoverWorked { drained: part.drained, report: part.report.clone() };
             world.drive(i, news);
         });
     }
@@ -151,24 +155,26 @@ impl World {
     }
 
     fn work(&mut self, i: usize, order: CutoverOrder, until: Time) {
-        let may_fail = order.stage < Stage::Swap;
+        let may_fail = order.stage < CutoverPhase::Swap;
         let said = match self.attempt(i, &order) {
             Err(Unfinished::Waits) if !may_fail || self.now < until => {
                 let wait = self.random.between(MS, 40 * MS);
                 return self.work_after(i, wait, order, until);
             }
-            Err(Unfinished::Waits) => Said::Failed(vec!["it took too long".to_owned()]),
-            Err(Unfinished::Fails(why)) => Said::Failed(vec![why.to_owned()]),
+            Err(Unfinished::Waits) => {
+                CutoverPhaseStatus::Failed(vec!["it took too long".to_owned()])
+            }
+            Err(Unfinished::Fails(why)) => CutoverPhaseStatus::Failed(vec![why.to_owned()]),
             Ok(()) if may_fail && self.random.chance(FAILS) => {
-                Said::Failed(vec!["the disk is full".to_owned()])
+                CutoverPhaseStatus::Failed(vec!["the disk is full".to_owned()])
             }
             Ok(()) => {
-                let staged = self.hosts[i].aside.staged.get(&order.id).map(|copy| Staged {
+                let staged = self.hosts[i].aside.staged.get(&order.id).map(|copy| StagedCopyInfo {
                     timeline: copy.wal.timeline(copy.wal.end()),
                     end: Lsn(copy.wal.end() as u64),
-                    ..Staged::default()
+                    ..StagedCopyInfo::default()
                 });
-                Said::Done { notes: Vec::new(), staged }
+                CutoverPhaseStatus::Done { notes: Vec::new(), staged }
             }
         };
         self.say(|| format!("{i}: cutover {} ({}): {said:?}", order.id, order.stage));
@@ -180,31 +186,31 @@ impl World {
         let is_builder = index_of(&order.builder) == i;
         let aside = &mut self.hosts[i].aside;
         match (order.stage, &order.goal) {
-            (Stage::Check, Goal::Back) if is_builder => {
+            (CutoverPhase::Check, CutoverGoal::Back) if is_builder => {
                 let kept = aside.incoming(order).filter(|dir| dir.present);
                 kept.map(drop).ok_or(Unfinished::Fails("the kept data has no database"))
             }
-            (Stage::Check | Stage::Ask | Stage::Ready, _) => Ok(()),
-            (Stage::Build, Goal::Discard) => {
+            (CutoverPhase::Check | CutoverPhase::Ask | CutoverPhase::Ready, _) => Ok(()),
+            (CutoverPhase::Build, CutoverGoal::Discard) => {
                 aside.kept.clear();
                 Ok(())
             }
-            (Stage::Build, _) => self.build(i, order),
-            (Stage::Copy, _) => self.copy(i, order),
-            (Stage::Stop, Goal::Upgrade { way, .. }) => self.complete(i, order, *way),
-            (Stage::Stop, _) => self.await_halt(i, Halt::Server),
-            (Stage::Seal, _) => self.seal(i, order),
-            (Stage::Swap, _) => self.swap(i, order),
+            (CutoverPhase::Build, _) => self.build(i, order),
+            (CutoverPhase::Copy, _) => self.copy(i, order),
+            (CutoverPhase::Stop, CutoverGoal::Upgrade { way, .. }) => self.complete(i, order, *way),
+            (CutoverPhase::Stop, _) => self.await_halt(i, HaltLevel::Server),
+            (CutoverPhase::Seal, _) => self.seal(i, order),
+            (CutoverPhase::Swap, _) => self.swap(i, order),
         }
     }
 
-    fn await_halt(&mut self, i: usize, halt: Halt) -> Attempt {
-        wait_until(self.agent(i).machine.halted() == halt)
+    fn await_halt(&mut self, i: usize, halt: HaltLevel) -> Attempt {
+        wait_until(self.agent(i).machine.completed_halt() == halt)
     }
 
     fn build(&mut self, i: usize, order: &CutoverOrder) -> Attempt {
         let mut copy = match order.goal {
-            Goal::Restore { to, .. } => {
+            CutoverGoal::Restore { to, .. } => {
                 let mut copy = self.archive().ok_or(Unfinished::Fails("the archive has a gap"))?;
                 let first = to.and_then(|to| self.cutovers.moments.get(&to));
                 let end = first.map_or(copy.wal.end(), |first| copy.wal.before(*first));
@@ -252,32 +258,32 @@ impl World {
     }
 
     /// R1: the copy of an upgrade gets the last commits.
-    fn complete(&mut self, i: usize, order: &CutoverOrder, way: Way) -> Attempt {
+    fn complete(&mut self, i: usize, order: &CutoverOrder, way: UpgradeMethod) -> Attempt {
         if self.omits(Rule::CopyAfterStop) {
             self.agent(i).cutover.drained = order.id;
             self.wake_loop(i);
-            return self.await_halt(i, Halt::Server);
+            return self.await_halt(i, HaltLevel::Server);
         }
-        if way == Way::Logical && self.agent(i).cutover.drained != order.id {
-            self.await_halt(i, Halt::Clients)?;
+        if way == UpgradeMethod::Logical && self.agent(i).cutover.drained != order.id {
+            self.await_halt(i, HaltLevel::Clients)?;
             wait_until(self.is_own_primary(i))?;
             self.catch_up(i, order)?;
             self.agent(i).cutover.drained = order.id;
             self.wake_loop(i);
         }
-        self.await_halt(i, Halt::Server)?;
+        self.await_halt(i, HaltLevel::Server)?;
         let host = &self.hosts[i];
         if !host.dir.clean || host.dir.signal {
             return Err(Unfinished::Fails("the primary did not stop in order"));
         }
         match way {
-            Way::Physical => self.catch_up(i, order),
-            Way::Logical
+            UpgradeMethod::Physical => self.catch_up(i, order),
+            UpgradeMethod::Logical
                 if host.dir.last_write > host.aside.incoming(order).ok_or(GONE)?.wal.end() =>
             {
                 Err(Unfinished::Fails("a table has changed after the last mark"))
             }
-            Way::Logical => Ok(()),
+            UpgradeMethod::Logical => Ok(()),
         }
     }
 
@@ -297,12 +303,12 @@ impl World {
         } else if end < Some(order.staged.end.0) && !self.omits(Rule::SealCompletes) {
             self.copy(i, order)?;
         }
-        self.await_halt(i, Halt::Server)
+        self.await_halt(i, HaltLevel::Server)
     }
 
     /// Two renames, one in each attempt. Only the next start of the agent reports the swap as done.
     fn swap(&mut self, i: usize, order: &CutoverOrder) -> Attempt {
-        self.await_halt(i, Halt::Server)?;
+        self.await_halt(i, HaltLevel::Server)?;
         let host = &mut self.hosts[i];
         // The model cannot rename a directory under a server that the distribution's unit has started.
         wait_until(host.server.is_none())?;

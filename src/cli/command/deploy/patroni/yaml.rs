@@ -8,15 +8,15 @@ use saphyr_parser::{Event, Parser, ScalarStyle};
 use serde_json::{Map, Value};
 
 /// Values by their paths. A list is one value, and a key without a value is absent.
-pub type Keys = BTreeMap<String, Value>;
+pub type PatroniSettings = BTreeMap<String, Value>;
 
 /// Aliases of aliases could fill the memory, and nested lists the stack.
 const MAX_ALIASED_BYTES: usize = 1 << 20;
 const MAX_DEPTH: usize = 32;
 
-pub fn read(text: &str) -> Result<Keys, String> {
+pub fn read(text: &str) -> Result<PatroniSettings, String> {
     let (mut anchors, mut aliased_bytes, mut keys) =
-        (BTreeMap::<usize, Value>::new(), 0, Keys::new());
+        (BTreeMap::<usize, Value>::new(), 0, PatroniSettings::new());
     // The open lists and tables, each with its anchor. The first one has the documents.
     let mut open = vec![(0, Vec::new())];
     for event in Parser::new_from_str(text) {
@@ -50,7 +50,7 @@ pub fn read(text: &str) -> Result<Keys, String> {
                 let (anchor, items) = open.pop().unwrap_or_default();
                 let unfilled = "a key is not a string, as happens with unfilled template \
                     variables; render a template before you import it";
-                (anchor, table(&items).ok_or_else(|| wrong(unfilled))?.into())
+                (anchor, build_mapping(&items).ok_or_else(|| wrong(unfilled))?.into())
             }
             _ => continue,
         };
@@ -74,7 +74,7 @@ fn is_null(text: &str) -> bool {
 }
 
 /// From keys and values in turn.
-fn table(items: &[Value]) -> Option<Map<String, Value>> {
+fn build_mapping(items: &[Value]) -> Option<Map<String, Value>> {
     let (mut merged, mut own) = (Map::new(), Map::new());
     for pair in items.chunks_exact(2) {
         match (pair[0].as_str()?, &pair[1]) {
@@ -89,7 +89,7 @@ fn table(items: &[Value]) -> Option<Map<String, Value>> {
     Some(merged)
 }
 
-fn flatten(path: &str, value: &Value, keys: &mut Keys) {
+fn flatten(path: &str, value: &Value, keys: &mut PatroniSettings) {
     match value {
         Value::Null => {}
         Value::Object(table) => {

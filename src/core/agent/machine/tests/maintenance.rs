@@ -6,8 +6,8 @@ use super::rig::{Disk, RPO_MS, Rig, TTL_MS};
 use super::*;
 use crate::limits::AGENT_GRACE_MS;
 use crate::mutant::{Mutant, with};
-use crate::role::Armed;
-use crate::role::observe::WithoutAgent;
+use crate::role::FencerGuarantee;
+use crate::role::observe::AgentLossOutcome;
 use crate::spec::{CoordinatorLoss, OnRpo, Policy, TooFewSync};
 
 const LIMIT_MS: u64 = 9_000;
@@ -26,12 +26,12 @@ fn with_hard_rpo(policy: &mut Policy) {
     (policy.placement.rpo_ms, policy.placement.on_rpo) = (RPO_MS, OnRpo::Block);
 }
 
-fn without_agent(rig: &Rig) -> Option<WithoutAgent> {
-    rig.bench.machine.page().summary.guard.without_agent
+fn without_agent(rig: &Rig) -> Option<AgentLossOutcome> {
+    rig.bench.machine.local_status().summary.guard.without_agent
 }
 
 fn is_named_primary(rig: &Rig) -> bool {
-    rig.serves() && rig.is_open && rig.bench.machine.page().summary.is_open
+    rig.serves() && rig.is_open && rig.bench.machine.local_status().summary.accepts_writes
 }
 
 #[test]
@@ -39,14 +39,14 @@ fn a_paused_primary_outlives_its_agent_and_the_coordinators_in_any_order() {
     let stops = Rig::in_quorum_mode(|policy| policy.on_coordinator_loss = CoordinatorLoss::Stop);
     for mut rig in [quorum(), stops, Rig::new(false, false), Rig::new(true, false)] {
         rig.play(&[Paused(true), Passes(600)]);
-        assert_eq!(without_agent(&rig), Some(WithoutAgent::KeepsRunning));
+        assert_eq!(without_agent(&rig), Some(AgentLossOutcome::KeepsRunning));
         rig.play(&[CUT, Passes(40_000)]);
         assert!(is_named_primary(&rig));
         rig.play(&[Stops, Passes(60_000)]);
         assert!(rig.has_exited && rig.serves());
         rig.play(&[Restarts, Passes(40_000)]);
         assert!(is_named_primary(&rig));
-        assert_eq!(without_agent(&rig), Some(WithoutAgent::KeepsRunning));
+        assert_eq!(without_agent(&rig), Some(AgentLossOutcome::KeepsRunning));
         rig.play(&[HEALED, Passes(1_000), Paused(false), Passes(1_000)]);
         assert!(is_named_primary(&rig) && rig.bench.facts.fencer.deadline.is_some());
     }
@@ -56,7 +56,7 @@ fn a_paused_primary_outlives_its_agent_and_the_coordinators_in_any_order() {
 fn the_fencer_keeps_its_deadline_until_the_log_has_the_pause() {
     let mut rig = quorum();
     rig.play(&[CUT, Paused(true), Passes(10_000)]);
-    assert_eq!(without_agent(&rig), Some(WithoutAgent::KilledAtDeadline));
+    assert_eq!(without_agent(&rig), Some(AgentLossOutcome::KilledAtDeadline));
     rig.play(&[Stops, Passes(TTL_MS)]);
     assert!(rig.is_dead);
 }
@@ -68,7 +68,7 @@ fn a_hold_limit_and_a_hard_rpo_keep_the_deadline_during_a_pause() {
         rig.told.spec.policy.on_coordinator_loss = CoordinatorLoss::Stop;
         rig.play(&[Paused(true), Passes(1_000), CUT, Passes(2 * LIMIT_MS)]);
         assert!(rig.serves(), "the pause suspends the limit");
-        assert_eq!(without_agent(&rig), Some(WithoutAgent::KilledAtDeadline));
+        assert_eq!(without_agent(&rig), Some(AgentLossOutcome::KilledAtDeadline));
         rig.play(&[Stops, Passes(TTL_MS)]);
         assert!(rig.is_dead);
     }
@@ -101,20 +101,20 @@ fn a_resume_closes_no_primary_whose_agent_is_about_to_get_its_lease() {
 fn an_agent_that_stops_first_completes_a_change_of_the_sync_set() {
     let mut rig = quorum();
     rig.play(&[Paused(true), Passes(600), CUT, Restarts]);
-    while !matches!(rig.bench.machine.step(), Some((_, Step::SetNames(_)))) {
+    while !matches!(rig.bench.machine.running_step(), Some((_, AgentStep::SetNames(_)))) {
         rig.play(&[Passes(50)]);
     }
     rig.play(&[Stops]);
     assert!(!rig.has_exited);
     rig.play(&[Passes(100)]);
-    assert!(rig.has_exited && rig.bench.machine.local().in_force.is_some());
+    assert!(rig.has_exited && rig.bench.machine.local().sync_set_in_effect.is_some());
 }
 
 #[test]
 fn an_agent_that_is_stopped_during_a_change_of_the_sync_set_gets_its_grace_period_afterwards() {
     let mut rig = quorum();
     rig.play(&[Restarts]);
-    while !matches!(rig.bench.machine.step(), Some((_, Step::SetNames(_)))) {
+    while !matches!(rig.bench.machine.running_step(), Some((_, AgentStep::SetNames(_)))) {
         rig.play(&[Passes(50)]);
     }
     rig.play(&[Stops, Passes(AGENT_GRACE_MS - 1_000)]);
@@ -126,7 +126,7 @@ fn a_new_agent_asks_for_the_ttl_of_the_lease_although_the_policy_has_a_shorter_o
     let mut rig = Rig::new(true, false);
     rig.told.spec.policy.ttl_ms = TTL_MS - 500;
     rig.play(&[Paused(true), Passes(600), Restarts]);
-    assert_eq!(rig.bench.machine.least_ttl_ms(), TTL_MS);
+    assert_eq!(rig.bench.machine.min_session_ttl_ms(), TTL_MS);
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn a_stopped_agent_has_a_grace_period_which_its_next_start_ends() {
     let mut rig = quorum();
     rig.play(&[Stops, Passes(5_000), Restarts, Passes(1_000)]);
     assert!(is_named_primary(&rig));
-    assert_eq!(rig.in_log.as_ref().map(|it| it.armed), Some(Armed::Armed));
+    assert_eq!(rig.in_log.as_ref().map(|it| it.armed), Some(FencerGuarantee::Armed));
     rig.has_exited = true;
     rig.play(&[Passes(TTL_MS)]);
     assert!(rig.is_dead, "a crash of the agent has no grace period");
@@ -200,7 +200,7 @@ fn a_restart_keeps_the_latch_and_the_policy_to_stop() {
     let fenced = Instruction { fence: Some(Revision(20)), ..*latched.told.clone() };
     latched.play(&[CUT]);
     latched.bench.facts.session = None;
-    latched.on(Event::Instructed(Box::new(fenced)));
+    latched.on(AgentEvent::Instructed(Box::new(fenced)));
     for mut rig in [latched, Rig::new(false, false)] {
         rig.play(&[CUT, Restarts, Passes(TTL_MS)]);
         assert!(rig.is_dead);
@@ -209,8 +209,10 @@ fn a_restart_keeps_the_latch_and_the_policy_to_stop() {
 
 #[test]
 fn the_record_of_another_server_or_fencer_continues_no_hold() {
-    let changes: [fn(&mut FencerFacts); 2] =
-        [|fencer| fencer.run = Nonce(10), |fencer| fencer.started_at = Some(Reading::at_us(1))];
+    let changes: [fn(&mut FencerFacts); 2] = [
+        |fencer| fencer.run = Nonce(10),
+        |fencer| fencer.started_at = Some(ClockReading::at_us(1)),
+    ];
     for change in changes {
         let mut rig = quorum();
         change(&mut rig.bench.facts.fencer);
@@ -240,7 +242,7 @@ fn a_witness_is_not_named_again_while_the_disk_may_have_a_record_without_it() {
         .on_disk
         .hold
         .as_ref()
-        .is_some_and(|it| it == rig.bench.machine.book.hold.as_ref().unwrap())
+        .is_some_and(|it| it == rig.bench.machine.agent_state.hold.as_ref().unwrap())
     {
         rig.play(&[Passes(50)]);
     }

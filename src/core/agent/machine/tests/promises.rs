@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::rig::Happens::{Declared, Frozen, Nodes, Passes, Paused, Restarts, Streams, Writes};
 use super::rig::{Disk, RPO_MS, Rig, TTL_MS};
 use super::*;
-use crate::role::Promises;
+use crate::role::WitnessPromises;
 use crate::role::condition::ConditionKind;
 use crate::spec::OnRpo;
 
@@ -13,7 +13,7 @@ use crate::spec::OnRpo;
 fn a_primary_holds_without_nodes_until_one_witness_falls_silent() {
     let mut rig = Rig::new(true, false);
     rig.play(&[Nodes(false, false), Passes(120_000)]);
-    assert!(rig.serves() && rig.bench.machine.page().summary.is_held);
+    assert!(rig.serves() && rig.bench.machine.local_status().summary.serves_without_lease);
     rig.play(&[Streams(1, false), Passes(TTL_MS)]);
     assert!(rig.is_dead);
 }
@@ -24,7 +24,7 @@ fn a_standby_that_was_dead_before_the_nodes_went_is_no_witness_and_without_any_t
     rig.play(&[Streams(1, false), Passes(2_000), Nodes(false, false), Passes(20_000)]);
     assert!(rig.serves());
     rig.play(&[Nodes(true, true), Passes(1_000), Streams(0, false), Passes(2_000)]);
-    assert_eq!((rig.serves(), rig.promises()), (true, Promises::default()));
+    assert_eq!((rig.serves(), rig.promises()), (true, WitnessPromises::default()));
     rig.play(&[Nodes(false, false), Passes(TTL_MS)]);
     assert!(rig.is_dead);
 }
@@ -36,11 +36,16 @@ pub(crate) fn a_single_instance_holds_alone_and_knows_its_end_only_on_the_same_h
     rig.play(&[Declared(true, false), Streams(0, false), Streams(1, false), Passes(1_000)]);
     rig.play(&[Nodes(false, false), Passes(60_000)]);
     assert!(rig.serves());
-    for (host, is_proven) in [(Some(1), true), (Some(2), false), (None, false)] {
-        let setup = Setup { host, ..rig.bench.machine.setup.clone() };
-        let book = rig.bench.machine.notebook().clone();
-        let again = Machine::new(setup, book, Local::new(name("a")), Facts::default());
-        assert_eq!(again.local().proven, is_proven, "{host:?}");
+    for (host_id, is_proven) in [(Some(1), true), (Some(2), false), (None, false)] {
+        let setup = AgentSetup { host_id, ..rig.bench.machine.setup.clone() };
+        let book = rig.bench.machine.agent_state().clone();
+        let again = AgentMachine::new(
+            setup,
+            book,
+            LocalInstanceState::new(name("a")),
+            AgentFacts::default(),
+        );
+        assert_eq!(again.local().is_exit_proven, is_proven, "{host_id:?}");
     }
 }
 
@@ -60,10 +65,10 @@ pub(crate) fn commits_wait_while_the_other_region_is_behind_and_the_primary_live
     rig.play(&[Streams(1, false), Passes(2_000)]);
     assert!(rig.serves(), "a hiccup blocks nothing");
     rig.play(&[Passes(60_000)]);
-    let conditions = &rig.bench.machine.page().summary.conditions;
+    let conditions = &rig.bench.machine.local_status().summary.conditions;
     assert!(!rig.serves() && !rig.is_dead && conditions[0].0.as_str() == "rpo_blocks");
     rig.play(&[Streams(0, true), Passes(1_500)]);
-    assert!(rig.serves() && rig.bench.machine.page().summary.conditions.is_empty());
+    assert!(rig.serves() && rig.bench.machine.local_status().summary.conditions.is_empty());
 }
 
 #[test]
@@ -73,7 +78,7 @@ pub(crate) fn a_block_is_lifted_only_after_the_log_has_a_renewal_without_the_pro
     rig.play(&[Nodes(false, false), Declared(false, false), Passes(1_000)]);
     assert!(!rig.serves() && !rig.is_dead);
     rig.play(&[Nodes(true, true), Passes(600)]);
-    assert_eq!((rig.serves(), rig.promises()), (true, Promises::default()));
+    assert_eq!((rig.serves(), rig.promises()), (true, WitnessPromises::default()));
 }
 
 #[test]

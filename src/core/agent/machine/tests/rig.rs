@@ -3,10 +3,10 @@
 //! last committed renewal.
 
 use super::*;
-use crate::agent::Reports;
-use crate::role::observe::Sender;
-use crate::role::{Armed, HolderReport, Lsn, Promises};
-use crate::spec::{CoordinatorLoss, Mode, OnRpo, Policy};
+use crate::agent::RenewalReports;
+use crate::role::observe::WalSenderStatus;
+use crate::role::{FencerGuarantee, HolderReport, Lsn, WitnessPromises};
+use crate::spec::{CoordinatorLoss, OnRpo, Policy, ReplicationMode};
 
 const TICK_MS: u64 = 50;
 pub const TTL_MS: u64 = 3_000;
@@ -45,7 +45,7 @@ pub enum Disk {
 pub struct Rig {
     pub bench: Bench,
     pub told: Box<Instruction>,
-    reports: Reports,
+    reports: RenewalReports,
     number: RenewalNumber,
     pub in_log: Option<HolderReport>,
     nodes: (bool, bool),
@@ -64,7 +64,7 @@ pub struct Rig {
     /// The server admits clients.
     pub is_open: bool,
     disk: Disk,
-    pub on_disk: Notebook,
+    pub on_disk: AgentState,
     /// This start of the agent has not reached a coordinator yet.
     is_new: bool,
     certifies: Option<Revision>,
@@ -74,14 +74,14 @@ impl Rig {
     pub fn new(holds: bool, blocks: bool) -> Self {
         let mut told = told(10, lead());
         let set = SyncSet { epoch: EPOCH, revision: MARK, members: [].into(), k: 0 };
-        (told.directive.order, told.covered) = (Order::Lead { set }, true);
+        (told.directive.order, told.is_sync_set_covered) = (DesiredRole::Lead { set }, true);
         Self::serving(told, Declared(holds, blocks))
     }
 
     /// Commits wait for `b`.
     pub fn in_quorum_mode(change: impl FnOnce(&mut Policy)) -> Self {
         let mut rig = Self::serving(
-            Box::new(Instruction { covered: true, ..*told(10, lead()) }),
+            Box::new(Instruction { is_sync_set_covered: true, ..*told(10, lead()) }),
             Paused(false),
         );
         change(&mut rig.told.spec.policy);
@@ -92,13 +92,13 @@ impl Rig {
     fn serving(mut told: Box<Instruction>, first: Happens) -> Self {
         told.spec = crate::state::tests::service("orders", &["a", "b", "c"], &[]);
         told.spec.instances[0].locality.region = "home".into();
-        told.spec.policy = Policy::default_for(Mode::Quorum);
+        told.spec.policy = Policy::default_for(ReplicationMode::Quorum);
         let mut bench = Bench::of_primary();
         (bench.facts.fencer.is_armed, bench.facts.fencer.run) = (true, Nonce(9));
         let mut rig = Self {
             bench,
             told,
-            reports: Reports::default(),
+            reports: RenewalReports::default(),
             number: RenewalNumber(0),
             in_log: None,
             nodes: (true, true),
@@ -114,7 +114,7 @@ impl Rig {
             has_exited: false,
             is_open: false,
             disk: Disk::Works,
-            on_disk: Notebook::default(),
+            on_disk: AgentState::default(),
             is_new: false,
             certifies: None,
         };
@@ -131,7 +131,7 @@ impl Rig {
                 Nodes(commits, answers) => self.nodes = (commits, answers),
                 Frozen(is_frozen) => self.is_frozen = is_frozen,
                 Declared(holds, blocks) => {
-                    let mut policy = Policy::default_for(Mode::Lease);
+                    let mut policy = Policy::default_for(ReplicationMode::Lease);
                     policy.on_coordinator_loss =
                         if holds { CoordinatorLoss::Hold } else { CoordinatorLoss::Stop };
                     policy.placement.rpo_ms = RPO_MS;
@@ -140,11 +140,11 @@ impl Rig {
                     self.instruct();
                 }
                 Paused(is_paused) => {
-                    self.told.at.1 = self.told.at.1.next();
-                    self.told.paused = is_paused.then_some(self.told.at.1);
+                    self.told.read_at.1 = self.told.read_at.1.next();
+                    self.told.paused = is_paused.then_some(self.told.read_at.1);
                     self.instruct();
                 }
-                Stops => self.on(Event::AgentStops),
+                Stops => self.on(AgentEvent::AgentStops),
                 Restarts => self.restart(),
                 Writes(disk) => self.disk = disk,
             }
@@ -153,17 +153,21 @@ impl Rig {
 
     fn instruct(&mut self) {
         if !self.is_new {
-            self.on(Event::Instructed(self.told.clone()));
+            self.on(AgentEvent::Instructed(self.told.clone()));
         }
     }
 
     fn restart(&mut self) {
-        let mut local = Local::new(name("a"));
-        local.discovered(Found::Cluster { system: 1, generation: 1, is_standby: false });
-        local.adopted();
-        (self.bench.facts.session, self.reports) = (None, Reports::default());
+        let mut local = LocalInstanceState::new(name("a"));
+        local.record_data_directory(DataDirContents::Cluster {
+            system_id: 1,
+            generation: 1,
+            is_standby: false,
+        });
+        local.record_server_adopted();
+        (self.bench.facts.session, self.reports) = (None, RenewalReports::default());
         let (setup, book) = (self.bench.machine.setup.clone(), self.on_disk.clone());
-        self.bench.machine = Machine::new(setup, book, local, self.bench.facts);
+        self.bench.machine = AgentMachine::new(setup, book, local, self.bench.facts);
         (self.has_exited, self.is_frozen, self.is_new) = (false, false, true);
         (self.is_nudging, self.certifies) = (false, None);
     }
@@ -172,7 +176,7 @@ impl Rig {
         !self.is_dead && self.acked.last() == Some(&self.bench.facts.now.boottime_us)
     }
 
-    pub fn promises(&self) -> Promises {
+    pub fn promises(&self) -> WitnessPromises {
         self.in_log
             .iter()
             .filter_map(|it| it.promises.as_deref())
@@ -181,52 +185,55 @@ impl Rig {
             .unwrap_or_default()
     }
 
-    pub fn on(&mut self, event: Event) {
+    pub fn on(&mut self, event: AgentEvent) {
         let mut next = Some(event).filter(|_| !self.is_dead && !self.has_exited);
         while let Some(event) = next.take() {
             if let Some(session) = &mut self.bench.facts.session {
                 let in_log = self.reports.last_committed();
-                (session.is_settled, session.promised) =
-                    (self.reports.is_settled(), self.reports.promised());
+                (session.are_promises_settled, session.promised_limit) =
+                    (self.reports.are_promises_settled(), self.reports.shortest_promised_limit());
                 session.committed_pause = in_log.as_ref().and_then(|it| it.pause);
-                session.is_weak_committed = in_log.is_some_and(|it| it.armed == Armed::Weak);
+                session.is_weak_committed =
+                    in_log.is_some_and(|it| it.armed == FencerGuarantee::Weak);
             }
-            for effect in self.bench.machine.on(event, self.bench.facts) {
+            for effect in self.bench.machine.handle_event(event, self.bench.facts) {
                 next = self.carry_out(effect);
             }
         }
         self.has_exited |= self.bench.machine.may_exit();
     }
 
-    fn carry_out(&mut self, effect: Effect) -> Option<Event> {
+    fn carry_out(&mut self, effect: AgentEffect) -> Option<AgentEvent> {
         let fencer = &mut self.bench.facts.fencer;
         let arm = match effect {
-            Effect::Arm(arm) => Some(arm),
-            Effect::Begin(ref job) => job.arm,
+            AgentEffect::Arm(arm) => Some(arm),
+            AgentEffect::Begin(ref job) => job.fencer_deadline,
             _ => None,
         };
         if let Some(arm) = arm {
             fencer.deadline = Some(fencer.deadline.map_or(arm.until, |it| it.later(arm.until)));
-            (fencer.number, fencer.is_unbounded) = (arm.number, false);
+            (fencer.deadline_number, fencer.runs_without_deadline) = (arm.number, false);
             fencer.started_at.get_or_insert(self.bench.facts.now);
         }
         match effect {
-            Effect::Store(book) => {
+            AgentEffect::Store(book) => {
                 if self.disk != Disk::Fails {
                     self.on_disk = *book;
                 }
                 let result = if self.disk == Disk::Works { Ok(()) } else { Err("full".into()) };
-                return Some(Event::Stored(result));
+                return Some(AgentEvent::Stored(result));
             }
-            Effect::Turn => return Some(Event::Tick),
-            Effect::Carry(report) => self.reports.carry(report.map(|it| *it)),
-            Effect::Nudge(is_wanted) => self.is_nudging = is_wanted,
-            Effect::Certify(set) => self.certifies = set,
-            Effect::Disarm(pause) if pause.is_none_or(|pause| pause >= fencer.pause) => {
-                (fencer.deadline, fencer.is_unbounded) = (None, true);
+            AgentEffect::Turn => return Some(AgentEvent::Tick),
+            AgentEffect::Carry(report) => self.reports.set_next_report(report.map(|it| *it)),
+            AgentEffect::Nudge(is_wanted) => self.is_nudging = is_wanted,
+            AgentEffect::Certify(set) => self.certifies = set,
+            AgentEffect::Disarm(pause) if pause.is_none_or(|pause| pause >= fencer.pause) => {
+                (fencer.deadline, fencer.runs_without_deadline) = (None, true);
                 fencer.pause = pause.unwrap_or(fencer.pause);
             }
-            Effect::Begin(job) if matches!(job.step, Step::SetNames(_)) => self.is_blocked = false,
+            AgentEffect::Begin(job) if matches!(job.step, AgentStep::SetNames(_)) => {
+                self.is_blocked = false
+            }
             _ => {}
         }
         None
@@ -239,8 +246,9 @@ impl Rig {
         if self.is_dead {
             return;
         }
-        let is_acknowledged = self.told.spec.policy.mode == Mode::Lease || self.streams[0];
-        if self.bench.machine.local().was_open && !self.is_blocked && is_acknowledged {
+        let is_acknowledged =
+            self.told.spec.policy.mode == ReplicationMode::Lease || self.streams[0];
+        if self.bench.machine.local().has_accepted_clients && !self.is_blocked && is_acknowledged {
             self.wal = now.boottime_us;
             self.acked.push(self.wal);
         }
@@ -259,14 +267,21 @@ impl Rig {
     fn judge(&self, now_us: u64) {
         let Some(last) = &self.in_log else { return };
         let flushed = |name: &InstanceName| self.flushed[usize::from(name.as_str() == "c")];
-        let (Promises { hold, rpo }, runs) = (self.promises(), self.bench.machine.local().running);
-        let (age_ms, is_bounded) =
-            ((now_us - last.sent.0) / 1_000, last.armed == Armed::Armed && last.pause.is_none());
+        let (WitnessPromises { hold, rpo }, runs) =
+            (self.promises(), self.bench.machine.local().running);
+        let (age_ms, is_bounded) = (
+            (now_us - last.sent.0) / 1_000,
+            last.armed == FencerGuarantee::Armed && last.pause.is_none(),
+        );
         assert!(last.hold_limit_ms == 0 || age_ms <= last.hold_limit_ms, "K5: {age_ms} ms");
         let left =
             self.bench.facts.fencer.deadline.map(|it| it.since(self.bench.facts.now).as_ms());
         assert!(!is_bounded || left.is_none_or(|ms| ms <= TTL_MS), "E6: {left:?} ms are left");
-        if runs && is_bounded && age_ms > TTL_MS && self.told.spec.policy.mode == Mode::Lease {
+        if runs
+            && is_bounded
+            && age_ms > TTL_MS
+            && self.told.spec.policy.mode == ReplicationMode::Lease
+        {
             let witnesses = hold.expect("K7: the primary outlives its lease").witnesses;
             assert!(
                 witnesses.iter().all(|it| now_us <= flushed(it) + TTL_MS * 1_000),
@@ -280,97 +295,104 @@ impl Rig {
         }
     }
 
-    fn renew(&mut self, now: Reading) {
+    fn renew(&mut self, now: ClockReading) {
         let lasts = Micros::from_ms(TTL_MS * 99 / 100 - 250);
         if now.boottime_us.is_multiple_of(300_000) {
             if self.nodes == (true, true) && std::mem::take(&mut self.is_new) {
-                self.on(Event::SessionOpened(SESSION));
-                self.on(Event::StartAccepted { boot: 1, mark: MARK });
+                self.on(AgentEvent::SessionOpened(SESSION));
+                self.on(AgentEvent::StartAccepted {
+                    accepted_start_count: 1,
+                    grant_revision: MARK,
+                });
                 self.instruct();
             }
             self.number.0 += 1;
-            let report = self.reports.sent(self.number, now);
+            let report = self.reports.record_sent(self.number, now);
             // A renewal without a report is one of a session that the log has not bound.
             let is_bound = report.is_some();
             if self.nodes.0 && is_bound {
                 self.in_log = report;
             }
             if self.nodes == (true, true) && is_bound {
-                self.reports.committed(self.number);
+                self.reports.record_committed(self.number);
                 self.bench.facts.session = Some(SessionFacts {
                     id: SESSION,
                     ttl_ms: TTL_MS,
                     grant: MARK,
-                    standing: Standing::Held,
+                    standing: EpochStatus::Held,
                     deadline: Some((self.number, now.plus(lasts))),
                     heard_until: Some(now.plus(lasts)),
-                    if_renewed: now,
+                    expiry_if_renewed: now,
                     renewed_at: Some(now),
-                    promised: None,
+                    promised_limit: None,
                     committed_pause: None,
                     is_hold_committed: false,
                     is_weak_committed: false,
-                    is_settled: false,
-                    void: None,
+                    are_promises_settled: false,
+                    void_reason: None,
                 });
             }
         }
         if let Some(session) = &mut self.bench.facts.session {
-            session.if_renewed = now.plus(lasts);
+            session.expiry_if_renewed = now.plus(lasts);
             let is_held = session.deadline.is_some_and(|(_, until)| now.is_before(until));
-            session.standing = if is_held { Standing::Held } else { Standing::Over };
+            session.standing = if is_held { EpochStatus::Held } else { EpochStatus::Over };
         }
     }
 
     /// The server finishes the step that runs, and answers the probes.
-    fn serve(&mut self, now: Reading) {
-        if let Some((id, step)) = self.bench.machine.step() {
+    fn serve(&mut self, now: ClockReading) {
+        if let Some((id, step)) = self.bench.machine.running_step() {
             let done = match step {
-                Step::SetNames(_) if !self.bench.machine.local().running => {
-                    Done::WillHaveNames(MARK)
+                AgentStep::SetNames(_) if !self.bench.machine.local().running => {
+                    StepResult::WillHaveNames(MARK)
                 }
-                Step::SetNames(_) => Done::HasNames(MARK, String::new()),
-                Step::StartPrimary => Done::StartedPrimary { after: 0 },
-                Step::EnsureSlots => Done::HasSlots,
-                Step::Block => Done::Blocked("nobody".into()),
-                Step::Open => Done::Opened(Vec::new()),
-                Step::Close => Done::Closed,
-                Step::Withdraw => return self.is_dead = true,
+                AgentStep::SetNames(_) => StepResult::HasNames(MARK, String::new()),
+                AgentStep::StartPrimary => StepResult::StartedPrimary { after: 0 },
+                AgentStep::EnsureSlots => StepResult::HasSlots,
+                AgentStep::Block => StepResult::Blocked("nobody".into()),
+                AgentStep::Open => StepResult::Opened(Vec::new()),
+                AgentStep::Close => StepResult::Closed,
+                AgentStep::Withdraw => return self.is_dead = true,
                 other => panic!("{other}"),
             };
-            self.is_open = *step == Step::Open || self.is_open && *step != Step::Close;
-            self.is_blocked |= *step == Step::Block;
-            self.is_lowered &= !matches!(step, Step::Block | Step::SetNames(_));
-            self.on(Event::StepEnded(id, Ok(done)));
+            self.is_open = *step == AgentStep::Open || self.is_open && *step != AgentStep::Close;
+            self.is_blocked |= *step == AgentStep::Block;
+            self.is_lowered &= !matches!(step, AgentStep::Block | AgentStep::SetNames(_));
+            self.on(AgentEvent::StepEnded(id, Ok(done)));
         }
         if self.is_nudging && self.wal == now.boottime_us {
-            self.on(Event::Sensed(Sense::Nudged(now)));
+            self.on(AgentEvent::Probed(ProbeOutcome::Nudged(now)));
         }
         if self.certifies.is_some() {
             let has_returned = self.streams[0] && !self.is_blocked;
-            self.on(Event::Sensed(Sense::Committed {
+            self.on(AgentEvent::Probed(ProbeOutcome::Committed {
                 sent: now,
                 set: self.certifies,
                 has_returned,
             }));
         }
-        let sender = |(to, end): (&str, u64)| Sender {
-            to: name(to),
-            streams: true,
+        let sender = |(to, end): (&str, u64)| WalSenderStatus {
+            standby: name(to),
+            is_streaming: true,
             is_sync: false,
-            flushed: Lsn(end),
+            flush_lsn: Lsn(end),
         };
-        let seen = Box::new(Seen {
+        let seen = Box::new(ServerSnapshot {
             in_recovery: false,
             position: Position { epoch: EPOCH, end: Lsn(self.wal), timeline: 1 },
             replay_lag_bytes: 0,
             receiver: None,
             senders: ["b", "c"].into_iter().zip(self.flushed).map(sender).collect(),
             sync_names: if self.is_blocked { "nobody".into() } else { String::new() },
-            lowers_commits: self.is_lowered,
+            is_sync_commit_lowered: self.is_lowered,
             overrides: Vec::new(),
             disk_free_bytes: 0,
         });
-        self.on(Event::Sensed(Sense::Seen { asked: now, seen, foreign: Vec::new() }));
+        self.on(AgentEvent::Probed(ProbeOutcome::Seen {
+            polled_at: now,
+            seen,
+            foreign: Vec::new(),
+        }));
     }
 }

@@ -2,15 +2,15 @@
 
 use super::bench::*;
 use super::regions::over_regions;
-use crate::authz::{Principal, Role};
-use crate::command::{Command, Lapsed, RoleCommand, SessionCommand};
+use crate::authz::{AccessRole, Principal};
+use crate::command::{ExpiredSession, RoleCommand, SessionCommand, StateCommand};
 use crate::id::Revision;
 use crate::reply::Reply;
-use crate::role::{CompleteProof, FenceKind, OutProof, Phase};
-use crate::spec::{LossBound, Mode, Policy, Scope, SyncScope};
-use crate::state::role::judge::Case;
-use crate::state::role::plan;
-use crate::state::role::question::{Override, Say, Terms};
+use crate::role::{CompletenessProof, FenceKind, FencingProof, RoleChangePhase};
+use crate::spec::{FailoverScope, LossBound, Policy, ReplicationMode, SyncScope};
+use crate::state::role::announcement;
+use crate::state::role::approval_request::{ApprovalTerms, OverridableRule, VoteChoice};
+use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::role::row::Approval;
 
 pub const LIMIT_MS: u64 = 20_000;
@@ -52,25 +52,36 @@ impl Bench {
         self.operation().approval.as_ref().unwrap_or_else(|| panic!("{:#?}", self.lines))
     }
 
-    pub fn terms(&self) -> &Terms {
+    pub fn terms(&self) -> &ApprovalTerms {
         self.asked().terms.as_ref().unwrap()
     }
 
-    pub fn vote(&mut self, person: &str, say: Say) -> String {
+    pub fn vote(&mut self, person: &str, say: VoteChoice) -> String {
         self.vote_on(self.asked().id, person, say)
     }
 
-    pub fn vote_on(&mut self, approval: Revision, person: &str, say: Say) -> String {
-        let command =
-            Command::Role(service(), RoleCommand::CastVote { approval, say, reason: "so".into() });
-        refusal(self.apply_as(&Principal::new(Role::Approver, person), command))
+    pub fn vote_on(&mut self, approval: Revision, person: &str, say: VoteChoice) -> String {
+        let command = StateCommand::Role(
+            service(),
+            RoleCommand::CastVote { approval, say, reason: "so".into() },
+        );
+        refusal(self.apply_as(&Principal::new(AccessRole::Approver, person), command))
     }
 
     /// The operator ann asks for a failover to `c`.
     pub fn fail_over_abroad(&mut self) {
         let to = ("operator".into(), Some(name("c")));
-        let command = plan::failover(&self.state, service(), to, self.role().epoch, "fire".into());
-        assert_eq!(refusal(self.apply_as(&Principal::new(Role::Operator, "ann"), command)), "");
+        let command = announcement::failover_command(
+            &self.state,
+            service(),
+            to,
+            self.role().epoch,
+            "fire".into(),
+        );
+        assert_eq!(
+            refusal(self.apply_as(&Principal::new(AccessRole::Operator, "ann"), command)),
+            ""
+        );
         self.run(200);
     }
 }
@@ -79,12 +90,12 @@ impl Bench {
 pub fn a_line_that_heals_withdraws_the_question_and_stops_no_primary() {
     let mut bench = Bench::without_eu(limited);
     let (id, epoch) = (bench.asked().id, bench.role().epoch);
-    assert_eq!(bench.terms().overrides, [Override::LossBound, Override::Scope]);
+    assert_eq!(bench.terms().overrides, [OverridableRule::LossBound, OverridableRule::Scope]);
     assert!(bench.asked().loss.ms > Some(LIMIT_MS - 500) && bench.terms().likely_ms < Some(1_000));
     bench.run(60_000);
     assert_eq!(bench.proposals(), ["PlanFailover", "AskPeople"]);
     bench.cut(&["a", "b"], false, TICK);
-    assert!(bench.vote_on(id, "bob", Say::YesUnproven).contains("has renewed its lease"));
+    assert!(bench.vote_on(id, "bob", VoteChoice::YesUnproven).contains("has renewed its lease"));
     bench.quiesce();
     assert_eq!((bench.open(), bench.role().epoch), (vec!["a"], epoch));
 }
@@ -99,12 +110,19 @@ fn an_approval_after_ten_minutes_and_a_new_leader_still_counts() {
         bench.roles = Default::default();
         bench.facts.clear();
     }
-    assert_eq!((bench.vote_on(id, "bob", Say::Yes).as_str(), bench.asked().loss.ms), ("", None));
+    assert_eq!(
+        (bench.vote_on(id, "bob", VoteChoice::Yes).as_str(), bench.asked().loss.ms),
+        ("", None)
+    );
     bench.run(60_000);
-    assert_eq!((bench.holder(), bench.operation().phase), ("a", Phase::Fence), "no proof has come");
-    assert_eq!(bench.vote_on(id, "bob", Say::YesUnproven), "");
+    assert_eq!(
+        (bench.holder(), bench.operation().phase),
+        ("a", RoleChangePhase::Fence),
+        "no proof has come"
+    );
+    assert_eq!(bench.vote_on(id, "bob", VoteChoice::YesUnproven), "");
     bench.run(500);
-    assert_eq!((bench.open(), bench.operation().out), (vec!["c"], Some(OutProof::Approved)));
+    assert_eq!((bench.open(), bench.operation().out), (vec!["c"], Some(FencingProof::Approved)));
 }
 
 #[test]
@@ -112,14 +130,18 @@ fn a_person_is_asked_first_only_if_something_can_be_lost() {
     let mut bench = Bench::in_two_regions(|_| {});
     bench.fail_over_abroad();
     bench.quiesce();
-    assert_eq!((bench.holder(), bench.operation().complete), ("c", Some(CompleteProof::Recruits)));
+    assert_eq!(
+        (bench.holder(), bench.operation().complete),
+        ("c", Some(CompletenessProof::Recruits))
+    );
 
     let mut bench = Bench::without_eu(|_| {});
     bench.fail_over_abroad();
     assert!(
-        bench.role().fence.is_none() && bench.terms().overrides.contains(&Override::UnprovenFence)
+        bench.role().fence.is_none()
+            && bench.terms().overrides.contains(&OverridableRule::UnprovenFence)
     );
-    assert_eq!(bench.vote("ann", Say::Yes), "");
+    assert_eq!(bench.vote("ann", VoteChoice::Yes), "");
     bench.run(500);
     assert_eq!(bench.open(), ["c"]);
 }
@@ -127,12 +149,12 @@ fn a_person_is_asked_first_only_if_something_can_be_lost() {
 #[test]
 pub fn an_old_primary_that_returns_under_the_fence_goes_before_the_approved_loss() {
     let mut bench = Bench::without_eu(limited);
-    assert_eq!(bench.vote("bob", Say::Yes), "");
+    assert_eq!(bench.vote("bob", VoteChoice::Yes), "");
     bench.run(500);
     bench.cut(&["a"], false, 2_000);
     assert_eq!(
         (bench.holder(), bench.operation().complete),
-        ("a", Some(CompleteProof::LastHolder))
+        ("a", Some(CompletenessProof::LastHolder))
     );
 }
 
@@ -141,7 +163,7 @@ fn a_policy_that_allows_the_whole_hold_to_be_lost_needs_no_answer() {
     for (max_ms, holder) in [(LIMIT_MS + 2_000, "c"), (LIMIT_MS - 2_000, "a")] {
         let mut bench = Bench::without_eu(|policy| {
             limited(policy);
-            policy.max_failover_scope = Scope::Any;
+            policy.max_failover_scope = FailoverScope::Any;
             (policy.loss_bound.max_ms, policy.loss_bound.max_bytes) =
                 (max_ms, LossBound::ANY_BYTES);
         });
@@ -155,15 +177,16 @@ fn a_policy_that_allows_the_whole_hold_to_be_lost_needs_no_answer() {
 
 fn allows_the_hold(policy: &mut Policy) {
     limited(policy);
-    policy.max_failover_scope = Scope::Any;
+    policy.max_failover_scope = FailoverScope::Any;
     (policy.loss_bound.max_ms, policy.loss_bound.max_bytes) = (2 * LIMIT_MS, LossBound::ANY_BYTES);
 }
 
 #[test]
 pub fn a_denial_holds_against_the_policy_until_the_primary_renews() {
-    for (says, is_asked_again) in
-        [(&[Say::No][..], true), (&[Say::Yes, Say::Withdraw, Say::No], false)]
-    {
+    for (says, is_asked_again) in [
+        (&[VoteChoice::No][..], true),
+        (&[VoteChoice::Yes, VoteChoice::Withdraw, VoteChoice::No], false),
+    ] {
         let mut bench = Bench::without_eu(allows_the_hold);
         assert_eq!(says.iter().map(|say| bench.vote("bob", *say)).collect::<String>(), "");
         if is_asked_again {
@@ -173,7 +196,7 @@ pub fn a_denial_holds_against_the_policy_until_the_primary_renews() {
         assert_eq!(bench.holder(), "a");
     }
     let mut bench = Bench::without_eu(allows_the_hold);
-    assert_eq!(bench.vote("bob", Say::No), "");
+    assert_eq!(bench.vote("bob", VoteChoice::No), "");
     bench.cut(&["a", "b"], false, 3_000);
     bench.cut(&["a", "b"], true, 3 * LIMIT_MS);
     assert_eq!(bench.holder(), "c");
@@ -186,7 +209,7 @@ fn an_operator_cannot_remove_the_denial_that_alone_stops_a_failover() {
     bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: Some(name("c")) });
     bench.run(3_000);
     assert!(bench.terms().goes_on_alone);
-    assert_eq!(bench.vote("bob", Say::No), "");
+    assert_eq!(bench.vote("bob", VoteChoice::No), "");
     assert!(!bench.state.may_redirect(&service(), None));
     bench.run(3 * LIMIT_MS);
     assert_eq!(bench.holder(), "a");
@@ -199,7 +222,7 @@ fn a_failover_that_found_no_candidate_does_not_fence_the_primary_that_returns() 
     bench.cut(&["c"], true, 3_000);
     bench.fail_over_abroad();
     bench.run(10_000);
-    assert_eq!(bench.operation().phase, Phase::GivenUp);
+    assert_eq!(bench.operation().phase, RoleChangePhase::GivenUp);
     bench.cut(&["a", "b", "c"], false, 5_000);
     assert_eq!((bench.open(), bench.role().epoch), (vec!["a"], epoch));
 }
@@ -207,7 +230,12 @@ fn a_failover_that_found_no_candidate_does_not_fence_the_primary_that_returns() 
 #[test]
 fn the_policy_goes_past_no_wal_in_reach_and_no_question_about_another_instance() {
     let mut bench = Bench::without_eu(allows_the_hold);
-    assert_eq!([Say::Yes, Say::Withdraw, Say::No].map(|say| bench.vote("bob", say)).concat(), "");
+    assert_eq!(
+        [VoteChoice::Yes, VoteChoice::Withdraw, VoteChoice::No]
+            .map(|say| bench.vote("bob", say))
+            .concat(),
+        ""
+    );
     bench.run(2 * LIMIT_MS);
     let (b, c) = (name("b"), name("c"));
     for (subject, ahead, is_complete) in [(&c, 0, true), (&b, 0, false), (&c, 1, false)] {
@@ -216,9 +244,18 @@ fn the_policy_goes_past_no_wal_in_reach_and_no_question_about_another_instance()
         let mut other = receipts[&c].clone();
         other.position.as_mut().unwrap().end.0 += ahead;
         receipts.insert(name("d"), other);
-        let denied = Case::of(&bench.state, &service(), None).unwrap();
-        let case = Case { role: &role, subject: Some(subject), is_denied: false, ..denied };
-        assert_eq!(case.complete(&c, case.loss(&c)).is_ok(), is_complete, "{subject} {ahead}");
+        let denied = FailoverEvidence::of(&bench.state, &service(), None).unwrap();
+        let case = FailoverEvidence {
+            role: &role,
+            approval_candidate: Some(subject),
+            is_denied: false,
+            ..denied
+        };
+        assert_eq!(
+            case.completeness_proof(&c, case.max_loss(&c)).is_ok(),
+            is_complete,
+            "{subject} {ahead}"
+        );
     }
 }
 
@@ -233,9 +270,9 @@ fn a_standby_that_died_with_the_primary_is_no_reason_for_a_fence() {
 
 #[test]
 fn people_are_asked_about_another_region_if_the_rest_of_this_one_goes_under_the_fence() {
-    for mode in [Mode::Quorum, Mode::Lease] {
+    for mode in [ReplicationMode::Quorum, ReplicationMode::Lease] {
         let mut bench = Bench::in_two_regions(|policy| {
-            if mode == Mode::Lease {
+            if mode == ReplicationMode::Lease {
                 *policy = Policy::default_for(mode)
             }
         });
@@ -244,16 +281,27 @@ fn people_are_asked_about_another_region_if_the_rest_of_this_one_goes_under_the_
         }
         let session = bench.role().lease.as_ref().unwrap().session;
         bench.cut(&["b"], true, 4_000);
-        let lapsed = vec![Lapsed { session, seen: bench.state.sessions()[&session].renewed }];
-        bench.apply_as(&Principal::cluster(), Command::Session(SessionCommand::Expire { lapsed }));
+        let lapsed =
+            vec![ExpiredSession { session, seen: bench.state.sessions()[&session].renewed }];
+        bench.apply_as(
+            &Principal::cluster(),
+            StateCommand::Session(SessionCommand::Expire { lapsed }),
+        );
         bench.run(6_000);
         assert!(
             bench.holder() == "a"
-                && bench.terms().overrides.contains(&Override::Scope)
+                && bench.terms().overrides.contains(&OverridableRule::Scope)
                 && !bench.asked().without_out
         );
         assert_eq!(
-            bench.vote("bob", if mode == Mode::Lease { Say::Yes } else { Say::YesUnproven }),
+            bench.vote(
+                "bob",
+                if mode == ReplicationMode::Lease {
+                    VoteChoice::Yes
+                } else {
+                    VoteChoice::YesUnproven
+                }
+            ),
             ""
         );
         bench.decide_for(&["c"], 1_000);

@@ -5,22 +5,22 @@ use proptest::prelude::*;
 use super::bench::*;
 use super::drills::{KILL, Site, plan};
 use super::regions::over_regions;
-use crate::alert::{AlertKind, AlertSeverity, Message, Symptom, Transition};
-use crate::authz::{Principal, Role};
-use crate::command::{AlertCommand, Command, ServiceCommand};
-use crate::decide::alerts::{Alerts, Members, NodeFacts};
-use crate::decide::roles::View;
-use crate::decide::summary::{Code, Problem, Summaries};
+use crate::alert::{AlertKind, AlertMessage, AlertSeverity, AlertTransition, Symptom};
+use crate::authz::{AccessRole, Principal};
+use crate::command::{AlertCommand, ServiceCommand, StateCommand};
+use crate::decide::alerts::{AlertDecider, AlertInfoByCoordinator, CoordinatorAlertInfo};
+use crate::decide::roles::LeaderView;
+use crate::decide::summary::{Code, HealthProblem, HealthSummarizer};
 use crate::decide::voters::Voter;
 use crate::id::NodeId;
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
-use crate::role::condition::{Condition, ConditionKind};
-use crate::spec::{Mode, ServiceSpec, SyncScope};
-use crate::state::State;
+use crate::role::condition::{ConditionKind, InstanceCondition};
+use crate::spec::{ReplicationMode, ServiceSpec, SyncScope};
+use crate::state::ReplicatedState;
 use crate::state::alerts::MAX_NOTIFICATIONS;
-use crate::state::role::aftermath::Closed;
-use crate::state::role::question::Say;
+use crate::state::role::aftermath::ResolvedAftermath;
+use crate::state::role::approval_request::VoteChoice;
 use crate::time::WallMs;
 
 const PAGER: &str = "pager";
@@ -28,21 +28,24 @@ const NOTHING: [&str; 0] = [];
 
 struct Paged {
     site: Site,
-    deciders: (Summaries, Alerts),
-    members: Members,
+    deciders: (HealthSummarizer, AlertDecider),
+    members: AlertInfoByCoordinator,
     /// A condition that instance `a` reports.
     condition: Option<ConditionKind>,
     /// A problem that the leader meets.
-    problem: Option<Problem>,
+    problem: Option<HealthProblem>,
 }
 
-fn node(receivers: &[&str], expiring: &[&str]) -> Option<NodeFacts> {
+fn node(receivers: &[&str], expiring: &[&str]) -> Option<CoordinatorAlertInfo> {
     let owned = |all: &[&str]| all.iter().map(|it| (*it).to_owned()).collect();
-    Some(NodeFacts { receivers: owned(receivers), expiring: owned(expiring) })
+    Some(CoordinatorAlertInfo {
+        receivers: owned(receivers),
+        expiring_certificates: owned(expiring),
+    })
 }
 
 fn apply(bench: &mut Bench, command: AlertCommand) -> Reply {
-    bench.apply_as(&Principal::cluster(), Command::Alert(command))
+    bench.apply_as(&Principal::cluster(), StateCommand::Alert(command))
 }
 
 impl Paged {
@@ -50,7 +53,7 @@ impl Paged {
         let members = [(NodeId(1), node(&[PAGER], &[]))].into();
         let mut it = Self {
             site,
-            deciders: (Summaries::default(), Alerts::new(20_000)),
+            deciders: (HealthSummarizer::default(), AlertDecider::new(20_000)),
             members,
             condition: None,
             problem: None,
@@ -60,12 +63,12 @@ impl Paged {
     }
 
     fn plain() -> Self {
-        Self::new(Site::new(spec(Mode::Quorum)))
+        Self::new(Site::new(spec(ReplicationMode::Quorum)))
     }
 
     fn change_leader(&mut self) {
         self.site.term += 1;
-        self.deciders = (Summaries::default(), Alerts::new(20_000));
+        self.deciders = (HealthSummarizer::default(), AlertDecider::new(20_000));
     }
 
     /// The notifications of the next `ms`.
@@ -74,15 +77,15 @@ impl Paged {
         for _ in 0..ms / 500 {
             self.site.run(500);
             if let Some(kind) = self.condition.filter(|_| !self.site.bench.agents["a"].cut) {
-                let held = vec![Condition::new(kind, 1, "the cause")];
+                let held = vec![InstanceCondition::new(kind, 1, "the cause")];
                 self.site.bench.says("a", |seen| seen.conditions = held);
             }
             let Bench { state, facts, now, .. } = &self.site.bench;
             let (term, skew) = (Some(self.site.term), SkewVerdict::Agrees);
-            let view = View { state, facts, term, skew, now: at(*now), wall: WallMs(*now) };
+            let view = LeaderView { state, facts, term, skew, now: at(*now), wall: WallMs(*now) };
             self.deciders.0.sample(&view);
             if let Some(problem) = self.problem.clone() {
-                self.deciders.0.meet(&service(), problem, view.now);
+                self.deciders.0.record_recurring_problem(&service(), problem, view.now);
             }
             // A proposal whose answer is lost comes again.
             for command in self.deciders.1.decide(&view, &self.deciders.0, &self.members).commands {
@@ -143,7 +146,7 @@ fn a_new_leader_announces_a_failover_that_is_over_unless_it_was_before_the_first
         site.bench.cut(&primary, true, 3_000);
         site.bench.cut(&primary, false, 10_000);
     };
-    let mut site = Site::new(spec(Mode::Quorum));
+    let mut site = Site::new(spec(ReplicationMode::Quorum));
     fail_and_return(&mut site);
     let mut it = Paged::new(site);
     fail_and_return(&mut it.site);
@@ -161,7 +164,7 @@ fn an_approval_that_holds_up_writes_is_critical_and_a_loss_stays_open_until_it_i
     it.change_leader();
     assert_eq!(it.after(60_000), ["approval updated critical"]);
     assert!(it.has_title("unanswered for"));
-    assert_eq!(it.site.bench.vote("bob", Say::YesUnproven), "");
+    assert_eq!(it.site.bench.vote("bob", VoteChoice::YesUnproven), "");
     assert!(it.after(10_000).contains(&"approval resolved critical".to_owned()));
     assert!(it.has_title("bob approved the request"));
     assert!(
@@ -175,9 +178,9 @@ fn an_approval_that_holds_up_writes_is_critical_and_a_loss_stays_open_until_it_i
         it.site.bench.state.alerts().values().map(|it| it.last.message.title.clone()),
     );
     assert!(open[0].contains("may be lost") && !open[0].contains("Nothing proves"), "{open:?}");
-    let closed = Closed { fence: false, loss: true };
+    let closed = ResolvedAftermath { fence: false, loss: true };
     let known = ServiceCommand::Acknowledge { operation: None, closed, reason: "so".into() };
-    it.site.bench.apply(Command::Service(service(), known));
+    it.site.bench.apply(StateCommand::Service(service(), known));
     assert!(it.after(10_000).contains(&"failover resolved critical".to_owned()));
 }
 
@@ -203,7 +206,8 @@ fn each_problem_code_reaches_the_receivers_with_its_alert_and_its_severity() {
         let region = &spec.instances[2].locality.region;
         let what = crate::reason!(health_region_unknown, region, rpo_ms = 30_000_u64);
         let mut it = Paged::new(Site::new(spec.clone()));
-        it.problem = Some(Problem::new(code, what, "the step".into()).of(&name("a")));
+        it.problem =
+            Some(HealthProblem::new(code, what, "the step".into()).for_instance(&name("a")));
         let mut told = it.after(3_000);
         let coming = Vec::from_iter(it.deciders.1.coming().map(|it| it.kind));
         assert_eq!(coming, Vec::from_iter(code.alert()), "{code:?}");
@@ -225,8 +229,8 @@ fn the_last_spare_node_is_a_warning_that_escalates() {
     let mut it = Paged::plain();
     let voter = |id| Voter {
         node: NodeId(id),
-        place: Default::default(),
-        leads: id == 1,
+        locality: Default::default(),
+        is_leader: id == 1,
         is_current: id < 3,
     };
     it.deciders.1.voters = (1..=3).map(voter).collect();
@@ -319,14 +323,20 @@ fn outage(subject: u64) -> Symptom {
 }
 
 fn open(symptoms: Vec<Symptom>) -> AlertCommand {
-    AlertCommand::Open { symptoms, severity: AlertSeverity::Warning, message: Message::default() }
+    AlertCommand::Open {
+        symptoms,
+        severity: AlertSeverity::Warning,
+        message: AlertMessage::default(),
+    }
 }
 
 #[test]
 fn a_full_outbox_drops_the_oldest_and_counts_them_for_the_receiver_that_lacks_them() {
-    let mut bench = Bench::new(spec(Mode::Quorum));
-    let refused =
-        bench.apply_as(&Principal::new(Role::Admin, "ann"), Command::Alert(open(vec![outage(0)])));
+    let mut bench = Bench::new(spec(ReplicationMode::Quorum));
+    let refused = bench.apply_as(
+        &Principal::new(AccessRole::Admin, "ann"),
+        StateCommand::Alert(open(vec![outage(0)])),
+    );
     assert!(matches!(refused, Reply::Rejected(_)));
     for receiver in ["down", "up"] {
         apply(&mut bench, AlertCommand::Subscribe { receiver: receiver.into() });
@@ -338,7 +348,7 @@ fn a_full_outbox_drops_the_oldest_and_counts_them_for_the_receiver_that_lacks_th
             AlertCommand::Acknowledge { receiver: "up".into(), through, refused_count: 0 },
         );
     }
-    let state = State::decode_snapshot(&bench.state.encode_snapshot()).unwrap();
+    let state = ReplicatedState::decode_snapshot(&bench.state.encode_snapshot()).unwrap();
     let backlogs =
         Vec::from_iter(state.outbox().backlogs().map(|(_, it)| (it.pending, it.dropped)));
     assert_eq!(backlogs, [(MAX_NOTIFICATIONS, 3), (0, 0)]);
@@ -348,7 +358,7 @@ fn a_full_outbox_drops_the_oldest_and_counts_them_for_the_receiver_that_lacks_th
 /// Made-up snapshots have only the tables of the positional layouts.
 #[test]
 fn formats_of_alerts_are_read_and_written_as_each_release_did() {
-    type Rows = (crate::state::alerts::Alert, crate::state::alerts::Subscription);
+    type Rows = (crate::state::alerts::Alert, crate::state::alerts::ReceiverSubscription);
     let encode = |rows: &Rows| minicbor::to_vec(rows).unwrap();
     let decode = |bytes: &[u8]| minicbor::decode(bytes).map_err(|why| why.to_string());
     regent_formats::Format::new(env!("CARGO_MANIFEST_DIR"), "alert-rows", &encode, &decode).check();
@@ -359,9 +369,9 @@ proptest! {
     fn each_alert_opens_escalates_and_resolves_at_most_once_and_in_this_order(
         steps in prop::collection::vec((0..3, prop::collection::vec(0..4_u64, 0..3), 0..8_usize), 0..40)
     ) {
-        let (mut bench, mut ids) = (Bench::new(spec(Mode::Quorum)), Vec::new());
+        let (mut bench, mut ids) = (Bench::new(spec(ReplicationMode::Quorum)), Vec::new());
         for (verb, subjects, which) in steps {
-            let (symptoms, message) = (subjects.into_iter().map(outage).collect(), Message::default());
+            let (symptoms, message) = (subjects.into_iter().map(outage).collect(), AlertMessage::default());
             match (verb, ids.get(which).copied()) {
                 (1, Some(id)) => _ = apply(&mut bench, AlertCommand::Escalate { id, message }),
                 (2, Some(id)) => _ = apply(&mut bench, AlertCommand::Clear { id, symptoms, message }),
@@ -370,7 +380,7 @@ proptest! {
         }
         let (all, open) = (bench.state.notifications(), bench.state.alerts());
         for one in all.values() {
-            use Transition::*;
+            use AlertTransition::*;
             let life = all.values().filter(|it| it.alert == one.alert);
             let life = Vec::from_iter(life.map(|it| it.transition));
             match open.values().any(|it| it.last.alert == one.alert) {

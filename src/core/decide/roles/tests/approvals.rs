@@ -4,23 +4,27 @@ use regent_formats::Format;
 
 use super::bench::*;
 use super::cutovers::{is_refused, restore};
-use crate::authz::{Principal, Role};
-use crate::command::{ApprovalCommand, ClusterCommand, Command, Expect, SpecCommand};
-use crate::cutover::{Depth, Stage};
+use crate::authz::{AccessRole, Principal};
+use crate::command::{ApprovalCommand, ClusterCommand, Expect, SpecCommand, StateCommand};
+use crate::cutover::{CutoverMode, CutoverPhase};
 use crate::id::Revision;
 use crate::reply::Reply;
-use crate::spec::{Approvals, Mode, ServiceSpec};
-use crate::state::State;
+use crate::spec::{ApprovalPolicy, ReplicationMode, ServiceSpec};
+use crate::state::ReplicatedState;
 use crate::state::cutover::CutoverChange;
-use crate::state::role::question::Say;
+use crate::state::role::approval_request::VoteChoice;
 use crate::state::version::APPROVALS_LEVEL;
 
 const EXPIRE_MS: u64 = 20_000;
 
 fn guarded() -> ServiceSpec {
-    let mut spec = spec(Mode::Quorum);
-    spec.policy.approvals =
-        Approvals { needed: 2, two_person: true, expire_ms: EXPIRE_MS, ..Approvals::default() };
+    let mut spec = spec(ReplicationMode::Quorum);
+    spec.policy.approvals = ApprovalPolicy {
+        needed: 2,
+        two_person: true,
+        expire_ms: EXPIRE_MS,
+        ..ApprovalPolicy::default()
+    };
     spec
 }
 
@@ -31,14 +35,14 @@ fn weaker() -> Box<ServiceSpec> {
 }
 
 fn approver(name: &str) -> Principal {
-    Principal::new(Role::Approver, name)
+    Principal::new(AccessRole::Approver, name)
 }
 
 impl Bench {
     fn restore_asks(level: u32) -> Self {
         let mut bench = Self::established_at(guarded(), level);
-        bench.begin(restore(), Depth::Whole);
-        bench.go(5_000, |row| row.stage == Stage::Ask);
+        bench.begin(restore(), CutoverMode::Whole);
+        bench.go(5_000, |row| row.stage == CutoverPhase::Ask);
         bench
     }
 
@@ -49,23 +53,25 @@ impl Bench {
             .collect()
     }
 
-    fn cast(&mut self, person: &str, approval: Revision, say: Say) -> Reply {
+    fn cast(&mut self, person: &str, approval: Revision, say: VoteChoice) -> Reply {
         let vote = ApprovalCommand::Vote { approval, say, reason: "read".into() };
-        self.apply_as(&approver(person), Command::Approval(service(), vote))
+        self.apply_as(&approver(person), StateCommand::Approval(service(), vote))
     }
 
     fn allow_weaker(&mut self, person: &str) {
         let allow = SpecCommand::AllowPolicy { spec: weaker(), reason: "read".into() };
-        assert!(self.apply_as(&approver(person), Command::Spec(allow)).revision().is_some());
+        assert!(self.apply_as(&approver(person), StateCommand::Spec(allow)).revision().is_some());
     }
 
     fn apply_weaker(&mut self, person: &str) -> Reply {
         let put = SpecCommand::Put { spec: weaker(), expect: Expect::Any, settings: None };
-        self.apply_as(&Principal::new(Role::Operator, person), Command::Spec(put))
+        self.apply_as(&Principal::new(AccessRole::Operator, person), StateCommand::Spec(put))
     }
 
     pub(super) fn raise_level(&mut self) {
-        self.apply(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: APPROVALS_LEVEL }));
+        self.apply(StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel {
+            to: APPROVALS_LEVEL,
+        }));
     }
 }
 
@@ -73,15 +79,15 @@ impl Bench {
 fn the_request_of_a_restore_expires_and_is_asked_again_without_its_votes() {
     let mut bench = Bench::restore_asks(APPROVALS_LEVEL);
     let [("restore", first, 0)] = bench.open_requests()[..] else { panic!("no request") };
-    bench.cast("bob", first, Say::Yes);
+    bench.cast("bob", first, VoteChoice::Yes);
     bench.go(EXPIRE_MS + 1_000, |_| false);
     let [("restore", second, 0)] = bench.open_requests()[..] else { panic!("{:?}", bench.lines) };
-    assert!(is_refused(&bench.cast("cy", first, Say::Yes), "the request has expired"));
-    bench.cast("cy", second, Say::Yes);
-    assert_eq!(bench.cutover().stage, Stage::Ask);
-    bench.cast("bob", second, Say::Yes);
+    assert!(is_refused(&bench.cast("cy", first, VoteChoice::Yes), "the request has expired"));
+    bench.cast("cy", second, VoteChoice::Yes);
+    assert_eq!(bench.cutover().stage, CutoverPhase::Ask);
+    bench.cast("bob", second, VoteChoice::Yes);
     bench.go(9_000, |row| !row.is_open());
-    assert_eq!((bench.given_up(), bench.cutover().stage), (String::new(), Stage::Swap));
+    assert_eq!((bench.given_up(), bench.cutover().stage), (String::new(), CutoverPhase::Swap));
 }
 
 #[test]
@@ -89,29 +95,32 @@ fn a_yes_that_expires_or_is_withdrawn_before_the_stop_stops_no_server() {
     for withdraws in [false, true] {
         let mut bench = Bench::restore_asks(APPROVALS_LEVEL);
         let id = bench.open_requests()[0].1;
-        bench.cast("bob", id, Say::Yes);
-        bench.cast("cy", id, Say::Yes);
-        assert_eq!((bench.cutover().stage, bench.open_requests()), (Stage::Ready, vec![]));
+        bench.cast("bob", id, VoteChoice::Yes);
+        bench.cast("cy", id, VoteChoice::Yes);
+        assert_eq!((bench.cutover().stage, bench.open_requests()), (CutoverPhase::Ready, vec![]));
         if withdraws {
-            bench.cast("cy", id, Say::Withdraw);
+            bench.cast("cy", id, VoteChoice::Withdraw);
         } else {
             bench.run(EXPIRE_MS + 1_000);
         }
         bench.go(3_000, |_| false);
-        assert!(bench.cutover().stage == Stage::Ready && bench.serves());
+        assert!(bench.cutover().stage == CutoverPhase::Ready && bench.serves());
 
         let id = bench.open_requests()[0].1;
-        bench.cast("bob", id, Say::Yes);
-        bench.cast("cy", id, Say::Yes);
-        assert_eq!(bench.cutover().stage, Stage::Stop);
-        assert!(is_refused(&bench.cast("cy", id, Say::Withdraw), "is not waiting for approval"));
+        bench.cast("bob", id, VoteChoice::Yes);
+        bench.cast("cy", id, VoteChoice::Yes);
+        assert_eq!(bench.cutover().stage, CutoverPhase::Stop);
+        assert!(is_refused(
+            &bench.cast("cy", id, VoteChoice::Withdraw),
+            "is not waiting for approval"
+        ));
     }
 }
 
 #[test]
 fn a_denial_aborts_the_restore() {
     let mut bench = Bench::restore_asks(APPROVALS_LEVEL);
-    bench.cast("bob", bench.open_requests()[0].1, Say::No);
+    bench.cast("bob", bench.open_requests()[0].1, VoteChoice::No);
     assert_eq!(bench.given_up(), "approver/bob denied it: read");
     assert!(bench.open_requests().is_empty() && bench.serves());
 }
@@ -127,10 +136,10 @@ fn a_weaker_policy_is_a_request_that_names_its_values() {
         "allow this change to the service's declaration? approvals.needed from 2 to 1"
     );
     bench.run(EXPIRE_MS + 1_000);
-    bench.cast("cy", id, Say::Yes);
+    bench.cast("cy", id, VoteChoice::Yes);
     assert!(bench.open_requests().is_empty());
     assert!(is_refused(&bench.apply_weaker("cy"), "1 of 2"));
-    bench.cast("dee", id, Say::Yes);
+    bench.cast("dee", id, VoteChoice::Yes);
     assert!(bench.apply_weaker("cy").revision().is_some());
 }
 
@@ -140,7 +149,7 @@ fn a_denied_policy_cannot_be_applied_and_its_next_request_has_none_of_its_votes(
     bench.allow_weaker("bob");
     let id = bench.open_requests()[0].1;
     bench.allow_weaker("cy");
-    bench.cast("dee", id, Say::No);
+    bench.cast("dee", id, VoteChoice::No);
     assert!(is_refused(&bench.apply_weaker("ann"), "0 of 2"));
     bench.allow_weaker("bob");
     assert!(matches!(bench.open_requests()[..], [("policy", next, 1)] if next > id));
@@ -155,16 +164,19 @@ fn a_request_for_another_policy_names_the_one_that_it_replaces_and_takes_none_of
     spec.policy.approvals.two_person = false;
     bench.apply_as(
         &approver("cy"),
-        Command::Spec(SpecCommand::AllowPolicy { spec, reason: "so".into() }),
+        StateCommand::Spec(SpecCommand::AllowPolicy { spec, reason: "so".into() }),
     );
     assert!(is_refused(
-        &bench.cast("dee", first, Say::Yes),
+        &bench.cast("dee", first, VoteChoice::Yes),
         "approver/cy has requested a different change"
     ));
     let [("policy", second, 1)] = bench.open_requests()[..] else { panic!("no request") };
-    bench.cast("cy", second, Say::Withdraw);
+    bench.cast("cy", second, VoteChoice::Withdraw);
     assert!(bench.open_requests().is_empty());
-    assert!(is_refused(&bench.cast("dee", second, Say::Yes), "has withdrawn their approval"));
+    assert!(is_refused(
+        &bench.cast("dee", second, VoteChoice::Yes),
+        "has withdrawn their approval"
+    ));
 }
 
 fn with_yeses_below_the_level() -> Bench {
@@ -183,10 +195,10 @@ fn yeses_from_below_the_level_count_after_it_has_risen() {
     bench.raise_level();
     let policy = bench.state.revision();
     assert_eq!(bench.open_requests(), [("restore", cutover, 1), ("policy", policy, 1)]);
-    bench.cast("cy", cutover, Say::Yes);
+    bench.cast("cy", cutover, VoteChoice::Yes);
     bench.go(9_000, |row| !row.is_open());
-    assert_eq!((bench.given_up(), bench.cutover().stage), (String::new(), Stage::Swap));
-    bench.cast("cy", policy, Say::Yes);
+    assert_eq!((bench.given_up(), bench.cutover().stage), (String::new(), CutoverPhase::Swap));
+    bench.cast("cy", policy, VoteChoice::Yes);
     assert!(bench.apply_weaker("ann").revision().is_some());
 }
 
@@ -194,13 +206,13 @@ fn yeses_from_below_the_level_count_after_it_has_risen() {
 #[test]
 fn replicas_with_and_without_a_snapshot_are_byte_equal_after_the_level_has_risen() {
     let (mut one, mut other) = (with_yeses_below_the_level(), with_yeses_below_the_level());
-    other.state = State::decode_snapshot(&other.state.encode_snapshot()).unwrap();
+    other.state = ReplicatedState::decode_snapshot(&other.state.encode_snapshot()).unwrap();
     let has_codes =
         |bench: &Bench| bench.state.audit().records().any(|it| it.outcome.code().is_some());
     assert!(has_codes(&one) && !has_codes(&other));
     for bench in [&mut one, &mut other] {
         bench.raise_level();
-        bench.cast("cy", bench.cutover().id, Say::No);
+        bench.cast("cy", bench.cutover().id, VoteChoice::No);
     }
     assert!(one.state.encode_snapshot() == other.state.encode_snapshot());
 }
@@ -209,15 +221,16 @@ fn replicas_with_and_without_a_snapshot_are_byte_equal_after_the_level_has_risen
 #[test]
 fn formats_of_records_requests_and_reasons_are_read_and_written_as_each_release_did() {
     let mut bench = Bench::restore_asks(APPROVALS_LEVEL);
-    bench.cast("bob", bench.open_requests()[0].1, Say::Yes);
+    bench.cast("bob", bench.open_requests()[0].1, VoteChoice::Yes);
     bench.allow_weaker("bob");
     bench.switchover(Some("b"));
     bench.run(2_000);
-    let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
+    let decode =
+        |bytes: &[u8]| ReplicatedState::decode_snapshot(bytes).map_err(|why| why.to_string());
     Format::new(
         env!("CARGO_MANIFEST_DIR"),
         "snapshot-11-records",
-        &State::encode_snapshot,
+        &ReplicatedState::encode_snapshot,
         &decode,
     )
     .without(&["index", "by_owner", "mixer"])

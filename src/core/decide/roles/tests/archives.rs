@@ -4,49 +4,55 @@ use regent_formats::Format;
 
 use super::bench::*;
 use super::cutovers::{is_refused, restore};
-use crate::authz::{Principal, Role};
-use crate::command::{Command, Entry, RoleCommand};
-use crate::cutover::{CutoverReport, Depth, Said, Stage, Staged};
+use crate::authz::{AccessRole, Principal};
+use crate::command::{CommandEntry, RoleCommand, StateCommand};
+use crate::cutover::{
+    CutoverMode, CutoverPhase, CutoverPhaseStatus, CutoverReport, StagedCopyInfo,
+};
 use crate::limits::MAX_SKIPPED_TIMELINES;
-use crate::role::observe::Restorable;
-use crate::spec::Mode;
+use crate::role::observe::RestorableRanges;
+use crate::spec::ReplicationMode;
 use crate::state::cutover::CutoverChange;
 use crate::state::version::EVIDENCE_LEVEL;
 use crate::time::WallMs;
 
 impl Bench {
     fn finds_timeline(&mut self, timeline: u32) {
-        let found = Restorable { highest_timeline: Some(timeline), ..Restorable::default() };
-        self.says("a", |seen| seen.restorable = Some(found));
+        let found =
+            RestorableRanges { highest_timeline: Some(timeline), ..RestorableRanges::default() };
+        self.says("a", |seen| seen.restore_windows = Some(found));
         self.decide_for(&["a", "b", "c"], 1_000);
     }
 
     /// The report of a builder that has watched the archive.
     fn built(&self, is_archive_in_use: bool) -> CutoverChange {
-        let staged = Staged { is_archive_in_use: Some(is_archive_in_use), ..Staged::default() };
+        let staged = StagedCopyInfo {
+            is_archive_in_use: Some(is_archive_in_use),
+            ..StagedCopyInfo::default()
+        };
         CutoverChange::Report(CutoverReport {
             id: self.cutover().id,
-            stage: Stage::Build,
+            stage: CutoverPhase::Build,
             nonce: self.role().instances[&name("a")].nonce,
-            said: Said::Done { notes: Vec::new(), staged: Some(staged) },
+            said: CutoverPhaseStatus::Done { notes: Vec::new(), staged: Some(staged) },
         })
     }
 }
 
-fn skip(timeline: u32) -> Command {
-    Command::Role(service(), RoleCommand::SkipTimeline { timeline })
+fn skip(timeline: u32) -> StateCommand {
+    StateCommand::Role(service(), RoleCommand::SkipTimeline { timeline })
 }
 
 fn building() -> Bench {
-    let mut bench = Bench::established(spec(Mode::Quorum));
-    bench.begin(restore(), Depth::Whole);
-    bench.go(2_000, |row| row.stage == Stage::Build);
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
+    bench.begin(restore(), CutoverMode::Whole);
+    bench.go(2_000, |row| row.stage == CutoverPhase::Build);
     bench
 }
 
 #[test]
 fn a_grant_takes_a_timeline_above_those_of_the_archive() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.finds_timeline(7);
     bench.switchover(Some("b"));
     bench.run(3_000);
@@ -57,7 +63,7 @@ fn a_grant_takes_a_timeline_above_those_of_the_archive() {
 fn the_leader_proposes_no_skip_that_the_log_would_refuse() {
     let far = 10 * MAX_SKIPPED_TIMELINES;
     for (level, timeline) in [(EVIDENCE_LEVEL - 1, 7), (EVIDENCE_LEVEL, far), (EVIDENCE_LEVEL, 1)] {
-        let mut bench = Bench::established_at(spec(Mode::Quorum), level);
+        let mut bench = Bench::established_at(spec(ReplicationMode::Quorum), level);
         bench.finds_timeline(timeline);
         assert_eq!(bench.proposals(), [""; 0], "timeline {timeline} at level {level}");
     }
@@ -65,7 +71,7 @@ fn the_leader_proposes_no_skip_that_the_log_would_refuse() {
 
 #[test]
 fn the_timeline_of_a_grant_does_not_change_before_its_promotion() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.switchover(Some("b"));
     for _ in 0..3_000 / TICK {
         if bench.holder() == "a" {
@@ -80,13 +86,13 @@ fn the_timeline_of_a_grant_does_not_change_before_its_promotion() {
 fn a_restore_into_an_archive_that_is_in_use_waits_for_approval_in_any_service() {
     for is_in_use in [false, true] {
         let mut bench = building();
-        bench.change(&Principal::new(Role::Agent, "s/a"), bench.built(is_in_use));
+        bench.change(&Principal::new(AccessRole::Agent, "s/a"), bench.built(is_in_use));
         bench.go(20_000, |row| !row.is_open());
         assert_eq!(bench.cutover().is_open(), is_in_use);
         if let Some(asked) = bench.cutover().binding_approval() {
             assert!(asked.question.to_string().contains("still writing"), "{}", asked.question);
             let approve = CutoverChange::Approve { id: bench.cutover().id, reason: "read".into() };
-            bench.change(&Principal::new(Role::Approver, "bob"), approve);
+            bench.change(&Principal::new(AccessRole::Approver, "bob"), approve);
             bench.go(20_000, |row| !row.is_open());
         }
         assert!(!bench.cutover().is_open() && bench.given_up().is_empty());
@@ -95,13 +101,13 @@ fn a_restore_into_an_archive_that_is_in_use_waits_for_approval_in_any_service() 
 
 #[test]
 fn formats_of_archive_commands_are_read_and_written_as_each_release_did() {
-    let encode = |it: &Command| {
-        Entry::at_level(EVIDENCE_LEVEL, WallMs(1), Principal::cluster(), None, it).encode()
+    let encode = |it: &StateCommand| {
+        CommandEntry::at_level(EVIDENCE_LEVEL, WallMs(1), Principal::cluster(), None, it).encode()
     };
     let decode = |bytes: &[u8]| {
-        Entry::decode(bytes).and_then(|it| it.command()).map_err(|why| why.to_string())
+        CommandEntry::decode(bytes).and_then(|it| it.command()).map_err(|why| why.to_string())
     };
-    let in_use = Command::Cutover(service(), Box::new(building().built(true)));
+    let in_use = StateCommand::Cutover(service(), Box::new(building().built(true)));
     Format::new(env!("CARGO_MANIFEST_DIR"), "archive-command", &encode, &decode)
         .check_cases(vec![("skip", skip(7)), ("in-use", in_use)]);
 }

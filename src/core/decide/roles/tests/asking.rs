@@ -4,18 +4,18 @@ use super::abroad::refusal;
 use super::bench::*;
 use super::drills::Site;
 use crate::authz::Principal;
-use crate::command::{Command, RoleCommand};
-use crate::decide::outages::Outages;
-use crate::decide::roles::View;
+use crate::command::{RoleCommand, StateCommand};
+use crate::decide::outages::OutageTracker;
+use crate::decide::roles::LeaderView;
 use crate::lease::skew::SkewVerdict;
-use crate::role::{FenceKind, Loss, Phase};
-use crate::spec::{AskBefore, Mode, OnViolation, ServiceSpec};
-use crate::state::role::question::{Override, Say};
+use crate::role::{DataLoss, FenceKind, RoleChangePhase};
+use crate::spec::{FailoverApproval, OnViolation, ReplicationMode, ServiceSpec};
+use crate::state::role::approval_request::{OverridableRule, VoteChoice};
 use crate::time::WallMs;
 
 /// `a` and `b` share a zone.
-fn asking(when: AskBefore) -> ServiceSpec {
-    let mut spec = spec(Mode::Quorum);
+fn asking(when: FailoverApproval) -> ServiceSpec {
+    let mut spec = spec(ReplicationMode::Quorum);
     spec.instances[1].locality.zone = "z0".into();
     spec.policy.ask_before_failover = Some(when);
     spec
@@ -24,14 +24,20 @@ fn asking(when: AskBefore) -> ServiceSpec {
 /// A failover that has waited a minute for its yes.
 pub fn approved() -> Bench {
     let (mut bench, mut outages) =
-        (Bench::established(asking(AskBefore::Always)), Outages::default());
+        (Bench::established(asking(FailoverApproval::Always)), OutageTracker::default());
     let mut run = |bench: &mut Bench, ms| {
         for _ in 0..ms / TICK {
             bench.tick();
             let Bench { state, facts, now, .. } = &*bench;
             let (skew, wall) = (SkewVerdict::Agrees, WallMs(*now));
-            let decision =
-                outages.decide(&View { state, facts, term: Some(1), skew, now: at(*now), wall });
+            let decision = outages.decide(&LeaderView {
+                state,
+                facts,
+                term: Some(1),
+                skew,
+                now: at(*now),
+                wall,
+            });
             decision
                 .commands
                 .into_iter()
@@ -47,7 +53,7 @@ pub fn approved() -> Bench {
     );
     assert_eq!(
         (bench.asked().loss, &bench.terms().overrides[..]),
-        (Loss::NOTHING, &[Override::Policy][..])
+        (DataLoss::ZERO, &[OverridableRule::Policy][..])
     );
     let question = bench.asked().question.to_string();
     assert!(
@@ -56,7 +62,7 @@ pub fn approved() -> Bench {
         ),
         "{question}"
     );
-    assert_eq!(bench.vote("bob", Say::YesUnproven), "");
+    assert_eq!(bench.vote("bob", VoteChoice::YesUnproven), "");
     run(&mut bench, 5_000);
     bench
 }
@@ -71,8 +77,8 @@ fn each_failover_waits_for_a_yes_and_the_outage_counts_that_time() {
 
 #[test]
 fn the_request_withdraws_itself_when_the_primary_returns_and_a_denial_stands_until_then() {
-    for say in [None, Some(Say::No)] {
-        let mut bench = Bench::established(asking(AskBefore::Always));
+    for say in [None, Some(VoteChoice::No)] {
+        let mut bench = Bench::established(asking(FailoverApproval::Always));
         let epoch = bench.role().epoch;
         bench.cut(&["a"], true, 3_000);
         say.into_iter().for_each(|say| assert_eq!(bench.vote("bob", say), ""));
@@ -86,14 +92,14 @@ fn the_request_withdraws_itself_when_the_primary_returns_and_a_denial_stands_unt
 
 #[test]
 fn a_failover_within_the_zone_and_one_of_an_operator_need_no_yes() {
-    let mut bench = Bench::established(asking(AskBefore::LeavesZone));
+    let mut bench = Bench::established(asking(FailoverApproval::LeavesZone));
     bench.agents.get_mut("b").unwrap().starves = true;
     bench.run(200);
     bench.cut(&["a"], true, 0);
     bench.agents.get_mut("b").unwrap().starves = false;
     bench.run(5_000);
     assert_eq!(bench.open(), ["b"], "b fetches from c, which has more");
-    let mut bench = Bench::established(asking(AskBefore::Always));
+    let mut bench = Bench::established(asking(FailoverApproval::Always));
     bench.cut(&["a"], true, 3_000);
     bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: Some(name("c")) });
     bench.run(3_000);
@@ -102,7 +108,7 @@ fn a_failover_within_the_zone_and_one_of_an_operator_need_no_yes() {
 
 #[test]
 pub fn an_automatic_failover_leaves_the_zone_only_with_a_yes() {
-    let mut spec = asking(AskBefore::LeavesZone);
+    let mut spec = asking(FailoverApproval::LeavesZone);
     spec.policy.loss_bound.on_violation = OnViolation::Refuse;
     let mut bench = Bench::established(spec.clone());
     bench.cut(&["a"], true, 0);
@@ -115,19 +121,20 @@ pub fn an_automatic_failover_leaves_the_zone_only_with_a_yes() {
     bench.run(10_000);
     assert_eq!(
         (bench.holder(), bench.operation().phase),
-        ("a", Phase::Approval),
+        ("a", RoleChangePhase::Approval),
         "{:#?}",
         bench.lines
     );
     let grant = RoleCommand::GrantRole {
         fence: bench.fence(),
         candidate: name("c"),
-        loss: Loss::NOTHING,
+        loss: DataLoss::ZERO,
         approval: None,
     };
-    let refused = refusal(bench.apply_as(&Principal::cluster(), Command::Role(service(), grant)));
+    let refused =
+        refusal(bench.apply_as(&Principal::cluster(), StateCommand::Role(service(), grant)));
     assert!(refused.contains("ask_before_failover = \"leaves_zone\""), "{refused}");
-    assert_eq!(bench.vote("bob", Say::Yes), "");
+    assert_eq!(bench.vote("bob", VoteChoice::Yes), "");
     bench.run(3_000);
     assert_eq!(bench.holder(), "c");
 }
@@ -136,23 +143,24 @@ pub fn an_automatic_failover_leaves_the_zone_only_with_a_yes() {
 fn the_policy_keeps_a_failover_abroad_from_going_on_alone() {
     let mut bench = Bench::without_eu(|policy| {
         super::abroad::limited(policy);
-        (policy.max_failover_scope, policy.loss_bound.max_ms) = (crate::spec::Scope::Any, 60_000);
+        (policy.max_failover_scope, policy.loss_bound.max_ms) =
+            (crate::spec::FailoverScope::Any, 60_000);
         policy.loss_bound.max_bytes = crate::spec::LossBound::ANY_BYTES;
-        policy.ask_before_failover = Some(AskBefore::LeavesRegion);
+        policy.ask_before_failover = Some(FailoverApproval::LeavesRegion);
     });
     bench.run(60_000);
     assert!(bench.role().fence.is_none() && !bench.terms().goes_on_alone);
-    assert_eq!(bench.vote("bob", Say::Yes), "");
+    assert_eq!(bench.vote("bob", VoteChoice::Yes), "");
     bench.run(5_000);
     assert_eq!(bench.holder(), "c");
 }
 
 #[test]
 fn a_crash_that_ends_with_a_restart_is_not_attributed_to_approvers() {
-    let mut site = Site::new(asking(AskBefore::Always));
+    let mut site = Site::new(asking(FailoverApproval::Always));
     let sim = site.bench.agents.get_mut("a").unwrap();
-    crate::agent::tests::does(&crate::agent::Step::Kill, &mut sim.notebook, &mut sim.world);
-    sim.world.accepted = false;
+    crate::agent::tests::does(&crate::agent::AgentStep::Kill, &mut sim.notebook, &mut sim.world);
+    sim.world.is_start_accepted = false;
     site.run(10_000);
     assert_eq!(site.bench.proposals(), ["AskFirst", "CloseFence"]);
     assert_eq!(site.bench.state.records()[&service()].outages[0].approval_ms, None);

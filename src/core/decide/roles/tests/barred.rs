@@ -1,22 +1,22 @@
 //! A candidate to which clients could not write.
 
 use super::bench::*;
-use crate::role::condition::{Condition, ConditionKind};
-use crate::role::{FenceKind, Proof};
-use crate::spec::Mode;
+use crate::role::condition::{ConditionKind, InstanceCondition};
+use crate::role::{FenceAckKind, FenceKind};
+use crate::spec::ReplicationMode;
 
 const OTHERS: [&str; 2] = ["b", "c"];
 
 /// A failover in which these keep clients out, and `b` holds most.
 fn failover(barred: &[&str]) -> Bench {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: Some(name("b")) });
     for who in barred {
         let (kind, detail) = (ConditionKind::ClientsShutOut, "no rules".to_owned());
-        bench.says(who, |seen| seen.conditions = vec![Condition::new(kind, 1, detail)]);
+        bench.says(who, |seen| seen.conditions = vec![InstanceCondition::new(kind, 1, detail)]);
     }
     for who in OTHERS {
-        bench.receipt(who, Proof::Recruited, Some(100_000), true);
+        bench.receipt(who, FenceAckKind::Recruited, Some(100_000), true);
     }
     bench.decide_for(&OTHERS, TICK);
     bench
@@ -32,11 +32,11 @@ fn an_instance_that_keeps_clients_out_is_the_last_choice() {
 #[test]
 fn an_instance_without_the_slot_for_the_other_site_is_the_last_choice() {
     for (lacks, holder) in [("b", "c"), ("c", "b")] {
-        let mut bench = Bench::established(spec(Mode::Quorum));
+        let mut bench = Bench::established(spec(ReplicationMode::Quorum));
         bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: None });
         bench.says(lacks, |seen| seen.lacks_site_slot = true);
         for who in OTHERS {
-            bench.receipt(who, Proof::Recruited, Some(100_000), true);
+            bench.receipt(who, FenceAckKind::Recruited, Some(100_000), true);
         }
         bench.decide_for(&OTHERS, TICK);
         assert_eq!(bench.holder(), holder);
@@ -51,12 +51,12 @@ fn a_host_that_would_fail_the_application_is_passed_over_and_its_receipt_counts(
         (ConditionKind::HostDiffers, None, "c"),
         (ConditionKind::HostDiffers, Some("b"), "b"),
     ] {
-        let mut bench = Bench::established(spec(Mode::Quorum));
+        let mut bench = Bench::established(spec(ReplicationMode::Quorum));
         bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: asked.map(name) });
         let detail = "no locale".to_owned();
-        bench.says("b", |seen| seen.conditions = vec![Condition::new(kind, 1, detail)]);
+        bench.says("b", |seen| seen.conditions = vec![InstanceCondition::new(kind, 1, detail)]);
         for who in OTHERS {
-            bench.receipt(who, Proof::Recruited, Some(100_000), true);
+            bench.receipt(who, FenceAckKind::Recruited, Some(100_000), true);
         }
         bench.decide_for(&OTHERS, TICK);
         assert_eq!(bench.holder(), holder, "{kind} {asked:?}");
@@ -66,9 +66,9 @@ fn a_host_that_would_fail_the_application_is_passed_over_and_its_receipt_counts(
 #[test]
 fn a_primary_whose_host_shuts_down_hands_over_unless_all_hosts_do() {
     for (stopping, hands_over) in [(&["a"][..], true), (&["a", "b", "c"], false), (&["b"], false)] {
-        let mut bench = Bench::established(spec(Mode::Quorum));
+        let mut bench = Bench::established(spec(ReplicationMode::Quorum));
         for who in stopping {
-            let stops = Condition::new(ConditionKind::HostStops, 1, "");
+            let stops = InstanceCondition::new(ConditionKind::HostStops, 1, "");
             bench.says(who, |seen| seen.conditions = vec![stops]);
         }
         bench.proposals();

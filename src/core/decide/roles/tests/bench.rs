@@ -8,34 +8,37 @@ mod agents;
 
 use std::collections::BTreeMap;
 
-use crate::agent::notebook::Taken;
+use crate::agent::agent_state::DirectiveOutcome;
 use crate::agent::tests::{does, standby};
-use crate::agent::{Data, Notebook, OnDisk, Step, World, next};
-use crate::authz::{Principal, Role};
+use crate::agent::{AgentState, AgentStep, DataDirState, InstanceSnapshot, StartupRole, next_step};
+use crate::authz::{AccessRole, Principal};
 use crate::command::{
-    ClusterCommand, Command, Entry, Expect, FullRenewal, Renewal, RoleCommand, SessionCommand,
-    SpecCommand,
+    ClusterCommand, CommandEntry, Expect, Renewal, RenewalWithReport, RoleCommand, SessionCommand,
+    SpecCommand, StateCommand,
 };
 use crate::decide::Decision;
-use crate::decide::facts::Facts;
-use crate::decide::moves::Moves;
-use crate::decide::roles::{Roles, View, expected};
+use crate::decide::facts::LeaderFacts;
+use crate::decide::moves::MoveDecider;
+use crate::decide::roles::{LeaderView, RoleDecider, predicted_primary};
 use crate::id::{
     Epoch, Incarnation, InstanceName, Locality, Nonce, RenewalNumber, Revision, ServiceName,
     SessionId,
 };
 use crate::lease::skew::SkewVerdict;
 use crate::reply::{RenewalOutcome, Reply};
-use crate::role::observe::{Observation, Probe, Receiver, Run, Sender, Sight};
-use crate::role::{
-    AgentStart, Armed, DataIdentity, FenceKind, HolderInstant, HolderReport, Lsn, MachineBoot,
-    Order, Position, Proof, Receipt, StopInstant, Watermark,
+use crate::role::observe::{
+    LoginProbeResult, Observation, PeerReachability, ServerRunState, WalReceiverStatus,
+    WalSenderStatus,
 };
-use crate::spec::{Engine, InstanceSpec, Mode, Policy, ServiceSpec, TopologyKind};
-use crate::state::State;
-use crate::state::role::row::{Operation, ServiceRole};
+use crate::role::{
+    AgentStart, DataIdentity, DesiredRole, FenceAckKind, FenceKind, FencerGuarantee, HolderInstant,
+    HolderReport, Lsn, MachineBoot, Position, Receipt, StopInstant, Watermark,
+};
+use crate::spec::{EngineKind, InstanceSpec, Policy, ReplicationMode, ServiceSpec, TopologyKind};
+use crate::state::ReplicatedState;
+use crate::state::role::row::{RoleOperation, ServiceRole};
 use crate::state::version::FEATURE_LEVEL;
-use crate::time::{Micros, Reading, WallMs};
+use crate::time::{ClockReading, Micros, WallMs};
 use crate::timing::Timing;
 
 pub const TICK: u64 = 50;
@@ -48,11 +51,11 @@ pub fn service() -> ServiceName {
     "s".parse().unwrap()
 }
 
-pub fn at(ms: u64) -> Reading {
-    Reading::at_us(ms * 1_000)
+pub fn at(ms: u64) -> ClockReading {
+    ClockReading::at_us(ms * 1_000)
 }
 
-pub fn spec(mode: Mode) -> ServiceSpec {
+pub fn spec(mode: ReplicationMode) -> ServiceSpec {
     let instance = |(at, name): (usize, &str)| InstanceSpec {
         name: self::name(name),
         locality: Locality { region: "r".into(), zone: format!("z{at}"), host: format!("h{at}") },
@@ -62,7 +65,7 @@ pub fn spec(mode: Mode) -> ServiceSpec {
     ServiceSpec {
         name: service(),
         description: String::new(),
-        engine: Engine::Postgres,
+        engine: EngineKind::Postgres,
         topology: TopologyKind::ActivePassive,
         instances: ["a", "b", "c"].into_iter().enumerate().map(instance).collect(),
         partitions: Vec::new(),
@@ -72,8 +75,8 @@ pub fn spec(mode: Mode) -> ServiceSpec {
 
 /// One instance with its agent.
 pub struct Sim {
-    pub notebook: Notebook,
-    pub world: World,
+    pub notebook: AgentState,
+    pub world: InstanceSnapshot,
     pub wal: Position,
     /// Its host is cut off: no message leaves or reaches it. What runs goes on.
     pub cut: bool,
@@ -85,18 +88,18 @@ pub struct Sim {
 }
 
 pub struct Bench {
-    pub state: State,
-    pub facts: Facts,
+    pub state: ReplicatedState,
+    pub facts: LeaderFacts,
     pub agents: BTreeMap<&'static str, Sim>,
     pub now: u64,
     /// Everything that was proposed, by its variant's name.
     pub proposed: Vec<String>,
     pub lines: Vec<String>,
-    pub roles: Roles,
-    pub touched: super::super::Touched,
-    pub moves: Moves,
+    pub roles: RoleDecider,
+    pub touched: super::super::ChangedServices,
+    pub moves: MoveDecider,
     /// What the holder promises in its renewals.
-    pub promises: crate::role::Promises,
+    pub promises: crate::role::WitnessPromises,
     /// The pause that the primary's renewals name.
     pub pause: Option<Revision>,
     /// The run of each fencer, from the next new session on.
@@ -126,15 +129,15 @@ impl Bench {
     /// A service without agents.
     pub fn declared(spec: ServiceSpec, level: u32) -> Self {
         let mut bench = Self {
-            state: State::default(),
-            facts: Facts::default(),
+            state: ReplicatedState::default(),
+            facts: LeaderFacts::default(),
             agents: BTreeMap::new(),
             now: 1_000,
             proposed: Vec::new(),
             lines: Vec::new(),
-            roles: Roles::default(),
+            roles: RoleDecider::default(),
             touched: Default::default(),
-            moves: Moves::default(),
+            moves: MoveDecider::default(),
             promises: Default::default(),
             pause: None,
             run: Nonce(0),
@@ -146,8 +149,12 @@ impl Bench {
         };
         let incarnation = Incarnation { counter: 1, id: 7 };
         let (cluster, timing) = ("lab".into(), Timing::LAN);
-        bench.apply(Command::Cluster(ClusterCommand::Bootstrap { incarnation, cluster, timing }));
-        bench.apply(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: level }));
+        bench.apply(StateCommand::Cluster(ClusterCommand::Bootstrap {
+            incarnation,
+            cluster,
+            timing,
+        }));
+        bench.apply(StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to: level }));
         bench.put(spec);
         bench
     }
@@ -168,7 +175,7 @@ impl Bench {
     }
 
     pub fn put(&mut self, spec: ServiceSpec) {
-        self.apply(Command::Spec(SpecCommand::Put {
+        self.apply(StateCommand::Spec(SpecCommand::Put {
             spec: Box::new(spec),
             expect: Expect::Any,
             settings: None,
@@ -177,8 +184,8 @@ impl Bench {
 
     /// Asks for a start with a new session, and adds no agent to the bench.
     pub fn present(&mut self, who: &str, disk: u64, nonce: Nonce) -> (Reply, SessionId, Position) {
-        let by = Principal::new(Role::Agent, format!("s/{who}"));
-        let open = Command::Session(SessionCommand::Open {
+        let by = Principal::new(AccessRole::Agent, format!("s/{who}"));
+        let open = StateCommand::Session(SessionCommand::Open {
             ttl_ms: 3_000,
             renew_interval_ms: 300,
             fence_budget_ms: 250,
@@ -201,13 +208,16 @@ impl Bench {
             disk,
             seen: Default::default(),
             data: Some(data),
-            fencer: Armed::Armed,
+            fencer: FencerGuarantee::Armed,
             run: Nonce(0),
         };
         let (start, instance) = (Box::new(start), name(who));
         let reply = self.apply_as(
             &by,
-            Command::Role(service(), RoleCommand::AcceptStart { instance, start, level: None }),
+            StateCommand::Role(
+                service(),
+                RoleCommand::AcceptStart { instance, start, level: None },
+            ),
         );
         (reply, session, wal)
     }
@@ -215,20 +225,20 @@ impl Bench {
     pub fn start(&mut self, who: &'static str, disk: u64) {
         let (reply, session, wal) = self.present(who, disk, Nonce(disk));
         assert!(matches!(reply, Reply::StartAccepted { .. }), "{reply:?}");
-        let on_disk = if who == "a" { OnDisk::Primary } else { OnDisk::Standby(None) };
-        let world = World {
+        let on_disk = if who == "a" { StartupRole::Primary } else { StartupRole::Standby(None) };
+        let world = InstanceSnapshot {
             me: name(who),
-            run: Run::Down,
-            answers: false,
+            run: ServerRunState::Down,
+            is_responsive: false,
             has_receiver: false,
-            replayed: false,
-            data: Data::Present(on_disk),
-            written: Epoch::NONE,
+            has_replayed_all: false,
+            data: DataDirState::Present(on_disk),
+            written_epoch: Epoch::NONE,
             ..standby()
         };
-        let notebook = Notebook { boot: 1, disk, ..Notebook::default() };
+        let agent_state = AgentState { boot: 1, disk, ..AgentState::default() };
         let sim = Sim {
-            notebook,
+            notebook: agent_state,
             world,
             wal,
             cut: false,
@@ -240,22 +250,27 @@ impl Bench {
         self.agents.insert(who, sim);
     }
 
-    pub fn apply_as(&mut self, by: &Principal, command: Command) -> Reply {
-        let entry =
-            Entry::at_level(self.state.level(), WallMs(self.now), by.clone(), None, &command)
-                .encode();
+    pub fn apply_as(&mut self, by: &Principal, command: StateCommand) -> Reply {
+        let entry = CommandEntry::at_level(
+            self.state.feature_level(),
+            WallMs(self.now),
+            by.clone(),
+            None,
+            &command,
+        )
+        .encode();
         let applied = self.state.apply(self.state.revision().next(), &entry);
-        self.touched.note(&applied);
+        self.touched.record_changes(&applied);
         // `apply` has checked the rows that it touched. Each tick has three renewals, and a check of all rows
         // after each of them would take a third of the tests' time.
-        if !matches!(command, Command::Session(SessionCommand::Renew { .. })) {
-            self.state.check().unwrap();
+        if !matches!(command, StateCommand::Session(SessionCommand::Renew { .. })) {
+            self.state.check_invariants().unwrap();
         }
         applied.reply
     }
 
-    pub fn apply(&mut self, command: Command) -> Reply {
-        self.apply_as(&Principal::new(Role::Client, "ann"), command)
+    pub fn apply(&mut self, command: StateCommand) -> Reply {
+        self.apply_as(&Principal::new(AccessRole::Client, "ann"), command)
     }
 
     pub fn role(&self) -> &ServiceRole {
@@ -266,7 +281,7 @@ impl Bench {
         self.role().holder.as_ref().map_or("", |name| name.as_str())
     }
 
-    pub fn operation(&self) -> &Operation {
+    pub fn operation(&self) -> &RoleOperation {
         &self.state.operations()[&(service(), self.role().operation.unwrap())]
     }
 
@@ -281,7 +296,7 @@ impl Bench {
 
     pub fn open_fence(&mut self, kind: FenceKind) {
         let (seen, reason) = (self.role().epoch, "because".to_owned());
-        let reply = self.apply(Command::Role(
+        let reply = self.apply(StateCommand::Role(
             service(),
             RoleCommand::OpenFence { kind, seen, reason: reason.into() },
         ));
@@ -289,7 +304,7 @@ impl Bench {
     }
 
     /// A receipt as the agent would send it, from a test that drives no agents.
-    pub fn receipt(&mut self, who: &str, proof: Proof, end: Option<u64>, is_proven: bool) {
+    pub fn receipt(&mut self, who: &str, proof: FenceAckKind, end: Option<u64>, is_proven: bool) {
         let row = &self.role().instances[&name(who)];
         let epoch = self.role().epoch;
         let receipt = Receipt {
@@ -302,14 +317,14 @@ impl Bench {
             generation: row.disk,
             is_proven,
         };
-        let by = Principal::new(Role::Agent, format!("s/{who}"));
+        let by = Principal::new(AccessRole::Agent, format!("s/{who}"));
         let command = self.ends(who, receipt);
         let reply = self.apply_as(&by, command);
         assert!(matches!(reply, Reply::Done { .. } | Reply::Unchanged { .. }), "{reply:?}");
     }
 
     pub fn decide(&mut self) -> Decision {
-        let view = View {
+        let view = LeaderView {
             state: &self.state,
             facts: &self.facts,
             term: Some(1),
@@ -317,7 +332,7 @@ impl Bench {
             now: at(self.now),
             wall: WallMs(self.now),
         };
-        let mut decision = self.roles.decide_after(&view, self.touched.take());
+        let mut decision = self.roles.decide_incrementally(&view, self.touched.take());
         decision.commands.extend(self.moves.decide(&view).commands);
         for command in &decision.commands {
             let text = format!("{command:?}");
@@ -343,10 +358,10 @@ impl Bench {
 
     /// What an agent says now, other than before.
     pub fn says(&mut self, who: &str, change: impl FnOnce(&mut Observation)) {
-        let fact = self.facts.of(&service(), &name(who)).unwrap();
+        let fact = self.facts.latest_report(&service(), &name(who)).unwrap();
         let mut observation = fact.observation.clone();
         change(&mut observation);
-        self.facts.observed(&service(), &name(who), observation, Micros(0), at(self.now));
+        self.facts.record_observation(&service(), &name(who), observation, Micros(0), at(self.now));
     }
 
     /// The proposals since the last call.
@@ -415,7 +430,9 @@ impl Bench {
         let open: Vec<_> = self
             .agents
             .iter()
-            .filter(|(_, sim)| sim.world.run == Run::Primary && sim.world.open)
+            .filter(|(_, sim)| {
+                sim.world.run == ServerRunState::Primary && sim.world.accepts_clients
+            })
             .filter(|(_, sim)| sim.notebook.led == epoch)
             .collect();
         assert!(open.len() <= 1, "S1: two are open under {epoch}");
@@ -427,7 +444,9 @@ impl Bench {
     /// The instances that are open to clients under the newest epoch.
     pub fn open(&self) -> Vec<&'static str> {
         let open = self.agents.iter().filter(|(_, sim)| {
-            sim.world.run == Run::Primary && sim.world.open && sim.notebook.led == self.role().epoch
+            sim.world.run == ServerRunState::Primary
+                && sim.world.accepts_clients
+                && sim.notebook.led == self.role().epoch
         });
         open.map(|(name, _)| *name).collect()
     }

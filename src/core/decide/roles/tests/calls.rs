@@ -1,23 +1,23 @@
 //! Resting agents (protocol.md Q): who may rest, when the leader calls, and what it waits for.
 
 use super::bench::*;
-use crate::agent::instruct::{Rows, instruction};
-use crate::authz::{Principal, Role};
-use crate::command::{Command, SessionCommand, WorkCommand};
-use crate::decide::expiry::{self, Expiry};
+use crate::agent::instruct::{InstructionRows, build_instruction};
+use crate::authz::{AccessRole, Principal};
+use crate::command::{MaintenanceCommand, SessionCommand, StateCommand};
+use crate::decide::expiry::{self, ExpiryDecider};
 use crate::id::{Nonce, SessionId};
 use crate::lease::skew::SkewVerdict;
-use crate::lease::{NodeClock, Rules};
-use crate::role::WorkKind;
-use crate::role::observe::{Observation, Run, Sight};
-use crate::spec::{Mode, ServiceSpec, TooFewSync};
-use crate::state::version::{FEATURE_LEVEL, RARE_LEVEL, REST_LEVEL};
+use crate::lease::{ClockMargins, NodeClock};
+use crate::role::MaintenanceKind;
+use crate::role::observe::{Observation, PeerReachability, ServerRunState};
+use crate::spec::{ReplicationMode, ServiceSpec, TooFewSync};
+use crate::state::version::{FEATURE_LEVEL, IDLE_POLLING_LEVEL, STANDBY_KEEPALIVE_LEVEL};
 
 /// All agents have said 700 ms ago that they rest.
 fn resting() -> Bench {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     for (who, rest_ms) in [("a", 580), ("b", 1_160), ("c", 1_160)] {
-        bench.says(who, |seen| seen.rest_ms = rest_ms);
+        bench.says(who, |seen| seen.idle_interval_ms = rest_ms);
     }
     bench.proposals();
     bench.now += 700;
@@ -26,16 +26,21 @@ fn resting() -> Bench {
 
 fn misses(seen: &mut Observation) {
     let instance = name("a");
-    seen.sights = vec![Sight { instance, answered_ms: Some(600), refused: false, tried_ms: 120 }];
-    seen.rest_ms = 0;
+    seen.peer_probes = vec![PeerReachability {
+        instance,
+        last_answer_age_ms: Some(600),
+        refused: false,
+        last_attempt_age_ms: 120,
+    }];
+    seen.idle_interval_ms = 0;
 }
 
 /// Looks after `ms`; returns whether the leader calls.
 fn look(bench: &mut Bench, ms: u64) -> bool {
     bench.now += ms;
-    let calls = !bench.decide().calls.is_empty();
+    let calls = !bench.decide().services_to_wake.is_empty();
     if calls {
-        bench.facts.called(&service(), at(bench.now));
+        bench.facts.record_wake_call(&service(), at(bench.now));
     }
     calls
 }
@@ -57,7 +62,7 @@ fn a_primary_that_a_standby_misses_is_fenced_only_if_it_misses_the_call_too() {
         assert_eq!(bench.proposals(), [""; 0]);
         bench.says("c", misses);
         if answers {
-            bench.says("a", |seen| seen.rest_ms = 0);
+            bench.says("a", |seen| seen.idle_interval_ms = 0);
         }
         look(&mut bench, 1);
         assert_eq!(bench.proposals() == ["OpenFence"], !answers);
@@ -67,7 +72,7 @@ fn a_primary_that_a_standby_misses_is_fenced_only_if_it_misses_the_call_too() {
 #[test]
 fn no_fence_counts_on_a_standby_that_is_only_presumed_alive() {
     let mut bench = resting();
-    bench.says("a", |seen| (seen.run, seen.rest_ms) = (Run::Down, 0));
+    bench.says("a", |seen| (seen.run_state, seen.idle_interval_ms) = (ServerRunState::Down, 0));
     bench.says("b", misses);
     assert!(look(&mut bench, 0));
     assert_eq!(bench.proposals(), [""; 0]);
@@ -79,25 +84,35 @@ fn no_fence_counts_on_a_standby_that_is_only_presumed_alive() {
 #[test]
 fn a_resting_standby_is_as_far_as_its_primary_says() {
     let mut bench = resting();
-    bench.says("c", |seen| seen.rest_ms = 0);
-    bench.says("a", |seen| seen.senders.iter_mut().for_each(|it| it.flushed.0 = 1 << 40));
-    let end = |who| bench.facts.of(&service(), &name(who)).unwrap().observation.position.unwrap();
+    bench.says("c", |seen| seen.idle_interval_ms = 0);
+    bench.says("a", |seen| seen.senders.iter_mut().for_each(|it| it.flush_lsn.0 = 1 << 40));
+    let end = |who| {
+        bench.facts.latest_report(&service(), &name(who)).unwrap().observation.position.unwrap()
+    };
     assert_eq!([end("b").end.0 == 1 << 40, end("c").end.0 == 1 << 40], [true, false]);
 }
 
 fn allowed(bench: &Bench) -> [u64; 2] {
-    let rows = Rows::of(&bench.state, &service());
-    ["a", "b"].map(|who| instruction(&rows, &name(who), SessionId(0)).unwrap().rest_ms)
+    let rows = InstructionRows::from_state(&bench.state, &service());
+    ["a", "b"].map(|who| {
+        build_instruction(&rows, &name(who), SessionId(0)).unwrap().idle_polling_interval_ms
+    })
 }
 
 #[test]
 fn agents_may_rest_again_after_work_and_after_a_switchover() {
-    let mut bench = Bench::established_at(spec(Mode::Quorum), FEATURE_LEVEL);
-    let begin =
-        WorkCommand::Begin { kind: WorkKind::Reload, instances: [].into(), reason: "why".into() };
-    let work = bench.apply(Command::Work(service(), begin)).revision().unwrap();
+    let mut bench = Bench::established_at(spec(ReplicationMode::Quorum), FEATURE_LEVEL);
+    let begin = MaintenanceCommand::Begin {
+        kind: MaintenanceKind::Reload,
+        instances: [].into(),
+        reason: "why".into(),
+    };
+    let work = bench.apply(StateCommand::Work(service(), begin)).revision().unwrap();
     assert_eq!(allowed(&bench), [0, 0]);
-    bench.apply(Command::Work(service(), WorkCommand::End { work, reason: "why".into() }));
+    bench.apply(StateCommand::Work(
+        service(),
+        MaintenanceCommand::End { work, reason: "why".into() },
+    ));
     assert_eq!(allowed(&bench), [580, 1_160]);
     bench.switchover(Some("b"));
     bench.quiesce();
@@ -107,13 +122,13 @@ fn agents_may_rest_again_after_work_and_after_a_switchover() {
 #[test]
 fn agents_leave_out_beats_only_where_calls_and_leases_allow_it() {
     let of = |spec, level| allowed(&Bench::established_at(spec, level));
-    assert_eq!(of(spec(Mode::Quorum), FEATURE_LEVEL), [580, 1_160]);
-    assert_eq!(of(spec(Mode::Quorum), REST_LEVEL - 1), [0, 0]);
-    assert_eq!(of(spec(Mode::Lease), FEATURE_LEVEL), [290, 1_160]);
-    let mut short = spec(Mode::Quorum);
+    assert_eq!(of(spec(ReplicationMode::Quorum), FEATURE_LEVEL), [580, 1_160]);
+    assert_eq!(of(spec(ReplicationMode::Quorum), IDLE_POLLING_LEVEL - 1), [0, 0]);
+    assert_eq!(of(spec(ReplicationMode::Lease), FEATURE_LEVEL), [290, 1_160]);
+    let mut short = spec(ReplicationMode::Quorum);
     short.policy.ttl_ms = 2_500;
     assert_eq!(of(short, FEATURE_LEVEL), [290, 290]);
-    let mut fenced = Bench::established_at(spec(Mode::Quorum), FEATURE_LEVEL);
+    let mut fenced = Bench::established_at(spec(ReplicationMode::Quorum), FEATURE_LEVEL);
     fenced.switchover(None);
     assert_eq!(allowed(&fenced), [0, 0]);
 }
@@ -121,17 +136,19 @@ fn agents_leave_out_beats_only_where_calls_and_leases_allow_it() {
 #[test]
 pub fn only_a_standby_renews_rarely_and_only_a_primary_without_a_lapse_compares_rarely() {
     let of = |change: fn(&mut ServiceSpec), level| {
-        let mut spec = spec(Mode::Quorum);
+        let mut spec = spec(ReplicationMode::Quorum);
         change(&mut spec);
-        let rows = Rows::of(&Bench::established_at(spec, level).state, &service());
-        let [a, b] = ["a", "b"].map(|who| instruction(&rows, &name(who), SessionId(0)).unwrap());
-        assert!(!a.renews_rarely && !b.compares_rarely);
-        (a.compares_rarely, b.renews_rarely)
+        let rows =
+            InstructionRows::from_state(&Bench::established_at(spec, level).state, &service());
+        let [a, b] =
+            ["a", "b"].map(|who| build_instruction(&rows, &name(who), SessionId(0)).unwrap());
+        assert!(!a.renews_rarely && !b.compares_clocks_rarely);
+        (a.compares_clocks_rarely, b.renews_rarely)
     };
     assert_eq!(of(|_| {}, FEATURE_LEVEL), (true, true));
-    assert_eq!(of(|_| {}, RARE_LEVEL - 1), (true, false));
+    assert_eq!(of(|_| {}, STANDBY_KEEPALIVE_LEVEL - 1), (true, false));
     let lapses: [fn(&mut ServiceSpec); 3] = [
-        |it| *it = spec(Mode::Lease),
+        |it| *it = spec(ReplicationMode::Lease),
         |it| it.policy.on_too_few_sync = TooFewSync::Degrade,
         |it| it.policy.placement.hold_limit_ms = 30_000,
     ];
@@ -145,40 +162,41 @@ pub fn reports_and_a_new_term_keep_the_sessions_of_resting_standbys_and_of_no_ho
     let bench = resting();
     let sessions = ["a", "b", "c"].map(|who| bench.role().instances[&name(who)].session);
     let expired = |clock: &NodeClock, ms| sessions.map(|it| clock.may_expire(it, at(ms)));
-    let mut clock = NodeClock::new(Rules::LAW);
+    let mut clock = NodeClock::new(ClockMargins::PRODUCTION);
     clock.reset(bench.state.revision(), sessions.map(|it| (it, 3_000)), at(0));
     for (who, rest_ms) in [("a", 1_160), ("b", 1_160), ("c", 0)] {
-        let mut fact = bench.facts.of(&service(), &name(who)).unwrap().clone();
-        (fact.heard, fact.observation.rest_ms) = (at(2_000), rest_ms);
-        expiry::reported(&bench.state, &mut clock, (&service(), &name(who)), &fact);
+        let mut fact = bench.facts.latest_report(&service(), &name(who)).unwrap().clone();
+        (fact.received_at, fact.observation.idle_interval_ms) = (at(2_000), rest_ms);
+        expiry::keep_alive_on_report(&bench.state, &mut clock, (&service(), &name(who)), &fact);
     }
     assert_eq!(expired(&clock, 5_000), [true, false, true]);
     assert_eq!(expired(&clock, 5_400), [true; 3]);
 
     let (state, skew) = (&bench.state, SkewVerdict::Agrees);
-    Expiry::new().decide(&expiry::View { state, term: Some(2), skew, now: at(6_000) }, &mut clock);
+    ExpiryDecider::new()
+        .decide(&expiry::ExpiryView { state, term: Some(2), skew, now: at(6_000) }, &mut clock);
     assert_eq!(expired(&clock, 9_000), [true, false, false]);
 }
 
 #[test]
 pub fn the_leader_limits_the_expiries_that_prove_nothing_and_delays_no_other() {
-    let mut bench = Bench::established(spec(Mode::Lease));
+    let mut bench = Bench::established(spec(ReplicationMode::Lease));
     for nonce in (100..140).map(Nonce) {
         let (ttl_ms, renew_interval_ms, fence_budget_ms, label) = (3_000, 300, 250, String::new());
         let open =
             SessionCommand::Open { ttl_ms, renew_interval_ms, fence_budget_ms, nonce, label };
-        bench.apply_as(&Principal::new(Role::Agent, "s/b"), Command::Session(open));
+        bench.apply_as(&Principal::new(AccessRole::Agent, "s/b"), StateCommand::Session(open));
     }
     let (state, skew) = (&bench.state, SkewVerdict::Agrees);
     let lease = bench.role().lease.as_ref().unwrap().session;
     // The primary's session is the last one to become due.
     let ttls = state.sessions().keys().map(|it| (*it, if *it == lease { 3_100 } else { 3_000 }));
-    let (mut clock, mut leader) = (NodeClock::new(Rules::LAW), Expiry::new());
+    let (mut clock, mut leader) = (NodeClock::new(ClockMargins::PRODUCTION), ExpiryDecider::new());
     clock.reset(state.revision(), ttls, at(0));
-    let view = |ms| expiry::View { state, term: Some(2), skew, now: at(ms) };
+    let view = |ms| expiry::ExpiryView { state, term: Some(2), skew, now: at(ms) };
     leader.decide(&view(0), &mut clock);
     let commands = leader.decide(&view(5_000), &mut clock).commands;
-    let [Command::Session(SessionCommand::Expire { lapsed })] = &commands[..] else {
+    let [StateCommand::Session(SessionCommand::Expire { lapsed })] = &commands[..] else {
         panic!("{commands:?}")
     };
     assert!(lapsed.iter().any(|it| it.session == lease), "the lapse is the primary's fence");

@@ -1,21 +1,21 @@
 //! A service at rest: what ends the rest, and when.
 
-use super::super::View;
-use super::super::calm::Seen;
+use super::super::LeaderView;
+use super::super::idle::ReconcileInputVersions;
 use super::bench::*;
-use crate::command::{Command, RoleCommand};
+use crate::command::{RoleCommand, StateCommand};
 use crate::id::Revision;
 use crate::lease::skew::SkewVerdict;
 use crate::reason::Reason;
-use crate::role::observe::{Observation, Probe, Run};
-use crate::spec::Mode;
+use crate::role::observe::{LoginProbeResult, Observation, ServerRunState};
+use crate::spec::ReplicationMode;
 use crate::time::WallMs;
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 
 /// Whether the leader would pass over the service `later` milliseconds from now.
 fn rests(bench: &Bench, later: u64) -> bool {
-    let view = View {
+    let view = LeaderView {
         state: &bench.state,
         facts: &bench.facts,
         term: Some(1),
@@ -24,13 +24,14 @@ fn rests(bench: &Bench, later: u64) -> bool {
         wall: WallMs(bench.now + later),
     };
     let name = service();
-    let seen = Seen::now(&view, &name, &bench.state.services()[&name], bench.role());
-    bench.roles.services[&name].rests(seen, view.now)
+    let seen =
+        ReconcileInputVersions::current(&view, &name, &bench.state.services()[&name], bench.role());
+    bench.roles.services[&name].can_skip_pass(seen, view.now)
 }
 
 /// All have just reported, and the leader has looked.
 fn calm() -> Bench {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.decide_for(&ALL, 400);
     // A tick at which it looks.
     while !rests(&bench, 199) {
@@ -45,7 +46,7 @@ fn a_rest_is_short_and_the_same_words_do_not_end_it() {
     bench.says("a", |seen| {
         seen.position.as_mut().unwrap().end.0 += 1;
         seen.disk_free_bytes += 1;
-        seen.probe = Probe::Answered(2);
+        seen.probe = LoginProbeResult::Answered(2);
     });
     assert!(rests(&bench, 199));
     assert!(!rests(&bench, 200));
@@ -54,12 +55,12 @@ fn a_rest_is_short_and_the_same_words_do_not_end_it() {
 #[test]
 fn news_and_changed_rows_end_a_rest_at_once() {
     let news: [fn(&mut Observation); 6] = [
-        |seen| seen.run = Run::Down,
-        |seen| seen.probe = Probe::Failed { since_ms: 1, why: "no answer".into() },
-        |seen| seen.works = !seen.works,
+        |seen| seen.run_state = ServerRunState::Down,
+        |seen| seen.probe = LoginProbeResult::Failed { since_ms: 1, reason: "no answer".into() },
+        |seen| seen.is_postmaster_active = !seen.is_postmaster_active,
         |seen| seen.senders.clear(),
-        |seen| seen.covered = Some(Revision(1)),
-        |seen| seen.tampered = "synchronous_commit = off".into(),
+        |seen| seen.replicated_sync_set = Some(Revision(1)),
+        |seen| seen.sync_commit_tampering = "synchronous_commit = off".into(),
     ];
     for (at, change) in news.into_iter().enumerate() {
         let mut bench = calm();
@@ -69,18 +70,18 @@ fn news_and_changed_rows_end_a_rest_at_once() {
 
     let mut lost = calm();
     let now = at(lost.now);
-    lost.facts.lost(&service(), &name("b"), now);
+    lost.facts.record_disconnect(&service(), &name("b"), now);
     assert!(!rests(&lost, 0));
 
     let mut declared = calm();
-    let mut changed = spec(Mode::Quorum);
+    let mut changed = spec(ReplicationMode::Quorum);
     changed.description = "other".into();
     declared.put(changed);
     assert!(!rests(&declared, 0));
 
     let mut paused = calm();
     let reason = Reason::from("by hand");
-    paused.apply(Command::Role(service(), RoleCommand::SetPause { paused: true, reason }));
+    paused.apply(StateCommand::Role(service(), RoleCommand::SetPause { paused: true, reason }));
     assert!(!rests(&paused, 0));
 }
 
@@ -97,7 +98,7 @@ fn a_rest_ends_when_an_agent_falls_silent() {
 fn what_grows_into_a_verdict_gets_no_rest() {
     let mut bench = calm();
     let trouble = |seen: &mut Observation| {
-        seen.probe = Probe::Failed { since_ms: 100, why: "no answer".into() };
+        seen.probe = LoginProbeResult::Failed { since_ms: 100, reason: "no answer".into() };
     };
     bench.says("a", trouble);
     bench.decide_for(&ALL, TICK);

@@ -7,26 +7,26 @@ use super::bench::*;
 use super::drills::{KILL, Site, plan};
 use super::regions::over_regions;
 use crate::authz::Principal;
-use crate::calendar::{DAY_MS, TimeZone, Weekly, When};
-use crate::command::Entry;
-use crate::command::{Command, DrillCommand, RoleCommand, WindowCommand};
-use crate::drill::{Extent, Fault, Plan, Step};
+use crate::calendar::{DAY_MS, TimeZone, WeeklySchedule, WindowSchedule};
+use crate::command::CommandEntry;
+use crate::command::{DrillCommand, RoleCommand, StateCommand, WindowCommand};
+use crate::drill::{DrillFault, DrillPlan, DrillStep, OutageExtent};
 use crate::id::Nonce;
-use crate::role::observe::Run;
-use crate::role::{Loss, Phase};
-use crate::spec::{AskBefore, Mode, SyncScope};
-use crate::state::State;
-use crate::state::drills::Outcome;
+use crate::role::observe::ServerRunState;
+use crate::role::{DataLoss, RoleChangePhase};
+use crate::spec::{FailoverApproval, ReplicationMode, SyncScope};
+use crate::state::ReplicatedState;
+use crate::state::drills::DrillOutcome;
 use crate::state::drills::schedule::DrillSchedule;
-use crate::state::role::question::{Override, Say};
-use crate::state::version::RECOVERY_LEVEL;
-use crate::state::windows::{Selector, Window, WindowKind, WindowSpec};
+use crate::state::role::approval_request::{OverridableRule, VoteChoice};
+use crate::state::version::DISASTER_RECOVERY_LEVEL;
+use crate::state::windows::{Window, WindowKind, WindowSelector, WindowSpec};
 use crate::time::WallMs;
 
-const STAY: Step = Step::Stay { seconds: 20 };
+const STAY: DrillStep = DrillStep::Stay { seconds: 20 };
 
-fn lose(extent: Extent) -> Step {
-    Step::Lose { extent, answer_seconds: 60, unprotected: true }
+fn lose(extent: OutageExtent) -> DrillStep {
+    DrillStep::Lose { extent, answer_seconds: 60, unprotected: true }
 }
 
 impl Site {
@@ -40,18 +40,18 @@ impl Site {
     }
 
     fn runs(&self) -> Vec<&str> {
-        let up = self.bench.agents.iter().filter(|(_, sim)| sim.world.run != Run::Down);
+        let up = self.bench.agents.iter().filter(|(_, sim)| sim.world.run != ServerRunState::Down);
         up.map(|(name, _)| *name).collect()
     }
 
     /// The drill has stopped `eu`, and approvers are asked.
     fn without_eu() -> Self {
         let mut site = Self::current(over_regions(SyncScope::Region));
-        site.ask(plan(&[lose(Extent::Region), STAY, Step::Home]), false);
+        site.ask(plan(&[lose(OutageExtent::Region), STAY, DrillStep::Home]), false);
         site.run(10_000);
         assert_eq!(
             (site.bench.operation().phase, site.runs()),
-            (Phase::Approval, vec!["c"]),
+            (RoleChangePhase::Approval, vec!["c"]),
             "{:#?}",
             site.newest()
         );
@@ -64,14 +64,14 @@ fn a_lost_region_asks_stays_down_and_counts_the_time_of_approvers_against_no_gua
     let mut site = Site::without_eu();
     assert_eq!(
         (site.bench.asked().loss, &site.bench.terms().overrides[..]),
-        (Loss::NOTHING, &[Override::Scope][..])
+        (DataLoss::ZERO, &[OverridableRule::Scope][..])
     );
     site.run(30_000);
     site.probe.as_mut().unwrap().gap_ms = 40_000;
-    assert_eq!(site.bench.vote("bob", Say::Yes), "");
+    assert_eq!(site.bench.vote("bob", VoteChoice::Yes), "");
     site.run(15_000);
     assert_eq!((site.bench.open(), site.runs()), (vec!["c"], vec!["c"]));
-    site.ends(Outcome::MissedTarget, "rto_ms", "a");
+    site.ends(DrillOutcome::MissedTarget, "rto_ms", "a");
     assert!(
         site.newest().approval_ms.is_some_and(|ms| (35_000..41_000).contains(&ms))
             && site.runs().len() == 3
@@ -81,19 +81,19 @@ fn a_lost_region_asks_stays_down_and_counts_the_time_of_approvers_against_no_gua
 
 #[test]
 fn however_a_lost_region_ends_the_old_primary_and_its_region_return() {
-    type Ending = (fn(&mut Site), Outcome, &'static str);
+    type Ending = (fn(&mut Site), DrillOutcome, &'static str);
     let all: [Ending; 5] = [
-        (|_| {}, Outcome::Aborted, "no approver has answered within 60 s"),
-        (|site| drop(site.bench.vote("bob", Say::No)), Outcome::Aborted, "has denied"),
-        (|site| site.abort(false), Outcome::Aborted, "enough"),
-        (|site| (site.probe, site.term) = (None, 2), Outcome::Interrupted, "probe"),
+        (|_| {}, DrillOutcome::Aborted, "no approver has answered within 60 s"),
+        (|site| drop(site.bench.vote("bob", VoteChoice::No)), DrillOutcome::Aborted, "has denied"),
+        (|site| site.abort(false), DrillOutcome::Aborted, "enough"),
+        (|site| (site.probe, site.term) = (None, 2), DrillOutcome::Interrupted, "probe"),
         (
             |site| {
-                site.bench.vote("bob", Say::Yes);
+                site.bench.vote("bob", VoteChoice::Yes);
                 site.run(5_000);
                 (site.probe, site.term) = (None, 2);
             },
-            Outcome::Interrupted,
+            DrillOutcome::Interrupted,
             "probe",
         ),
     ];
@@ -107,28 +107,28 @@ fn however_a_lost_region_ends_the_old_primary_and_its_region_return() {
 
 #[test]
 fn a_lost_zone_asks_only_where_a_failover_would_and_needs_standbys_and_agents_that_know_it() {
-    let mut site = Site::current(spec(Mode::Quorum));
-    site.ask(plan(&[lose(Extent::Zone), STAY]), false);
+    let mut site = Site::current(spec(ReplicationMode::Quorum));
+    site.ask(plan(&[lose(OutageExtent::Zone), STAY]), false);
     site.run(15_000);
     assert_eq!((site.bench.open(), site.runs()), (vec!["b"], vec!["b", "c"]));
-    site.ends(Outcome::Passed, "", "a");
-    let mut two_in_a_zone = spec(Mode::Quorum);
+    site.ends(DrillOutcome::Passed, "", "a");
+    let mut two_in_a_zone = spec(ReplicationMode::Quorum);
     two_in_a_zone.instances[1].locality.zone = "z0".into();
     for (mut site, said) in [
         (Site::current(two_in_a_zone), "would hang, waiting for a synchronous standby"),
-        (Site::new(spec(Mode::Quorum)), "older release"),
+        (Site::new(spec(ReplicationMode::Quorum)), "older release"),
     ] {
-        site.ask(plan(&[lose(Extent::Zone)]), false);
-        site.ends(Outcome::NotStarted, said, "a");
+        site.ask(plan(&[lose(OutageExtent::Zone)]), false);
+        site.ends(DrillOutcome::NotStarted, said, "a");
     }
 }
 
 #[test]
 pub fn a_drill_promotes_no_standby_that_lacks_a_commit() {
-    let mut spec = spec(Mode::Lease);
+    let mut spec = spec(ReplicationMode::Lease);
     spec.instances[2].priority = 0;
     let mut site = Site::current(spec);
-    site.ask(plan(&[lose(Extent::Zone)]), false);
+    site.ask(plan(&[lose(OutageExtent::Zone)]), false);
     while site.bench.role().fence.is_none() {
         site.run(TICK);
     }
@@ -137,35 +137,35 @@ pub fn a_drill_promotes_no_standby_that_lacks_a_commit() {
         sim.wal.end.0 += if *who == "a" { 5 } else { 0 };
     }
     site.run(2_000);
-    let (fence, loss) = (site.bench.fence(), Loss { ms: Some(3_000), bytes: None });
+    let (fence, loss) = (site.bench.fence(), DataLoss { ms: Some(3_000), bytes: None });
     let grant = RoleCommand::GrantRole { fence, candidate: name("b"), loss, approval: None };
     let refused =
-        refusal(site.bench.apply_as(&Principal::cluster(), Command::Role(service(), grant)));
+        refusal(site.bench.apply_as(&Principal::cluster(), StateCommand::Role(service(), grant)));
     assert!(refused.contains("has every commit"), "{refused}");
     site.bench.agents.values_mut().for_each(|sim| sim.starves = false);
-    site.ends(Outcome::Aborted, "", "a");
+    site.ends(DrillOutcome::Aborted, "", "a");
 }
 
 #[test]
 fn where_each_failover_asks_a_killed_primary_starts_again_in_its_place() {
-    let mut spec = spec(Mode::Quorum);
-    spec.policy.ask_before_failover = Some(AskBefore::Always);
+    let mut spec = spec(ReplicationMode::Quorum);
+    spec.policy.ask_before_failover = Some(FailoverApproval::Always);
     let mut site = Site::new(spec);
     site.ask(plan(&[KILL]), false);
-    site.ends(Outcome::Passed, "", "a");
+    site.ends(DrillOutcome::Passed, "", "a");
 }
 
 /// The bench's clock begins on a Thursday at midnight.
-fn schedule(site: &mut Site, every_days: u32) -> Plan {
-    let when = When::Weekly(Weekly {
+fn schedule(site: &mut Site, every_days: u32) -> DrillPlan {
+    let when = WindowSchedule::Weekly(WeeklySchedule {
         days: 1 << 3,
         from_minute: 1,
         to_minute: 5,
         zone: TimeZone::default(),
     });
-    let plan = Plan { window: Some(when.clone()), ..plan(&[KILL]) };
+    let plan = DrillPlan { window: Some(when.clone()), ..plan(&[KILL]) };
     let schedule = DrillSchedule { plan: plan.clone(), every_days, since: WallMs(0), ran_at: None };
-    let selector = Selector { services: vec![service()], ..Selector::default() };
+    let selector = WindowSelector { services: vec![service()], ..WindowSelector::default() };
     let spec = WindowSpec {
         kind: WindowKind::Drill(Box::new(schedule)),
         selector,
@@ -173,7 +173,9 @@ fn schedule(site: &mut Site, every_days: u32) -> Plan {
         reason: "so".into(),
     };
     assert_eq!(
-        refusal(site.bench.apply(Command::Window(WindowCommand::Add { spec: Box::new(spec) }))),
+        refusal(
+            site.bench.apply(StateCommand::Window(WindowCommand::Add { spec: Box::new(spec) }))
+        ),
         ""
     );
     plan
@@ -186,22 +188,28 @@ fn only_window(site: &Site) -> &Window {
 
 #[test]
 fn a_declared_drill_is_due_once_in_its_window_and_a_window_without_it_is_missed() {
-    let mut site = Site::new(spec(Mode::Quorum));
+    let mut site = Site::new(spec(ReplicationMode::Quorum));
     let plan = schedule(&mut site, 0);
     let weeks = |count: u64| WallMs(count * 7 * DAY_MS + 60_000);
-    assert_eq!(only_window(&site).missed(WallMs(299_999)), None);
-    assert_eq!(only_window(&site).missed(WallMs(300_000)).map(|it| it.from), Some(weeks(0)));
+    assert_eq!(only_window(&site).missed_opening(WallMs(299_999)), None);
+    assert_eq!(
+        only_window(&site).missed_opening(WallMs(300_000)).map(|it| it.from),
+        Some(weeks(0))
+    );
     site.run(60_000);
     site.ask(plan.clone(), true);
-    site.ends(Outcome::Passed, "", "a");
+    site.ends(DrillOutcome::Passed, "", "a");
     site.ask(plan, true);
     assert_eq!(site.bench.state.drills().len(), 1, "a second probe gets the first drill");
     for (every_days, next) in [(0, 1), (28, 4)] {
         schedule(&mut site, every_days);
         let window = only_window(&site);
-        assert_eq!(window.next(WallMs(site.bench.now)).map(|it| it.from), Some(weeks(next)));
-        assert_eq!(window.missed(weeks(next)), None);
-        assert_eq!(window.missed(weeks(next + 1)).map(|it| it.from), Some(weeks(next)));
+        assert_eq!(
+            window.current_or_next_opening(WallMs(site.bench.now)).map(|it| it.from),
+            Some(weeks(next))
+        );
+        assert_eq!(window.missed_opening(weeks(next)), None);
+        assert_eq!(window.missed_opening(weeks(next + 1)).map(|it| it.from), Some(weeks(next)));
     }
 }
 
@@ -212,37 +220,47 @@ fn formats_of_recovery_are_read_and_written_as_each_release_did() {
     let states =
         [("lost-region", site.bench.state.clone())].into_iter().chain(super::witnesses::states());
     let states = Vec::from_iter(states.chain([("asked-first", super::asking::approved().state)]));
-    let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
+    let decode =
+        |bytes: &[u8]| ReplicatedState::decode_snapshot(bytes).map_err(|why| why.to_string());
     Format::new(
         env!("CARGO_MANIFEST_DIR"),
         "snapshot-11-recovery",
-        &State::encode_snapshot,
+        &ReplicatedState::encode_snapshot,
         &decode,
     )
     .without(&["index", "by_owner", "mixer"])
     .check_cases(states);
 
-    let cut =
-        Step::Strike { fault: Fault::CutReplication { seconds: 3 }, instance: Some(name("b")) };
-    let plan = Box::new(Plan { steps: vec![lose(Extent::Zone), cut], ..plan });
+    let cut = DrillStep::Strike {
+        fault: DrillFault::CutReplication { seconds: 3 },
+        instance: Some(name("b")),
+    };
+    let plan = Box::new(DrillPlan { steps: vec![lose(OutageExtent::Zone), cut], ..plan });
     let (to, holds) = (name("b"), Some(site.bench.agents["b"].wal));
     let (proofs, verdict, reason) = ("proofs".into(), "verdict".into(), "reason".into());
     let seen = site.bench.role().epoch;
     let ask = RoleCommand::AskFirst { to, holds, proofs, verdict, seen, reason, excess: None };
     let spec = Box::new(only_window(&site).spec.clone());
-    let encode = |command: &Command| {
-        Entry::at_level(RECOVERY_LEVEL, WallMs(1), Principal::cluster(), None, command).encode()
+    let encode = |command: &StateCommand| {
+        CommandEntry::at_level(
+            DISASTER_RECOVERY_LEVEL,
+            WallMs(1),
+            Principal::cluster(),
+            None,
+            command,
+        )
+        .encode()
     };
     let decode = |bytes: &[u8]| {
-        Entry::decode(bytes).and_then(|entry| entry.command()).map_err(|why| why.to_string())
+        CommandEntry::decode(bytes).and_then(|entry| entry.command()).map_err(|why| why.to_string())
     };
     Format::new(env!("CARGO_MANIFEST_DIR"), "recovery-command", &encode, &decode).check_cases(
         vec![
-            ("ask-first", Command::Role(service(), ask)),
-            ("schedule", Command::Window(WindowCommand::Add { spec })),
+            ("ask-first", StateCommand::Role(service(), ask)),
+            ("schedule", StateCommand::Window(WindowCommand::Add { spec })),
             (
                 "new-steps",
-                Command::Drill(DrillCommand::Begin { plan, probe: Nonce(5), waits: true }),
+                StateCommand::Drill(DrillCommand::Begin { plan, probe: Nonce(5), waits: true }),
             ),
         ],
     );

@@ -3,21 +3,21 @@
 use super::bench::*;
 use super::drills::Site;
 use super::regions::over_regions;
-use crate::authz::{Principal, Role};
+use crate::authz::{AccessRole, Principal};
 use crate::calendar::DAY_MS;
-use crate::command::{ClusterCommand, Command, DrillCommand, RoleCommand, SessionCommand};
-use crate::decide::doctor::{Baselines, Doctor, Finding, Severity, examine_voters};
-use crate::decide::roles::View;
-use crate::decide::summary::Summaries;
+use crate::command::{ClusterCommand, DrillCommand, RoleCommand, SessionCommand, StateCommand};
+use crate::decide::doctor::{Baselines, Doctor, DoctorFinding, FindingSeverity, examine_voters};
+use crate::decide::roles::LeaderView;
+use crate::decide::summary::HealthSummarizer;
 use crate::decide::voters::Voter;
-use crate::drill::{Destination, Guards, Plan, Step, Targets};
+use crate::drill::{DrillGuards, DrillPlan, DrillStep, RecoveryTargets, SwitchoverDestination};
 use crate::id::{Locality, NodeId, Nonce};
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
-use crate::role::condition::{Condition, ConditionKind};
-use crate::role::observe::{Gauges, Observation, Restorable};
-use crate::role::{AgentStart, Armed};
-use crate::spec::{Mode, OnViolation, ServiceSpec, Survive, SyncScope};
+use crate::role::condition::{ConditionKind, InstanceCondition};
+use crate::role::observe::{InstanceGauges, Observation, RestorableRanges};
+use crate::role::{AgentStart, FencerGuarantee};
+use crate::spec::{OnViolation, ReplicationMode, ServiceSpec, SurvivalTarget, SyncScope};
 use crate::state::recovery::TierTargets;
 use crate::state::windows::WindowKind;
 use crate::time::WallMs;
@@ -36,7 +36,7 @@ type Plant = fn(&mut Observation);
 
 struct Clinic {
     bench: Bench,
-    summaries: Summaries,
+    summaries: HealthSummarizer,
     baselines: Baselines,
     voters: Vec<Voter>,
     term: u64,
@@ -45,15 +45,15 @@ struct Clinic {
 }
 
 /// Severity and code, which the manual must list together.
-fn label(finding: &Finding) -> String {
-    let (code, severity) = finding.class();
+fn label(finding: &DoctorFinding) -> String {
+    let (code, severity) = finding.code_and_severity();
     let mut rows = MANUAL.lines().chain(PROBLEMS.lines());
     let row = rows.find(|line| line.starts_with(&format!("| `{code}` |")));
     assert!(row.is_some_and(|row| row.contains(severity.as_str())), "{code} is not in the manual");
     let advice = finding.advice("s");
-    assert!(!advice.what.is_empty() && !advice.fix.is_empty());
-    if severity > Severity::Note {
-        println!("{code}: {}; fix: {}", advice.what, advice.fix);
+    assert!(!advice.description.is_empty() && !advice.fix.is_empty());
+    if severity > FindingSeverity::Note {
+        println!("{code}: {}; fix: {}", advice.description, advice.fix);
     }
     format!("{} {code}", severity.as_str())
 }
@@ -62,8 +62,8 @@ fn label(finding: &Finding) -> String {
 fn voters(places: &str) -> Vec<Voter> {
     let voter = |(id, word): (u64, &str)| {
         let [region, zone, host] = [0, 1, 2].map(|at| word[at..=at].to_owned());
-        let (place, is_current) = (Locality { region, zone, host }, !word.ends_with('-'));
-        Voter { node: NodeId(id), place, leads: id == 1, is_current }
+        let (locality, is_current) = (Locality { region, zone, host }, !word.ends_with('-'));
+        Voter { node: NodeId(id), locality, is_leader: id == 1, is_current }
     };
     (1..).zip(places.split(' ')).map(voter).collect()
 }
@@ -76,14 +76,14 @@ impl Clinic {
         clinic
     }
 
-    fn with(mode: Mode, change: impl FnOnce(&mut ServiceSpec)) -> Self {
+    fn with(mode: ReplicationMode, change: impl FnOnce(&mut ServiceSpec)) -> Self {
         let mut spec = spec(mode);
         change(&mut spec);
         Self::of(Bench::established(spec))
     }
 
     fn sound() -> Self {
-        Self::with(Mode::Quorum, |_| {})
+        Self::with(ReplicationMode::Quorum, |_| {})
     }
 
     fn run(&mut self, ms: u64) -> &mut Self {
@@ -100,16 +100,16 @@ impl Clinic {
                     continue;
                 }
                 self.bench.says(who, |seen| {
-                    seen.gauges = Gauges {
+                    seen.gauges = InstanceGauges {
                         commit_us: Some(2_000),
-                        least_free_bytes: Some(2 << 30),
-                        ..Gauges::default()
+                        min_free_bytes: Some(2 << 30),
+                        ..InstanceGauges::default()
                     };
                     let windows = vec![(WallMs(0), wall)];
-                    seen.restorable = Some(Restorable {
+                    seen.restore_windows = Some(RestorableRanges {
                         windows,
                         newest_backup: Some(wall),
-                        ..Restorable::default()
+                        ..RestorableRanges::default()
                     });
                     if who == host {
                         plant(seen);
@@ -126,9 +126,13 @@ impl Clinic {
     fn labels(&self) -> Vec<String> {
         let view = &view(&self.bench, self.term, self.later_ms);
         let services = view.state.services().values().map(AsRef::as_ref);
-        let summaries: Vec<_> = self.summaries.of(view, services).collect();
-        let doctor =
-            Doctor { view, baselines: &self.baselines, voters: &self.voters, hook_ms: None };
+        let summaries: Vec<_> = self.summaries.summarize_all(view, services).collect();
+        let doctor = Doctor {
+            view,
+            baselines: &self.baselines,
+            voters: &self.voters,
+            hook_timeout_ms: None,
+        };
         let mut all: Vec<_> = doctor.examine(&summaries).iter().map(|(_, it)| label(it)).collect();
         all.sort();
         all
@@ -142,14 +146,14 @@ impl Clinic {
     }
 
     fn target(&mut self, targets: TierTargets) -> &mut Self {
-        self.bench.apply(Command::Cluster(ClusterCommand::SetTargets { tier: 1, targets }));
+        self.bench.apply(StateCommand::Cluster(ClusterCommand::SetTargets { tier: 1, targets }));
         self
     }
 
     /// The agent starts again, with a new fencer.
-    fn restart(&mut self, who: &str, fencer: Armed) {
-        let (by, nonce) = (Principal::new(Role::Agent, format!("s/{who}")), Nonce(99));
-        let open = Command::Session(SessionCommand::Open {
+    fn restart(&mut self, who: &str, fencer: FencerGuarantee) {
+        let (by, nonce) = (Principal::new(AccessRole::Agent, format!("s/{who}")), Nonce(99));
+        let open = StateCommand::Session(SessionCommand::Open {
             ttl_ms: 3_000,
             renew_interval_ms: 300,
             fence_budget_ms: 250,
@@ -164,27 +168,28 @@ impl Clinic {
         let start =
             Box::new(AgentStart { session, nonce, boot, disk, seen, data, fencer, run: nonce });
         let accept = RoleCommand::AcceptStart { instance: name(who), start, level: None };
-        let reply = self.bench.apply_as(&by, Command::Role(service(), accept));
+        let reply = self.bench.apply_as(&by, StateCommand::Role(service(), accept));
         assert!(matches!(reply, Reply::StartAccepted { .. }), "{reply:?}");
     }
 }
 
-fn view(bench: &Bench, term: u64, later_ms: u64) -> View<'_> {
+fn view(bench: &Bench, term: u64, later_ms: u64) -> LeaderView<'_> {
     let (Bench { state, facts, now, .. }, skew) = (bench, SkewVerdict::Agrees);
-    View { state, facts, term: Some(term), skew, now: at(*now), wall: WallMs(now + later_ms) }
+    LeaderView { state, facts, term: Some(term), skew, now: at(*now), wall: WallMs(now + later_ms) }
 }
 
 #[test]
 fn a_sound_service_has_only_notes() {
-    for mode in [Mode::Quorum, Mode::Lease] {
+    for mode in [ReplicationMode::Quorum, ReplicationMode::Lease] {
         assert_eq!(Clinic::with(mode, |_| {}).labels(), USUAL);
     }
 }
 
 #[test]
 fn the_explicit_fence_waiver_is_recommended_until_it_is_set() {
-    let it =
-        Clinic::with(Mode::Quorum, |it| it.policy.approvals.explicit_fence_waiver = Some(true));
+    let it = Clinic::with(ReplicationMode::Quorum, |it| {
+        it.policy.approvals.explicit_fence_waiver = Some(true)
+    });
     assert!(!it.labels().contains(&"note fence_waiver_implicit".to_owned()));
 }
 
@@ -195,18 +200,22 @@ fn each_flaw_that_an_agent_reports_is_one_finding() {
         ("note clone_replaces_data", |seen| {
             (seen.gauges.data_bytes, seen.disk_free_bytes) = (Some(9 << 30), 8 << 30)
         }),
-        ("warning disk_low", |seen| seen.gauges.least_free_bytes = Some((2 << 30) - 1)),
-        ("warning disk_low", |seen| (seen.gauges, seen.disk_free_bytes) = (Gauges::default(), 9)),
-        ("unchecked disk_unchecked", |seen| seen.gauges.least_free_bytes = None),
-        ("warning fencer_slow", |seen| {
-            (seen.guard.slowest_fence_ms, seen.guard.fence_budget_ms) = (126, 250)
+        ("warning disk_low", |seen| seen.gauges.min_free_bytes = Some((2 << 30) - 1)),
+        ("warning disk_low", |seen| {
+            (seen.gauges, seen.disk_free_bytes) = (InstanceGauges::default(), 9)
         }),
-        ("warning fencer_no_deadline", |seen| seen.guard.kernel_deadline = Some(false)),
-        ("critical commits_unprotected", |seen| seen.tampered = "so".into()),
-        ("unchecked backups_unchecked", |seen| seen.restorable = None),
-        ("critical backup_missing", |seen| seen.restorable = Some(Restorable::default())),
+        ("unchecked disk_unchecked", |seen| seen.gauges.min_free_bytes = None),
+        ("warning fencer_slow", |seen| {
+            (seen.fencer.slowest_fence_ms, seen.fencer.fence_budget_ms) = (126, 250)
+        }),
+        ("warning fencer_no_deadline", |seen| seen.fencer.has_kernel_deadline = Some(false)),
+        ("critical commits_unprotected", |seen| seen.sync_commit_tampering = "so".into()),
+        ("unchecked backups_unchecked", |seen| seen.restore_windows = None),
+        ("critical backup_missing", |seen| {
+            seen.restore_windows = Some(RestorableRanges::default())
+        }),
         ("note archive_past_gap", |seen| {
-            seen.restorable.as_mut().unwrap().windows.insert(0, (WallMs(0), WallMs(0)))
+            seen.restore_windows.as_mut().unwrap().windows.insert(0, (WallMs(0), WallMs(0)))
         }),
     ];
     for (wanted, plant) in plants {
@@ -223,11 +232,11 @@ fn each_flaw_that_an_agent_reports_is_one_finding() {
         ("warning service_degraded", ConditionKind::ConfigInvalid),
         ("critical writes_down", ConditionKind::WritesRefused),
     ] {
-        let held = Condition::new(kind, 0, "the agent's words");
+        let held = InstanceCondition::new(kind, 0, "the agent's words");
         it.plant(200, "a", |seen| seen.conditions = vec![held.clone()]).finds(&[wanted]);
     }
-    it.plant(200, "a", |seen| seen.canary = None).finds(&["warning writes_unknown"]);
-    it.run(200).restart("b", Armed::Weak);
+    it.plant(200, "a", |seen| seen.test_commit = None).finds(&["warning writes_unknown"]);
+    it.run(200).restart("b", FencerGuarantee::Weak);
     it.finds(&["warning fencer_weak"]);
 }
 
@@ -245,7 +254,7 @@ fn a_lost_standby_makes_both_other_instances_single_points_and_not_their_zones()
 
 #[test]
 fn a_primary_without_a_successor_is_critical() {
-    Clinic::with(Mode::Quorum, |spec| {
+    Clinic::with(ReplicationMode::Quorum, |spec| {
         spec.instances[1..].iter_mut().for_each(|it| it.priority = 0)
     })
     .finds(&["critical single_point_instance"]);
@@ -253,26 +262,28 @@ fn a_primary_without_a_successor_is_critical() {
 
 #[test]
 fn a_shared_host_is_a_warning_and_a_shared_zone_beyond_the_goal_a_note() {
-    Clinic::with(Mode::Quorum, |spec| {
+    Clinic::with(ReplicationMode::Quorum, |spec| {
         spec.instances[2].locality = spec.instances[1].locality.clone()
     })
     .finds(&["warning single_point_host"]);
-    Clinic::with(Mode::Quorum, |spec| spec.instances[2].locality.zone = "z1".into())
+    Clinic::with(ReplicationMode::Quorum, |spec| spec.instances[2].locality.zone = "z1".into())
         .finds(&["note single_point_zone"]);
-    Clinic::with(Mode::Quorum, |spec| spec.instances[2].locality.zone.clear())
+    Clinic::with(ReplicationMode::Quorum, |spec| spec.instances[2].locality.zone.clear())
         .finds(&["unchecked zones_unchecked"]);
 }
 
 #[test]
 fn an_area_with_the_primary_and_most_voters_is_a_single_point() {
-    let mut it = Clinic::with(Mode::Quorum, |spec| spec.policy.survive = Survive::Zone);
+    let mut it =
+        Clinic::with(ReplicationMode::Quorum, |spec| spec.policy.survive = SurvivalTarget::Zone);
     it.voters = voters("ra1 rb2 rc3-");
-    it.voters[0].place.zone = "z0".into();
+    it.voters[0].locality.zone = "z0".into();
     it.finds(&[]);
-    it.voters[1].place.zone = "z0".into();
+    it.voters[1].locality.zone = "z0".into();
     it.finds(&["critical single_point_zone"]);
 
-    let mut it = Clinic::with(Mode::Lease, |spec| spec.instances[2].locality.region = "u".into());
+    let mut it =
+        Clinic::with(ReplicationMode::Lease, |spec| spec.instances[2].locality.region = "u".into());
     it.voters = voters("ra1 ub2 xc3");
     it.finds(&[]);
     it.voters = voters("ra1 rb2 uc3");
@@ -292,7 +303,7 @@ fn the_voters_need_a_leader_a_spare_and_separate_places() {
         ("ea1 eb2 uc3 ud4 xe5-", "warning node_down, warning nodes_colocated"),
         ("ea1 ub2-", "warning node_down, critical no_leader"),
     ] {
-        let found = examine_voters(&voters(places)).into_iter().map(Finding::Cluster);
+        let found = examine_voters(&voters(places)).into_iter().map(DoctorFinding::Cluster);
         assert_eq!(Vec::from_iter(found.map(|it| label(&it))).join(", "), wanted, "{places}");
     }
 }
@@ -303,32 +314,37 @@ fn a_freeze_and_a_pause_are_named_once() {
     it.bench.window(WindowKind::Freeze, 0, DAY_MS);
     it.finds(&["warning frozen"]);
     let pause = RoleCommand::SetPause { paused: true, reason: "so".into() };
-    it.bench.apply(Command::Role(service(), pause));
+    it.bench.apply(StateCommand::Role(service(), pause));
     it.finds(&["unchecked failover_unchecked", "warning frozen", "warning paused"]);
 }
 
 #[test]
 fn lease_mode_misses_targets_that_quorum_mode_meets() {
     for (rto_ms, rpo_ms) in [(Some(2_000), None), (None, Some(0))] {
-        let targets = TierTargets { recovery: Targets { rto_ms, rpo_ms }, ..Default::default() };
+        let targets =
+            TierTargets { recovery: RecoveryTargets { rto_ms, rpo_ms }, ..Default::default() };
         Clinic::sound().target(targets).finds(&[]);
-        Clinic::with(Mode::Lease, |_| {}).target(targets).finds(&["warning policy_cannot_hold"]);
+        Clinic::with(ReplicationMode::Lease, |_| {})
+            .target(targets)
+            .finds(&["warning policy_cannot_hold"]);
     }
 }
 
 #[test]
 fn a_loss_bound_can_be_too_strict_or_too_lax() {
-    Clinic::with(Mode::Lease, |spec| spec.policy.loss_bound.max_ms = 1_000)
+    Clinic::with(ReplicationMode::Lease, |spec| spec.policy.loss_bound.max_ms = 1_000)
         .finds(&["warning policy_cannot_hold", "warning single_point_instance"]);
-    Clinic::with(Mode::Lease, |spec| spec.policy.loss_bound.on_violation = OnViolation::Accept)
-        .finds(&["note policy_risky"]);
+    Clinic::with(ReplicationMode::Lease, |spec| {
+        spec.policy.loss_bound.on_violation = OnViolation::Accept
+    })
+    .finds(&["note policy_risky"]);
 }
 
 #[test]
 fn a_hold_limit_cannot_hold_after_a_fencer_without_one() {
-    let (mut it, mut limited) = (Clinic::sound(), spec(Mode::Quorum));
+    let (mut it, mut limited) = (Clinic::sound(), spec(ReplicationMode::Quorum));
     limited.policy.placement.hold_limit_ms = 10_000;
-    it.restart("a", Armed::Armed);
+    it.restart("a", FencerGuarantee::Armed);
     it.bench.put(limited.clone());
     it.finds(&["warning policy_cannot_hold"]);
     Clinic::of(Bench::established(limited)).finds(&[]);
@@ -357,16 +373,19 @@ fn the_archive_and_the_backup_grow_old() {
 #[test]
 fn a_drill_counts_if_it_passed_and_is_younger_than_the_target() {
     let drilled = |rto_ms| {
-        let mut site = Site::new(spec(Mode::Quorum));
-        let plan = Box::new(Plan {
+        let mut site = Site::new(spec(ReplicationMode::Quorum));
+        let plan = Box::new(DrillPlan {
             name: "x".into(),
             service: service(),
             window: None,
-            targets: Targets { rto_ms: Some(rto_ms), rpo_ms: None },
-            guards: Guards::USUAL,
-            steps: vec![Step::Switchover { to: Destination::Near, unprotected: false }],
+            targets: RecoveryTargets { rto_ms: Some(rto_ms), rpo_ms: None },
+            guards: DrillGuards::DEFAULT,
+            steps: vec![DrillStep::Switchover {
+                to: SwitchoverDestination::Near,
+                unprotected: false,
+            }],
         });
-        site.bench.apply(Command::Drill(DrillCommand::Begin {
+        site.bench.apply(StateCommand::Drill(DrillCommand::Begin {
             plan,
             probe: Nonce(1),
             waits: false,

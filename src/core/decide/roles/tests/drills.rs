@@ -8,57 +8,61 @@ use super::abroad::refusal;
 use super::bench::*;
 use super::regions::over_regions;
 use crate::authz::Principal;
-use crate::calendar::{Span, When};
-use crate::command::{Command, DrillCommand, RoleCommand, WorkCommand};
-use crate::decide::drills::{Drills, waiting_for};
-use crate::decide::outages::Outages;
-use crate::decide::roles::View;
-use crate::decide::schedule::Schedule;
-use crate::drill::{Destination, Fault, Guards, Lost, Measured, Plan, Step, Targets};
+use crate::calendar::{TimeSpan, WindowSchedule};
+use crate::command::{DrillCommand, MaintenanceCommand, RoleCommand, StateCommand};
+use crate::decide::drills::{DrillDecider, waiting_for};
+use crate::decide::outages::OutageTracker;
+use crate::decide::roles::LeaderView;
+use crate::decide::schedule::SwitchoverScheduler;
+use crate::drill::{
+    DrillFault, DrillGuards, DrillMeasurements, DrillPlan, DrillStep, LostRows, RecoveryTargets,
+    SwitchoverDestination,
+};
 use crate::id::{Nonce, Revision};
 use crate::lease::skew::SkewVerdict;
 use crate::reason::Reason;
 use crate::reply::Reply;
-use crate::role::observe::Run;
-use crate::spec::{Mode, ServiceSpec, SyncScope};
-use crate::state::drills::{Drill, Outcome, Stage};
+use crate::role::observe::ServerRunState;
+use crate::spec::{ReplicationMode, ServiceSpec, SyncScope};
+use crate::state::drills::{DrillOutcome, DrillRow, DrillStage};
 use crate::state::windows::WindowKind;
 use crate::time::WallMs;
 
-pub const KILL: Step = Step::Strike { fault: Fault::Kill, instance: None };
-pub const AWAY: Step = Step::Switchover { to: Destination::Near, unprotected: false };
-const STAY: Step = Step::Stay { seconds: 30 };
+pub const KILL: DrillStep = DrillStep::Strike { fault: DrillFault::Kill, instance: None };
+pub const AWAY: DrillStep =
+    DrillStep::Switchover { to: SwitchoverDestination::Near, unprotected: false };
+const STAY: DrillStep = DrillStep::Stay { seconds: 30 };
 
 /// The bench with a probe, and with agents that checkpoint and cause faults.
 pub struct Site {
     pub bench: Bench,
     pub term: u64,
-    deciders: (Drills, Schedule, Outages),
+    deciders: (DrillDecider, SwitchoverScheduler, OutageTracker),
     /// What the probe reports; `None`: it is dead.
-    pub probe: Option<Measured>,
+    pub probe: Option<DrillMeasurements>,
     /// `None`: the agents know no faults.
     struck: Option<BTreeMap<&'static str, Revision>>,
 }
 
-pub fn plan(steps: &[Step]) -> Plan {
-    let targets = Targets { rto_ms: Some(1_000), rpo_ms: None };
-    Plan {
+pub fn plan(steps: &[DrillStep]) -> DrillPlan {
+    let targets = RecoveryTargets { rto_ms: Some(1_000), rpo_ms: None };
+    DrillPlan {
         name: "x".into(),
         service: service(),
         window: None,
         targets,
-        guards: Guards::USUAL,
+        guards: DrillGuards::DEFAULT,
         steps: steps.to_vec(),
     }
 }
 
 impl Site {
     pub fn new(spec: ServiceSpec) -> Self {
-        let probe = Some(Measured {
+        let probe = Some(DrillMeasurements {
             acked_count: 1,
             gap_ms: 300,
-            lost: Some(Lost::default()),
-            ..Measured::default()
+            lost: Some(LostRows::default()),
+            ..DrillMeasurements::default()
         });
         let mut site = Self {
             bench: Bench::established(spec),
@@ -76,7 +80,7 @@ impl Site {
             self.bench.tick();
             ["a", "b", "c"].into_iter().for_each(|who| self.obey(who));
             let Bench { state, facts, now, .. } = &self.bench;
-            let view = View {
+            let view = LeaderView {
                 state,
                 facts,
                 term: Some(self.term),
@@ -96,7 +100,7 @@ impl Site {
                 self.probe.as_ref().filter(|_| self.bench.now.is_multiple_of(500))
             {
                 for id in self.bench.state.drills().clone().into_keys() {
-                    self.bench.apply(Command::Drill(DrillCommand::Measure {
+                    self.bench.apply(StateCommand::Drill(DrillCommand::Measure {
                         id,
                         probe: Nonce(1),
                         measured: Box::new(measured.clone()),
@@ -112,44 +116,49 @@ impl Site {
             self.bench.state.drills().values().find_map(|row| row.fault_for(&name(who), epoch));
         let Some(sim) = self.bench.agents.get_mut(who).filter(|sim| !sim.cut) else { return };
         // A server that was killed starts again one tick after the leader has heard of it.
-        sim.world.accepted = true;
+        sim.world.is_start_accepted = true;
         if let (Some((id, _)), Some(struck)) = (fault, &mut self.struck)
             && struck.insert(who, id) != Some(id)
         {
-            crate::agent::tests::does(&crate::agent::Step::Kill, &mut sim.notebook, &mut sim.world);
-            sim.world.accepted = false;
+            crate::agent::tests::does(
+                &crate::agent::AgentStep::Kill,
+                &mut sim.notebook,
+                &mut sim.world,
+            );
+            sim.world.is_start_accepted = false;
         }
-        let (run, struck): (Run, _) =
+        let (run, struck): (ServerRunState, _) =
             (sim.world.run, self.struck.as_ref().and_then(|all| all.get(who).copied()));
         self.bench.says(who, |seen| {
-            (seen.run, seen.prepared, seen.struck) = (run, prepared, struck.unwrap_or_default())
+            (seen.run_state, seen.checkpointed_switchover, seen.last_injected_fault) =
+                (run, prepared, struck.unwrap_or_default())
         });
     }
 
-    pub fn ask(&mut self, plan: Plan, waits: bool) -> Reply {
-        self.bench.apply(Command::Drill(DrillCommand::Begin {
+    pub fn ask(&mut self, plan: DrillPlan, waits: bool) -> Reply {
+        self.bench.apply(StateCommand::Drill(DrillCommand::Begin {
             plan: Box::new(plan),
             probe: Nonce(1),
             waits,
         }))
     }
 
-    pub fn newest(&self) -> &Drill {
+    pub fn newest(&self) -> &DrillRow {
         self.bench.state.drills().values().last().unwrap()
     }
 
     pub fn abort(&mut self, stays: bool) {
         let id = *self.bench.state.drills().keys().last().unwrap();
-        self.bench.apply(Command::Drill(DrillCommand::Abort {
+        self.bench.apply(StateCommand::Drill(DrillCommand::Abort {
             id,
             stays,
             reason: "enough".into(),
         }));
     }
 
-    pub fn finish(&mut self) -> (Outcome, String) {
+    pub fn finish(&mut self) -> (DrillOutcome, String) {
         for _ in 0..2_000 {
-            if self.newest().stage == Stage::Over {
+            if self.newest().stage == DrillStage::Over {
                 return self
                     .newest()
                     .outcome
@@ -163,7 +172,7 @@ impl Site {
     }
 
     #[track_caller]
-    pub fn ends(&mut self, outcome: Outcome, said: &str, holder: &str) {
+    pub fn ends(&mut self, outcome: DrillOutcome, said: &str, holder: &str) {
         let ended = self.finish();
         assert!(ended.0 == outcome && ended.1.contains(said), "{ended:?} is not {said:?}");
         assert_eq!(self.bench.holder(), holder, "{ended:?}");
@@ -174,11 +183,11 @@ type Happens = fn(&mut Site);
 
 #[test]
 fn a_drill_that_kills_the_primary_goes_home_and_begins_no_cooldown() {
-    let mut spec = spec(Mode::Quorum);
+    let mut spec = spec(ReplicationMode::Quorum);
     spec.policy.failover_cooldown_ms = 600_000;
     let mut site = Site::new(spec);
     site.ask(plan(&[KILL]), false);
-    site.ends(Outcome::Passed, "", "a");
+    site.ends(DrillOutcome::Passed, "", "a");
     let row = site.newest();
     assert_eq!(row.taken[0].forecast, "b or c becomes primary, and nothing is lost");
     assert!(row.taken.len() == 2 && row.home.as_ref().unwrap().1 < row.taken[0].begun.revision);
@@ -191,31 +200,31 @@ fn a_drill_that_kills_the_primary_goes_home_and_begins_no_cooldown() {
 
 #[test]
 fn whatever_ends_a_drill_the_primary_goes_home() {
-    let cases: [(Happens, Outcome, &str); 9] = [
-        (|it| it.term += 1, Outcome::Passed, ""),
-        (|it| it.probe = None, Outcome::Interrupted, "has stopped reporting"),
-        (|it| it.abort(false), Outcome::Aborted, "enough"),
-        (|it| it.probe.as_mut().unwrap().gap_ms = 1_001, Outcome::MissedTarget, "rto_ms"),
+    let cases: [(Happens, DrillOutcome, &str); 9] = [
+        (|it| it.term += 1, DrillOutcome::Passed, ""),
+        (|it| it.probe = None, DrillOutcome::Interrupted, "has stopped reporting"),
+        (|it| it.abort(false), DrillOutcome::Aborted, "enough"),
+        (|it| it.probe.as_mut().unwrap().gap_ms = 1_001, DrillOutcome::MissedTarget, "rto_ms"),
         (
-            |it| it.probe.as_mut().unwrap().lost = Some(Lost { row_count: 1, span_ms: 1 }),
-            Outcome::MissedTarget,
+            |it| it.probe.as_mut().unwrap().lost = Some(LostRows { row_count: 1, span_ms: 1 }),
+            DrillOutcome::MissedTarget,
             "rpo_ms",
         ),
-        (|it| it.probe.as_mut().unwrap().lost = None, Outcome::Interrupted, "could not count"),
+        (|it| it.probe.as_mut().unwrap().lost = None, DrillOutcome::Interrupted, "could not count"),
         (
             |it| it.probe.as_mut().unwrap().errors_percent = 21,
-            Outcome::Aborted,
+            DrillOutcome::Aborted,
             "probe_errors_percent is exceeded",
         ),
         (
             |it| it.bench.agents.get_mut("c").unwrap().starves = true,
-            Outcome::Aborted,
+            DrillOutcome::Aborted,
             "lag_ms is exceeded",
         ),
-        (|it| it.bench.cut(&["b"], true, 0), Outcome::Interrupted, "is not part of the drill"),
+        (|it| it.bench.cut(&["b"], true, 0), DrillOutcome::Interrupted, "is not part of the drill"),
     ];
     for (happens, outcome, said) in cases {
-        let mut site = Site::new(spec(Mode::Quorum));
+        let mut site = Site::new(spec(ReplicationMode::Quorum));
         site.ask(plan(&[AWAY, STAY]), false);
         site.run(5_000);
         assert_eq!(site.bench.holder(), "b");
@@ -226,12 +235,12 @@ fn whatever_ends_a_drill_the_primary_goes_home() {
 
 #[test]
 fn a_primary_stays_away_if_its_home_is_gone_or_people_say_so() {
-    let cases: [(Happens, Outcome, &str); 2] = [
-        (|it| it.bench.cut(&["a"], true, 0), Outcome::Interrupted, "a is not reporting"),
-        (|it| it.abort(true), Outcome::Aborted, "enough"),
+    let cases: [(Happens, DrillOutcome, &str); 2] = [
+        (|it| it.bench.cut(&["a"], true, 0), DrillOutcome::Interrupted, "a is not reporting"),
+        (|it| it.abort(true), DrillOutcome::Aborted, "enough"),
     ];
     for (happens, outcome, said) in cases {
-        let mut site = Site::new(spec(Mode::Quorum));
+        let mut site = Site::new(spec(ReplicationMode::Quorum));
         site.ask(plan(&[AWAY, STAY]), false);
         site.run(5_000);
         happens(&mut site);
@@ -251,7 +260,7 @@ fn a_drill_that_is_not_safe_changes_nothing_and_says_why() {
         ),
         (
             |it| {
-                _ = it.bench.apply(Command::Role(
+                _ = it.bench.apply(StateCommand::Role(
                     service(),
                     RoleCommand::SetPause { paused: true, reason: "so".into() },
                 ))
@@ -262,71 +271,89 @@ fn a_drill_that_is_not_safe_changes_nothing_and_says_why() {
             |it| it.probe.as_mut().unwrap().error = "no such role".into(),
             "cannot write: no such role",
         ),
-        (|it| *it = Site::new(spec(Mode::Lease)), "are lost"),
+        (|it| *it = Site::new(spec(ReplicationMode::Lease)), "are lost"),
         (|it| it.bench = Bench::without_eu(|_| {}), "is in progress"),
     ];
     for (happens, said) in cases {
-        let mut site = Site::new(spec(Mode::Quorum));
+        let mut site = Site::new(spec(ReplicationMode::Quorum));
         happens(&mut site);
         site.ask(plan(&[KILL]), false);
-        site.ends(Outcome::NotStarted, said, "a");
+        site.ends(DrillOutcome::NotStarted, said, "a");
         assert!(site.newest().taken.is_empty());
     }
 }
 
 #[test]
 fn a_fault_that_no_agent_confirms_does_not_pass() {
-    let mut site = Site { struck: None, ..Site::new(spec(Mode::Quorum)) };
+    let mut site = Site { struck: None, ..Site::new(spec(ReplicationMode::Quorum)) };
     site.ask(plan(&[KILL]), false);
-    site.ends(Outcome::Aborted, "has not confirmed", "a");
+    site.ends(DrillOutcome::Aborted, "has not confirmed", "a");
 }
 
 #[test]
 fn no_fault_is_caused_that_rehearses_no_failover_or_would_stand_in_the_way_of_one() {
-    let mut site = Site::new(spec(Mode::Quorum));
+    let mut site = Site::new(spec(ReplicationMode::Quorum));
     site.ask(
-        plan(&[Step::Strike { fault: Fault::Cut { seconds: 9 }, instance: Some(name("b")) }]),
+        plan(&[DrillStep::Strike {
+            fault: DrillFault::Cut { seconds: 9 },
+            instance: Some(name("b")),
+        }]),
         false,
     );
-    site.ends(Outcome::NotStarted, "if the primary failed meanwhile", "a");
+    site.ends(DrillOutcome::NotStarted, "if the primary failed meanwhile", "a");
     let mut site = Site::new(over_regions(SyncScope::Region));
-    site.ask(plan(&[Step::Strike { fault: Fault::Kill, instance: Some(name("b")) }]), false);
-    site.ends(Outcome::NotStarted, "commits would hang", "a");
     site.ask(
-        plan(&[Step::Switchover { to: Destination::Instance(name("c")), unprotected: true }, KILL]),
+        plan(&[DrillStep::Strike { fault: DrillFault::Kill, instance: Some(name("b")) }]),
         false,
     );
-    site.ends(Outcome::Aborted, "outside max_failover_scope", "a");
+    site.ends(DrillOutcome::NotStarted, "commits would hang", "a");
+    site.ask(
+        plan(&[
+            DrillStep::Switchover {
+                to: SwitchoverDestination::Instance(name("c")),
+                unprotected: true,
+            },
+            KILL,
+        ]),
+        false,
+    );
+    site.ends(DrillOutcome::Aborted, "outside max_failover_scope", "a");
 }
 
 #[test]
 fn a_target_without_a_standby_is_a_bad_plan() {
     let mut site = Site::new(over_regions(SyncScope::Region));
     let to = |region: &str, unprotected| {
-        plan(&[Step::Switchover { to: Destination::Region(region.into()), unprotected }])
+        plan(&[DrillStep::Switchover {
+            to: SwitchoverDestination::Region(region.into()),
+            unprotected,
+        }])
     };
     assert!(refusal(site.ask(to("ap", true), false)).contains("no standby in region ap"));
     assert!(refusal(site.ask(to("us", false), false)).contains("c would have no standby"));
     site.ask(to("us", true), false);
-    site.ends(Outcome::Passed, "", "a");
+    site.ends(DrillOutcome::Passed, "", "a");
 }
 
 #[test]
 fn one_drill_runs_at_a_time_and_a_name_once_in_its_window() {
-    let mut site = Site::new(spec(Mode::Quorum));
-    let windowed = Plan {
-        window: Some(When::Once(Span::of(WallMs(site.bench.now + 1_000), 600_000))),
+    let mut site = Site::new(spec(ReplicationMode::Quorum));
+    let windowed = DrillPlan {
+        window: Some(WindowSchedule::Once(TimeSpan::starting_at(
+            WallMs(site.bench.now + 1_000),
+            600_000,
+        ))),
         ..plan(&[AWAY, STAY])
     };
     site.ask(windowed.clone(), true);
-    site.ends(Outcome::NotStarted, "window is not open", "a");
+    site.ends(DrillOutcome::NotStarted, "window is not open", "a");
     let revision = site.ask(windowed.clone(), false).revision().unwrap();
     site.run(5_000);
     assert_eq!(site.ask(windowed.clone(), false), Reply::Unchanged { revision });
-    site.ask(Plan { name: "y".into(), ..plan(&[AWAY]) }, false);
-    site.ends(Outcome::NotStarted, "is running", "b");
-    site.ask(Plan { name: "y".into(), ..plan(&[AWAY]) }, true);
-    site.ends(Outcome::Passed, "", "a");
+    site.ask(DrillPlan { name: "y".into(), ..plan(&[AWAY]) }, false);
+    site.ends(DrillOutcome::NotStarted, "is running", "b");
+    site.ask(DrillPlan { name: "y".into(), ..plan(&[AWAY]) }, true);
+    site.ends(DrillOutcome::Passed, "", "a");
     assert_eq!(site.ask(windowed, false), Reply::Unchanged { revision });
 }
 
@@ -335,11 +362,11 @@ proptest! {
 
     #[test]
     fn any_drill_that_is_stopped_at_any_moment_ends_at_home(
-        steps in prop::collection::vec(prop::sample::select(vec![KILL, AWAY, Step::Home]), 0..4),
+        steps in prop::collection::vec(prop::sample::select(vec![KILL, AWAY, DrillStep::Home]), 0..4),
         after_ms in 0..4_000_u64,
         changes_leader: bool,
     ) {
-        let mut site = Site::new(spec(Mode::Quorum));
+        let mut site = Site::new(spec(ReplicationMode::Quorum));
         site.ask(plan(&[steps, vec![AWAY]].concat()), false);
         site.run(after_ms);
         site.term += u64::from(changes_leader);
@@ -352,34 +379,37 @@ proptest! {
 
 #[test]
 fn work_that_is_over_keeps_no_drill_from_starting() {
-    let mut site = Site::new(spec(Mode::Quorum));
-    let (kind, reason) = (crate::role::WorkKind::Reload, "why".to_owned());
-    let begin = Command::Work(
+    let mut site = Site::new(spec(ReplicationMode::Quorum));
+    let (kind, reason) = (crate::role::MaintenanceKind::Reload, "why".to_owned());
+    let begin = StateCommand::Work(
         service(),
-        WorkCommand::Begin { kind, instances: [].into(), reason: reason.clone().into() },
+        MaintenanceCommand::Begin { kind, instances: [].into(), reason: reason.clone().into() },
     );
     let work = site.bench.apply(begin).revision().unwrap();
-    site.bench.apply(Command::Work(service(), WorkCommand::End { work, reason: reason.into() }));
+    site.bench.apply(StateCommand::Work(
+        service(),
+        MaintenanceCommand::End { work, reason: reason.into() },
+    ));
     site.ask(plan(&[AWAY]), false);
     site.run(30_000);
-    assert_eq!(site.newest().outcome, Some((Outcome::Passed, Reason::NONE)));
+    assert_eq!(site.newest().outcome, Some((DrillOutcome::Passed, Reason::NONE)));
 }
 
 #[test]
 fn a_restore_may_last_long_holds_no_other_drill_up_and_ends_with_its_runner() {
-    let mut site = Site::new(spec(Mode::Quorum));
-    let restore = [Step::Restore { recipe: "nightly".into() }];
+    let mut site = Site::new(spec(ReplicationMode::Quorum));
+    let restore = [DrillStep::Restore { recipe: "nightly".into() }];
     assert!(
         refusal(site.ask(plan(&[restore[0].clone(), AWAY]), false))
             .contains("the only step of its plan")
     );
-    site.probe = Some(Measured::default());
+    site.probe = Some(DrillMeasurements::default());
     site.ask(plan(&restore), false);
     site.run(90_000);
-    assert_eq!((site.newest().stage, site.newest().is_active()), (Stage::Counting, false));
+    assert_eq!((site.newest().stage, site.newest().is_active()), (DrillStage::Counting, false));
     site.probe = None;
     site.run(11_000);
-    assert_eq!(site.newest().outcome.as_ref().unwrap().0, Outcome::Interrupted);
+    assert_eq!(site.newest().outcome.as_ref().unwrap().0, DrillOutcome::Interrupted);
 }
 
 #[test]
@@ -387,10 +417,10 @@ fn a_drill_names_the_standby_that_it_waits_for() {
     let awaited = |site: &Site| {
         let Bench { state, facts, now, .. } = &site.bench;
         let (skew, wall) = (SkewVerdict::Agrees, WallMs(*now));
-        let view = View { state, facts, term: Some(site.term), skew, now: at(*now), wall };
+        let view = LeaderView { state, facts, term: Some(site.term), skew, now: at(*now), wall };
         waiting_for(&view, *state.drills().keys().last().unwrap()).map(|why| why.to_string())
     };
-    let mut site = Site::new(spec(Mode::Quorum));
+    let mut site = Site::new(spec(ReplicationMode::Quorum));
     site.ask(plan(&[AWAY]), false);
     while site.bench.holder() == "a" {
         site.run(TICK);
@@ -399,6 +429,6 @@ fn a_drill_names_the_standby_that_it_waits_for() {
     site.run(20_000);
     assert_eq!(awaited(&site).as_deref(), Some("a is not reporting"));
     site.bench.cut(&["a"], false, 0);
-    site.ends(Outcome::Passed, "", "a");
+    site.ends(DrillOutcome::Passed, "", "a");
     assert_eq!(awaited(&site), None);
 }

@@ -11,14 +11,18 @@ use regent_formats::Format;
 use self::host::Host;
 use super::bench::*;
 use crate::authz::Principal;
-use crate::command::{Command, Entry, Expect, RoleCommand, SpecCommand, WorkCommand};
+use crate::command::{
+    CommandEntry, Expect, MaintenanceCommand, RoleCommand, SpecCommand, StateCommand,
+};
 use crate::id::Epoch;
 use crate::reply::Reply;
 use crate::role::lineage::HistoryName;
-use crate::role::observe::{Sender, Sight};
-use crate::role::{CompleteProof, Loss, Lsn, OutProof, Phase, WorkKind};
-use crate::spec::{Engine, Mode, OnViolation, ServiceSpec};
-use crate::state::State;
+use crate::role::observe::{PeerReachability, WalSenderStatus};
+use crate::role::{
+    CompletenessProof, DataLoss, FencingProof, Lsn, MaintenanceKind, RoleChangePhase,
+};
+use crate::spec::{EngineKind, OnViolation, ReplicationMode, ServiceSpec};
+use crate::state::ReplicatedState;
 use crate::state::version::ENGINES_LEVEL;
 use crate::time::WallMs;
 
@@ -32,8 +36,8 @@ struct Rig {
     starves: bool,
 }
 
-fn declared(engine: Engine) -> ServiceSpec {
-    ServiceSpec { engine, ..spec(Mode::Lease) }
+fn declared(engine: EngineKind) -> ServiceSpec {
+    ServiceSpec { engine, ..spec(ReplicationMode::Lease) }
 }
 
 impl Rig {
@@ -82,16 +86,16 @@ impl Rig {
         self.bench.now += TICK;
         assert!(self.hosts.iter().filter(|it| it.writes()).count() <= 1, "S1");
         let writer =
-            self.writer().filter(|_| self.hosts[0].machine.local().engine == Engine::Driver);
+            self.writer().filter(|_| self.hosts[0].machine.local().engine == EngineKind::Driver);
         let senders = writer.map(|at| self.write(at)).unwrap_or_default();
         for host in &mut self.hosts {
-            let streams = senders.iter().any(|it| it.to == *host.machine.me());
+            let streams = senders.iter().any(|it| it.standby == *host.machine.me());
             let upstream = host.server.as_ref().and_then(|it| it.upstream.clone());
-            let sight = |instance| Sight {
+            let sight = |instance| PeerReachability {
                 instance,
-                answered_ms: streams.then_some(0),
+                last_answer_age_ms: streams.then_some(0),
                 refused: false,
-                tried_ms: 0,
+                last_attempt_age_ms: 0,
             };
             host.sights = Vec::from_iter(upstream.map(sight));
             host.tick(&mut self.bench, senders.clone(), streams);
@@ -102,10 +106,10 @@ impl Rig {
     }
 
     /// Checks the loss of a new primary, takes a write, and copies all data to the standbys.
-    fn write(&mut self, at: usize) -> Vec<Sender> {
+    fn write(&mut self, at: usize) -> Vec<WalSenderStatus> {
         let (now, host) = (self.bench.now, &mut self.hosts[at]);
         let (me, epoch, is_cut) =
-            (host.machine.me().clone(), host.machine.notebook().led, now < host.cut_until);
+            (host.machine.me().clone(), host.machine.agent_state().led, now < host.cut_until);
         let data = &mut host.server.as_mut().unwrap().data;
         let lost: Vec<_> =
             self.acked.0.iter().filter(|it| data.writes.binary_search(it).is_err()).collect();
@@ -115,7 +119,8 @@ impl Rig {
                 self.bench.state.operations().values().find(|it| it.epoch == Some(epoch)).unwrap();
             assert!(row.loss.ms.is_none_or(|ms| *last - *first < ms), "S7: {lost:?} in {row:#?}");
             // A second fence turns a switchover whose primary has fallen silent into a failover.
-            let fence_count = row.history.iter().filter(|it| it.0 == Phase::Fence).count();
+            let fence_count =
+                row.history.iter().filter(|it| it.0 == RoleChangePhase::Fence).count();
             assert!(!row.kind.is_planned() || fence_count > 1, "N12: {lost:?} in {row:#?}");
             self.lost_count += lost.len();
         }
@@ -126,53 +131,54 @@ impl Rig {
             self.hosts.iter_mut().filter(|it| !is_cut && !self.starves && now >= it.cut_until);
         let feed = |it: &mut Host| {
             it.server.as_mut().filter(|it| it.upstream.as_ref() == Some(&me))?.data = data.clone();
-            let (to, flushed) = (it.machine.me().clone(), Lsn(data.writes.len() as u64));
-            Some(Sender { to, streams: true, is_sync: false, flushed })
+            let (standby, flush_lsn) = (it.machine.me().clone(), Lsn(data.writes.len() as u64));
+            Some(WalSenderStatus { standby, is_streaming: true, is_sync: false, flush_lsn })
         };
         reached.filter_map(feed).collect()
     }
 
     fn asks(&self) -> bool {
-        self.bench.role().fence.is_some() && self.bench.operation().phase == Phase::Approval
+        self.bench.role().fence.is_some()
+            && self.bench.operation().phase == RoleChangePhase::Approval
     }
 
     fn plan(&mut self, to: usize) {
         let (to, seen) = (Some(self.hosts[to].machine.me().clone()), self.bench.role().epoch);
         let plan = RoleCommand::PlanSwitchover { to, seen, reason: "because".into() };
-        self.bench.apply(Command::Role(service(), plan));
+        self.bench.apply(StateCommand::Role(service(), plan));
     }
 }
 
 #[test]
 fn a_program_moves_after_a_crash_after_a_lapse_and_in_a_switchover_without_a_loss() {
-    let mut rig = Rig::new(declared(Engine::Exec));
-    for proof in [OutProof::Stopped, OutProof::Lapsed, OutProof::Resigned] {
+    let mut rig = Rig::new(declared(EngineKind::Exec));
+    for proof in [FencingProof::Stopped, FencingProof::Lapsed, FencingProof::Resigned] {
         let old = rig.writer().unwrap();
         match proof {
-            OutProof::Stopped => rig.crash(old),
-            OutProof::Lapsed => rig.hosts[old].cut_until = rig.bench.now + 4_500,
+            FencingProof::Stopped => rig.crash(old),
+            FencingProof::Lapsed => rig.hosts[old].cut_until = rig.bench.now + 4_500,
             _ => rig.plan(2),
         }
         rig.run(5_500);
         let row = rig.bench.operation();
         assert_ne!(rig.writer().unwrap(), old);
-        assert_eq!((row.out, row.complete), (Some(proof), Some(CompleteProof::NoData)));
-        assert_eq!((row.loss, row.phase), (Loss::NOTHING, Phase::Done));
+        assert_eq!((row.out, row.complete), (Some(proof), Some(CompletenessProof::NoData)));
+        assert_eq!((row.loss, row.phase), (DataLoss::ZERO, RoleChangePhase::Done));
     }
 }
 
 #[test]
 fn postgresql_that_is_declared_as_a_program_still_needs_its_data() {
-    let mut bench = Bench::established(declared(Engine::Exec));
+    let mut bench = Bench::established(declared(EngineKind::Exec));
     bench.switchover(None);
     bench.quiesce();
-    assert_eq!(bench.operation().complete, Some(CompleteProof::HoldsResign));
+    assert_eq!(bench.operation().complete, Some(CompletenessProof::HoldsResign));
 }
 
 #[test]
 fn a_primary_that_restarts_empty_or_old_waits_for_slow_standbys_and_kills_none() {
     for (is_empty, on_violation) in [(true, OnViolation::Accept), (false, OnViolation::Ask)] {
-        let mut spec = declared(Engine::Driver);
+        let mut spec = declared(EngineKind::Driver);
         spec.policy.loss_bound.on_violation = on_violation;
         let mut rig = Rig::new(spec);
         if !is_empty {
@@ -191,7 +197,7 @@ fn a_primary_that_restarts_empty_or_old_waits_for_slow_standbys_and_kills_none()
 
 #[test]
 fn the_snapshot_of_a_restarted_primary_hides_no_lost_bytes() {
-    let mut rig = Rig::new(declared(Engine::Driver));
+    let mut rig = Rig::new(declared(EngineKind::Driver));
     rig.save(0);
     rig.starves = true;
     rig.run(6_000);
@@ -202,7 +208,7 @@ fn the_snapshot_of_a_restarted_primary_hides_no_lost_bytes() {
 
 #[test]
 fn a_candidate_that_restarts_between_its_receipt_and_its_grant_is_not_promoted() {
-    let mut rig = Rig::new(declared(Engine::Driver));
+    let mut rig = Rig::new(declared(EngineKind::Driver));
     rig.crash(0);
     rig.until(|it| it.bench.holder() == "b");
     rig.hosts[1].server.as_mut().unwrap().data = Default::default();
@@ -212,7 +218,7 @@ fn a_candidate_that_restarts_between_its_receipt_and_its_grant_is_not_promoted()
 
 #[test]
 fn a_second_fence_spares_a_candidate_with_the_last_copy() {
-    let mut rig = Rig::new(declared(Engine::Driver));
+    let mut rig = Rig::new(declared(EngineKind::Driver));
     rig.crash(0);
     rig.crash(2);
     rig.until(|it| it.bench.holder() == "b");
@@ -224,7 +230,7 @@ fn a_second_fence_spares_a_candidate_with_the_last_copy() {
 
 #[test]
 fn no_cooldown_holds_back_the_failover_of_a_primary_that_cannot_restart() {
-    let mut spec = declared(Engine::Driver);
+    let mut spec = declared(EngineKind::Driver);
     spec.policy.failover_cooldown_ms = 600_000;
     let mut rig = Rig::new(spec);
     for (old, new) in [(0, 1), (1, 0), (0, 1)] {
@@ -236,7 +242,7 @@ fn no_cooldown_holds_back_the_failover_of_a_primary_that_cannot_restart() {
 
 #[test]
 fn a_program_avoids_a_host_that_has_failed_and_leaves_a_silent_one_within_the_cooldown() {
-    let mut spec = declared(Engine::Exec);
+    let mut spec = declared(EngineKind::Exec);
     spec.policy.failover_cooldown_ms = 600_000;
     let mut rig = Rig::new(spec);
     for (old, new) in [(0, 1), (1, 2), (2, 0)] {
@@ -251,10 +257,10 @@ fn a_program_avoids_a_host_that_has_failed_and_leaves_a_silent_one_within_the_co
 
 #[test]
 fn a_switchover_loses_nothing_or_asks() {
-    let mut rig = Rig::new(declared(Engine::Driver));
+    let mut rig = Rig::new(declared(EngineKind::Driver));
     rig.plan(2);
     rig.run(2_000);
-    assert_eq!((rig.writer(), rig.bench.operation().loss), (Some(2), Loss::NOTHING));
+    assert_eq!((rig.writer(), rig.bench.operation().loss), (Some(2), DataLoss::ZERO));
     rig.starves = true;
     rig.bench.switchover(None);
     rig.until(Rig::asks);
@@ -262,7 +268,7 @@ fn a_switchover_loses_nothing_or_asks() {
 
 #[test]
 fn a_candidate_whose_last_look_is_older_than_its_receipt_is_promoted() {
-    let mut rig = Rig::new(declared(Engine::Driver));
+    let mut rig = Rig::new(declared(EngineKind::Driver));
     rig.hosts[2].blind_until = rig.bench.now + 1_000;
     rig.plan(2);
     rig.run(3_000);
@@ -271,7 +277,7 @@ fn a_candidate_whose_last_look_is_older_than_its_receipt_is_promoted() {
 
 #[test]
 fn a_program_whose_start_outlasts_its_lease_does_not_run_beside_its_successor() {
-    let mut rig = Rig::new(declared(Engine::Exec));
+    let mut rig = Rig::new(declared(EngineKind::Exec));
     rig.plan(1);
     rig.crash(0);
     rig.hosts[0].slow_until = rig.bench.now + 3_501;
@@ -281,7 +287,7 @@ fn a_program_whose_start_outlasts_its_lease_does_not_run_beside_its_successor() 
 
 #[test]
 fn a_program_that_has_not_confirmed_its_grant_does_not_start() {
-    let mut rig = Rig::new(declared(Engine::Exec));
+    let mut rig = Rig::new(declared(EngineKind::Exec));
     rig.crash(0);
     rig.until(|it| it.bench.holder() == "b");
     // It hears of the grant, and is cut off before its next renewal.
@@ -293,38 +299,42 @@ fn a_program_that_has_not_confirmed_its_grant_does_not_start() {
 
 #[test]
 fn a_primary_whose_history_changes_is_killed_and_the_log_takes_no_history_twice() {
-    let mut rig = Rig::new(declared(Engine::Driver));
+    let mut rig = Rig::new(declared(EngineKind::Driver));
     let first = rig.hosts[0].server.as_mut().unwrap().data.history.replace(7).unwrap();
     rig.starves = true;
     rig.until(|it| it.bench.holder() == "b");
     let mut record = |name| {
         let (epoch, history) = (rig.bench.role().epoch, HistoryName(name));
-        let command = Command::Role(service(), RoleCommand::RecordHistory { epoch, history });
+        let command = StateCommand::Role(service(), RoleCommand::RecordHistory { epoch, history });
         !matches!(rig.bench.apply_as(&Principal::cluster(), command), Reply::Rejected(_))
     };
     assert_eq!([first, 8, 8, 9].map(&mut record), [false, true, true, false]);
 }
 
-fn put(spec: ServiceSpec) -> Command {
-    Command::Spec(SpecCommand::Put { spec: Box::new(spec), expect: Expect::Any, settings: None })
+fn put(spec: ServiceSpec) -> StateCommand {
+    StateCommand::Spec(SpecCommand::Put {
+        spec: Box::new(spec),
+        expect: Expect::Any,
+        settings: None,
+    })
 }
 
 #[test]
 fn a_command_or_a_policy_that_the_engine_cannot_keep_is_refused_by_name() {
-    let mut rig = Rig::new(declared(Engine::Driver));
+    let mut rig = Rig::new(declared(EngineKind::Driver));
     let work = |kind| {
-        Command::Work(
+        StateCommand::Work(
             service(),
-            WorkCommand::Begin { kind, instances: [].into(), reason: "x".into() },
+            MaintenanceCommand::Begin { kind, instances: [].into(), reason: "x".into() },
         )
     };
-    let mut holds = declared(Engine::Driver);
+    let mut holds = declared(EngineKind::Driver);
     holds.policy.on_coordinator_loss = crate::spec::CoordinatorLoss::Hold;
     for (command, word) in [
-        (work(WorkKind::Reload), "reload"),
-        (work(WorkKind::Restart { in_place: true }), "restart in place"),
+        (work(MaintenanceKind::Reload), "reload"),
+        (work(MaintenanceKind::Restart { in_place: true }), "restart in place"),
         (put(holds), "policy.on_coordinator_loss"),
-        (put(declared(Engine::Exec)), "engine of service"),
+        (put(declared(EngineKind::Exec)), "engine of service"),
     ] {
         let reply = rig.bench.apply(command);
         assert!(
@@ -336,31 +346,33 @@ fn a_command_or_a_policy_that_the_engine_cannot_keep_is_refused_by_name() {
 
 #[test]
 fn formats_of_other_engines_are_read_and_written_as_each_release_did() {
-    let states = [("program", Engine::Exec), ("driver", Engine::Driver)].map(|(name, engine)| {
-        let mut rig = Rig::new(declared(engine));
-        rig.crash(0);
-        rig.run(1_000);
-        (name, rig.bench.state)
-    });
-    let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
+    let states =
+        [("program", EngineKind::Exec), ("driver", EngineKind::Driver)].map(|(name, engine)| {
+            let mut rig = Rig::new(declared(engine));
+            rig.crash(0);
+            rig.run(1_000);
+            (name, rig.bench.state)
+        });
+    let decode =
+        |bytes: &[u8]| ReplicatedState::decode_snapshot(bytes).map_err(|why| why.to_string());
     Format::new(
         env!("CARGO_MANIFEST_DIR"),
         "snapshot-11-engines",
-        &State::encode_snapshot,
+        &ReplicatedState::encode_snapshot,
         &decode,
     )
     .without(&["index", "by_owner", "mixer"])
     .check_cases(states.into());
-    let encode = |it: &Command| {
-        Entry::at_level(ENGINES_LEVEL, WallMs(1), Principal::cluster(), None, it).encode()
+    let encode = |it: &StateCommand| {
+        CommandEntry::at_level(ENGINES_LEVEL, WallMs(1), Principal::cluster(), None, it).encode()
     };
     let decode = |bytes: &[u8]| {
-        Entry::decode(bytes).and_then(|it| it.command()).map_err(|why| why.to_string())
+        CommandEntry::decode(bytes).and_then(|it| it.command()).map_err(|why| why.to_string())
     };
     let record = RoleCommand::RecordHistory { epoch: Epoch::NONE, history: HistoryName(7) };
     Format::new(env!("CARGO_MANIFEST_DIR"), "engines-command", &encode, &decode).check_cases(vec![
-        ("declare", put(declared(Engine::Driver))),
-        ("history", Command::Role(service(), record)),
+        ("declare", put(declared(EngineKind::Driver))),
+        ("history", StateCommand::Role(service(), record)),
     ]);
 }
 
@@ -369,7 +381,7 @@ proptest! {
 
     #[test]
     fn faults_leave_one_writer_and_each_loss_within_its_bound(
-        engine in prop::sample::select(vec![Engine::Exec, Engine::Driver, Engine::Driver]),
+        engine in prop::sample::select(vec![EngineKind::Exec, EngineKind::Driver, EngineKind::Driver]),
         faults in prop::collection::vec(
             (0..6, 0..3_usize, 0..5_000_u64, prop_oneof![0..400_u64, 0..4_000_u64]),
             1..8,
@@ -388,7 +400,7 @@ proptest! {
             rig.run(pause);
         }
         rig.run(5_000);
-        rig.until(|it| it.writer().is_some() || engine == Engine::Driver && it.asks());
+        rig.until(|it| it.writer().is_some() || engine == EngineKind::Driver && it.asks());
         rig.tick();
     }
 }

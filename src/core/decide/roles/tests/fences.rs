@@ -1,17 +1,17 @@
 //! An open fence, driven by receipts.
 
 use super::bench::*;
-use crate::command::{Command, RoleCommand};
-use crate::decide::roles::expected;
+use crate::command::{RoleCommand, StateCommand};
+use crate::decide::roles::predicted_primary;
 use crate::reply::Reply;
-use crate::role::{CompleteProof, FenceKind, OutProof, Phase, Proof};
-use crate::spec::{Mode, OnViolation};
-use crate::state::version::PREPARE_LEVEL;
+use crate::role::{CompletenessProof, FenceAckKind, FenceKind, FencingProof, RoleChangePhase};
+use crate::spec::{OnViolation, ReplicationMode};
+use crate::state::version::PREPARED_SWITCHOVER_LEVEL;
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 const OTHERS: [&str; 2] = ["b", "c"];
 
-fn failing(mode: Mode, violation: OnViolation) -> Bench {
+fn failing(mode: ReplicationMode, violation: OnViolation) -> Bench {
     let mut spec = spec(mode);
     spec.policy.loss_bound.on_violation = violation;
     let mut bench = Bench::established(spec);
@@ -22,7 +22,7 @@ fn failing(mode: Mode, violation: OnViolation) -> Bench {
 fn answer(bench: &mut Bench, granted: bool) {
     let approval = bench.operation().approval.as_ref().unwrap().id;
     let (service, reason) = (service(), "yes".to_owned());
-    let reply = bench.apply(Command::Role(
+    let reply = bench.apply(StateCommand::Role(
         service,
         RoleCommand::AnswerApproval { approval, granted, reason: reason.into() },
     ));
@@ -33,15 +33,15 @@ fn answer(bench: &mut Bench, granted: bool) {
 #[test]
 fn a_grant_waits_longer_for_the_only_standby_that_could_acknowledge_its_first_commit() {
     for comes in [true, false] {
-        let mut bench = Bench::established(spec(Mode::Quorum));
+        let mut bench = Bench::established(spec(ReplicationMode::Quorum));
         bench.switchover(Some("b"));
         bench.decide_for(&ALL, 1_000);
-        bench.receipt("a", Proof::Resigned, Some(100_000), true);
-        bench.receipt("b", Proof::Recruited, Some(100_000), true);
+        bench.receipt("a", FenceAckKind::Resigned, Some(100_000), true);
+        bench.receipt("b", FenceAckKind::Recruited, Some(100_000), true);
         bench.decide_for(&ALL, 800);
         assert_eq!(bench.holder(), "a");
         if comes {
-            bench.receipt("c", Proof::Recruited, Some(100_000), true);
+            bench.receipt("c", FenceAckKind::Recruited, Some(100_000), true);
         }
         bench.decide_for(&ALL, if comes { TICK } else { 400 });
         assert_eq!(bench.holder(), "b");
@@ -51,48 +51,51 @@ fn a_grant_waits_longer_for_the_only_standby_that_could_acknowledge_its_first_co
 
 #[test]
 fn standbys_are_cut_when_the_primary_has_resigned_and_not_before() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.switchover(Some("c"));
     bench.decide_for(&ALL, 1_000);
     assert!(bench.proposals().is_empty());
-    bench.receipt("a", Proof::Resigned, Some(100_000), true);
+    bench.receipt("a", FenceAckKind::Resigned, Some(100_000), true);
     assert!(!bench.role().fence.as_ref().unwrap().uncut, "the resignation is the cut");
     bench.decide_for(&ALL, 400);
     assert!(bench.proposals().is_empty(), "c is waited for");
     // b has all of it; c was asked for and is on its way.
-    bench.receipt("b", Proof::Recruited, Some(100_000), true);
+    bench.receipt("b", FenceAckKind::Recruited, Some(100_000), true);
     bench.decide_for(&ALL, 1_000);
     assert!(bench.proposals().is_empty());
-    bench.receipt("c", Proof::Recruited, Some(100_000), true);
+    bench.receipt("c", FenceAckKind::Recruited, Some(100_000), true);
     bench.decide_for(&ALL, TICK);
     assert_eq!((bench.proposals(), bench.holder()), (vec!["GrantRole".to_owned()], "c"));
 }
 
 #[test]
 fn who_is_expected_is_who_is_granted_where_all_hold_the_same() {
-    let told = |bench: &Bench| expected(&spec(Mode::Quorum), bench.role()).map(ToString::to_string);
+    let told = |bench: &Bench| {
+        predicted_primary(&spec(ReplicationMode::Quorum), bench.role()).map(ToString::to_string)
+    };
     for to in [Some("c"), None] {
-        let mut bench = Bench::established(spec(Mode::Quorum));
+        let mut bench = Bench::established(spec(ReplicationMode::Quorum));
         assert_eq!(told(&bench), None, "nothing is open");
         bench.switchover(to);
         let next = to.unwrap_or("b");
         assert_eq!(told(&bench).as_deref(), Some(next));
-        bench.receipt("a", Proof::Resigned, Some(100_000), true);
+        bench.receipt("a", FenceAckKind::Resigned, Some(100_000), true);
         for other in OTHERS {
-            bench.receipt(other, Proof::Recruited, Some(100_000), true);
+            bench.receipt(other, FenceAckKind::Recruited, Some(100_000), true);
         }
         bench.decide_for(&ALL, TICK);
         assert_eq!(bench.holder(), next);
     }
-    let bench = failing(Mode::Quorum, OnViolation::Refuse);
+    let bench = failing(ReplicationMode::Quorum, OnViolation::Refuse);
     assert_eq!(told(&bench).as_deref(), Some("b"));
 }
 
 #[test]
 fn below_the_level_of_that_the_leader_cuts_them_by_an_entry_of_its_own() {
-    let mut bench = Bench::established_at(spec(Mode::Quorum), PREPARE_LEVEL - 1);
+    let mut bench =
+        Bench::established_at(spec(ReplicationMode::Quorum), PREPARED_SWITCHOVER_LEVEL - 1);
     bench.switchover(Some("c"));
-    bench.receipt("a", Proof::Resigned, Some(100_000), true);
+    bench.receipt("a", FenceAckKind::Resigned, Some(100_000), true);
     assert!(bench.role().fence.as_ref().unwrap().uncut);
     bench.decide_for(&ALL, TICK);
     assert_eq!(bench.proposals(), ["CutStandbys"]);
@@ -100,14 +103,14 @@ fn below_the_level_of_that_the_leader_cuts_them_by_an_entry_of_its_own() {
 
 #[test]
 fn stragglers_of_a_switchover_are_waited_for_from_its_cut_on() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.switchover(None);
     bench.decide_for(&ALL, 1_000);
-    bench.receipt("a", Proof::Resigned, Some(100_000), true);
-    bench.receipt("b", Proof::Recruited, Some(100_000), true);
+    bench.receipt("a", FenceAckKind::Resigned, Some(100_000), true);
+    bench.receipt("b", FenceAckKind::Recruited, Some(100_000), true);
     bench.decide_for(&ALL, 100);
     assert!(bench.proposals().is_empty(), "a set of the old primary alone");
-    bench.receipt("c", Proof::Recruited, Some(100_000), true);
+    bench.receipt("c", FenceAckKind::Recruited, Some(100_000), true);
     bench.decide_for(&ALL, TICK);
     assert_eq!(bench.proposals(), ["GrantRole"]);
     let set = bench.role().set.clone().unwrap();
@@ -116,12 +119,12 @@ fn stragglers_of_a_switchover_are_waited_for_from_its_cut_on() {
 
 #[test]
 fn a_switchover_waits_longer_for_standbys_that_must_restart_to_detach() {
-    use crate::role::condition::{Condition, ConditionKind};
-    let mut bench = Bench::established(spec(Mode::Quorum));
-    let invalid = Condition::new(ConditionKind::ConfigInvalid, 1, "");
+    use crate::role::condition::{ConditionKind, InstanceCondition};
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
+    let invalid = InstanceCondition::new(ConditionKind::ConfigInvalid, 1, "");
     bench.says("b", |seen| seen.conditions = vec![invalid.clone()]);
     bench.switchover(None);
-    bench.receipt("a", Proof::Resigned, Some(100_000), true);
+    bench.receipt("a", FenceAckKind::Resigned, Some(100_000), true);
     bench.decide_for(&ALL, 11_000);
     assert_eq!(bench.proposals(), [""; 0]);
     bench.decide_for(&ALL, 2_000);
@@ -130,19 +133,21 @@ fn a_switchover_waits_longer_for_standbys_that_must_restart_to_detach() {
 
 #[test]
 fn a_first_primary_that_cannot_start_is_replaced_by_a_standby() {
-    use crate::role::condition::{Condition, ConditionKind};
-    use crate::role::observe::Run;
-    let mut bench = Bench::new(spec(Mode::Quorum));
+    use crate::role::condition::{ConditionKind, InstanceCondition};
+    use crate::role::observe::ServerRunState;
+    let mut bench = Bench::new(spec(ReplicationMode::Quorum));
     // The agents report in this tick.
     bench.now += 150;
     bench.tick();
     assert_eq!((bench.holder(), bench.role().promoted), ("a", None));
-    bench.says("a", |seen| seen.run = Run::Down);
-    ["b", "c"].into_iter().for_each(|who| bench.says(who, |seen| seen.run = Run::Standby));
+    bench.says("a", |seen| seen.run_state = ServerRunState::Down);
+    ["b", "c"]
+        .into_iter()
+        .for_each(|who| bench.says(who, |seen| seen.run_state = ServerRunState::Standby));
     bench.proposals();
     bench.decide_for(&ALL, 30_000);
     assert_eq!(bench.proposals(), [""; 0], "it may still start");
-    let fails = Condition::new(ConditionKind::StartsFail, 1, "");
+    let fails = InstanceCondition::new(ConditionKind::StartsFail, 1, "");
     bench.says("a", |seen| seen.conditions = vec![fails.clone()]);
     bench.decide_for(&ALL, 1_000);
     assert_eq!(bench.proposals().first().map(String::as_str), Some("OpenFence"));
@@ -150,52 +155,52 @@ fn a_first_primary_that_cannot_start_is_replaced_by_a_standby() {
 
 #[test]
 fn a_switchover_ends_one_way_or_the_other_if_the_primary_does_not_resign() {
-    let mut crashed = Bench::established(spec(Mode::Quorum));
+    let mut crashed = Bench::established(spec(ReplicationMode::Quorum));
     crashed.switchover(None);
-    crashed.receipt("a", Proof::Stopped, None, true);
+    crashed.receipt("a", FenceAckKind::Stopped, None, true);
     crashed.decide_for(&ALL, TICK);
     assert_eq!(crashed.proposals(), ["TakeOverFence"]);
 
-    let mut slow = Bench::established(spec(Mode::Quorum));
+    let mut slow = Bench::established(spec(ReplicationMode::Quorum));
     slow.switchover(None);
     slow.decide_for(&ALL, 20_000);
     assert!(slow.proposals().is_empty());
     slow.decide_for(&ALL, 100);
     assert_eq!(slow.proposals()[0], "CloseFence");
-    assert_eq!((slow.holder(), slow.operation().phase), ("a", Phase::GivenUp));
+    assert_eq!((slow.holder(), slow.operation().phase), ("a", RoleChangePhase::GivenUp));
 }
 
 #[test]
 fn out_and_complete_are_both_needed_and_who_holds_most_is_granted() {
-    let mut bench = failing(Mode::Quorum, OnViolation::Ask);
-    bench.receipt("b", Proof::Recruited, Some(90_000), true);
+    let mut bench = failing(ReplicationMode::Quorum, OnViolation::Ask);
+    bench.receipt("b", FenceAckKind::Recruited, Some(90_000), true);
     bench.decide_for(&OTHERS, 1_000);
     assert!(bench.proposals().is_empty(), "one of two is no quorum");
-    bench.receipt("c", Proof::Detached, None, true);
+    bench.receipt("c", FenceAckKind::Detached, None, true);
     bench.decide_for(&OTHERS, 500);
     assert!(bench.proposals().is_empty(), "out, and what c holds is not known");
-    bench.receipt("c", Proof::Recruited, Some(90_001), true);
+    bench.receipt("c", FenceAckKind::Recruited, Some(90_001), true);
     bench.decide_for(&OTHERS, TICK);
     assert_eq!((bench.proposals(), bench.holder()), (vec!["GrantRole".to_owned()], "c"));
-    assert_eq!(bench.operation().out, Some(OutProof::QuorumRevoked));
+    assert_eq!(bench.operation().out, Some(FencingProof::QuorumRevoked));
     assert_eq!(bench.operation().loss.ms, Some(0));
 }
 
 #[test]
 fn stragglers_are_waited_for_a_moment() {
-    let mut alone = failing(Mode::Lease, OnViolation::Ask);
-    alone.receipt("a", Proof::Stopped, None, true);
-    alone.receipt("b", Proof::Recruited, Some(90_000), true);
+    let mut alone = failing(ReplicationMode::Lease, OnViolation::Ask);
+    alone.receipt("a", FenceAckKind::Stopped, None, true);
+    alone.receipt("b", FenceAckKind::Recruited, Some(90_000), true);
     alone.decide_for(&OTHERS, 150);
     assert!(alone.proposals().is_empty());
     alone.decide_for(&OTHERS, 100);
     assert_eq!((alone.proposals(), alone.holder()), (vec!["GrantRole".to_owned()], "b"));
 
-    let mut better = failing(Mode::Lease, OnViolation::Ask);
-    better.receipt("a", Proof::Stopped, None, true);
-    better.receipt("b", Proof::Recruited, Some(90_000), true);
+    let mut better = failing(ReplicationMode::Lease, OnViolation::Ask);
+    better.receipt("a", FenceAckKind::Stopped, None, true);
+    better.receipt("b", FenceAckKind::Recruited, Some(90_000), true);
     better.decide_for(&OTHERS, 100);
-    better.receipt("c", Proof::Recruited, Some(90_001), true);
+    better.receipt("c", FenceAckKind::Recruited, Some(90_001), true);
     better.decide_for(&OTHERS, TICK);
     assert_eq!(better.holder(), "c");
 }
@@ -203,9 +208,9 @@ fn stragglers_are_waited_for_a_moment() {
 #[test]
 fn people_are_asked_once_about_the_best_after_proofs_had_time_if_the_policy_says_so() {
     for (violation, asks) in [(OnViolation::Ask, true), (OnViolation::Refuse, false)] {
-        let mut bench = failing(Mode::Lease, violation);
-        bench.receipt("b", Proof::Recruited, Some(90_000), true);
-        bench.receipt("c", Proof::Recruited, Some(90_001), true);
+        let mut bench = failing(ReplicationMode::Lease, violation);
+        bench.receipt("b", FenceAckKind::Recruited, Some(90_000), true);
+        bench.receipt("c", FenceAckKind::Recruited, Some(90_001), true);
         bench.decide_for(&OTHERS, 8_000);
         assert!(bench.proposals().is_empty(), "a lapse may come yet");
         bench.decide_for(&OTHERS, 60_000);
@@ -224,9 +229,9 @@ fn people_are_asked_once_about_the_best_after_proofs_had_time_if_the_policy_says
 
 #[test]
 fn a_denial_stands_and_nobody_else_is_asked_about() {
-    let mut bench = failing(Mode::Lease, OnViolation::Ask);
-    bench.receipt("b", Proof::Recruited, Some(90_000), true);
-    bench.receipt("c", Proof::Recruited, Some(90_001), true);
+    let mut bench = failing(ReplicationMode::Lease, OnViolation::Ask);
+    bench.receipt("b", FenceAckKind::Recruited, Some(90_000), true);
+    bench.receipt("c", FenceAckKind::Recruited, Some(90_001), true);
     bench.decide_for(&OTHERS, 9_000);
     answer(&mut bench, false);
     bench.proposals();
@@ -236,14 +241,14 @@ fn a_denial_stands_and_nobody_else_is_asked_about() {
 
 #[test]
 fn a_loss_stands_still_once_the_old_primary_is_out_so_that_people_have_time_to_answer() {
-    let mut spec = spec(Mode::Lease);
+    let mut spec = spec(ReplicationMode::Lease);
     spec.policy.loss_bound.max_ms = 0;
     let mut bench = Bench::established(spec);
     bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: None });
     bench.now += 400;
-    bench.receipt("a", Proof::Stopped, None, true);
-    bench.receipt("b", Proof::Recruited, Some(90_000), true);
-    bench.receipt("c", Proof::Recruited, Some(90_001), true);
+    bench.receipt("a", FenceAckKind::Stopped, None, true);
+    bench.receipt("b", FenceAckKind::Recruited, Some(90_000), true);
+    bench.receipt("c", FenceAckKind::Recruited, Some(90_001), true);
     bench.decide_for(&OTHERS, 9_000);
     assert_eq!(bench.proposals(), ["AskPeople"]);
     let asked = bench.operation().approval.as_ref().unwrap().loss;
@@ -254,32 +259,32 @@ fn a_loss_stands_still_once_the_old_primary_is_out_so_that_people_have_time_to_a
     assert_eq!((bench.proposals(), bench.holder()), (vec!["GrantRole".to_owned()], "c"));
 }
 
-fn wished(mode: Mode, to: &str) -> Bench {
+fn wished(mode: ReplicationMode, to: &str) -> Bench {
     let mut bench = Bench::established(spec(mode));
     let to = Some(name(to));
     bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to });
-    bench.receipt("a", Proof::Stopped, None, true);
-    bench.receipt("b", Proof::Recruited, Some(100_000), true);
+    bench.receipt("a", FenceAckKind::Stopped, None, true);
+    bench.receipt("b", FenceAckKind::Recruited, Some(100_000), true);
     bench
 }
 
 #[test]
 fn who_is_wished_for_in_a_failover_is_waited_for_and_taken_before_an_equal() {
-    let mut bench = wished(Mode::Lease, "c");
+    let mut bench = wished(ReplicationMode::Lease, "c");
     bench.decide_for(&OTHERS, 2_000);
     assert!(bench.proposals().is_empty(), "c is on its way");
-    bench.receipt("c", Proof::Recruited, Some(100_000), true);
+    bench.receipt("c", FenceAckKind::Recruited, Some(100_000), true);
     bench.decide_for(&OTHERS, TICK);
     assert_eq!((bench.proposals(), bench.holder()), (vec!["GrantRole".to_owned()], "c"));
 }
 
 #[test]
 fn who_is_wished_for_and_does_not_come_is_not_waited_for_long() {
-    let mut bench = wished(Mode::Lease, "c");
+    let mut bench = wished(ReplicationMode::Lease, "c");
     bench.decide_for(&OTHERS, 4_000);
     assert_eq!((bench.proposals()[0].as_str(), bench.holder()), ("GrantRole", "b"));
     // One that is not even heard of, not at all.
-    let mut bench = wished(Mode::Lease, "c");
+    let mut bench = wished(ReplicationMode::Lease, "c");
     bench.decide_for(&["b"], 1_000);
     assert_eq!((bench.proposals()[0].as_str(), bench.holder()), ("GrantRole", "b"));
 }
@@ -287,32 +292,32 @@ fn who_is_wished_for_and_does_not_come_is_not_waited_for_long() {
 #[test]
 fn a_wish_never_costs_an_acknowledged_row() {
     let behind = || {
-        let mut bench = wished(Mode::Quorum, "c");
-        bench.receipt("c", Proof::Recruited, Some(90_000), true);
+        let mut bench = wished(ReplicationMode::Quorum, "c");
+        bench.receipt("c", FenceAckKind::Recruited, Some(90_000), true);
         bench.decide_for(&OTHERS, TICK);
         assert_eq!((bench.proposals(), bench.holder()), (vec!["OrderFetch".to_owned()], "a"));
         bench
     };
     // What it fetches in time counts.
     let mut bench = behind();
-    bench.receipt("c", Proof::Recruited, Some(100_000), true);
+    bench.receipt("c", FenceAckKind::Recruited, Some(100_000), true);
     bench.decide_for(&OTHERS, TICK);
     assert_eq!((bench.proposals(), bench.holder()), (vec!["GrantRole".to_owned()], "c"));
-    assert_eq!(bench.operation().complete, Some(CompleteProof::Recruits));
+    assert_eq!(bench.operation().complete, Some(CompletenessProof::Recruits));
     // The cluster waits for the wished candidate no longer than for any other.
     let mut bench = behind();
     bench.decide_for(&OTHERS, 5_100);
     assert_eq!((bench.proposals(), bench.holder()), (vec!["GrantRole".to_owned()], "b"));
-    assert_eq!(bench.operation().complete, Some(CompleteProof::Recruits));
+    assert_eq!(bench.operation().complete, Some(CompletenessProof::Recruits));
 }
 
 #[test]
 fn a_wish_for_whoever_cannot_be_primary_is_refused_and_nothing_is_fenced() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     for (wished, why) in [("a", "a is already the primary"), ("d", "d is not declared")] {
         let kind = FenceKind::Failover { verdict: "operator".into(), to: Some(name(wished)) };
         let (seen, reason) = (bench.role().epoch, "a test".to_owned());
-        let reply = bench.apply(Command::Role(
+        let reply = bench.apply(StateCommand::Role(
             service(),
             RoleCommand::OpenFence { kind, seen, reason: reason.into() },
         ));
@@ -324,12 +329,12 @@ fn a_wish_for_whoever_cannot_be_primary_is_refused_and_nothing_is_fenced() {
 
 #[test]
 fn a_primary_without_an_heir_gets_its_role_back_at_once() {
-    let mut spec = spec(Mode::Lease);
+    let mut spec = spec(ReplicationMode::Lease);
     spec.instances[1..].iter_mut().for_each(|one| one.priority = 0);
-    spec.policy.survive = crate::spec::Survive::Instance;
+    spec.policy.survive = crate::spec::SurvivalTarget::Instance;
     let mut bench = Bench::established(spec);
     bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: None });
-    bench.receipt("a", Proof::Stopped, Some(90_000), true);
+    bench.receipt("a", FenceAckKind::Stopped, Some(90_000), true);
     bench.decide_for(&["a", "b", "c"], 500);
     assert_eq!((bench.proposals(), bench.holder()), (vec!["GrantRole".to_owned()], "a"));
 }

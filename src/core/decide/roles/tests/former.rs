@@ -6,16 +6,23 @@ use super::abroad::refusal;
 use super::bench::*;
 use super::regions::over_regions;
 use super::summaries::Watched;
-use crate::agent::{Data, Notebook, OnDisk};
+use crate::agent::{AgentState, DataDirState, StartupRole};
 use crate::authz::Principal;
-use crate::command::{ClusterCommand, Command, Entry, Expect, RoleCommand, ServiceCommand};
-use crate::decide::summary::Writes;
+use crate::command::{
+    ClusterCommand, CommandEntry, Expect, RoleCommand, ServiceCommand, StateCommand,
+};
+use crate::decide::summary::WriteAvailability;
 use crate::id::{Epoch, Incarnation, Nonce, Revision};
-use crate::role::observe::{Receiver, Run};
-use crate::role::{CompleteProof, DataIdentity, HoldPromise, Loss, Lsn, OutProof, Phase, Position};
-use crate::spec::{AskBefore, CoordinatorLoss, Mode, OnViolation, ServiceSpec, SyncScope};
-use crate::state::State;
-use crate::state::role::question::{Override, Say};
+use crate::role::observe::{ServerRunState, WalReceiverStatus};
+use crate::role::{
+    CompletenessProof, DataIdentity, DataLoss, FailsafePromise, FencingProof, Lsn, Position,
+    RoleChangePhase,
+};
+use crate::spec::{
+    CoordinatorLoss, FailoverApproval, OnViolation, ReplicationMode, ServiceSpec, SyncScope,
+};
+use crate::state::ReplicatedState;
+use crate::state::role::approval_request::{OverridableRule, VoteChoice};
 use crate::state::version::EVIDENCE_LEVEL;
 use crate::time::WallMs;
 
@@ -24,13 +31,13 @@ const LONG_MS: u64 = crate::limits::AGENT_GRACE_MS + 5_000;
 
 impl Bench {
     /// Replaces the log by `backup` in a new incarnation. Only the agents in `reporting` reach it.
-    fn restore(&mut self, backup: State, reporting: &[&str]) {
+    fn restore(&mut self, backup: ReplicatedState, reporting: &[&str]) {
         let counter = self.state.incarnation().counter + 1;
         (self.state, self.roles) = (backup, Default::default());
         self.forget_epochs();
         let (incarnation, reason) = (Incarnation { counter, id: 8 }, "restore".into());
         let restore = ClusterCommand::BeginIncarnation { incarnation, reason, hold_ms: Some(0) };
-        self.apply(Command::Cluster(restore));
+        self.apply(StateCommand::Cluster(restore));
         self.reconnect(reporting);
     }
 
@@ -57,12 +64,12 @@ impl Bench {
 
 /// A lease-mode primary that holds with these witnesses.
 fn holding(witnesses: &[&str], change: impl FnOnce(&mut ServiceSpec)) -> Bench {
-    let mut spec = spec(Mode::Lease);
+    let mut spec = spec(ReplicationMode::Lease);
     spec.policy.on_coordinator_loss = CoordinatorLoss::Hold;
     change(&mut spec);
     let mut bench = Bench::established(spec);
     let witnesses = witnesses.iter().map(|it| name(it)).collect();
-    bench.promises.hold = Some(HoldPromise { witnesses, run: Nonce(1) });
+    bench.promises.hold = Some(FailsafePromise { witnesses, run: Nonce(1) });
     bench.run(500);
     bench.promises.hold = None;
     bench.allow_loss();
@@ -79,24 +86,25 @@ fn needs_a_waiver(mut bench: Bench, because: &str) {
     assert_eq!(bench.holder(), "");
     let question = bench.asked().question.to_string();
     assert!(question.contains(because), "{question}");
-    assert_eq!(bench.vote("bob", Say::Yes), "");
+    assert_eq!(bench.vote("bob", VoteChoice::Yes), "");
     bench.run(1_000);
     assert_eq!(bench.holder(), "");
-    assert_eq!(bench.vote("bob", Say::YesUnproven), "");
+    assert_eq!(bench.vote("bob", VoteChoice::YesUnproven), "");
     bench.run(1_000);
-    assert_eq!(bench.operation().out, Some(OutProof::Approved));
+    assert_eq!(bench.operation().out, Some(FencingProof::Approved));
     bench.run(LONG_MS);
-    let open = bench.state.aftermath(&service());
+    let open = bench.state.unresolved_failovers(&service());
     assert!(open.iter().any(|it| it.waived_by.is_some()), "the waiver stays a problem");
 }
 
 #[test]
 pub fn new_hosts_under_the_names_of_the_primary_and_a_standby_prove_nothing() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.restore(bench.state.clone(), &["b"]);
     for (who, disk) in [("a", 11), ("c", 13)] {
         bench.start(who, disk);
-        bench.agents.get_mut(who).unwrap().world.data = Data::Present(OnDisk::Standby(None));
+        bench.agents.get_mut(who).unwrap().world.data =
+            DataDirState::Present(StartupRole::Standby(None));
         bench.present_data(who);
     }
     needs_a_waiver(bench, "c did not detach");
@@ -105,21 +113,21 @@ pub fn new_hosts_under_the_names_of_the_primary_and_a_standby_prove_nothing() {
 #[test]
 pub fn a_primary_that_still_streams_is_neither_replaced_nor_stopped() {
     let mut bench = holding(&["b", "c"], accepts_any_loss).restored_with_only(&["b", "c"]);
-    let receiver = Receiver { from: None, streams: true, silent_ms: 0 };
+    let receiver = WalReceiverStatus { upstream: None, is_streaming: true, silent_ms: 0 };
     bench.says("c", |seen| seen.receiver = Some(receiver));
     bench.decide_for(&["b", "c"], LONG_MS);
     assert_eq!(bench.proposals(), [""; 0]);
     assert!(bench.lines.last().unwrap().contains("still running and streaming to"));
-    let first = Command::Role(service(), RoleCommand::GrantFirst { candidate: name("b") });
+    let first = StateCommand::Role(service(), RoleCommand::GrantFirst { candidate: name("b") });
     assert!(refusal(bench.apply_as(&Principal::cluster(), first)).contains("former primary"));
     let summary = Watched::once(bench);
-    assert_eq!(summary.writes, Writes::Unknown);
+    assert_eq!(summary.writes, WriteAvailability::Unknown);
     assert_eq!(summary.problems[0].what.code(), Some("health_primary_undeclared"));
 }
 
 #[test]
 pub fn the_wait_starts_after_the_detach_and_quorum_mode_needs_no_approval() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.restore(bench.state.clone(), &["b", "c"]);
     bench.run(LONG_MS);
     bench.declare_only(&["b", "c"]);
@@ -131,7 +139,12 @@ pub fn the_wait_starts_after_the_detach_and_quorum_mode_needs_no_approval() {
     let row = bench.operation();
     assert_eq!(
         (row.out, row.complete, row.loss, &row.approval),
-        (Some(OutProof::QuorumRevoked), Some(CompleteProof::Recruits), Loss::NOTHING, &None)
+        (
+            Some(FencingProof::QuorumRevoked),
+            Some(CompletenessProof::Recruits),
+            DataLoss::ZERO,
+            &None
+        )
     );
 }
 
@@ -139,12 +152,12 @@ pub fn the_wait_starts_after_the_detach_and_quorum_mode_needs_no_approval() {
 fn in_lease_mode_the_loss_is_unknown_and_needs_an_approval() {
     let mut bench = holding(&["b"], |_| {}).restored_with_only(&["b", "c"]);
     bench.run(LONG_MS);
-    assert_eq!((bench.holder(), bench.asked().loss), ("", Loss::default()));
+    assert_eq!((bench.holder(), bench.asked().loss), ("", DataLoss::default()));
     assert_eq!(bench.asked().question.code(), Some("ask_fenced_promotion"));
-    assert_eq!(bench.vote("bob", Say::Yes), "");
+    assert_eq!(bench.vote("bob", VoteChoice::Yes), "");
     bench.quiesce();
-    assert_eq!((bench.open(), bench.operation().out), (vec!["b"], Some(OutProof::Lapsed)));
-    assert_eq!(bench.state.aftermath(&service())[0].loss, Some(Loss::default()));
+    assert_eq!((bench.open(), bench.operation().out), (vec!["b"], Some(FencingProof::Lapsed)));
+    assert_eq!(bench.state.unresolved_failovers(&service())[0].loss, Some(DataLoss::default()));
 }
 
 #[test]
@@ -165,8 +178,9 @@ fn a_removed_standby_may_keep_the_former_primary_running() {
 
 #[test]
 fn a_paused_lease_mode_primary_has_no_deadline_and_needs_a_waiver() {
-    let pause =
-        |paused| Command::Role(service(), RoleCommand::SetPause { paused, reason: "so".into() });
+    let pause = |paused| {
+        StateCommand::Role(service(), RoleCommand::SetPause { paused, reason: "so".into() })
+    };
     let mut bench = holding(&["b"], |_| {});
     bench.apply(pause(true));
     let mut bench = bench.restored_with_only(&["b", "c"]);
@@ -178,17 +192,20 @@ fn a_paused_lease_mode_primary_has_no_deadline_and_needs_a_waiver() {
 fn writes_are_unknown_while_a_paused_former_primary_may_run() {
     let mut bench = holding(&["b"], |_| {});
     let pause = RoleCommand::SetPause { paused: true, reason: "so".into() };
-    bench.apply(Command::Role(service(), pause));
+    bench.apply(StateCommand::Role(service(), pause));
     let mut bench = bench.restored_with_only(&["b", "c"]);
     bench.run(3_000);
     let summary = Watched::settled(bench);
     let cause = summary.problems[0].what.code();
-    assert_eq!((summary.writes, cause), (Writes::Unknown, Some("health_former_may_write")));
+    assert_eq!(
+        (summary.writes, cause),
+        (WriteAvailability::Unknown, Some("health_former_may_write"))
+    );
 }
 
 #[test]
 fn a_backup_from_before_a_switchover_proves_nothing_about_the_later_primary() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     let backup = bench.state.clone();
     bench.switchover(Some("c"));
     bench.quiesce();
@@ -202,7 +219,7 @@ fn a_service_that_is_deleted_and_declared_again_knows_nothing_about_its_former_p
     let mut bench = holding(&["b"], |_| {});
     let mut spec = bench.state.services()[&service()].spec.clone();
     bench.end_session("a");
-    bench.apply(Command::Service(service(), ServiceCommand::Delete { expect: Expect::Any }));
+    bench.apply(StateCommand::Service(service(), ServiceCommand::Delete { expect: Expect::Any }));
     spec.instances.remove(0);
     bench.put(spec);
     bench.forget_epochs();
@@ -217,18 +234,18 @@ fn a_former_primary_that_returns_under_the_fence_keeps_the_role_even_after_an_ap
     let whole = bench.state.services()[&service()].spec.clone();
     let mut bench = bench.restored_with_only(&["b", "c"]);
     bench.run(LONG_MS);
-    assert_eq!(bench.vote("bob", Say::Yes), "");
+    assert_eq!(bench.vote("bob", VoteChoice::Yes), "");
     bench.put(whole);
     bench.cut(&["a"], false, 0);
     bench.present_data("a");
     bench.quiesce();
     assert_eq!((bench.open(), bench.streaming()), (vec!["a"], vec!["b", "c"]));
-    assert_eq!(bench.operation().phase, Phase::GivenUp);
+    assert_eq!(bench.operation().phase, RoleChangePhase::GivenUp);
 }
 
 #[test]
 fn a_former_primary_that_has_stopped_and_reports_needs_no_failover() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.cut(&["b", "c"], true, 0);
     bench.switchover(Some("b"));
     bench.run(1_000);
@@ -240,15 +257,15 @@ fn a_former_primary_that_has_stopped_and_reports_needs_no_failover() {
 
 /// `a` is the primary of the backup, and has stopped. Then `b` was promoted, and the coordinators were lost.
 fn restored_after_a_failover(on_violation: OnViolation) -> Bench {
-    let mut bench = Bench::established(spec(Mode::Lease));
+    let mut bench = Bench::established(spec(ReplicationMode::Lease));
     let backup = bench.state.clone();
     bench.allow_loss();
     bench.cut(&["a"], true, 30_000);
-    assert_eq!(bench.vote("bob", Say::YesUnproven), "");
+    assert_eq!(bench.vote("bob", VoteChoice::YesUnproven), "");
     bench.quiesce();
     assert_eq!(bench.open(), ["b"]);
     bench.restore(backup, &["a"]);
-    let mut spec = spec(Mode::Lease);
+    let mut spec = spec(ReplicationMode::Lease);
     spec.policy.loss_bound.on_violation = on_violation;
     bench.put(spec);
     bench
@@ -261,7 +278,7 @@ pub fn a_stopped_primary_needs_a_waiver_if_a_removed_instance_may_have_replaced_
         bench.declare_only(&["a"]);
         bench.run(LONG_MS);
         assert_eq!(bench.holder(), "");
-        assert_eq!(bench.asked().loss, Loss::default());
+        assert_eq!(bench.asked().loss, DataLoss::default());
         needs_a_waiver(bench, "b, c may have become primary");
     }
 }
@@ -284,8 +301,8 @@ fn an_empty_host_under_the_name_of_a_later_primary_proves_nothing() {
     bench.declare_only(&["a", "b"]);
     let host = bench.agents.get_mut("b").unwrap();
     (host.notebook, host.world.run) =
-        (Notebook { boot: 1, disk: 12, ..Notebook::default() }, Run::Down);
-    (host.world.data, host.world.open, host.cut) = (Data::Empty, false, false);
+        (AgentState { boot: 1, disk: 12, ..AgentState::default() }, ServerRunState::Down);
+    (host.world.data, host.world.accepts_clients, host.cut) = (DataDirState::Empty, false, false);
     bench.open_again("b", 0, None);
     needs_a_waiver(bench, "b, c may have become primary");
 }
@@ -300,17 +317,18 @@ fn an_old_copy_under_the_name_of_a_later_primary_proves_nothing() {
 
 #[test]
 fn a_standby_that_is_declared_again_under_the_fence_gives_the_missing_proof() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.restore(bench.state.clone(), &["b"]);
     // Quorum mode needs two declared instances, so a new host takes the name of the primary.
     bench.start("a", 11);
-    bench.agents.get_mut("a").unwrap().world.data = Data::Present(OnDisk::Standby(None));
+    bench.agents.get_mut("a").unwrap().world.data =
+        DataDirState::Present(StartupRole::Standby(None));
     bench.present_data("a");
     bench.declare_only(&["a", "b"]);
     bench.run(LONG_MS);
     assert!(bench.asked().question.to_string().contains("c did not detach"));
 
-    bench.put(spec(Mode::Quorum));
+    bench.put(spec(ReplicationMode::Quorum));
     bench.cut(&["c"], false, 0);
     // `c` has stopped, and reports the end of its WAL with the epoch of the fence.
     let position = Some(Position { epoch: bench.role().epoch, ..bench.agents["c"].wal });
@@ -324,26 +342,26 @@ fn a_standby_that_is_declared_again_under_the_fence_gives_the_missing_proof() {
     bench.open_again("c", 1, Some(data));
     bench.run(LONG_MS);
     let row = bench.operation();
-    assert_eq!((row.out, row.loss), (Some(OutProof::QuorumRevoked), Loss::NOTHING));
+    assert_eq!((row.out, row.loss), (Some(FencingProof::QuorumRevoked), DataLoss::ZERO));
 }
 
 #[test]
 fn the_return_of_the_missing_standby_needs_no_approval_after_the_fence_has_stopped_a_later_primary()
 {
-    let mut bench = Bench::established(spec(Mode::Lease));
+    let mut bench = Bench::established(spec(ReplicationMode::Lease));
     let backup = bench.state.clone();
     bench.switchover(Some("b"));
     bench.quiesce();
     bench.restore(backup, &["a", "b"]);
     bench.facts.clear();
     let stopped = &mut bench.agents.get_mut("b").unwrap().world;
-    (stopped.run, stopped.open) = (Run::Down, false);
+    (stopped.run, stopped.accepts_clients) = (ServerRunState::Down, false);
     bench.declare_only(&["a", "b"]);
     bench.run(LONG_MS);
     assert!(bench.asked().question.to_string().contains("c may have become primary"));
     assert_eq!(bench.operation().from, Some(name("c")));
 
-    bench.put(spec(Mode::Lease));
+    bench.put(spec(ReplicationMode::Lease));
     // `c` has stopped with less WAL, and reports the end of it with the epoch of the fence.
     let (epoch, wal) = (bench.role().epoch, bench.agents["b"].wal);
     let position = Some(Position { epoch, end: Lsn(wal.end.0 - 1), ..wal });
@@ -356,7 +374,7 @@ fn the_return_of_the_missing_standby_needs_no_approval_after_the_fence_has_stopp
     };
     bench.open_again("c", 1, Some(data));
     bench.decide_for(&["a", "b"], 3 * TICK);
-    assert_eq!((bench.holder(), bench.operation().phase), ("a", Phase::GivenUp));
+    assert_eq!((bench.holder(), bench.operation().phase), ("a", RoleChangePhase::GivenUp));
 }
 
 #[test]
@@ -373,20 +391,20 @@ fn a_later_primary_that_returns_under_the_fence_keeps_the_role() {
     let mut bench = restored_after_a_failover(OnViolation::Ask);
     bench.declare_only(&["a"]);
     bench.run(LONG_MS);
-    bench.put(spec(Mode::Lease));
+    bench.put(spec(ReplicationMode::Lease));
     bench.cut(&["b", "c"], false, 0);
     for who in ["b", "c"] {
         bench.present_data(who);
         bench.says(who, |_| {});
     }
     bench.quiesce();
-    assert_eq!((bench.open(), bench.operation().phase), (vec!["b"], Phase::GivenUp));
+    assert_eq!((bench.open(), bench.operation().phase), (vec!["b"], RoleChangePhase::GivenUp));
 }
 
 #[test]
 pub fn a_copy_of_the_primary_on_another_disk_does_not_pass_for_the_primary() {
     for (is_backup_current, do_all_report) in [(true, false), (false, false), (true, true)] {
-        let mut bench = Bench::established(spec(Mode::Quorum));
+        let mut bench = Bench::established(spec(ReplicationMode::Quorum));
         let mut backup = bench.state.clone();
         bench.switchover(Some("c"));
         bench.quiesce();
@@ -398,13 +416,14 @@ pub fn a_copy_of_the_primary_on_another_disk_does_not_pass_for_the_primary() {
         bench.declare_only(declared);
         let copy = bench.agents.get_mut("c").unwrap();
         (copy.notebook.disk, copy.notebook.boot) = (13, 0);
-        (copy.world.run, copy.world.open, copy.cut) = (Run::Down, false, false);
+        (copy.world.run, copy.world.accepts_clients, copy.cut) =
+            (ServerRunState::Down, false, false);
         bench.facts.clear();
         bench.present_data("c");
         bench.agents.get_mut("c").unwrap().notebook.boot = 1;
         if do_all_report {
             bench.run(LONG_MS);
-            assert_eq!(bench.operation().out, Some(OutProof::QuorumRevoked));
+            assert_eq!(bench.operation().out, Some(FencingProof::QuorumRevoked));
         } else {
             needs_a_waiver(bench, "may still accept writes");
         }
@@ -427,14 +446,18 @@ fn the_replacement_of_a_removed_primary_keeps_to_the_scope_and_asks_if_the_polic
     assert_eq!(restored(|_| {}).holder(), "b");
 
     let changes: [(fn(&mut ServiceSpec), _, _); 2] = [
-        (|spec| spec.instances[0].priority = 0, "c", Override::Scope),
-        (|spec| spec.policy.ask_before_failover = Some(AskBefore::Always), "b", Override::Policy),
+        (|spec| spec.instances[0].priority = 0, "c", OverridableRule::Scope),
+        (
+            |spec| spec.policy.ask_before_failover = Some(FailoverApproval::Always),
+            "b",
+            OverridableRule::Policy,
+        ),
     ];
     for (change, candidate, rule) in changes {
         let mut bench = restored(change);
         assert_eq!(bench.holder(), "");
         assert_eq!(bench.terms().overrides, [rule]);
-        assert_eq!(bench.vote("bob", Say::Yes), "");
+        assert_eq!(bench.vote("bob", VoteChoice::Yes), "");
         bench.run(1_000);
         assert_eq!(bench.holder(), candidate);
     }
@@ -445,7 +468,9 @@ fn a_primary_that_accepted_writes_after_the_restore_keeps_its_role_when_its_stan
     let mut bench = holding(&[], |_| {});
     bench.restore(bench.state.clone(), &["a"]);
     bench.decide_for(&["a"], TICK);
-    bench.says("a", |seen| (seen.run, seen.serving) = (Run::Down, Epoch::NONE));
+    bench.says("a", |seen| {
+        (seen.run_state, seen.serving_epoch) = (ServerRunState::Down, Epoch::NONE)
+    });
     bench.decide_for(&["a"], LONG_MS);
     bench.declare_only(&["a"]);
     bench.proposals();
@@ -455,10 +480,10 @@ fn a_primary_that_accepted_writes_after_the_restore_keeps_its_role_when_its_stan
 
 #[test]
 fn a_removed_standby_needs_no_approval_if_its_commits_would_have_reached_the_others() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.cut(&["a", "b", "c"], true, 0);
     let mut bench = bench.restored_with_only(&["a", "b"]);
-    bench.says("a", |seen| seen.serving = Epoch::NONE);
+    bench.says("a", |seen| seen.serving_epoch = Epoch::NONE);
     bench.proposals();
     bench.decide();
     assert_eq!(bench.proposals(), ["GrantFirst"]);
@@ -467,8 +492,8 @@ fn a_removed_standby_needs_no_approval_if_its_commits_would_have_reached_the_oth
 #[test]
 pub fn unprotected_commits_make_the_loss_unknown_to_a_new_leader_and_after_a_restore() {
     for (is_restored, is_fixed) in [(false, false), (true, false), (false, true)] {
-        let mut bench = Bench::established(spec(Mode::Quorum));
-        bench.says("a", |seen| seen.tampered = "synchronous_commit is off".into());
+        let mut bench = Bench::established(spec(ReplicationMode::Quorum));
+        bench.says("a", |seen| seen.sync_commit_tampering = "synchronous_commit is off".into());
         bench.decide_and_apply();
         if is_fixed {
             bench.run(1_000);
@@ -479,7 +504,7 @@ pub fn unprotected_commits_make_the_loss_unknown_to_a_new_leader_and_after_a_res
             bench = bench.restored_with_only(&["b", "c"]);
         }
         bench.run(LONG_MS);
-        let loss = if is_fixed { Loss::NOTHING } else { Loss::default() };
+        let loss = if is_fixed { DataLoss::ZERO } else { DataLoss::default() };
         assert_eq!((bench.holder(), bench.operation().loss), ("b", loss));
     }
 }
@@ -488,31 +513,33 @@ pub fn unprotected_commits_make_the_loss_unknown_to_a_new_leader_and_after_a_res
 fn formats_of_a_fence_without_a_holder_are_read_and_written_as_each_release_did() {
     let mut bench = holding(&["b"], |_| {}).restored_with_only(&["b", "c"]);
     bench.run(LONG_MS);
-    let mut unprotected = Bench::established(spec(Mode::Quorum));
-    unprotected.says("a", |seen| seen.tampered = "synchronous_commit is off".into());
+    let mut unprotected = Bench::established(spec(ReplicationMode::Quorum));
+    unprotected.says("a", |seen| seen.sync_commit_tampering = "synchronous_commit is off".into());
     unprotected.decide_and_apply();
     let waived = super::losses::after_a_waiver();
     let home = env!("CARGO_MANIFEST_DIR");
-    let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
-    Format::new(home, "snapshot-11-former", &State::encode_snapshot, &decode)
+    let decode =
+        |bytes: &[u8]| ReplicatedState::decode_snapshot(bytes).map_err(|why| why.to_string());
+    Format::new(home, "snapshot-11-former", &ReplicatedState::encode_snapshot, &decode)
         .without(&["index", "by_owner", "mixer"])
         .check_cases(vec![
             ("asked", bench.state),
             ("unprotected", unprotected.state),
             ("waived", waived.state),
         ]);
-    let encode = |command: &Command| {
-        Entry::at_level(EVIDENCE_LEVEL, WallMs(1), Principal::cluster(), None, command).encode()
+    let encode = |command: &StateCommand| {
+        CommandEntry::at_level(EVIDENCE_LEVEL, WallMs(1), Principal::cluster(), None, command)
+            .encode()
     };
     let decode = |bytes: &[u8]| {
-        Entry::decode(bytes).and_then(|entry| entry.command()).map_err(|why| why.to_string())
+        CommandEntry::decode(bytes).and_then(|entry| entry.command()).map_err(|why| why.to_string())
     };
     let (fence, standbys) = (Revision(9), [name("b")].into());
     let outwait = RoleCommand::OutwaitFormer { fence, standbys, waited_ms: 15_000 };
     let unprotected = RoleCommand::RecordProtection { epoch: Epoch::NONE, are_protected: false };
     Format::new(home, "former-command", &encode, &decode).check_cases(vec![
-        ("fence", Command::Role(service(), RoleCommand::FenceFormer { reason: "why".into() })),
-        ("outwait", Command::Role(service(), outwait)),
-        ("unprotected", Command::Role(service(), unprotected)),
+        ("fence", StateCommand::Role(service(), RoleCommand::FenceFormer { reason: "why".into() })),
+        ("outwait", StateCommand::Role(service(), outwait)),
+        ("unprotected", StateCommand::Role(service(), unprotected)),
     ]);
 }

@@ -2,27 +2,27 @@
 
 use super::bench::*;
 use crate::role::FenceKind;
-use crate::role::observe::{Observation, Sight};
-use crate::spec::{Mode, TooFewSync};
+use crate::role::observe::{Observation, PeerReachability};
+use crate::spec::{ReplicationMode, TooFewSync};
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 
 /// The probes of one agent: each instance, and whether it answers.
 fn probes(seen: &mut Observation, results: &[(&str, bool)]) {
-    let sight = |(who, answers): &(&str, bool)| Sight {
+    let sight = |(who, answers): &(&str, bool)| PeerReachability {
         instance: name(who),
-        answered_ms: Some(if *answers { 0 } else { 10_000 }),
+        last_answer_age_ms: Some(if *answers { 0 } else { 10_000 }),
         refused: false,
-        tried_ms: 0,
+        last_attempt_age_ms: 0,
     };
-    seen.sights = results.iter().map(sight).collect();
+    seen.peer_probes = results.iter().map(sight).collect();
     seen.senders.clear();
-    seen.receiver.iter_mut().for_each(|it| it.streams = false);
+    seen.receiver.iter_mut().for_each(|it| it.is_streaming = false);
 }
 
 /// `c` is gone, and `b` does not reach the primary `a`.
 fn cut_in_two(on_too_few_sync: TooFewSync, probes_of_a: &[(&str, bool)]) -> Bench {
-    let mut spec = spec(Mode::Quorum);
+    let mut spec = spec(ReplicationMode::Quorum);
     spec.policy.on_too_few_sync = on_too_few_sync;
     let mut bench = Bench::established(spec);
     bench.cut(&["c"], true, 5_000);
@@ -58,7 +58,7 @@ fn it_is_replaced_if_it_could_follow_that_standby() {
 #[test]
 fn an_isolated_primary_is_replaced_only_if_its_standbys_reach_each_other() {
     for do_reach in [false, true] {
-        let mut bench = Bench::established(spec(Mode::Quorum));
+        let mut bench = Bench::established(spec(ReplicationMode::Quorum));
         bench.says("a", |seen| probes(seen, &[("b", false), ("c", false)]));
         bench.says("b", |seen| probes(seen, &[("a", false), ("c", do_reach)]));
         bench.says("c", |seen| probes(seen, &[("a", false), ("b", do_reach)]));
@@ -73,7 +73,7 @@ fn grant_count(bench: &mut Bench) -> usize {
 
 #[test]
 fn a_new_primary_without_a_standby_is_not_failed_over_to_itself() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.cut(&["a"], true, 0);
     while bench.holder() == "a" {
         bench.tick();
@@ -89,7 +89,7 @@ fn a_new_primary_without_a_standby_is_not_failed_over_to_itself() {
 fn where_no_instance_can_stream_from_any_other_the_role_does_not_go_round() {
     // With two needed, the standbys can prove without the new primary that nothing is lost.
     for sync_standbys in [1, 2] {
-        let mut spec = spec(Mode::Quorum);
+        let mut spec = spec(ReplicationMode::Quorum);
         spec.policy.sync_standbys = sync_standbys;
         let mut bench = Bench::established(spec);
         bench.agents.values_mut().for_each(|it| it.starves = true);

@@ -1,15 +1,15 @@
 //! Conditions of instances: what people are told, and which instances may not be primary.
 
 use super::bench::*;
-use crate::role::condition::{Condition, ConditionKind};
+use crate::role::condition::{ConditionKind, InstanceCondition};
 use crate::role::observe::Observation;
-use crate::role::{FenceKind, Proof};
-use crate::spec::Mode;
+use crate::role::{FenceAckKind, FenceKind};
+use crate::spec::ReplicationMode;
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 
 fn has(kind: ConditionKind, since_ms: u64) -> impl Fn(&mut Observation) {
-    move |seen| seen.conditions = vec![Condition::new(kind, since_ms, "the cause")]
+    move |seen| seen.conditions = vec![InstanceCondition::new(kind, since_ms, "the cause")]
 }
 
 #[test]
@@ -21,7 +21,7 @@ fn blocked_writes_and_refused_logins_are_told_and_move_nothing() {
         (LoginRefused, "AgentShutOut"),
         (ConnectionsFull, "AgentShutOut"),
     ] {
-        let mut bench = Bench::established(spec(Mode::Quorum));
+        let mut bench = Bench::established(spec(ReplicationMode::Quorum));
         bench.says("a", has(kind, 90_000));
         bench.decide_for(&ALL, 5_000);
         assert!(bench.proposals().is_empty(), "{kind}: {:?}", bench.lines);
@@ -32,7 +32,7 @@ fn blocked_writes_and_refused_logins_are_told_and_move_nothing() {
 
 #[test]
 fn a_stall_of_shared_storage_moves_no_role() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     for who in ALL {
         bench.says(who, has(ConditionKind::DiskStalled, 4_000));
     }
@@ -49,10 +49,10 @@ fn a_stall_of_shared_storage_moves_no_role() {
 #[test]
 fn a_primary_whose_disk_stays_full_is_replaced_where_another_has_room_and_nothing_is_lost() {
     for (mode, since_ms, others_full, moves) in [
-        (Mode::Quorum, 14_000, false, false),
-        (Mode::Quorum, 15_000, true, false),
-        (Mode::Quorum, 15_000, false, true),
-        (Mode::Lease, 90_000, false, false),
+        (ReplicationMode::Quorum, 14_000, false, false),
+        (ReplicationMode::Quorum, 15_000, true, false),
+        (ReplicationMode::Quorum, 15_000, false, true),
+        (ReplicationMode::Lease, 90_000, false, false),
     ] {
         let mut bench = Bench::established(spec(mode));
         bench.says("a", has(ConditionKind::DiskFull, since_ms));
@@ -70,12 +70,12 @@ fn a_primary_whose_disk_stays_full_is_replaced_where_another_has_room_and_nothin
 #[test]
 fn whose_disk_is_full_or_stalls_is_no_candidate_though_it_holds_most() {
     for kind in [ConditionKind::DiskFull, ConditionKind::DiskStalled] {
-        let mut bench = Bench::established(spec(Mode::Quorum));
+        let mut bench = Bench::established(spec(ReplicationMode::Quorum));
         bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: None });
         bench.says("b", has(kind, 1_000));
-        bench.receipt("a", Proof::Stopped, None, true);
+        bench.receipt("a", FenceAckKind::Stopped, None, true);
         for who in ["b", "c"] {
-            bench.receipt(who, Proof::Recruited, Some(90_000), true);
+            bench.receipt(who, FenceAckKind::Recruited, Some(90_000), true);
         }
         bench.decide_for(&ALL, 500);
         assert_eq!(bench.holder(), "c", "{kind}: {:?}", bench.lines);

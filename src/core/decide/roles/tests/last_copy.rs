@@ -3,14 +3,16 @@
 use regent_formats::Format;
 
 use super::bench::*;
-use crate::authz::{Principal, Role};
-use crate::command::{Command, Lapsed, RoleCommand, SessionCommand};
+use crate::authz::{AccessRole, Principal};
+use crate::command::{ExpiredSession, RoleCommand, SessionCommand, StateCommand};
 use crate::id::Nonce;
 use crate::reply::Reply;
-use crate::role::{CompleteProof, FenceKind, Loss, Lsn, OutProof, Position, Proof};
-use crate::spec::{Mode, OnViolation, ServiceSpec};
-use crate::state::State;
-use crate::state::role::question::Say;
+use crate::role::{
+    CompletenessProof, DataLoss, FenceAckKind, FenceKind, FencingProof, Lsn, Position,
+};
+use crate::spec::{OnViolation, ReplicationMode, ServiceSpec};
+use crate::state::ReplicatedState;
+use crate::state::role::approval_request::VoteChoice;
 use crate::state::version::LAST_COPY_LEVEL;
 
 const ALL: [&str; 3] = ["a", "b", "c"];
@@ -21,8 +23,11 @@ impl Bench {
         self.cut(&[who], true, 0);
         let session = self.role().instances[&name(who)].session;
         let Some(row) = self.state.sessions().get(&session) else { return };
-        let lapsed = vec![Lapsed { session, seen: row.renewed }];
-        self.apply_as(&Principal::cluster(), Command::Session(SessionCommand::Expire { lapsed }));
+        let lapsed = vec![ExpiredSession { session, seen: row.renewed }];
+        self.apply_as(
+            &Principal::cluster(),
+            StateCommand::Session(SessionCommand::Expire { lapsed }),
+        );
     }
 
     /// All hosts go down, and `back` return without their state.
@@ -42,8 +47,8 @@ impl Bench {
     fn ask_for_last_copy(&mut self, to: Option<&str>) -> Reply {
         let kind = FenceKind::Failover { verdict: "operator".into(), to: to.map(name) };
         let (seen, reason) = (self.role().epoch, "the disks are whole".into());
-        let command = Command::Role(service(), RoleCommand::OpenFence { kind, seen, reason });
-        self.apply_as(&Principal::new(Role::Operator, "ann"), command)
+        let command = StateCommand::Role(service(), RoleCommand::OpenFence { kind, seen, reason });
+        self.apply_as(&Principal::new(AccessRole::Operator, "ann"), command)
     }
 
     /// The agent repeats its start from another disk, whose WAL is so much longer than its original's.
@@ -64,16 +69,16 @@ impl Bench {
     }
 
     fn grants_without_approval(&mut self, who: &str) -> bool {
-        let (fence, candidate, loss) = (self.fence(), name(who), Loss::default());
+        let (fence, candidate, loss) = (self.fence(), name(who), DataLoss::default());
         let grant = RoleCommand::GrantRole { fence, candidate, loss, approval: None };
-        let reply = self.apply_as(&Principal::cluster(), Command::Role(service(), grant));
+        let reply = self.apply_as(&Principal::cluster(), StateCommand::Role(service(), grant));
         !matches!(reply, Reply::Rejected(_))
     }
 }
 
 #[test]
 pub fn nothing_leaves_a_quarantine_by_itself_and_the_leader_names_the_way() {
-    let mut bench = Bench::without_state(spec(Mode::Quorum), LAST_COPY_LEVEL, &ALL);
+    let mut bench = Bench::without_state(spec(ReplicationMode::Quorum), LAST_COPY_LEVEL, &ALL);
     bench.run(60_000);
     assert_eq!(bench.proposals(), [""; 0]);
     let said = bench.lines.last().unwrap();
@@ -81,7 +86,7 @@ pub fn nothing_leaves_a_quarantine_by_itself_and_the_leader_names_the_way() {
     // A fence of the cluster admits nothing.
     let kind = FenceKind::Failover { verdict: "PrimaryHostSilent".into(), to: None };
     let open = RoleCommand::OpenFence { kind, seen: bench.role().epoch, reason: "silent".into() };
-    bench.apply_as(&Principal::cluster(), Command::Role(service(), open));
+    bench.apply_as(&Principal::cluster(), StateCommand::Role(service(), open));
     assert!(matches!(bench.present("a", 11, Nonce(11)).0, Reply::Rejected(_)));
     // An operator's request joins it.
     assert!(matches!(bench.ask_for_last_copy(None), Reply::Done { .. }));
@@ -90,39 +95,42 @@ pub fn nothing_leaves_a_quarantine_by_itself_and_the_leader_names_the_way() {
 
 #[test]
 pub fn the_copy_with_the_most_wal_is_promoted_after_an_approval_that_waives_the_fence() {
-    let mut spec = spec(Mode::Quorum);
+    let mut spec = spec(ReplicationMode::Quorum);
     spec.policy.loss_bound.on_violation = OnViolation::Accept;
     let mut bench = Bench::admitted(spec, None);
     let asked = bench.asked().clone();
-    assert_eq!((asked.candidate.as_str(), asked.loss), ("b", Loss::default()));
+    assert_eq!((asked.candidate.as_str(), asked.loss), ("b", DataLoss::default()));
     assert!(ALL.iter().all(|who| !bench.grants_without_approval(who)));
-    assert_eq!(bench.vote("bob", Say::Yes), "");
+    assert_eq!(bench.vote("bob", VoteChoice::Yes), "");
     bench.run(10_000);
     assert!(bench.role().fence.is_some(), "the original of a may still run");
-    assert_eq!(bench.vote("bob", Say::YesUnproven), "");
+    assert_eq!(bench.vote("bob", VoteChoice::YesUnproven), "");
     bench.quiesce();
     assert_eq!((bench.open(), bench.streaming()), (vec!["b"], vec!["a", "c"]));
     let row = bench.operation();
-    assert_eq!((row.out, row.complete), (Some(OutProof::Approved), Some(CompleteProof::Approved)));
-    assert!(ALL.iter().all(|who| !bench.role().is_in_doubt(&name(who))));
+    assert_eq!(
+        (row.out, row.complete),
+        (Some(FencingProof::Approved), Some(CompletenessProof::Approved))
+    );
+    assert!(ALL.iter().all(|who| !bench.role().has_untrusted_data(&name(who))));
 }
 
 #[test]
 fn in_lease_mode_the_lapse_proves_the_end_and_the_operator_may_name_the_old_primary() {
-    let mut bench = Bench::admitted(spec(Mode::Lease), Some("a"));
+    let mut bench = Bench::admitted(spec(ReplicationMode::Lease), Some("a"));
     assert!(!bench.grants_without_approval("a") && !bench.grants_without_approval("b"));
-    assert_eq!(bench.vote("bob", Say::Yes), "");
+    assert_eq!(bench.vote("bob", VoteChoice::Yes), "");
     bench.quiesce();
-    assert_eq!((bench.open(), bench.operation().out), (vec!["a"], Some(OutProof::Lapsed)));
-    assert_eq!(bench.operation().miss(), None);
+    assert_eq!((bench.open(), bench.operation().out), (vec!["a"], Some(FencingProof::Lapsed)));
+    assert_eq!(bench.operation().missed_goal(), None);
 }
 
 #[test]
 pub fn an_abort_puts_the_copies_back_into_quarantine() {
-    for mode in [Mode::Quorum, Mode::Lease] {
+    for mode in [ReplicationMode::Quorum, ReplicationMode::Lease] {
         let mut bench = Bench::admitted(spec(mode), None);
         let close = RoleCommand::CloseFence { fence: bench.fence(), reason: "no".into() };
-        assert!(matches!(bench.apply(Command::Role(service(), close)), Reply::Done { .. }));
+        assert!(matches!(bench.apply(StateCommand::Role(service(), close)), Reply::Done { .. }));
         bench.run(10_000);
         assert!(bench.role().instances.values().all(|row| row.quarantined.is_some()));
         assert_eq!(bench.open(), [""; 0]);
@@ -131,7 +139,7 @@ pub fn an_abort_puts_the_copies_back_into_quarantine() {
 
 #[test]
 pub fn another_disk_of_the_candidate_voids_its_approval() {
-    let mut bench = Bench::admitted(spec(Mode::Quorum), None);
+    let mut bench = Bench::admitted(spec(ReplicationMode::Quorum), None);
     bench.lose_host("b");
     bench.comes_back("b", 0);
     assert!(bench.operation().approval.is_none());
@@ -141,8 +149,8 @@ pub fn another_disk_of_the_candidate_voids_its_approval() {
 
 #[test]
 fn after_a_denial_an_operator_may_ask_again() {
-    let mut bench = Bench::admitted(spec(Mode::Quorum), None);
-    assert_eq!(bench.vote("bob", Say::No), "");
+    let mut bench = Bench::admitted(spec(ReplicationMode::Quorum), None);
+    assert_eq!(bench.vote("bob", VoteChoice::No), "");
     bench.run(20_000);
     assert!(bench.asked().is_denied());
     bench.ask_for_last_copy(Some("c"));
@@ -152,14 +160,14 @@ fn after_a_denial_an_operator_may_ask_again() {
 
 #[test]
 pub fn the_doubt_outlasts_the_grant_until_the_new_set_is_covered() {
-    let mut bench = Bench::admitted(spec(Mode::Quorum), None);
-    bench.vote("bob", Say::YesUnproven);
+    let mut bench = Bench::admitted(spec(ReplicationMode::Quorum), None);
+    bench.vote("bob", VoteChoice::YesUnproven);
     bench.decide_for(&ALL, 200);
     assert_eq!(bench.holder(), "b");
     bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: None });
-    bench.receipt("b", Proof::Stopped, Some(90_000), true);
+    bench.receipt("b", FenceAckKind::Stopped, Some(90_000), true);
     for who in ["a", "c"] {
-        bench.receipt(who, Proof::Recruited, Some(90_000), true);
+        bench.receipt(who, FenceAckKind::Recruited, Some(90_000), true);
     }
     assert!(!bench.grants_without_approval("a") && !bench.grants_without_approval("c"));
     assert!(bench.grants_without_approval("b"), "its loss is approved");
@@ -167,7 +175,7 @@ pub fn the_doubt_outlasts_the_grant_until_the_new_set_is_covered() {
 
 #[test]
 fn a_sound_primary_that_returns_goes_before_a_copy() {
-    let mut bench = Bench::without_state(spec(Mode::Quorum), LAST_COPY_LEVEL, &["b"]);
+    let mut bench = Bench::without_state(spec(ReplicationMode::Quorum), LAST_COPY_LEVEL, &["b"]);
     bench.ask_for_last_copy(None);
     bench.comes_back("b", 0);
     bench.run(15_000);
@@ -178,36 +186,42 @@ fn a_sound_primary_that_returns_goes_before_a_copy() {
         bench.tick();
         bench.role().fence.is_none()
     }));
-    assert_eq!((bench.holder(), bench.operation().loss), ("a", Loss::NOTHING));
+    assert_eq!((bench.holder(), bench.operation().loss), ("a", DataLoss::ZERO));
 }
 
 #[test]
 fn it_is_refused_beside_a_sound_instance_by_the_policy_and_below_its_level() {
-    let mut beside = Bench::without_state(spec(Mode::Quorum), LAST_COPY_LEVEL, &["b"]);
+    let mut beside = Bench::without_state(spec(ReplicationMode::Quorum), LAST_COPY_LEVEL, &["b"]);
     beside.reopen("c");
-    let mut refusing = spec(Mode::Quorum);
+    let mut refusing = spec(ReplicationMode::Quorum);
     refusing.policy.loss_bound.on_violation = OnViolation::Refuse;
     let mut refusing = Bench::without_state(refusing, LAST_COPY_LEVEL, &ALL);
-    let mut older = Bench::without_state(spec(Mode::Quorum), LAST_COPY_LEVEL - 1, &ALL);
+    let mut older = Bench::without_state(spec(ReplicationMode::Quorum), LAST_COPY_LEVEL - 1, &ALL);
     for bench in [&mut beside, &mut refusing, &mut older] {
         assert!(matches!(bench.ask_for_last_copy(Some("b")), Reply::Rejected(_)));
     }
     // No holder is left to confirm the new policy.
-    refusing.put(spec(Mode::Quorum));
+    refusing.put(spec(ReplicationMode::Quorum));
     refusing.ask_for_last_copy(Some("b"));
     refusing.comes_back("b", 0);
     refusing.run(15_000);
-    refusing.vote("bob", Say::YesUnproven);
+    refusing.vote("bob", VoteChoice::YesUnproven);
     refusing.run(1_000);
     assert_eq!(refusing.holder(), "b");
 }
 
 #[test]
 fn formats_of_doubts_are_read_and_written_as_each_release_did() {
-    let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
-    let state = Bench::admitted(spec(Mode::Quorum), None).state;
+    let decode =
+        |bytes: &[u8]| ReplicatedState::decode_snapshot(bytes).map_err(|why| why.to_string());
+    let state = Bench::admitted(spec(ReplicationMode::Quorum), None).state;
     assert_eq!(decode(&state.encode_snapshot()).unwrap().roles(), state.roles());
-    Format::new(env!("CARGO_MANIFEST_DIR"), "snapshot-11-doubts", &State::encode_snapshot, &decode)
-        .without(&["index", "by_owner", "mixer"])
-        .check_cases(vec![("doubts", state)]);
+    Format::new(
+        env!("CARGO_MANIFEST_DIR"),
+        "snapshot-11-doubts",
+        &ReplicatedState::encode_snapshot,
+        &decode,
+    )
+    .without(&["index", "by_owner", "mixer"])
+    .check_cases(vec![("doubts", state)]);
 }

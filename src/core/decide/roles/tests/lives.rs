@@ -1,12 +1,12 @@
 //! From beginning to end: agents that do what the core says, and a leader that decides.
 
 use super::bench::*;
-use crate::role::Phase;
-use crate::spec::Mode;
+use crate::role::RoleChangePhase;
+use crate::spec::ReplicationMode;
 
 #[test]
 fn the_first_grant_goes_to_who_is_out_of_recovery_and_the_others_follow() {
-    for mode in [Mode::Quorum, Mode::Lease] {
+    for mode in [ReplicationMode::Quorum, ReplicationMode::Lease] {
         let bench = Bench::established(spec(mode));
         assert_eq!((bench.open(), bench.streaming()), (vec!["a"], vec!["b", "c"]), "{mode:?}");
     }
@@ -14,7 +14,7 @@ fn the_first_grant_goes_to_who_is_out_of_recovery_and_the_others_follow() {
 
 #[test]
 fn a_silent_primary_is_replaced_within_a_second_and_a_half_and_rejoins_when_it_is_back() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     let before = bench.role().epoch;
     bench.agents.get_mut("a").unwrap().cut = true;
     let began = bench.now;
@@ -25,25 +25,25 @@ fn a_silent_primary_is_replaced_within_a_second_and_a_half_and_rejoins_when_it_i
     assert!(bench.role().epoch > before);
     bench.quiesce();
     assert_eq!((bench.open(), bench.streaming()), (vec!["b"], vec!["c"]));
-    assert_eq!(bench.operation().phase, Phase::Repair, "a is missed");
+    assert_eq!(bench.operation().phase, RoleChangePhase::Repair, "a is missed");
     let set = bench.role().set.as_ref().unwrap();
     assert!(set.members.iter().eq([&name("c")]), "{set}");
 
     bench.agents.get_mut("a").unwrap().cut = false;
     bench.quiesce();
     assert_eq!((bench.open(), bench.streaming()), (vec!["b"], vec!["a", "c"]));
-    assert_eq!(bench.operation().phase, Phase::Done);
+    assert_eq!(bench.operation().phase, RoleChangePhase::Done);
     assert_eq!(bench.role().set.as_ref().unwrap().members.len(), 2, "it counts again");
 }
 
 #[test]
 fn a_switchover_goes_to_who_was_asked_for_and_the_old_primary_follows() {
-    for mode in [Mode::Quorum, Mode::Lease] {
+    for mode in [ReplicationMode::Quorum, ReplicationMode::Lease] {
         let mut bench = Bench::established(spec(mode));
         bench.switchover(Some("c"));
         bench.quiesce();
         assert_eq!((bench.open(), bench.streaming()), (vec!["c"], vec!["a", "b"]), "{mode:?}");
-        assert_eq!(bench.operation().phase, Phase::Done);
+        assert_eq!(bench.operation().phase, RoleChangePhase::Done);
         bench.switchover(Some("a"));
         bench.quiesce();
         assert_eq!((bench.open(), bench.streaming()), (vec!["a"], vec!["b", "c"]), "{mode:?}");
@@ -52,7 +52,7 @@ fn a_switchover_goes_to_who_was_asked_for_and_the_old_primary_follows() {
 
 #[test]
 fn a_switchover_whose_primary_vanishes_becomes_a_failover() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.agents.get_mut("a").unwrap().cut = true;
     bench.switchover(Some("c"));
     bench.quiesce();
@@ -63,7 +63,7 @@ fn a_switchover_whose_primary_vanishes_becomes_a_failover() {
 
 #[test]
 fn a_primary_that_stopped_for_nothing_is_granted_again_after_5_s() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     // Both standbys are cut off just when an operator asks for a failover.
     for who in ["b", "c"] {
         bench.agents.get_mut(who).unwrap().cut = true;
@@ -83,7 +83,7 @@ fn a_primary_that_stopped_for_nothing_is_granted_again_after_5_s() {
 
 /// `b` is never promoted, `c` could be and is behind it when `a` dies.
 fn ahead_is_never_promoted() -> Bench {
-    let mut spec = spec(Mode::Quorum);
+    let mut spec = spec(ReplicationMode::Quorum);
     spec.instances[1].priority = 0;
     let mut bench = Bench::established(spec);
     bench.agents.get_mut("c").unwrap().starves = true;
@@ -119,19 +119,20 @@ fn a_fetch_that_brings_nothing_for_3_s_is_given_up_and_people_are_asked() {
 
 #[test]
 fn a_pause_holds_back_the_first_primary_but_not_the_one_from_before_a_restore_of_the_nodes() {
-    use crate::command::{ClusterCommand, Command, RoleCommand};
-    let pause =
-        || Command::Role(service(), RoleCommand::SetPause { paused: true, reason: "so".into() });
-    let mut new = Bench::new(spec(Mode::Quorum));
+    use crate::command::{ClusterCommand, RoleCommand, StateCommand};
+    let pause = || {
+        StateCommand::Role(service(), RoleCommand::SetPause { paused: true, reason: "so".into() })
+    };
+    let mut new = Bench::new(spec(ReplicationMode::Quorum));
     new.apply(pause());
     new.decide();
     assert_eq!(new.proposals(), [""; 0]);
 
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.apply(pause());
     let (incarnation, reason) = (crate::id::Incarnation { counter: 2, id: 8 }, "restore".into());
     let restore = ClusterCommand::BeginIncarnation { incarnation, reason, hold_ms: Some(0) };
-    bench.apply(Command::Cluster(restore));
+    bench.apply(StateCommand::Cluster(restore));
     [("a", 1), ("b", 2), ("c", 3)].into_iter().for_each(|(who, disk)| bench.start(who, disk));
     bench.decide();
     assert_eq!(bench.proposals(), ["GrantFirst"]);

@@ -1,14 +1,14 @@
 //! A candidate that was granted and ended before it covered anything: what the next one is judged by.
 
 use super::bench::*;
-use crate::command::{Command, RoleCommand};
+use crate::command::{RoleCommand, StateCommand};
 use crate::reply::Reply;
-use crate::role::{CompleteProof, FenceKind, Loss, OutProof, Proof};
-use crate::spec::{Mode, OnViolation};
-use crate::state::role::judge::Case;
+use crate::role::{CompletenessProof, DataLoss, FenceAckKind, FenceKind, FencingProof};
+use crate::spec::{OnViolation, ReplicationMode};
+use crate::state::role::grant_checks::FailoverEvidence;
 
 fn failing() -> Bench {
-    let mut spec = spec(Mode::Quorum);
+    let mut spec = spec(ReplicationMode::Quorum);
     spec.policy.loss_bound.on_violation = OnViolation::Ask;
     let mut bench = Bench::established(spec);
     fail(&mut bench);
@@ -22,7 +22,7 @@ fn fail(bench: &mut Bench) {
 fn approve(bench: &mut Bench) {
     let approval = bench.operation().approval.as_ref().unwrap().id;
     let (service, reason) = (service(), "yes".to_owned());
-    let reply = bench.apply(Command::Role(
+    let reply = bench.apply(StateCommand::Role(
         service,
         RoleCommand::AnswerApproval { approval, granted: true, reason: reason.into() },
     ));
@@ -32,11 +32,11 @@ fn approve(bench: &mut Bench) {
 /// `b` has been granted, although `a` may still run.
 pub(super) fn after_a_waiver() -> Bench {
     let mut bench = failing();
-    bench.receipt("b", Proof::Recruited, Some(90_000), true);
+    bench.receipt("b", FenceAckKind::Recruited, Some(90_000), true);
     bench.decide_for(&["b"], 3_000);
     approve(&mut bench);
     bench.decide_for(&["b"], TICK);
-    assert_eq!((bench.holder(), bench.operation().out), ("b", Some(OutProof::Approved)));
+    assert_eq!((bench.holder(), bench.operation().out), ("b", Some(FencingProof::Approved)));
     bench
 }
 
@@ -47,13 +47,14 @@ fn only_the_original_host_of_a_waived_primary_proves_in_the_next_failover_that_i
         if is_replaced {
             let replace =
                 RoleCommand::ReplaceInstance { instance: name("a"), reason: "lost".into() };
-            bench.apply(Command::Role(service(), replace));
+            bench.apply(StateCommand::Role(service(), replace));
             bench.agents.get_mut("a").unwrap().notebook.disk = 11;
             bench.open_again("a", 0, None);
         }
         fail(&mut bench);
-        bench.receipt("a", Proof::Detached, None, true);
-        let out = Case::of(&bench.state, &service(), None).unwrap().out(&name("c"));
+        bench.receipt("a", FenceAckKind::Detached, None, true);
+        let out =
+            FailoverEvidence::of(&bench.state, &service(), None).unwrap().fencing_proof(&name("c"));
         assert_eq!(out.is_ok(), !is_replaced, "{out:?}");
     }
 }
@@ -62,30 +63,33 @@ fn only_the_original_host_of_a_waived_primary_proves_in_the_next_failover_that_i
 fn people_are_asked_about_the_next_candidate_too_and_told_what_is_still_open() {
     let mut bench = after_a_waiver();
     fail(&mut bench);
-    bench.receipt("c", Proof::Recruited, Some(80_000), true);
+    bench.receipt("c", FenceAckKind::Recruited, Some(80_000), true);
     bench.decide_for(&["c"], 3_000);
     let asked = bench.operation().approval.clone().unwrap();
-    assert_eq!((asked.candidate.as_str(), asked.loss), ("c", Loss::default()));
+    assert_eq!((asked.candidate.as_str(), asked.loss), ("c", DataLoss::default()));
     assert!(asked.without_out, "the approval of b is none of c: a may still run");
     assert!(asked.question.contains("b was granted with a loss"), "{}", asked.question);
     approve(&mut bench);
     bench.decide_for(&["c"], TICK);
-    assert_eq!((bench.holder(), bench.operation().complete), ("c", Some(CompleteProof::Approved)));
+    assert_eq!(
+        (bench.holder(), bench.operation().complete),
+        ("c", Some(CompletenessProof::Approved))
+    );
 }
 
 #[test]
 fn the_primary_before_comes_back_without_a_question_if_its_heir_never_acted() {
     let mut bench = failing();
-    bench.receipt("b", Proof::Recruited, Some(90_000), true);
-    bench.receipt("c", Proof::Recruited, Some(80_000), true);
+    bench.receipt("b", FenceAckKind::Recruited, Some(90_000), true);
+    bench.receipt("c", FenceAckKind::Recruited, Some(80_000), true);
     bench.decide_for(&["b", "c"], TICK);
     assert_eq!(bench.holder(), "b");
 
     fail(&mut bench);
-    bench.receipt("a", Proof::Recruited, Some(100_000), true);
+    bench.receipt("a", FenceAckKind::Recruited, Some(100_000), true);
     // Until c is silent, it is waited for as a standby.
     bench.decide_for(&["a"], 700);
     let operation = bench.operation();
-    assert_eq!((bench.holder(), operation.complete), ("a", Some(CompleteProof::LastHolder)));
-    assert_eq!(operation.loss, Loss::NOTHING);
+    assert_eq!((bench.holder(), operation.complete), ("a", Some(CompletenessProof::LastHolder)));
+    assert_eq!(operation.loss, DataLoss::ZERO);
 }

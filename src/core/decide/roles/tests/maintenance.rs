@@ -4,14 +4,14 @@
 use regent_formats::Format;
 
 use super::bench::*;
-use crate::command::{Command, RoleCommand};
-use crate::decide::held_routes;
+use crate::command::{RoleCommand, StateCommand};
+use crate::decide::failsafe_routes;
 use crate::id::Nonce;
 use crate::limits::AGENT_GRACE_MS;
 use crate::mutant::{Mutant, with};
-use crate::role::{FenceKind, OutProof};
-use crate::spec::{LoweredSync, Mode};
-use crate::state::State;
+use crate::role::{FenceKind, FencingProof};
+use crate::spec::{LoweredSync, ReplicationMode};
+use crate::state::ReplicatedState;
 use crate::state::version::EVIDENCE_LEVEL;
 
 const RUN: Nonce = Nonce(9);
@@ -19,11 +19,11 @@ const RUN: Nonce = Nonce(9);
 impl Bench {
     fn set_pause(&mut self, paused: bool) {
         let command = RoleCommand::SetPause { paused, reason: "maintenance".into() };
-        self.apply(Command::Role(service(), command));
+        self.apply(StateCommand::Role(service(), command));
     }
 
     /// A service whose primary has renewed during a pause, under the fencer [`RUN`].
-    pub(super) fn paused(mode: Mode, level: u32) -> Self {
+    pub(super) fn paused(mode: ReplicationMode, level: u32) -> Self {
         let mut bench = Self::established_at(spec(mode), level);
         bench.run = RUN;
         bench.reopen("a");
@@ -41,7 +41,7 @@ fn a_lease_that_expired_in_a_pause_continues_in_its_epoch_only_under_the_same_fe
         (Nonce(8), EVIDENCE_LEVEL, false),
         (RUN, EVIDENCE_LEVEL - 1, false),
     ] {
-        let mut bench = Bench::paused(Mode::Lease, level);
+        let mut bench = Bench::paused(ReplicationMode::Lease, level);
         let epoch = bench.role().epoch;
         bench.let_lease_lapse();
         bench.run = run;
@@ -56,7 +56,7 @@ fn a_lease_that_expired_in_a_pause_continues_in_its_epoch_only_under_the_same_fe
 
 #[test]
 fn a_resume_leaves_the_agent_time_for_its_new_session() {
-    let mut bench = Bench::paused(Mode::Lease, EVIDENCE_LEVEL);
+    let mut bench = Bench::paused(ReplicationMode::Lease, EVIDENCE_LEVEL);
     bench.proposals();
     bench.let_lease_lapse();
     bench.set_pause(false);
@@ -66,12 +66,13 @@ fn a_resume_leaves_the_agent_time_for_its_new_session() {
 
 #[test]
 fn a_paused_primary_keeps_its_route_without_any_agent_until_a_fence() {
-    for mode in [Mode::Quorum, Mode::Lease] {
+    for mode in [ReplicationMode::Quorum, ReplicationMode::Lease] {
         let mut bench = Bench::paused(mode, EVIDENCE_LEVEL);
         bench.cut(&["a", "b", "c"], true, 60_000);
         bench.let_lease_lapse();
-        let holds =
-            |bench: &Bench| held_routes::confirmed(&bench.state, &bench.facts, at(bench.now)).len();
+        let holds = |bench: &Bench| {
+            failsafe_routes::confirmed_routes(&bench.state, &bench.facts, at(bench.now)).len()
+        };
         assert_eq!(holds(&bench), 1);
         bench.open_fence(FenceKind::Failover { verdict: "by hand".into(), to: None });
         assert_eq!(holds(&bench), 0);
@@ -81,10 +82,10 @@ fn a_paused_primary_keeps_its_route_without_any_agent_until_a_fence() {
 #[test]
 fn detached_standbys_fence_a_paused_primary_unless_its_commits_skip_them() {
     for (tampered, out) in
-        [("", Some(OutProof::QuorumRevoked)), ("synchronous_commit is off", None)]
+        [("", Some(FencingProof::QuorumRevoked)), ("synchronous_commit is off", None)]
     {
-        let mut bench = Bench::paused(Mode::Quorum, EVIDENCE_LEVEL);
-        bench.says("a", |seen| seen.tampered = tampered.into());
+        let mut bench = Bench::paused(ReplicationMode::Quorum, EVIDENCE_LEVEL);
+        bench.says("a", |seen| seen.sync_commit_tampering = tampered.into());
         bench.decide_and_apply();
         bench.cut(&["a"], true, 0);
         bench.open_fence(FenceKind::Failover { verdict: "by hand".into(), to: None });
@@ -95,8 +96,8 @@ fn detached_standbys_fence_a_paused_primary_unless_its_commits_skip_them() {
 
 #[test]
 fn under_a_strict_policy_detached_standbys_do_not_fence_a_paused_primary() {
-    let mut bench = Bench::paused(Mode::Quorum, EVIDENCE_LEVEL);
-    let mut strict = spec(Mode::Quorum);
+    let mut bench = Bench::paused(ReplicationMode::Quorum, EVIDENCE_LEVEL);
+    let mut strict = spec(ReplicationMode::Quorum);
     strict.policy.on_lowered_sync = LoweredSync::Strict;
     bench.put(strict);
     bench.cut(&["a"], true, 0);
@@ -108,7 +109,8 @@ fn under_a_strict_policy_detached_standbys_do_not_fence_a_paused_primary() {
 
 #[test]
 fn after_a_restore_no_standby_is_promoted_while_the_former_primary_may_have_a_grace_period() {
-    let mut bench = Bench::established(spec(Mode::Quorum)).restored_with_only(&["b", "c"]);
+    let mut bench =
+        Bench::established(spec(ReplicationMode::Quorum)).restored_with_only(&["b", "c"]);
     bench.run(AGENT_GRACE_MS);
     assert_eq!(bench.holder(), "");
     bench.run(5_000);
@@ -117,12 +119,18 @@ fn after_a_restore_no_standby_is_promoted_while_the_former_primary_may_have_a_gr
 
 #[test]
 fn formats_of_a_lease_that_expired_in_a_pause_are_read_and_written_as_each_release_did() {
-    let mut bench = Bench::paused(Mode::Lease, EVIDENCE_LEVEL);
+    let mut bench = Bench::paused(ReplicationMode::Lease, EVIDENCE_LEVEL);
     bench.let_lease_lapse();
-    let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
-    Format::new(env!("CARGO_MANIFEST_DIR"), "snapshot-11-paused", &State::encode_snapshot, &decode)
-        .without(&["index", "by_owner", "mixer"])
-        .check_cases(vec![("expired", bench.state)]);
+    let decode =
+        |bytes: &[u8]| ReplicatedState::decode_snapshot(bytes).map_err(|why| why.to_string());
+    Format::new(
+        env!("CARGO_MANIFEST_DIR"),
+        "snapshot-11-paused",
+        &ReplicatedState::encode_snapshot,
+        &decode,
+    )
+    .without(&["index", "by_owner", "mixer"])
+    .check_cases(vec![("expired", bench.state)]);
 }
 
 #[test]

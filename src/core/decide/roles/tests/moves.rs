@@ -2,19 +2,24 @@
 
 use super::abroad::refusal;
 use super::bench::*;
-use crate::authz::{Principal, Role};
-use crate::command::{Command, MoveCommand};
-use crate::spec::Mode;
-use crate::state::moves::{Area, MoveKind, Steer, Wish};
-use crate::state::role::question::Say;
+use crate::authz::{AccessRole, Principal};
+use crate::command::{MoveCommand, StateCommand};
+use crate::spec::ReplicationMode;
+use crate::state::moves::{Area, MoveControl, MoveKind, MoveRequest};
+use crate::state::role::approval_request::VoteChoice;
 
 fn begin(bench: &mut Bench, kind: MoveKind, region: &str, zone: &str) -> String {
     let area = Area { region: region.into(), zone: zone.into() };
-    let wish =
-        Box::new(Wish { kind, area, to_region: String::new(), parallel: 1, reason: "so".into() });
+    let wish = Box::new(MoveRequest {
+        kind,
+        area,
+        to_region: String::new(),
+        parallel: 1,
+        reason: "so".into(),
+    });
     refusal(bench.apply_as(
-        &Principal::new(Role::Operator, "ann"),
-        Command::Move(MoveCommand::Begin { wish }),
+        &Principal::new(AccessRole::Operator, "ann"),
+        StateCommand::Move(MoveCommand::Begin { wish }),
     ))
 }
 
@@ -25,7 +30,7 @@ fn end(bench: &Bench) -> Option<String> {
 #[test]
 pub fn a_failover_avoids_a_closed_zone_until_the_failback() {
     for (opened, holder) in [(false, "c"), (true, "b")] {
-        let mut bench = Bench::established(spec(Mode::Quorum));
+        let mut bench = Bench::established(spec(ReplicationMode::Quorum));
         assert_eq!(begin(&mut bench, MoveKind::Planned, "", "z1"), "");
         if opened {
             assert_eq!(begin(&mut bench, MoveKind::Failback, "", "z1"), "");
@@ -41,13 +46,13 @@ pub fn a_failover_avoids_a_closed_zone_until_the_failback() {
 #[test]
 fn a_finished_evacuation_keeps_its_outcome_after_the_failback() {
     for (ms, wanted) in [(3_000, "move_complete"), (0, "ended_by_move")] {
-        let mut bench = Bench::established(spec(Mode::Quorum));
+        let mut bench = Bench::established(spec(ReplicationMode::Quorum));
         assert_eq!(begin(&mut bench, MoveKind::Planned, "", "z1"), "");
         bench.run(ms);
         assert_eq!(begin(&mut bench, MoveKind::Failback, "", "z1"), "");
         let id = *bench.state.moves().keys().next().unwrap();
         assert_eq!(
-            crate::decide::summary::end_of_move(&bench.state, id).unwrap().code(),
+            crate::decide::summary::move_outcome(&bench.state, id).unwrap().code(),
             Some(wanted)
         );
     }
@@ -61,8 +66,10 @@ fn a_forced_move_asks_in_the_name_of_its_operator_and_a_planned_one_loses_nothin
     assert_eq!(end(&bench).as_deref(), Some("0 services have moved, 1 stays where it is"));
     assert_eq!(begin(&mut bench, MoveKind::Forced, "eu", ""), "");
     bench.run(20_000);
-    assert!(end(&bench).is_none() && bench.vote("ann", Say::Yes).contains("cannot also approve"));
-    assert_eq!(bench.vote("bob", Say::YesUnproven), "");
+    assert!(
+        end(&bench).is_none() && bench.vote("ann", VoteChoice::Yes).contains("cannot also approve")
+    );
+    assert_eq!(bench.vote("bob", VoteChoice::YesUnproven), "");
     bench.run(1_000);
     assert_eq!(
         (bench.holder(), end(&bench).as_deref(), bench.state.moves().len()),
@@ -72,7 +79,7 @@ fn a_forced_move_asks_in_the_name_of_its_operator_and_a_planned_one_loses_nothin
 
 #[test]
 fn a_step_is_refused_after_an_abort_or_a_skip_and_so_is_a_second_move_there() {
-    for steer in [Steer::Abort, Steer::Skip(service())] {
+    for steer in [MoveControl::Abort, MoveControl::Skip(service())] {
         let mut bench = Bench::in_two_regions(|_| {});
         assert!(
             begin(&mut bench, MoveKind::Planned, "ap", "").contains("no instance is in region ap")
@@ -83,7 +90,7 @@ fn a_step_is_refused_after_an_abort_or_a_skip_and_so_is_a_second_move_there() {
             begin(&mut bench, MoveKind::Planned, "eu", "z0")
                 .contains("is in progress in region eu")
         );
-        bench.apply(Command::Move(MoveCommand::Steer { id, steer, reason: "so".into() }));
+        bench.apply(StateCommand::Move(MoveCommand::Steer { id, steer, reason: "so".into() }));
         assert!(
             refusal(bench.apply_as(&Principal::cluster(), step))
                 .contains("no evacuation or failback is due to move")
@@ -96,6 +103,6 @@ fn a_plain_yes_to_a_whole_move_skips_no_proof() {
     let mut bench = Bench::without_eu(|_| {});
     assert_eq!(begin(&mut bench, MoveKind::Forced, "eu", ""), "");
     bench.run(3_000);
-    let named = |flag| crate::decide::moves::is_fence_named(bench.asked(), flag).is_ok();
+    let named = |flag| crate::decide::moves::check_fence_waiver(bench.asked(), flag).is_ok();
     assert_eq!((named(false), named(true)), (false, true));
 }

@@ -20,7 +20,7 @@ fn a_limit_binds_though_the_policy_drops_it_just_before_the_cut() {
 #[test]
 fn each_rule_left_out_fails_its_test() {
     let mut unnoticed = Vec::new();
-    for mutant in Mutant::OF_THE_CORE {
+    for mutant in Mutant::CORE_MUTANTS {
         let test = match mutant {
             Mutant::PromiseBinds => a_limit_binds_though_the_policy_drops_it_just_before_the_cut,
             Mutant::HoldOfThisStart => {
@@ -85,7 +85,7 @@ fn test_of_placement(mutant: Mutant) -> fn() {
         Mutant::MajorityOutside => {
             voters::only_three_regions_of_which_none_has_half_survive_a_region
         }
-        Mutant::SeatAfterCalm => {
+        Mutant::LeaderMovesWhenIdle => {
             voters::the_leader_goes_to_a_preferred_region_after_a_calm_time_unless_it_is_closed
         }
         Mutant::CatchUpFirst | Mutant::StandbysCatchUp => {

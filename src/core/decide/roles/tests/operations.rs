@@ -2,18 +2,18 @@
 
 use super::bench::*;
 use super::cutovers::restore;
-use crate::authz::{Principal, Role};
-use crate::command::{Command, Expect, MoveCommand, ServiceCommand, WorkCommand};
-use crate::cutover::{Depth, Stage};
+use crate::authz::{AccessRole, Principal};
+use crate::command::{Expect, MaintenanceCommand, MoveCommand, ServiceCommand, StateCommand};
+use crate::cutover::{CutoverMode, CutoverPhase};
 use crate::limits::MAX_OPERATIONS_PER_SERVICE;
-use crate::role::WorkKind;
-use crate::spec::Mode;
-use crate::state::moves::{Area, MoveKind, Steer, Wish};
+use crate::role::MaintenanceKind;
+use crate::spec::ReplicationMode;
+use crate::state::moves::{Area, MoveControl, MoveKind, MoveRequest};
 use crate::state::operations::{OperationOutcome, OperationRecord, RecordKey};
 use crate::state::version::OPERATIONS_LEVEL;
 
 fn ann() -> Principal {
-    Principal::new(Role::Operator, "ann")
+    Principal::new(AccessRole::Operator, "ann")
 }
 
 impl Bench {
@@ -34,33 +34,33 @@ impl Bench {
     }
 
     fn begin_reload(&mut self) {
-        let begin = WorkCommand::Begin {
-            kind: WorkKind::Reload,
+        let begin = MaintenanceCommand::Begin {
+            kind: MaintenanceKind::Reload,
             instances: [].into(),
             reason: "new key".into(),
         };
-        self.apply_as(&ann(), Command::Work(service(), begin));
+        self.apply_as(&ann(), StateCommand::Work(service(), begin));
     }
 
     fn begin_evacuation(&mut self) {
         let area = Area {
-            region: spec(Mode::Quorum).instances[0].locality.region.clone(),
+            region: spec(ReplicationMode::Quorum).instances[0].locality.region.clone(),
             zone: String::new(),
         };
-        let wish = Wish {
+        let wish = MoveRequest {
             kind: MoveKind::Planned,
             area,
             to_region: String::new(),
             parallel: 1,
             reason: "storm".into(),
         };
-        self.apply_as(&ann(), Command::Move(MoveCommand::Begin { wish: Box::new(wish) }));
+        self.apply_as(&ann(), StateCommand::Move(MoveCommand::Begin { wish: Box::new(wish) }));
     }
 }
 
 #[test]
 fn a_switchover_has_its_goal_its_stages_with_times_and_its_end() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.switchover(Some("b"));
     assert_eq!(bench.newest_record().1.end, None);
     bench.run(3_000);
@@ -87,11 +87,11 @@ fn each_family_is_aborted_by_its_record_at_each_level() {
         ("switchover", |bench| bench.switchover(Some("b"))),
         ("reload", Bench::begin_reload),
         ("evacuation", Bench::begin_evacuation),
-        ("restore", |bench| drop(bench.begin(restore(), Depth::Whole))),
+        ("restore", |bench| drop(bench.begin(restore(), CutoverMode::Whole))),
     ];
     for level in [OPERATIONS_LEVEL - 1, OPERATIONS_LEVEL] {
         for (kind, begin) in begins {
-            let mut bench = Bench::established_at(spec(Mode::Quorum), level);
+            let mut bench = Bench::established_at(spec(ReplicationMode::Quorum), level);
             begin(&mut bench);
             assert_eq!(bench.newest_record().1.end, None, "{kind}");
             bench.abort_newest();
@@ -106,9 +106,9 @@ fn each_family_is_aborted_by_its_record_at_each_level() {
 
 #[test]
 fn a_cutover_that_is_open_while_the_level_rises_keeps_its_stages() {
-    let mut bench = Bench::established_at(spec(Mode::Quorum), OPERATIONS_LEVEL - 1);
-    bench.begin(restore(), Depth::Whole);
-    bench.go(5_000, |row| row.stage == Stage::Copy);
+    let mut bench = Bench::established_at(spec(ReplicationMode::Quorum), OPERATIONS_LEVEL - 1);
+    bench.begin(restore(), CutoverMode::Whole);
+    bench.go(5_000, |row| row.stage == CutoverPhase::Copy);
     let before = bench.newest_record();
     assert!(bench.state.operation_records().is_empty());
     bench.raise_level();
@@ -122,26 +122,26 @@ fn a_cutover_that_is_open_while_the_level_rises_keeps_its_stages() {
 
 #[test]
 fn records_outlive_their_rows_up_to_a_limit_and_go_with_their_service() {
-    let mut bench = Bench::new(spec(Mode::Quorum));
+    let mut bench = Bench::new(spec(ReplicationMode::Quorum));
     for _ in 0..MAX_OPERATIONS_PER_SERVICE + 5 {
         bench.begin_reload();
         bench.abort_newest();
     }
     assert_eq!(bench.state.operation_records().len(), MAX_OPERATIONS_PER_SERVICE + 1);
-    bench.apply(Command::Service(service(), ServiceCommand::Delete { expect: Expect::Any }));
+    bench.apply(StateCommand::Service(service(), ServiceCommand::Delete { expect: Expect::Any }));
     assert_eq!(bench.state.operation_records().len(), 0);
 }
 
 #[test]
 fn a_finished_evacuation_stays_done_when_its_area_opens() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.begin_evacuation();
     let (key, _) = bench.newest_record();
     let reason = crate::reason!(move_complete, moved_count = 1_u64);
-    let steer = Steer::EndRound(key.1);
+    let steer = MoveControl::EndRound(key.1);
     bench.apply_as(
         &Principal::cluster(),
-        Command::Move(MoveCommand::Steer { id: key.1, steer, reason }),
+        StateCommand::Move(MoveCommand::Steer { id: key.1, steer, reason }),
     );
     let finished = bench.newest_record();
     assert_eq!(finished.1.stage(), "done");

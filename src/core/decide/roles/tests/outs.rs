@@ -2,25 +2,27 @@
 
 use super::abroad::{LIMIT_MS, limited, refusal};
 use super::bench::*;
-use crate::authz::{Principal, Role};
-use crate::command::{Command, FullRenewal, Lapsed, Renewal, RoleCommand, SessionCommand};
-use crate::decide::Roles;
+use crate::authz::{AccessRole, Principal};
+use crate::command::{
+    ExpiredSession, Renewal, RenewalWithReport, RoleCommand, SessionCommand, StateCommand,
+};
+use crate::decide::RoleDecider;
 use crate::id::{Nonce, RenewalNumber, SessionId};
-use crate::role::{AgentStart, Armed, HolderReport, OutProof};
-use crate::state::role::question::Say;
+use crate::role::{AgentStart, FencerGuarantee, FencingProof, HolderReport};
+use crate::state::role::approval_request::VoteChoice;
 use crate::state::version::FEATURE_LEVEL;
 
 #[test]
 fn a_hold_lapses_after_its_limit_and_the_loss_is_the_one_that_was_shown() {
     let mut bench = Bench::without_eu(limited);
     let shown = bench.asked().loss;
-    assert_eq!(bench.vote("bob", Say::Yes), "");
+    assert_eq!(bench.vote("bob", VoteChoice::Yes), "");
     let last = bench.state.holders()[&service()].renewal.clone().unwrap();
     for (seen, limit_ms) in
         [(RenewalNumber(last.number.0 - 1), LIMIT_MS), (last.number, LIMIT_MS - 1)]
     {
-        let (fence, last) = (bench.fence(), Lapsed { session: last.session, seen });
-        let early = Command::Role(service(), RoleCommand::LapseHold { fence, last, limit_ms });
+        let (fence, last) = (bench.fence(), ExpiredSession { session: last.session, seen });
+        let early = StateCommand::Role(service(), RoleCommand::LapseHold { fence, last, limit_ms });
         assert!(
             refusal(bench.apply_as(&Principal::cluster(), early))
                 .contains("have not yet passed since the primary's last lease renewal")
@@ -30,13 +32,13 @@ fn a_hold_lapses_after_its_limit_and_the_loss_is_the_one_that_was_shown() {
     assert_eq!(bench.holder(), "a", "the margins are not over");
     bench.run(1_000);
     let done = bench.operation();
-    assert_eq!((bench.holder(), done.out, done.loss), ("c", Some(OutProof::HoldLapsed), shown));
+    assert_eq!((bench.holder(), done.out, done.loss), ("c", Some(FencingProof::HoldLapsed), shown));
 }
 
 /// The agent of `a` starts again under this run of a fencer.
 fn restart(bench: &mut Bench, run: u64) -> SessionId {
-    let (by, nonce) = (Principal::new(Role::Agent, "s/a"), Nonce(99));
-    let open = Command::Session(SessionCommand::Open {
+    let (by, nonce) = (Principal::new(AccessRole::Agent, "s/a"), Nonce(99));
+    let open = StateCommand::Session(SessionCommand::Open {
         ttl_ms: 3_000,
         renew_interval_ms: 300,
         fence_budget_ms: 250,
@@ -52,10 +54,10 @@ fn restart(bench: &mut Bench, run: u64) -> SessionId {
         disk: row.disk,
         seen: row.directive.number(),
         data: row.data,
-        fencer: Armed::Armed,
+        fencer: FencerGuarantee::Armed,
         run: Nonce(run),
     };
-    let start = Command::Role(
+    let start = StateCommand::Role(
         service(),
         RoleCommand::AcceptStart { instance: name("a"), start: Box::new(start), level: None },
     );
@@ -65,7 +67,7 @@ fn restart(bench: &mut Bench, run: u64) -> SessionId {
 
 fn holder_after_a_long_cut(mut bench: Bench) -> String {
     bench.cut(&["a", "b"], true, 3_000);
-    assert_eq!(bench.vote("bob", Say::Yes), "");
+    assert_eq!(bench.vote("bob", VoteChoice::Yes), "");
     bench.run(3 * LIMIT_MS);
     bench.holder().to_owned()
 }
@@ -93,7 +95,7 @@ pub fn time_proves_nothing_if_an_earlier_fencer_had_no_limit() {
         let report = Some(Box::new(HolderReport { hold_limit_ms: LIMIT_MS, ..before }));
         bench.apply_as(
             &Principal::cluster(),
-            Command::renew(&[FullRenewal { renewal, report }], FEATURE_LEVEL),
+            StateCommand::renew(&[RenewalWithReport { renewal, report }], FEATURE_LEVEL),
         );
         assert_eq!(holder_after_a_long_cut(bench), holder);
     }
@@ -116,10 +118,10 @@ fn a_limit_that_would_prove_nothing_is_reported_before_a_cut() {
 
 pub(super) fn with_a_running_hook() -> Bench {
     let mut bench = Bench::without_eu(|_| {});
-    bench.roles = Roles::with_hook(Some(4_000));
+    bench.roles = RoleDecider::with_fence_hook(Some(4_000));
     bench.run(30_000);
     assert_eq!(bench.proposals(), ["PlanFailover", "AskPeople"], "no hook before the approval");
-    assert_eq!(bench.vote("bob", Say::Yes), "");
+    assert_eq!(bench.vote("bob", VoteChoice::Yes), "");
     bench.run(500);
     assert_eq!(bench.proposals(), ["BeginHook"]);
     bench
@@ -128,11 +130,14 @@ pub(super) fn with_a_running_hook() -> Bench {
 #[test]
 pub fn only_a_hook_that_verified_the_host_to_be_off_is_a_proof() {
     let mut bench = with_a_running_hook();
-    for (is_off, out) in [(false, None), (true, Some(OutProof::SwitchedOff))] {
+    for (is_off, out) in [(false, None), (true, Some(FencingProof::SwitchedOff))] {
         let call = bench.state.outs()[&service()].call.as_ref().unwrap().id;
         bench.apply_as(
             &Principal::cluster(),
-            Command::Role(service(), RoleCommand::EndHook { call, is_off, detail: "so".into() }),
+            StateCommand::Role(
+                service(),
+                RoleCommand::EndHook { call, is_off, detail: "so".into() },
+            ),
         );
         bench.run(11_000);
         assert_eq!(bench.operation().out, out);
@@ -142,7 +147,7 @@ pub fn only_a_hook_that_verified_the_host_to_be_off_is_a_proof() {
 #[test]
 pub fn the_old_primary_gets_no_role_until_its_hook_has_ended() {
     let mut bench = with_a_running_hook();
-    assert_eq!(bench.vote("bob", Say::Withdraw), "");
+    assert_eq!(bench.vote("bob", VoteChoice::Withdraw), "");
     bench.cut(&["a"], false, 7_000);
     assert!(bench.role().fence.is_some());
     bench.run(3_000);
@@ -152,7 +157,7 @@ pub fn the_old_primary_gets_no_role_until_its_hook_has_ended() {
 #[test]
 fn a_failover_with_receipts_calls_no_hook() {
     let mut bench = Bench::in_two_regions(limited);
-    bench.roles = Roles::with_hook(Some(4_000));
+    bench.roles = RoleDecider::with_fence_hook(Some(4_000));
     bench.cut(&["a"], true, 10_000);
     assert_eq!((bench.holder(), bench.state.outs().len()), ("b", 0));
 }

@@ -3,27 +3,29 @@
 use regent_formats::Format;
 
 use super::bench::*;
-use crate::authz::{Principal, Role};
-use crate::command::{ApprovalCommand, Command, Entry, Expect, RoleCommand, SpecCommand};
+use crate::authz::{AccessRole, Principal};
+use crate::command::{
+    ApprovalCommand, CommandEntry, Expect, RoleCommand, SpecCommand, StateCommand,
+};
 use crate::id::Revision;
 use crate::reply::Reply;
-use crate::role::observe::{Observation, Run};
-use crate::role::outside::{SourceEnd, SourceReport, TakeoverStep};
-use crate::role::{Loss, Lsn, Position};
-use crate::spec::{Follow, Mode, ServiceSpec};
-use crate::state::State;
-use crate::state::role::question::Say;
+use crate::role::observe::{Observation, ServerRunState};
+use crate::role::outside::{SourceFinalState, SourceReport, TakeoverStep};
+use crate::role::{DataLoss, Lsn, Position};
+use crate::spec::{FollowPolicy, ReplicationMode, ServiceSpec};
+use crate::state::ReplicatedState;
+use crate::state::role::approval_request::VoteChoice;
+use crate::state::role::external_source::ExternalPrimaryState;
 use crate::state::role::row::Approval;
-use crate::state::role::source::Outside;
-use crate::state::version::RECOVERY_LEVEL;
+use crate::state::version::DISASTER_RECOVERY_LEVEL;
 use crate::time::{Micros, WallMs};
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 
 fn following() -> ServiceSpec {
-    let mut spec = spec(Mode::Quorum);
+    let mut spec = spec(ReplicationMode::Quorum);
     let (hosts, user) = (vec!["old:5432".to_owned()], "copy".to_owned());
-    spec.policy.follow = Some(Box::new(Follow { hosts, user, ..Follow::default() }));
+    spec.policy.follow = Some(Box::new(FollowPolicy { hosts, user, ..FollowPolicy::default() }));
     spec
 }
 
@@ -31,8 +33,8 @@ fn end(timeline: u32, end: u64) -> Option<Position> {
     Some(Position { timeline, end: Lsn(end), ..Position::default() })
 }
 
-fn step(step: TakeoverStep) -> Command {
-    Command::Role(service(), RoleCommand::TakeOver { step: Box::new(step) })
+fn step(step: TakeoverStep) -> StateCommand {
+    StateCommand::Role(service(), RoleCommand::TakeOver { step: Box::new(step) })
 }
 
 fn is_refused(reply: &Reply) -> bool {
@@ -40,40 +42,42 @@ fn is_refused(reply: &Reply) -> bool {
 }
 
 impl Bench {
-    fn outside(&self) -> &Outside {
-        self.state.annexes()[&service()].outside.as_ref().unwrap()
+    fn outside(&self) -> &ExternalPrimaryState {
+        self.state.extras()[&service()].outside.as_ref().unwrap()
     }
 
     fn request(&self) -> &Approval {
         &self.outside().request.as_ref().unwrap().approval
     }
 
-    fn answers(&mut self, say: Say) {
+    fn answers(&mut self, say: VoteChoice) {
         let vote = ApprovalCommand::Vote { approval: self.request().id, say, reason: "so".into() };
-        let reply = self
-            .apply_as(&Principal::new(Role::Approver, "bob"), Command::Approval(service(), vote));
+        let reply = self.apply_as(
+            &Principal::new(AccessRole::Approver, "bob"),
+            StateCommand::Approval(service(), vote),
+        );
         assert!(!is_refused(&reply), "{reply:?}");
     }
 
     /// These agents report a clean shutdown of the source, unless `change` says otherwise.
     fn probes(&mut self, who: &[&str], change: impl Fn(&str, &mut SourceReport)) {
         for who in who {
-            let (probed_for, end) = (self.outside().begun, end(4, 500));
+            let (probed_for_takeover, final_position) = (self.outside().begun, end(4, 500));
             let mut source = SourceReport {
-                probed_for,
-                tip: end,
-                end,
-                is_shut_down: true,
+                probed_for_takeover,
+                furthest_position: final_position,
+                final_position,
+                ends_with_shutdown: true,
                 stayed_down: true,
                 ..Default::default()
             };
             change(who, &mut source);
             let seen = Observation {
-                run: Run::Standby,
+                run_state: ServerRunState::Standby,
                 source: Some(Box::new(source)),
                 ..Default::default()
             };
-            self.facts.observed(&service(), &name(who), seen, Micros(0), at(self.now));
+            self.facts.record_observation(&service(), &name(who), seen, Micros(0), at(self.now));
         }
         self.decide_for(who, 1_000);
     }
@@ -83,7 +87,7 @@ impl Bench {
 fn begun() -> Bench {
     let mut bench = Bench::new(following());
     bench.apply(step(TakeoverStep::Prepare("move".into())));
-    bench.answers(Say::Yes);
+    bench.answers(VoteChoice::Yes);
     bench.probes(&ALL, |_, _| {});
     assert_eq!(bench.holder(), "", "a yes and a stopped source are no takeover");
     bench.apply(step(TakeoverStep::Begin("move".into())));
@@ -94,11 +98,13 @@ fn begun() -> Bench {
 fn a_clean_stop_and_a_yes_grant_the_role_beside_a_dead_instance_on_a_new_timeline() {
     let mut bench = begun();
     bench.decide_for(&["b", "c"], 3_000);
-    bench.probes(&["b", "c"], |who, it| it.end = if who == "c" { it.end } else { end(3, 900) });
+    bench.probes(&["b", "c"], |who, it| {
+        it.final_position = if who == "c" { it.final_position } else { end(3, 900) }
+    });
     assert_eq!((bench.holder(), bench.role().timeline), ("c", 5));
     assert_eq!(Vec::from_iter(&bench.role().set.as_ref().unwrap().members), [&name("b")]);
-    assert!(bench.state.following(&service()).is_none());
-    bench.put(spec(Mode::Quorum));
+    assert!(bench.state.external_primary(&service()).is_none());
+    bench.put(spec(ReplicationMode::Quorum));
     assert!(bench.state.services()[&service()].spec.policy.follow.is_none());
 }
 
@@ -107,8 +113,11 @@ fn a_shutdown_checkpoint_replaces_no_approval_and_a_denial_ends_the_takeover() {
     let mut bench = Bench::new(following());
     bench.apply(step(TakeoverStep::Begin("move".into())));
     bench.probes(&ALL, |_, _| {});
-    assert_eq!((bench.holder(), bench.request().loss), ("", Loss { ms: Some(0), bytes: Some(0) }));
-    bench.answers(Say::No);
+    assert_eq!(
+        (bench.holder(), bench.request().loss),
+        ("", DataLoss { ms: Some(0), bytes: Some(0) })
+    );
+    bench.answers(VoteChoice::No);
     assert!(bench.outside().begun.is_none() && bench.outside().refused.is_some());
 }
 
@@ -126,9 +135,9 @@ pub fn the_log_grants_no_takeover_without_an_approval_whatever_the_leader_propos
 #[test]
 pub fn one_agent_that_sees_a_writable_host_refuses_and_an_old_or_unclear_probe_waits() {
     let waits: [fn(&mut SourceReport); 3] = [
-        |it| it.probed_for = None,
-        |it| it.age_ms = 5_000,
-        |it| it.unclear = Some("it starts".to_owned()),
+        |it| it.probed_for_takeover = None,
+        |it| it.probe_age_ms = 5_000,
+        |it| it.maybe_writable_reason = Some("it starts".to_owned()),
     ];
     let mut bench = begun();
     for change in waits {
@@ -139,7 +148,7 @@ pub fn one_agent_that_sees_a_writable_host_refuses_and_an_old_or_unclear_probe_w
         });
         assert!(bench.holder().is_empty() && bench.outside().begun.is_some());
     }
-    bench.probes(&ALL, |who, it| it.writable = (who == "c").then(|| "old:5432".to_owned()));
+    bench.probes(&ALL, |who, it| it.writable_host = (who == "c").then(|| "old:5432".to_owned()));
     assert_eq!(bench.outside().refused.as_ref().unwrap().1.code(), Some("source_is_writable"));
     bench.probes(&ALL, |_, _| {});
     assert_eq!(bench.holder(), "", "a later stop needs another command");
@@ -148,26 +157,29 @@ pub fn one_agent_that_sees_a_writable_host_refuses_and_an_old_or_unclear_probe_w
 #[test]
 fn hosts_with_different_passwords_are_refused_before_their_standbys_are_locked_out() {
     let mut bench = begun();
-    bench.probes(&ALL, |who, it| it.passwords = u32::from(who == "b"));
+    bench.probes(&ALL, |who, it| it.passwords_checksum = u32::from(who == "b"));
     assert_eq!(bench.outside().refused.as_ref().unwrap().1.code(), Some("passfiles_differ"));
 }
 
 #[test]
 fn without_a_proof_of_the_whole_wal_the_yes_must_have_seen_the_loss() {
-    let unproven: [fn(&mut SourceReport); 3] =
-        [|it| it.is_shut_down = false, |it| it.stayed_down = false, |it| it.tip = end(5, 400)];
+    let unproven: [fn(&mut SourceReport); 3] = [
+        |it| it.ends_with_shutdown = false,
+        |it| it.stayed_down = false,
+        |it| it.furthest_position = end(5, 400),
+    ];
     for change in unproven {
         let mut bench = begun();
-        bench.probes(&ALL, |_, it| (change(it), it.behind_ms = Some(2_500)).0);
+        bench.probes(&ALL, |_, it| (change(it), it.lag_ms = Some(2_500)).0);
         assert_eq!((bench.holder(), bench.request().loss.ms), ("", Some(2_500)));
         let first = bench.request().id;
-        bench.answers(Say::Yes);
-        bench.probes(&ALL, |_, it| (change(it), it.end = end(4, 499)).0);
+        bench.answers(VoteChoice::Yes);
+        bench.probes(&ALL, |_, it| (change(it), it.final_position = end(4, 499)).0);
         assert!(
             bench.holder().is_empty() && bench.request().id > first,
             "a copy with less asks again"
         );
-        bench.answers(Say::Yes);
+        bench.answers(VoteChoice::Yes);
         bench.probes(&ALL, |_, it| change(it));
         assert_eq!(bench.holder(), "a");
     }
@@ -176,17 +188,17 @@ fn without_a_proof_of_the_whole_wal_the_yes_must_have_seen_the_loss() {
 #[test]
 pub fn no_other_entry_grants_the_role_of_a_service_that_follows() {
     let put = |spec| {
-        Command::Spec(SpecCommand::Put {
+        StateCommand::Spec(SpecCommand::Put {
             spec: Box::new(spec),
             expect: Expect::Any,
             settings: None,
         })
     };
     let mut bench = Bench::new(following());
-    let first = Command::Role(service(), RoleCommand::GrantFirst { candidate: name("a") });
+    let first = StateCommand::Role(service(), RoleCommand::GrantFirst { candidate: name("a") });
     assert!(is_refused(&bench.apply_as(&Principal::cluster(), first)));
-    assert!(is_refused(&bench.apply(put(spec(Mode::Quorum)))));
-    assert!(is_refused(&Bench::established(spec(Mode::Quorum)).apply(put(following()))));
+    assert!(is_refused(&bench.apply(put(spec(ReplicationMode::Quorum)))));
+    assert!(is_refused(&Bench::established(spec(ReplicationMode::Quorum)).apply(put(following()))));
 
     let (mut bench, mut other) = (begun(), following());
     let id = bench.outside().begun.unwrap();
@@ -199,31 +211,47 @@ pub fn no_other_entry_grants_the_role_of_a_service_that_follows() {
     assert!(bench.outside().request.is_none() && bench.outside().begun.is_none());
 }
 
-fn whole() -> SourceEnd {
+fn whole() -> SourceFinalState {
     let (holds, silent) = (end(4, 500).unwrap(), vec!["old:5432".to_owned()]);
     let (candidate, standbys, behind_ms) = (name("a"), [name("b")].into(), Some(7));
-    SourceEnd { candidate, holds, standbys, tip: holds, is_shut_down: true, behind_ms, silent }
+    SourceFinalState {
+        candidate,
+        holds,
+        standbys,
+        tip: holds,
+        is_shut_down: true,
+        behind_ms,
+        silent,
+    }
 }
 
 #[test]
 fn formats_of_a_takeover_are_read_and_written_as_each_release_did() {
     let mut bench = begun();
-    bench.probes(&ALL, |_, it| it.writable = Some("old:5432".to_owned()));
+    bench.probes(&ALL, |_, it| it.writable_host = Some("old:5432".to_owned()));
     bench.apply(step(TakeoverStep::Begin("move".into())));
-    let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
+    let decode =
+        |bytes: &[u8]| ReplicatedState::decode_snapshot(bytes).map_err(|why| why.to_string());
     Format::new(
         env!("CARGO_MANIFEST_DIR"),
         "snapshot-11-outside",
-        &State::encode_snapshot,
+        &ReplicatedState::encode_snapshot,
         &decode,
     )
     .without(&["index", "by_owner", "mixer"])
     .check_cases(vec![("begun", bench.state)]);
-    let encode = |command: &Command| {
-        Entry::at_level(RECOVERY_LEVEL, WallMs(1), Principal::cluster(), None, command).encode()
+    let encode = |command: &StateCommand| {
+        CommandEntry::at_level(
+            DISASTER_RECOVERY_LEVEL,
+            WallMs(1),
+            Principal::cluster(),
+            None,
+            command,
+        )
+        .encode()
     };
     let decode = |bytes: &[u8]| {
-        Entry::decode(bytes).and_then(|entry| entry.command()).map_err(|why| why.to_string())
+        CommandEntry::decode(bytes).and_then(|entry| entry.command()).map_err(|why| why.to_string())
     };
     Format::new(env!("CARGO_MANIFEST_DIR"), "outside-command", &encode, &decode).check_cases(vec![
         ("prepare", step(TakeoverStep::Prepare("why".into()))),

@@ -1,19 +1,19 @@
 //! A switchover that is announced: the primary checkpoints first, then it is fenced.
 
 use super::bench::*;
-use crate::command::{Command, RoleCommand};
+use crate::command::{RoleCommand, StateCommand};
 use crate::id::Revision;
 use crate::reply::Reply;
-use crate::role::condition::{Condition, ConditionKind};
-use crate::role::{FenceKind, Phase};
-use crate::spec::Mode;
+use crate::role::condition::{ConditionKind, InstanceCondition};
+use crate::role::{FenceKind, RoleChangePhase};
+use crate::spec::ReplicationMode;
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 const FIVE_MINUTES: u64 = 300_000;
 
 pub fn announce(bench: &mut Bench, to: Option<&str>) -> Revision {
     let (service, seen, reason) = (service(), bench.role().epoch, "upgrade".to_owned());
-    let command = Command::Role(
+    let command = StateCommand::Role(
         service,
         RoleCommand::PlanSwitchover { to: to.map(name), seen, reason: reason.into() },
     );
@@ -24,7 +24,7 @@ pub fn announce(bench: &mut Bench, to: Option<&str>) -> Revision {
 
 #[test]
 fn the_fence_of_a_switchover_waits_for_the_checkpoint_and_goes_on_under_its_number() {
-    let mut bench = Bench::established(spec(Mode::Lease));
+    let mut bench = Bench::established(spec(ReplicationMode::Lease));
     let id = announce(&mut bench, Some("c"));
     bench.decide_for(&ALL, 60_000);
     assert!(bench.proposals().is_empty());
@@ -33,40 +33,43 @@ fn the_fence_of_a_switchover_waits_for_the_checkpoint_and_goes_on_under_its_numb
         "{:?}",
         bench.lines
     );
-    bench.says("a", |seen| seen.prepared = Some(Revision(id.0 - 1)));
+    bench.says("a", |seen| seen.checkpointed_switchover = Some(Revision(id.0 - 1)));
     bench.decide_for(&ALL, 1_000);
     assert!(bench.proposals().is_empty(), "that was for another one");
-    bench.says("a", |seen| seen.prepared = Some(id));
+    bench.says("a", |seen| seen.checkpointed_switchover = Some(id));
     bench.decide_for(&ALL, TICK);
     assert_eq!(bench.proposals(), ["OpenFence"]);
     let fence = bench.role().fence.clone().unwrap();
     assert_eq!(fence.kind, FenceKind::Switchover { to: Some(name("c")) });
     assert_eq!((fence.operation, fence.uncut, fence.fence > id), (id, true, true));
     let phases: Vec<_> = bench.operation().history.iter().map(|(phase, ..)| *phase).collect();
-    assert_eq!((phases, bench.role().operation), (vec![Phase::Prepare, Phase::Fence], Some(id)));
+    assert_eq!(
+        (phases, bench.role().operation),
+        (vec![RoleChangePhase::Prepare, RoleChangePhase::Fence], Some(id))
+    );
 }
 
 #[test]
 fn a_checkpoint_without_an_end_is_given_up_and_nobody_was_told_anything() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     announce(&mut bench, None);
     let before = bench.role().clone();
     bench.decide_for(&ALL, FIVE_MINUTES - 1_000);
     assert!(bench.proposals().is_empty());
     bench.decide_for(&ALL, 2_000);
     assert_eq!(bench.proposals(), ["CloseFence"]);
-    assert_eq!(bench.operation().phase, Phase::GivenUp);
+    assert_eq!(bench.operation().phase, RoleChangePhase::GivenUp);
     assert_eq!(bench.role().instances, before.instances);
 }
 
 #[test]
 fn the_primary_is_not_stopped_for_a_standby_that_has_no_stream() {
     for (to, streaming) in [(None, None), (Some("c"), Some("b"))] {
-        let mut bench = Bench::established(spec(Mode::Lease));
+        let mut bench = Bench::established(spec(ReplicationMode::Lease));
         let id = announce(&mut bench, to);
         bench.says("a", |seen| {
-            seen.prepared = Some(id);
-            seen.senders.retain(|it| Some(it.to.as_str()) == streaming);
+            seen.checkpointed_switchover = Some(id);
+            seen.senders.retain(|it| Some(it.standby.as_str()) == streaming);
         });
         bench.decide_for(&ALL, 11_000);
         assert_eq!(bench.proposals(), ["CloseFence"]);
@@ -76,10 +79,10 @@ fn the_primary_is_not_stopped_for_a_standby_that_has_no_stream() {
 
 #[test]
 fn no_checkpoint_is_waited_for_where_the_disk_is_full() {
-    let mut bench = Bench::established(spec(Mode::Lease));
+    let mut bench = Bench::established(spec(ReplicationMode::Lease));
     let (kind, detail) = (ConditionKind::DiskFull, String::new());
     bench.says("a", |seen| {
-        seen.conditions = vec![Condition::new(kind, 1, detail.clone())];
+        seen.conditions = vec![InstanceCondition::new(kind, 1, detail.clone())];
     });
     announce(&mut bench, Some("c"));
     bench.decide_for(&ALL, TICK);
@@ -89,23 +92,23 @@ fn no_checkpoint_is_waited_for_where_the_disk_is_full() {
 
 #[test]
 fn a_primary_that_dies_while_it_checkpoints_is_failed_over() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     let id = announce(&mut bench, Some("c"));
-    bench.says("a", |seen| seen.run = crate::role::observe::Run::Down);
+    bench.says("a", |seen| seen.run_state = crate::role::observe::ServerRunState::Down);
     bench.decide_for(&ALL, TICK);
     assert_eq!(bench.proposals(), ["OpenFence"]);
     let planned = &bench.state.operations()[&(service(), id)];
-    assert_eq!(planned.phase, Phase::GivenUp);
+    assert_eq!(planned.phase, RoleChangePhase::GivenUp);
     assert!(matches!(bench.operation().kind, FenceKind::Failover { .. }));
 }
 
 #[test]
 fn another_leader_finds_what_was_announced() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     let id = announce(&mut bench, None);
     bench.decide_for(&ALL, 1_000);
-    bench.roles = super::Roles::default();
-    bench.says("a", |seen| seen.prepared = Some(id));
+    bench.roles = super::RoleDecider::default();
+    bench.says("a", |seen| seen.checkpointed_switchover = Some(id));
     bench.decide_for(&ALL, 1_000);
     assert_eq!(
         (bench.proposals(), bench.role().operation),
@@ -115,10 +118,10 @@ fn another_leader_finds_what_was_announced() {
 
 #[test]
 fn while_a_primary_checkpoints_its_set_follows_who_streams() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     announce(&mut bench, None);
     bench.agents.get_mut("c").unwrap().cut = true;
     bench.run(2_000);
     assert_eq!(bench.role().set.clone().unwrap().members, [name("b")].into());
-    assert_eq!((bench.operation().phase, bench.open()), (Phase::Prepare, vec!["a"]));
+    assert_eq!((bench.operation().phase, bench.open()), (RoleChangePhase::Prepare, vec!["a"]));
 }

@@ -1,31 +1,31 @@
 //! A candidate whose first commit waits for a recovery.
 
 use super::bench::*;
-use crate::role::Proof;
-use crate::role::condition::{Condition, ConditionKind};
-use crate::role::observe::{Observation, Probe, Run, Sight};
-use crate::spec::Mode;
+use crate::role::FenceAckKind;
+use crate::role::condition::{ConditionKind, InstanceCondition};
+use crate::role::observe::{LoginProbeResult, Observation, PeerReachability, ServerRunState};
+use crate::spec::ReplicationMode;
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 
 /// `a` is dead, and `b` is granted.
 fn granted() -> Bench {
-    let mut bench = Bench::established(spec(Mode::Quorum));
-    bench.says("a", |seen| seen.run = Run::Down);
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
+    bench.says("a", |seen| seen.run_state = ServerRunState::Down);
     bench.decide_for(&ALL, TICK);
-    bench.receipt("a", Proof::Stopped, None, true);
+    bench.receipt("a", FenceAckKind::Stopped, None, true);
     for who in ["b", "c"] {
-        bench.receipt(who, Proof::Recruited, Some(90_000), true);
+        bench.receipt(who, FenceAckKind::Recruited, Some(90_000), true);
     }
     bench.decide_for(&ALL, 200);
     assert_eq!((bench.proposals().pop().as_deref(), bench.holder()), (Some("GrantRole"), "b"));
     bench
 }
 
-fn waits_for_c(run: Run) -> Bench {
+fn waits_for_c(run: ServerRunState) -> Bench {
     let mut bench = granted();
-    bench.says("b", |seen| seen.run = Run::Primary);
-    bench.says("c", |seen| seen.run = run);
+    bench.says("b", |seen| seen.run_state = ServerRunState::Primary);
+    bench.says("c", |seen| seen.run_state = run);
     bench
 }
 
@@ -38,7 +38,7 @@ fn is_fenced_within(bench: &mut Bench, fresh: &[&str], ms: u64) -> bool {
 
 #[test]
 fn a_primary_that_waits_for_a_recovering_standby_stays_and_people_are_told() {
-    for run in [Run::Starting, Run::Rebuilding] {
+    for run in [ServerRunState::Starting, ServerRunState::Rebuilding] {
         let mut bench = waits_for_c(run);
         assert!(!is_fenced_within(&mut bench, &ALL, 120_000), "{:#?}", bench.lines);
         let said = bench.lines.last().unwrap();
@@ -46,7 +46,7 @@ fn a_primary_that_waits_for_a_recovering_standby_stays_and_people_are_told() {
             said.contains("the first commit on b is waiting for c to finish recovery"),
             "{said}"
         );
-        bench.says("c", |seen| seen.run = Run::Standby);
+        bench.says("c", |seen| seen.run_state = ServerRunState::Standby);
         assert!(!is_fenced_within(&mut bench, &ALL, 14_000));
         assert!(is_fenced_within(&mut bench, &ALL, 12_000), "c runs and gets no stream from b");
     }
@@ -56,16 +56,18 @@ fn a_primary_that_waits_for_a_recovering_standby_stays_and_people_are_told() {
 fn a_recovery_that_cannot_help_the_first_commit_delays_no_failover() {
     type Change = fn(&mut Observation);
     let cases: [(&str, Change); 4] = [
-        ("b", |seen| seen.run = Run::Down),
-        ("b", |seen| seen.probe = Probe::Failed { since_ms: 9_000, why: String::new() }),
-        ("c", |seen| seen.sights.iter_mut().for_each(|it| it.answered_ms = None)),
+        ("b", |seen| seen.run_state = ServerRunState::Down),
+        ("b", |seen| {
+            seen.probe = LoginProbeResult::Failed { since_ms: 9_000, reason: String::new() }
+        }),
+        ("c", |seen| seen.peer_probes.iter_mut().for_each(|it| it.last_answer_age_ms = None)),
         ("c", |seen| {
             let (kind, detail) = (ConditionKind::StartsFail, String::new());
-            seen.conditions.push(Condition::new(kind, 0, detail));
+            seen.conditions.push(InstanceCondition::new(kind, 0, detail));
         }),
     ];
     for (case, (who, change)) in cases.into_iter().enumerate() {
-        let mut bench = waits_for_c(Run::Starting);
+        let mut bench = waits_for_c(ServerRunState::Starting);
         bench.says(who, change);
         assert!(is_fenced_within(&mut bench, &ALL, 26_000), "{case}: {:#?}", bench.lines);
     }
@@ -75,14 +77,14 @@ fn a_recovery_that_cannot_help_the_first_commit_delays_no_failover() {
 fn the_standbys_of_a_late_primary_get_the_whole_timeout() {
     let mut bench = granted();
     assert!(!is_fenced_within(&mut bench, &ALL, 14_000));
-    bench.says("b", |seen| seen.run = Run::Primary);
+    bench.says("b", |seen| seen.run_state = ServerRunState::Primary);
     assert!(!is_fenced_within(&mut bench, &ALL, 14_000), "{:#?}", bench.lines);
 }
 
 #[test]
 fn a_starting_candidate_is_replaced_if_another_instance_could_take_over() {
     let mut bench = granted();
-    bench.says("b", |seen| seen.run = Run::Starting);
+    bench.says("b", |seen| seen.run_state = ServerRunState::Starting);
     assert!(is_fenced_within(&mut bench, &ALL, 26_000), "{:#?}", bench.lines);
 }
 
@@ -90,11 +92,11 @@ fn a_starting_candidate_is_replaced_if_another_instance_could_take_over() {
 fn the_only_candidate_gets_more_time_for_its_start_with_each_grant() {
     let mut bench = granted();
     for within_ms in [60_000, 300_000] {
-        bench.says("b", |seen| seen.run = Run::Starting);
+        bench.says("b", |seen| seen.run_state = ServerRunState::Starting);
         assert!(!is_fenced_within(&mut bench, &["b"], within_ms), "{:#?}", bench.lines);
         assert!(is_fenced_within(&mut bench, &["b"], 26_000), "a start may hang");
-        bench.says("b", |seen| seen.run = Run::Down);
-        bench.receipt("b", Proof::Stopped, Some(90_000), true);
+        bench.says("b", |seen| seen.run_state = ServerRunState::Down);
+        bench.receipt("b", FenceAckKind::Stopped, Some(90_000), true);
         bench.hear("b");
         bench.reopen("b");
         bench.decide_for(&["b"], 10_000);
@@ -106,17 +108,22 @@ fn the_only_candidate_gets_more_time_for_its_start_with_each_grant() {
 fn silence_candidate(bench: &mut Bench, refused: bool) -> u64 {
     let (holder, began) = (bench.holder().to_owned(), bench.now);
     let others = Vec::from_iter(ALL.into_iter().filter(|who| *who != holder));
-    let sight = Sight { instance: name(&holder), answered_ms: Some(5_000), refused, tried_ms: 0 };
+    let sight = PeerReachability {
+        instance: name(&holder),
+        last_answer_age_ms: Some(5_000),
+        refused,
+        last_attempt_age_ms: 0,
+    };
     for who in &others {
-        bench.says(who, |seen| (seen.receiver, seen.sights) = (None, vec![sight.clone()]));
+        bench.says(who, |seen| (seen.receiver, seen.peer_probes) = (None, vec![sight.clone()]));
     }
     assert!(is_fenced_within(bench, &others, 15_000), "{:#?}", bench.lines);
     let took_ms = bench.now - began;
     for who in &others {
-        bench.says(who, |seen| seen.run = Run::Standby);
-        bench.receipt(who, Proof::Recruited, Some(90_000), true);
+        bench.says(who, |seen| seen.run_state = ServerRunState::Standby);
+        bench.receipt(who, FenceAckKind::Recruited, Some(90_000), true);
     }
-    bench.receipt(&holder, Proof::Stopped, Some(90_000), true);
+    bench.receipt(&holder, FenceAckKind::Stopped, Some(90_000), true);
     while bench.role().fence.is_some() {
         assert!(bench.now < began + 30_000, "{:#?}", bench.lines);
         bench.decide_for(&ALL, TICK);

@@ -1,53 +1,64 @@
 //! Which services the leader looks at, and how soon a new leader acts.
 
-use super::super::{Memory, Roles, Touched, View};
+use super::super::{ChangedServices, LeaderView, RoleDecider, ServiceMemory};
 use super::bench::*;
-use crate::agent::instruct::{Rows, instruction};
-use crate::command::{Command, RoleCommand, SessionCommand};
-use crate::decide::expiry::{self, Expiry};
+use crate::agent::instruct::{InstructionRows, build_instruction};
+use crate::command::{RoleCommand, SessionCommand, StateCommand};
+use crate::decide::expiry::{self, ExpiryDecider};
 use crate::id::{Nonce, SessionId};
 use crate::lease::skew::SkewVerdict;
-use crate::lease::{NodeClock, Rules};
-use crate::role::observe::Sight;
-use crate::spec::Mode;
+use crate::lease::{ClockMargins, NodeClock};
+use crate::role::observe::PeerReachability;
+use crate::spec::ReplicationMode;
 use crate::time::WallMs;
 
 /// How many services a call with `touched` would read after `ms`.
-fn due(bench: &Bench, touched: Touched, ms: u64) -> usize {
+fn due(bench: &Bench, touched: ChangedServices, ms: u64) -> usize {
     let (now, wall) = (at(bench.now + ms), WallMs(bench.now + ms));
     let (state, facts) = (&bench.state, &bench.facts);
-    let view = View { state, facts, term: Some(1), skew: SkewVerdict::Agrees, now, wall };
-    bench.roles.clone().due(&view, touched).len()
+    let view = LeaderView { state, facts, term: Some(1), skew: SkewVerdict::Agrees, now, wall };
+    bench.roles.clone().due_services(&view, touched).len()
 }
 
 #[test]
 fn a_service_is_read_only_after_a_change_after_news_and_at_the_end_of_its_rest() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
-    let none = || Touched::Only([].into());
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
+    let none = || ChangedServices::Only([].into());
     for who in ["a", "b", "c"] {
-        bench.says(who, |seen| seen.rest_ms = 1_160);
+        bench.says(who, |seen| seen.idle_interval_ms = 1_160);
     }
     assert_eq!(due(&bench, none(), 0), 1);
     bench.decide();
     assert_eq!([999, 1_000].map(|ms| due(&bench, none(), ms)), [0, 1]);
-    assert_eq!(due(&bench, Touched::All, 0), 1);
+    assert_eq!(due(&bench, ChangedServices::All, 0), 1);
 
     let pause = RoleCommand::SetPause { paused: true, reason: "by hand".into() };
-    bench.apply(Command::Role(service(), pause));
-    assert_eq!(bench.touched, Touched::Only([service()].into()));
+    bench.apply(StateCommand::Role(service(), pause));
+    assert_eq!(bench.touched, ChangedServices::Only([service()].into()));
 }
 
 /// The time after which a new leader fences a primary whose agent never reports to it.
 fn fences_after(refusing: &[&str]) -> u64 {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     let before = std::mem::take(&mut bench.facts);
-    bench.roles = Roles::default();
+    bench.roles = RoleDecider::default();
     for who in ["b", "c"] {
-        let mut seen = before.of(&service(), &name(who)).unwrap().observation.clone();
+        let mut seen = before.latest_report(&service(), &name(who)).unwrap().observation.clone();
         let refused = refusing.contains(&who);
-        seen.sights = vec![Sight { instance: name("a"), answered_ms: None, refused, tried_ms: 0 }];
+        seen.peer_probes = vec![PeerReachability {
+            instance: name("a"),
+            last_answer_age_ms: None,
+            refused,
+            last_attempt_age_ms: 0,
+        }];
         seen.receiver = None;
-        bench.facts.observed(&service(), &name(who), seen, Default::default(), at(bench.now));
+        bench.facts.record_observation(
+            &service(),
+            &name(who),
+            seen,
+            Default::default(),
+            at(bench.now),
+        );
     }
     let began = bench.now;
     while bench.decide().commands.is_empty() {
@@ -65,10 +76,14 @@ fn a_new_leader_waits_less_for_the_agent_of_a_primary_that_refuses_each_standby(
 
 #[test]
 fn under_a_fence_a_standby_expects_the_other_standbys_as_its_upstream() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     let next = |bench: &Bench, who| {
-        let told = instruction(&Rows::of(&bench.state, &service()), &name(who), SessionId(0));
-        Vec::from_iter(told.unwrap().next_upstreams(&name(who)).map(ToString::to_string))
+        let told = build_instruction(
+            &InstructionRows::from_state(&bench.state, &service()),
+            &name(who),
+            SessionId(0),
+        );
+        Vec::from_iter(told.unwrap().likely_next_upstreams(&name(who)).map(ToString::to_string))
     };
     bench.switchover(None);
     assert_eq!(next(&bench, "c"), ["b"]);
@@ -77,24 +92,24 @@ fn under_a_fence_a_standby_expects_the_other_standbys_as_its_upstream() {
 
 #[test]
 fn of_many_silent_agents_few_lose_their_sessions_at_once_and_a_lease_always_does() {
-    let mut bench = Bench::established(spec(Mode::Lease));
+    let mut bench = Bench::established(spec(ReplicationMode::Lease));
     let lease = bench.role().lease.as_ref().unwrap().session;
     // Each of these starts is refused, and leaves its session.
     (10..80).for_each(|disk| {
         drop(bench.present(["b", "c", "d", "e", "f"][disk as usize % 5], disk, Nonce(disk)))
     });
-    let (mut clock, mut expiry) = (NodeClock::new(Rules::LAW), Expiry::new());
+    let (mut clock, mut expiry) = (NodeClock::new(ClockMargins::PRODUCTION), ExpiryDecider::new());
     let ttl = |id: &SessionId| (*id, if *id == lease { 3_100 } else { 3_000 });
     clock.reset(bench.state.revision(), bench.state.sessions().keys().map(ttl), at(0));
     let mut lapsed = |ms| {
-        let view = expiry::View {
+        let view = expiry::ExpiryView {
             state: &bench.state,
             term: Some(1),
             skew: SkewVerdict::Agrees,
             now: at(ms),
         };
         match expiry.decide(&view, &mut clock).commands.pop() {
-            Some(Command::Session(SessionCommand::Expire { lapsed })) => {
+            Some(StateCommand::Session(SessionCommand::Expire { lapsed })) => {
                 Vec::from_iter(lapsed.iter().map(|it| it.session))
             }
             _ => Vec::new(),
@@ -108,22 +123,25 @@ fn of_many_silent_agents_few_lose_their_sessions_at_once_and_a_lease_always_does
 #[test]
 fn beside_many_waiting_services_a_lost_stream_wakes_no_standby_and_a_missed_primary_does() {
     for (waiting, is_missed, calls) in [(0, false, true), (500, false, false), (500, true, true)] {
-        let mut bench = Bench::established(spec(Mode::Quorum));
+        let mut bench = Bench::established(spec(ReplicationMode::Quorum));
         for number in 0..waiting {
-            let memory = Memory { only_waits: true, ..Memory::default() };
-            bench.roles.put_back(
-                format!("other-{number}").parse().unwrap(),
-                Box::new(memory),
-                None,
-            );
+            let memory = ServiceMemory { is_only_waiting: true, ..ServiceMemory::default() };
+            bench.roles.requeue(format!("other-{number}").parse().unwrap(), Box::new(memory), None);
         }
-        bench.facts.lost(&service(), &name("a"), at(bench.now));
+        bench.facts.record_disconnect(&service(), &name("a"), at(bench.now));
         bench.now += 100;
-        bench.says("c", |seen| seen.rest_ms = 1_160);
-        let sight =
-            Sight { instance: name("a"), answered_ms: Some(0), refused: is_missed, tried_ms: 0 };
-        bench.says("b", |seen| seen.sights = vec![sight]);
-        assert_eq!(!bench.decide().calls.is_empty(), calls);
-        assert_eq!(bench.roles.next_look(at(bench.now)).as_ms(), if calls { 0 } else { 461 });
+        bench.says("c", |seen| seen.idle_interval_ms = 1_160);
+        let sight = PeerReachability {
+            instance: name("a"),
+            last_answer_age_ms: Some(0),
+            refused: is_missed,
+            last_attempt_age_ms: 0,
+        };
+        bench.says("b", |seen| seen.peer_probes = vec![sight]);
+        assert_eq!(!bench.decide().services_to_wake.is_empty(), calls);
+        assert_eq!(
+            bench.roles.time_to_next_pass(at(bench.now)).as_ms(),
+            if calls { 0 } else { 461 }
+        );
     }
 }

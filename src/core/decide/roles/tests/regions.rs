@@ -2,18 +2,18 @@
 
 use super::bench::*;
 use super::plans::announce;
-use crate::authz::{Principal, Role};
-use crate::command::{Command, Expect, RoleCommand, SpecCommand};
+use crate::authz::{AccessRole, Principal};
+use crate::command::{Expect, RoleCommand, SpecCommand, StateCommand};
 use crate::id::InstanceName;
 use crate::reason::Reason;
-use crate::role::{CompleteProof, FenceKind, Phase, Proof};
-use crate::spec::{Mode, Scope, ServiceSpec, SyncScope};
+use crate::role::{CompletenessProof, FenceAckKind, FenceKind, RoleChangePhase};
+use crate::spec::{FailoverScope, ReplicationMode, ServiceSpec, SyncScope};
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 const MIB: u64 = 1 << 20;
 
 pub fn over_regions(scope: SyncScope) -> ServiceSpec {
-    let mut spec = spec(Mode::Quorum);
+    let mut spec = spec(ReplicationMode::Quorum);
     for one in &mut spec.instances {
         one.locality.region = if one.name.as_str() == "c" { "us" } else { "eu" }.to_owned();
     }
@@ -51,7 +51,7 @@ fn a_local_failover_needs_nothing_of_the_other_region() {
     bench.agents.get_mut("a").unwrap().cut = true;
     bench.run(5_000);
     assert_eq!(bench.holder(), "b");
-    assert_eq!(bench.operation().complete, Some(CompleteProof::Recruits));
+    assert_eq!(bench.operation().complete, Some(CompletenessProof::Recruits));
 
     // With the old sets two of two must be reached.
     let mut before = Bench::established(over_regions(SyncScope::Everywhere));
@@ -69,10 +69,10 @@ fn a_switchover_to_a_region_of_one_and_back_loses_nothing() {
     bench.quiesce();
     assert_eq!(
         (bench.holder(), bench.operation().complete),
-        ("c", Some(CompleteProof::HoldsResign))
+        ("c", Some(CompletenessProof::HoldsResign))
     );
     assert_eq!(members(&bench), (vec![], 0), "it is alone there, and serves all the same");
-    assert_eq!((bench.open(), bench.operation().phase), (vec!["c"], Phase::Done));
+    assert_eq!((bench.open(), bench.operation().phase), (vec!["c"], RoleChangePhase::Done));
     bench.switchover(Some("a"));
     bench.quiesce();
     assert_eq!((bench.holder(), members(&bench)), ("a", (vec!["b"], 1)));
@@ -83,7 +83,11 @@ pub fn the_set_of_a_grant_has_no_member_of_the_old_region() {
     let mut bench = Bench::established(over_regions(SyncScope::Region));
     bench.switchover(Some("c"));
     let end = bench.agents["a"].wal.end.0;
-    for (one, proof) in [("a", Proof::Resigned), ("b", Proof::Recruited), ("c", Proof::Recruited)] {
+    for (one, proof) in [
+        ("a", FenceAckKind::Resigned),
+        ("b", FenceAckKind::Recruited),
+        ("c", FenceAckKind::Recruited),
+    ] {
         bench.receipt(one, proof, Some(end), true);
     }
     bench.decide_for(&ALL, TICK);
@@ -95,15 +99,15 @@ pub fn no_copy_is_declared_outside_the_data_regions() {
     let mut bench = Bench::established(over_regions(SyncScope::Region));
     let mut spec = Box::new(over_regions(SyncScope::Region));
     spec.policy.placement.data_regions = vec!["eu".to_owned()];
-    let put = Command::Spec(SpecCommand::Put { spec, expect: Expect::Any, settings: None });
-    let refused = format!("{:?}", bench.apply_as(&Principal::new(Role::Admin, "eve"), put));
+    let put = StateCommand::Spec(SpecCommand::Put { spec, expect: Expect::Any, settings: None });
+    let refused = format!("{:?}", bench.apply_as(&Principal::new(AccessRole::Admin, "eve"), put));
     assert!(refused.contains("outside data_regions"), "{refused}");
 }
 
 #[test]
 fn what_one_alone_acknowledged_is_lost_by_no_automatic_failover() {
     let mut spec = over_regions(SyncScope::Region);
-    spec.policy.max_failover_scope = Scope::Any;
+    spec.policy.max_failover_scope = FailoverScope::Any;
     let mut bench = Bench::established(spec);
     bench.switchover(Some("c"));
     bench.quiesce();
@@ -118,7 +122,7 @@ fn what_one_alone_acknowledged_is_lost_by_no_automatic_failover() {
 pub fn the_primary_stays_in_its_regions() {
     let mut spec = over_regions(SyncScope::Everywhere);
     spec.policy.placement.primary_regions = vec!["eu".to_owned()];
-    spec.policy.max_failover_scope = Scope::Any;
+    spec.policy.max_failover_scope = FailoverScope::Any;
     let mut bench = Bench::established(spec);
     bench.agents.get_mut("b").unwrap().cut = true;
     bench.run(3_000);
@@ -126,13 +130,13 @@ pub fn the_primary_stays_in_its_regions() {
     let mut other = over_regions(SyncScope::Everywhere);
     other.policy.placement.primary_regions = vec!["us".to_owned()];
     let put = |spec| {
-        Command::Spec(SpecCommand::Put {
+        StateCommand::Spec(SpecCommand::Put {
             spec: Box::new(spec),
             expect: Expect::Any,
             settings: None,
         })
     };
-    let admin = Principal::new(Role::Admin, "eve");
+    let admin = Principal::new(AccessRole::Admin, "eve");
     let refused = format!("{:?}", bench.apply_as(&admin, put(other.clone())));
     assert!(refused.contains("switch over first"), "{refused}");
     other.policy.placement.primary_regions.push("eu".to_owned());
@@ -142,7 +146,7 @@ pub fn the_primary_stays_in_its_regions() {
     // People cannot name it either.
     let kind = FenceKind::Failover { verdict: "operator".into(), to: Some(name("c")) };
     let (seen, reason) = (bench.role().epoch, "because".to_owned());
-    let reply = bench.apply(Command::Role(
+    let reply = bench.apply(StateCommand::Role(
         service(),
         RoleCommand::OpenFence { kind, seen, reason: reason.into() },
     ));
@@ -176,10 +180,10 @@ fn a_switchover_waits_for_a_standby_that_is_far_behind_and_not_for_one_that_is_s
     let begin = |bench: &mut Bench, to: &str| {
         let (service, to, seen) = (service(), Some(name(to)), bench.role().epoch);
         let reason = Reason::from("because");
-        let reply =
-            bench.apply(Command::Role(service, RoleCommand::PlanSwitchover { to, seen, reason }));
+        let reply = bench
+            .apply(StateCommand::Role(service, RoleCommand::PlanSwitchover { to, seen, reason }));
         let id = reply.revision().unwrap();
-        bench.says("a", |seen| seen.prepared = Some(id));
+        bench.says("a", |seen| seen.checkpointed_switchover = Some(id));
     };
     begin(&mut bench, "c");
     bench.decide_for(&["a", "b", "c"], 5_000);
@@ -246,7 +250,7 @@ fn prepared_for_us() -> Bench {
     spec.instances[1].locality.region = "us".to_owned();
     let mut bench = Bench::established(spec);
     let id = announce(&mut bench, Some("b"));
-    bench.says("a", |seen| seen.prepared = Some(id));
+    bench.says("a", |seen| seen.checkpointed_switchover = Some(id));
     bench
 }
 
@@ -289,8 +293,8 @@ fn holder_without_the_receipt_of_c(spec: ServiceSpec, to: Option<&str>) -> Strin
     let mut bench = Bench::established(spec);
     bench.switchover(to);
     let end = bench.agents["a"].wal.end.0;
-    bench.receipt("a", Proof::Resigned, Some(end), true);
-    bench.receipt("b", Proof::Recruited, Some(end), true);
+    bench.receipt("a", FenceAckKind::Resigned, Some(end), true);
+    bench.receipt("b", FenceAckKind::Recruited, Some(end), true);
     bench.decide_for(&ALL, TICK);
     bench.holder().to_owned()
 }
@@ -310,7 +314,7 @@ fn a_switchover_waits_for_a_remote_receipt_of_a_member_or_of_a_candidate() {
     }
     let mut spec = over_regions(SyncScope::Region);
     assert_eq!(holder(spec.clone(), Some("c")), "a", "c was asked for");
-    spec.policy.max_failover_scope = Scope::Any;
+    spec.policy.max_failover_scope = FailoverScope::Any;
     assert_eq!(holder(spec, None), "a", "c may be the better one");
 }
 

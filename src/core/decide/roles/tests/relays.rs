@@ -3,17 +3,17 @@
 use regent_formats::Format;
 
 use super::bench::*;
-use crate::agent::instruct::{Rows, instruction};
-use crate::authz::{Principal, Role};
-use crate::command::{Command, Entry, RoleCommand};
+use crate::agent::instruct::{InstructionRows, build_instruction};
+use crate::authz::{AccessRole, Principal};
+use crate::command::{CommandEntry, RoleCommand, StateCommand};
 use crate::id::Nonce;
 use crate::role::{AgentStart, FenceKind};
-use crate::spec::{Mode, ServiceSpec};
-use crate::state::State;
+use crate::spec::{ReplicationMode, ServiceSpec};
+use crate::state::ReplicatedState;
 use crate::state::version::RELAYS_LEVEL;
 use crate::time::WallMs;
 
-fn bench(mode: Mode, change: impl FnOnce(&mut ServiceSpec)) -> Bench {
+fn bench(mode: ReplicationMode, change: impl FnOnce(&mut ServiceSpec)) -> Bench {
     let mut spec = spec(mode);
     spec.instances.iter_mut().skip(1).for_each(|one| one.locality.region = "far".to_owned());
     spec.policy.relays = Some(true);
@@ -31,11 +31,11 @@ fn bench(mode: Mode, change: impl FnOnce(&mut ServiceSpec)) -> Bench {
             fencer: row.fencer,
             run: Nonce(0),
         });
-        let by = Principal::new(Role::Agent, format!("s/{instance}"));
+        let by = Principal::new(AccessRole::Agent, format!("s/{instance}"));
         let level = Some(RELAYS_LEVEL);
         bench.apply_as(
             &by,
-            Command::Role(service(), RoleCommand::AcceptStart { instance, start, level }),
+            StateCommand::Role(service(), RoleCommand::AcceptStart { instance, start, level }),
         );
     }
     bench.run(2_000);
@@ -44,21 +44,31 @@ fn bench(mode: Mode, change: impl FnOnce(&mut ServiceSpec)) -> Bench {
 
 fn chain(bench: &Bench) -> String {
     let session = bench.role().instances[&name("a")].session;
-    let told = instruction(&Rows::of(&bench.state, &service()), &name("a"), session).unwrap();
+    let told = build_instruction(
+        &InstructionRows::from_state(&bench.state, &service()),
+        &name("a"),
+        session,
+    )
+    .unwrap();
     Vec::from_iter(told.relays.iter().map(|(standby, relay)| format!("{relay}>{standby}"))).concat()
 }
 
-fn choice(bench: &Bench) -> Command {
+fn choice(bench: &Bench) -> StateCommand {
     let (epoch, relays) = (bench.role().epoch, [name("b")].into());
-    Command::Role(service(), RoleCommand::ChooseRelays { epoch, relays, reason: "test".into() })
+    StateCommand::Role(
+        service(),
+        RoleCommand::ChooseRelays { epoch, relays, reason: "test".into() },
+    )
 }
 
 #[test]
 pub fn only_a_standby_that_acknowledges_nothing_gets_a_relay_and_only_on_request() {
-    assert_eq!(chain(&bench(Mode::Lease, |_| {})), "b>c");
-    assert_eq!(chain(&bench(Mode::Lease, |it| it.instances[1].priority = 0)), "c>b");
-    for mut bench in [bench(Mode::Quorum, |_| {}), bench(Mode::Lease, |it| it.policy.relays = None)]
-    {
+    assert_eq!(chain(&bench(ReplicationMode::Lease, |_| {})), "b>c");
+    assert_eq!(chain(&bench(ReplicationMode::Lease, |it| it.instances[1].priority = 0)), "c>b");
+    for mut bench in [
+        bench(ReplicationMode::Quorum, |_| {}),
+        bench(ReplicationMode::Lease, |it| it.policy.relays = None),
+    ] {
         bench.apply(choice(&bench));
         assert_eq!(chain(&bench), "");
     }
@@ -66,7 +76,7 @@ pub fn only_a_standby_that_acknowledges_nothing_gets_a_relay_and_only_on_request
 
 #[test]
 fn a_silent_relay_is_replaced_and_a_fence_or_a_logical_slot_ends_the_chain() {
-    let mut it = bench(Mode::Lease, |_| {});
+    let mut it = bench(ReplicationMode::Lease, |_| {});
     it.decide_for(&["a", "c"], 2_000);
     assert_eq!(chain(&it), "b>c");
     it.decide_for(&["a", "c"], 3_000);
@@ -75,14 +85,14 @@ fn a_silent_relay_is_replaced_and_a_fence_or_a_logical_slot_ends_the_chain() {
     it.decide_for(&["a", "c"], 1_500);
     assert_eq!(chain(&it), "");
 
-    let mut it = bench(Mode::Lease, |_| {});
+    let mut it = bench(ReplicationMode::Lease, |_| {});
     it.open_fence(FenceKind::Switchover { to: Some(name("b")) });
     assert_eq!(chain(&it), "");
 }
 
 #[test]
 fn a_relay_that_lags_is_replaced_once_on_a_line_that_is_too_slow() {
-    let mut it = bench(Mode::Lease, |_| {});
+    let mut it = bench(ReplicationMode::Lease, |_| {});
     it.says("a", |seen| seen.position.as_mut().unwrap().end.0 += 1 << 30);
     for (ms, expected) in [(9_000, "b>c"), (3_000, "c>b"), (12_000, "c>b")] {
         it.decide_for(&["a", "b", "c"], ms);
@@ -92,17 +102,18 @@ fn a_relay_that_lags_is_replaced_once_on_a_line_that_is_too_slow() {
 
 #[test]
 fn formats_of_relays_are_read_and_written_as_each_release_did() {
-    let (it, home) = (bench(Mode::Lease, |_| {}), env!("CARGO_MANIFEST_DIR"));
-    let encode = |it: &Command| {
-        Entry::at_level(RELAYS_LEVEL, WallMs(1), Principal::cluster(), None, it).encode()
+    let (it, home) = (bench(ReplicationMode::Lease, |_| {}), env!("CARGO_MANIFEST_DIR"));
+    let encode = |it: &StateCommand| {
+        CommandEntry::at_level(RELAYS_LEVEL, WallMs(1), Principal::cluster(), None, it).encode()
     };
     let decode = |bytes: &[u8]| {
-        Entry::decode(bytes).and_then(|it| it.command()).map_err(|why| why.to_string())
+        CommandEntry::decode(bytes).and_then(|it| it.command()).map_err(|why| why.to_string())
     };
     Format::new(home, "relays-command", &encode, &decode)
         .check_cases(vec![("choose", choice(&it))]);
-    let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
-    Format::new(home, "snapshot-11-relays", &State::encode_snapshot, &decode)
+    let decode =
+        |bytes: &[u8]| ReplicatedState::decode_snapshot(bytes).map_err(|why| why.to_string());
+    Format::new(home, "snapshot-11-relays", &ReplicatedState::encode_snapshot, &decode)
         .without(&["index", "by_owner", "mixer"])
         .check_cases(vec![("chain", it.state)]);
 }

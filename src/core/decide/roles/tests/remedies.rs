@@ -9,18 +9,20 @@ use super::abroad::refusal;
 use super::bench::*;
 use super::regions::over_regions;
 use super::summaries::Watched;
-use crate::authz::{Principal, Role};
-use crate::command::{Command, RoleCommand, ServiceCommand, WorkCommand};
-use crate::decide::summary::{Code, Writes};
+use crate::authz::{AccessRole, Principal};
+use crate::command::{MaintenanceCommand, RoleCommand, ServiceCommand, StateCommand};
+use crate::decide::summary::{Code, WriteAvailability};
 use crate::id::Revision;
 use crate::reason::{Reason, sentence};
-use crate::role::condition::{Condition, ConditionKind};
-use crate::role::observe::Run;
-use crate::role::{FenceKind, WorkKind};
-use crate::spec::{AskBefore, Mode, OnRpo, OnViolation, ServiceSpec, SyncScope, TooFewSync};
-use crate::state::role::aftermath::Closed;
-use crate::state::role::plan;
-use crate::state::role::question::Say;
+use crate::role::condition::{ConditionKind, InstanceCondition};
+use crate::role::observe::ServerRunState;
+use crate::role::{FenceKind, MaintenanceKind};
+use crate::spec::{
+    FailoverApproval, OnRpo, OnViolation, ReplicationMode, ServiceSpec, SyncScope, TooFewSync,
+};
+use crate::state::role::aftermath::ResolvedAftermath;
+use crate::state::role::announcement;
+use crate::state::role::approval_request::VoteChoice;
 use crate::state::version::FEATURE_LEVEL;
 use crate::state::windows::WindowKind;
 
@@ -65,15 +67,16 @@ fn run(bench: &mut Bench, line: &str) {
     let has = |flag| words.contains(&flag);
     let to = words.iter().position(|it| *it == "--to").map(|at| name(words[at + 1]));
     let (seen, reason) = (bench.role().epoch, Reason::from("so"));
-    let role = |command| Command::Role(service(), command);
+    let role = |command| StateCommand::Role(service(), command);
     if matches!(words[0], "failover" | "switchover") {
-        let freeze = bench.state.freeze_of(&service(), crate::time::WallMs(bench.now));
+        let freeze = bench.state.active_freeze(&service(), crate::time::WallMs(bench.now));
         assert_eq!(freeze.is_some(), has("--override-freeze"), "{line}");
     }
     let command = match words[..] {
         ["set", key, "=", value] => return edit(bench, key, value),
         ["approve", "s", id, ..] => {
-            let say = if has("--unproven-fence") { Say::YesUnproven } else { Say::Yes };
+            let say =
+                if has("--unproven-fence") { VoteChoice::YesUnproven } else { VoteChoice::Yes };
             let refused = bench.vote_on(Revision(id.parse().unwrap()), "bob", say);
             return assert_eq!(refused, "", "{line}");
         }
@@ -81,27 +84,36 @@ fn run(bench: &mut Bench, line: &str) {
             let kind = FenceKind::Failover { verdict: "operator".into(), to };
             role(RoleCommand::OpenFence { kind, seen, reason })
         }
-        ["failover", "s", ..] => {
-            plan::failover(&bench.state, service(), ("operator".into(), to), seen, reason)
-        }
+        ["failover", "s", ..] => announcement::failover_command(
+            &bench.state,
+            service(),
+            ("operator".into(), to),
+            seen,
+            reason,
+        ),
         ["switchover", "s", ..] => role(RoleCommand::PlanSwitchover { to, seen, reason }),
         ["resume", "s", ..] => role(RoleCommand::SetPause { paused: false, reason }),
         ["instances", "replace", "s", instance, ..] => {
             role(RoleCommand::ReplaceInstance { instance: name(instance), reason })
         }
         ["operations", "abort", "s", ..] => {
-            let work = bench.state.upkeep()[&service()].open_work().unwrap().id;
-            Command::Work(service(), WorkCommand::End { work, reason })
+            let work = bench.state.maintenance()[&service()].running_task().unwrap().id;
+            StateCommand::Work(service(), MaintenanceCommand::End { work, reason })
         }
         ["operations", "acknowledge", "s", id, ..] => {
-            let closed =
-                Closed { fence: has("--primary-is-gone"), loss: !has("--primary-is-gone") };
+            let closed = ResolvedAftermath {
+                fence: has("--primary-is-gone"),
+                loss: !has("--primary-is-gone"),
+            };
             let operation = Some(Revision(id.parse().unwrap()));
-            Command::Service(service(), ServiceCommand::Acknowledge { operation, closed, reason })
+            StateCommand::Service(
+                service(),
+                ServiceCommand::Acknowledge { operation, closed, reason },
+            )
         }
         _ => panic!("the bench cannot run `regent {line}`"),
     };
-    let reply = bench.apply_as(&Principal::new(Role::Operator, "ann"), command);
+    let reply = bench.apply_as(&Principal::new(AccessRole::Operator, "ann"), command);
     assert_eq!(refusal(reply), "", "{line}");
     // The step says to start an agent on a new host.
     if let ["instances", "replace", "s", "b", ..] = words[..] {
@@ -124,15 +136,15 @@ impl Bench {
     /// An agent starts on a new host without data.
     fn start_empty(&mut self, who: &'static str, disk: u64) {
         let sim = self.agents.get_mut(who).unwrap();
-        (sim.cut, sim.world.run) = (false, Run::Down);
-        (sim.world.data, sim.world.has_receiver) = (crate::agent::Data::Empty, false);
-        sim.notebook = crate::agent::Notebook { boot: 1, disk, ..Default::default() };
+        (sim.cut, sim.world.run) = (false, ServerRunState::Down);
+        (sim.world.data, sim.world.has_receiver) = (crate::agent::DataDirState::Empty, false);
+        sim.notebook = crate::agent::AgentState { boot: 1, disk, ..Default::default() };
         self.open_again(who, 0, None);
     }
 
     fn pause(&mut self) {
         let pause = RoleCommand::SetPause { paused: true, reason: "so".into() };
-        self.apply(Command::Role(service(), pause));
+        self.apply(StateCommand::Role(service(), pause));
     }
 }
 
@@ -145,13 +157,13 @@ fn without(spec: ServiceSpec, lost: &[&str], ms: u64) -> Bench {
 }
 
 fn quorum(change: impl FnOnce(&mut ServiceSpec)) -> ServiceSpec {
-    let mut spec = spec(Mode::Quorum);
+    let mut spec = spec(ReplicationMode::Quorum);
     change(&mut spec);
     spec
 }
 
 fn denied(mut bench: Bench) -> Bench {
-    assert_eq!(bench.vote("bob", Say::No), "");
+    assert_eq!(bench.vote("bob", VoteChoice::No), "");
     bench.run(1_000);
     bench
 }
@@ -166,18 +178,22 @@ fn two_hosts_lost() -> Bench {
 }
 
 fn policy_asks() -> Bench {
-    without(quorum(|it| it.policy.ask_before_failover = Some(AskBefore::Always)), &["a"], 5_000)
+    without(
+        quorum(|it| it.policy.ask_before_failover = Some(FailoverApproval::Always)),
+        &["a"],
+        5_000,
+    )
 }
 
 fn frozen() -> Bench {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.window(WindowKind::Freeze, 0, 600_000);
     bench.cut(&["a"], true, 5_000);
     bench
 }
 
 fn paused() -> Bench {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.pause();
     bench.cut(&["a"], true, 5_000);
     bench
@@ -185,11 +201,11 @@ fn paused() -> Bench {
 
 /// The fencer has killed a paused primary whose lease expired.
 fn killed_in_pause() -> Bench {
-    let mut bench = Bench::established(spec(Mode::Lease));
+    let mut bench = Bench::established(spec(ReplicationMode::Lease));
     bench.pause();
     bench.lose_host("a");
     let primary = &mut bench.agents.get_mut("a").unwrap().world;
-    (primary.run, primary.open) = (Run::Down, false);
+    (primary.run, primary.accepts_clients) = (ServerRunState::Down, false);
     bench.cut(&["a"], false, 3_000);
     bench
 }
@@ -207,7 +223,7 @@ fn flapping() -> Bench {
 /// The only standbys are outside `max_failover_scope`, so no failover starts automatically.
 fn beyond_scope() -> Bench {
     let narrow = |it: &mut ServiceSpec| {
-        it.policy.max_failover_scope = crate::spec::Scope::Zone;
+        it.policy.max_failover_scope = crate::spec::FailoverScope::Zone;
         it.policy.loss_bound.on_violation = OnViolation::Refuse;
     };
     without(quorum(narrow), &["a"], 10_000)
@@ -223,13 +239,13 @@ fn loss_refused() -> Bench {
 
 /// No standby is left, and the session of `b` has expired.
 fn standbys_lost() -> Bench {
-    let mut bench = without(spec(Mode::Quorum), &["b", "c"], 5_000);
+    let mut bench = without(spec(ReplicationMode::Quorum), &["b", "c"], 5_000);
     bench.lose_host("b");
     commits_hang(bench)
 }
 
 fn standbys_starve() -> Bench {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     ["b", "c"].into_iter().for_each(|who| bench.agents.get_mut(who).unwrap().starves = true);
     bench.run(5_000);
     commits_hang(bench)
@@ -237,7 +253,7 @@ fn standbys_starve() -> Bench {
 
 /// The test commits of the bench's agents always return, even without standbys.
 fn commits_hang(mut bench: Bench) -> Bench {
-    bench.says("a", |seen| seen.canary.as_mut().unwrap().returned = None);
+    bench.says("a", |seen| seen.test_commit.as_mut().unwrap().succeeded = None);
     bench
 }
 
@@ -260,11 +276,11 @@ fn waived() -> Bench {
 }
 
 fn restart_waits() -> Bench {
-    let mut bench = Bench::established(spec(Mode::Quorum));
-    super::restarts::ask(&mut bench, WorkKind::Restart { in_place: false }, &[]);
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
+    super::restarts::ask(&mut bench, MaintenanceKind::Restart { in_place: false }, &[]);
     super::restarts::starts(&mut bench, "b");
     let (kind, detail) = (ConditionKind::StartsFail, String::new());
-    bench.says("b", |seen| seen.conditions = vec![Condition::new(kind, 0, detail)]);
+    bench.says("b", |seen| seen.conditions = vec![InstanceCondition::new(kind, 0, detail)]);
     bench.decide_for(&["a", "b", "c"], 2_500);
     bench
 }
@@ -275,7 +291,7 @@ fn rpo_blocks() -> Bench {
         (policy.placement.rpo_ms, policy.placement.on_rpo) = (10_000, OnRpo::Block);
     });
     let (kind, detail) = (ConditionKind::RpoBlocks, String::new());
-    bench.says("a", |seen| seen.conditions = vec![Condition::new(kind, 0, detail)]);
+    bench.says("a", |seen| seen.conditions = vec![InstanceCondition::new(kind, 0, detail)]);
     bench
 }
 
@@ -324,7 +340,7 @@ const CASES: [Case; 23] = [
 
 fn approved_without_proof() -> Bench {
     let mut bench = region_lost();
-    assert_eq!(bench.vote("bob", Say::Yes), "");
+    assert_eq!(bench.vote("bob", VoteChoice::Yes), "");
     bench.run(5_000);
     bench
 }
@@ -334,7 +350,7 @@ fn new_primary_alone() -> Bench {
 }
 
 fn only_quarantined_data() -> Bench {
-    Bench::without_state(spec(Mode::Quorum), FEATURE_LEVEL, &["a", "b", "c"])
+    Bench::without_state(spec(ReplicationMode::Quorum), FEATURE_LEVEL, &["a", "b", "c"])
 }
 
 /// Follows the advice of the summary until the service takes writes. No step may be suggested twice, which
@@ -343,7 +359,9 @@ fn follow_advice(watched: &mut Watched, first: &str) {
     let mut taken = vec![first.to_owned()];
     for _ in 0..12 {
         let summary = watched.after(5_000);
-        if summary.writes == Writes::Ok && watched.bench.commits_return(watched.bench.holder()) {
+        if summary.writes == WriteAvailability::Ok
+            && watched.bench.commits_return(watched.bench.holder())
+        {
             return;
         }
         let step = summary.problems.first().map(|it| it.next.to_string()).unwrap_or_default();
@@ -374,7 +392,7 @@ fn check((code, state, goal): Case) {
     let lines = suggested(&mut control);
     assert!(!lines.is_empty(), "{code}");
     if matches!(goal, Goal::Writes) {
-        let is_open = control.after(15_000).writes == Writes::Ok;
+        let is_open = control.after(15_000).writes == WriteAvailability::Ok;
         assert!(!(is_open && control.bench.commits_return(control.bench.holder())), "{code}");
     }
     for line in &lines {
@@ -413,7 +431,8 @@ fn each_suggested_command_makes_progress() {
 
 #[test]
 fn each_step_that_suggests_a_change_has_a_case() {
-    let steps = sentence::lines(sentence::ENGLISH).filter(|(code, _)| code.starts_with("next_"));
+    let steps =
+        sentence::parse_templates(sentence::ENGLISH).filter(|(code, _)| code.starts_with("next_"));
     let changes = |text: &str| !commands(text).is_empty() || text.contains("{degrade}");
     let mut steps = BTreeSet::from_iter(steps.filter(|(_, text)| changes(text)).map(|it| it.0));
     // This one is only a part of other steps.

@@ -1,21 +1,25 @@
 //! The order of a planned move of six services. The test itself ends each operation that the move begins.
 
 use super::bench::{at, name, spec};
-use crate::authz::{Principal, Role};
+use crate::authz::{AccessRole, Principal};
 use crate::command::{
-    ClusterCommand, Command, Entry, Expect, MoveCommand, RoleCommand, SessionCommand, SpecCommand,
+    ClusterCommand, CommandEntry, Expect, MoveCommand, RoleCommand, SessionCommand, SpecCommand,
+    StateCommand,
 };
-use crate::decide::facts::Facts;
-use crate::decide::moves::Moves;
-use crate::decide::roles::View;
+use crate::decide::facts::LeaderFacts;
+use crate::decide::moves::MoveDecider;
+use crate::decide::roles::LeaderView;
 use crate::id::{Epoch, Incarnation, Nonce, ServiceName};
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
 use crate::role::observe::Observation;
-use crate::role::{AgentStart, Armed, DataIdentity, Loss, Lsn, Phase, Position, Proof, Receipt};
-use crate::spec::Mode;
-use crate::state::State;
-use crate::state::moves::{Area, MoveKind, Wish};
+use crate::role::{
+    AgentStart, DataIdentity, DataLoss, FenceAckKind, FencerGuarantee, Lsn, Position, Receipt,
+    RoleChangePhase,
+};
+use crate::spec::ReplicationMode;
+use crate::state::ReplicatedState;
+use crate::state::moves::{Area, MoveKind, MoveRequest};
 use crate::state::version::FEATURE_LEVEL;
 use crate::time::{Micros, WallMs};
 use crate::timing::Timing;
@@ -24,8 +28,8 @@ const NONE: [&str; 0] = [];
 
 #[derive(Default)]
 struct Fleet {
-    state: State,
-    moves: Moves,
+    state: ReplicatedState,
+    moves: MoveDecider,
     now: u64,
 }
 
@@ -35,18 +39,18 @@ impl Fleet {
     fn leaving(parallel: u32, hosts: &str) -> Self {
         let mut fleet = Self::default();
         let incarnation = Incarnation { counter: 1, id: 7 };
-        fleet.apply(Command::Cluster(ClusterCommand::Bootstrap {
+        fleet.apply(StateCommand::Cluster(ClusterCommand::Bootstrap {
             incarnation,
             cluster: "lab".into(),
             timing: Timing::LAN,
         }));
-        fleet.apply(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: FEATURE_LEVEL }));
+        fleet.apply(StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to: FEATURE_LEVEL }));
         for (tier, host) in (0..).zip(hosts.chars()) {
-            let mut spec = spec(Mode::Quorum);
+            let mut spec = spec(ReplicationMode::Quorum);
             let service: ServiceName = format!("s{tier}").parse().unwrap();
             (spec.name, spec.policy.placement.tier) = (service.clone(), tier);
             spec.instances[1].locality.host = host.to_string();
-            fleet.apply(Command::Spec(SpecCommand::Put {
+            fleet.apply(StateCommand::Spec(SpecCommand::Put {
                 spec: Box::new(spec),
                 expect: Expect::Any,
                 settings: None,
@@ -54,7 +58,7 @@ impl Fleet {
             for (disk, one) in (1..).zip(["a", "b", "c"]) {
                 fleet.start(&service, one, disk);
             }
-            fleet.apply(Command::Role(
+            fleet.apply(StateCommand::Role(
                 service.clone(),
                 RoleCommand::GrantFirst { candidate: name("a") },
             ));
@@ -62,30 +66,37 @@ impl Fleet {
         }
         let area = Area { region: String::new(), zone: "z0".into() };
         let (kind, to_region, reason) = (MoveKind::Planned, String::new(), "so".into());
-        let wish = Box::new(Wish { kind, area, to_region, parallel, reason });
+        let wish = Box::new(MoveRequest { kind, area, to_region, parallel, reason });
         fleet.apply_as(
-            Principal::new(Role::Operator, "ann"),
-            Command::Move(MoveCommand::Begin { wish }),
+            Principal::new(AccessRole::Operator, "ann"),
+            StateCommand::Move(MoveCommand::Begin { wish }),
         );
         fleet
     }
 
-    fn apply_as(&mut self, by: Principal, command: Command) -> Reply {
-        let entry =
-            Entry::at_level(self.state.level(), WallMs(self.now), by, None, &command).encode();
+    fn apply_as(&mut self, by: Principal, command: StateCommand) -> Reply {
+        let entry = CommandEntry::at_level(
+            self.state.feature_level(),
+            WallMs(self.now),
+            by,
+            None,
+            &command,
+        )
+        .encode();
         let reply = self.state.apply(self.state.revision().next(), &entry).reply;
         assert!(!matches!(reply, Reply::Rejected(_)), "{command:?}: {reply:?}");
         reply
     }
 
-    fn apply(&mut self, command: Command) -> Reply {
+    fn apply(&mut self, command: StateCommand) -> Reply {
         self.apply_as(Principal::cluster(), command)
     }
 
     fn start(&mut self, service: &ServiceName, one: &str, disk: u64) {
-        let (by, nonce) = (Principal::new(Role::Agent, format!("{service}/{one}")), Nonce(disk));
+        let (by, nonce) =
+            (Principal::new(AccessRole::Agent, format!("{service}/{one}")), Nonce(disk));
         let (ttl_ms, renew_interval_ms, fence_budget_ms, label) = (3_000, 300, 250, one.into());
-        let open = Command::Session(SessionCommand::Open {
+        let open = StateCommand::Session(SessionCommand::Open {
             ttl_ms,
             renew_interval_ms,
             fence_budget_ms,
@@ -102,11 +113,11 @@ impl Fleet {
             position: Some(Position { epoch: Epoch::NONE, end: Lsn(100), timeline: 1 }),
             out_of_recovery: one == "a",
         });
-        let (seen, fencer, run) = (Default::default(), Armed::Armed, Nonce(0));
+        let (seen, fencer, run) = (Default::default(), FencerGuarantee::Armed, Nonce(0));
         let start = Box::new(AgentStart { session, nonce, boot: 0, disk, seen, data, fencer, run });
         self.apply_as(
             by,
-            Command::Role(
+            StateCommand::Role(
                 service.clone(),
                 RoleCommand::AcceptStart { instance: name(one), start, level: None },
             ),
@@ -116,14 +127,14 @@ impl Fleet {
     fn promote(&mut self, service: &ServiceName) {
         let (role, service) = (self.state.roles()[service].clone(), service.clone());
         let (epoch, timeline, switch) = (role.epoch, role.timeline, Lsn(100));
-        self.apply(Command::Role(
+        self.apply(StateCommand::Role(
             service.clone(),
             RoleCommand::RecordPromotion { epoch, timeline, switch },
         ));
         if let Some(operation) = role.operation {
-            self.apply(Command::Role(
+            self.apply(StateCommand::Role(
                 service,
-                RoleCommand::AdvanceOperation { operation, phase: Phase::Done },
+                RoleCommand::AdvanceOperation { operation, phase: RoleChangePhase::Done },
             ));
         }
     }
@@ -135,12 +146,12 @@ impl Fleet {
         let kind =
             self.state.operations()[&(service.clone(), role.operation.unwrap())].kind.clone();
         let (seen, reason) = (role.epoch, "so".to_owned());
-        self.apply(Command::Role(
+        self.apply(StateCommand::Role(
             service.clone(),
             RoleCommand::OpenFence { kind, seen, reason: reason.into() },
         ));
         let fence = self.state.revision();
-        for (one, proof) in [("a", Proof::Resigned), ("b", Proof::Recruited)] {
+        for (one, proof) in [("a", FenceAckKind::Resigned), ("b", FenceAckKind::Recruited)] {
             let row = &role.instances[&name(one)];
             let receipt = Box::new(Receipt {
                 instance: name(one),
@@ -152,17 +163,17 @@ impl Fleet {
                 generation: row.disk,
                 is_proven: true,
             });
-            let by = Principal::new(Role::Agent, format!("{service}/{one}"));
+            let by = Principal::new(AccessRole::Agent, format!("{service}/{one}"));
             self.apply_as(
                 by,
-                Command::Role(
+                StateCommand::Role(
                     service.clone(),
                     RoleCommand::RecordReceipt { receipt, stopped: None },
                 ),
             );
         }
-        let (candidate, loss, approval) = (name("b"), Loss::NOTHING, None);
-        self.apply(Command::Role(
+        let (candidate, loss, approval) = (name("b"), DataLoss::ZERO, None);
+        self.apply(StateCommand::Role(
             service.clone(),
             RoleCommand::GrantRole { fence, candidate, loss, approval },
         ));
@@ -173,7 +184,7 @@ impl Fleet {
     fn fail(&mut self, service: &str) {
         let service: ServiceName = service.parse().unwrap();
         let fence = self.state.roles()[&service].operation.unwrap();
-        self.apply(Command::Role(
+        self.apply(StateCommand::Role(
             service,
             RoleCommand::CloseFence { fence, reason: "too slow".into() },
         ));
@@ -184,16 +195,16 @@ impl Fleet {
         let mut begun = Vec::new();
         for _ in 0..6 {
             self.now += 500;
-            let (mut facts, now) = (Facts::default(), at(self.now));
+            let (mut facts, now) = (LeaderFacts::default(), at(self.now));
             for (service, role) in self.state.roles().iter() {
                 for one in role.instances.keys() {
-                    facts.observed(service, one, Observation::default(), Micros(0), now);
+                    facts.record_observation(service, one, Observation::default(), Micros(0), now);
                 }
             }
             let (term, skew, wall) = (Some(1), SkewVerdict::Agrees, WallMs(self.now));
-            let view = View { state: &self.state, facts: &facts, term, skew, now, wall };
+            let view = LeaderView { state: &self.state, facts: &facts, term, skew, now, wall };
             for command in self.moves.decide(&view).commands {
-                if let Command::Move(MoveCommand::Step { service, .. }) = &command {
+                if let StateCommand::Move(MoveCommand::Step { service, .. }) = &command {
                     begun.push(service.to_string());
                 }
                 self.apply(command);
@@ -217,7 +228,7 @@ impl Fleet {
 pub fn the_canary_moves_alone_and_the_others_follow_by_tier_within_the_bound() {
     let mut fleet = Fleet::leaving(2, "uvwxyz");
     assert_eq!(fleet.begun(), ["s5"]);
-    fleet.moves = Moves::default();
+    fleet.moves = MoveDecider::default();
     assert_eq!(fleet.begun(), NONE, "a new leader waits for the canary too");
     assert_eq!(fleet.after(&["s5"]), ["s0", "s1"]);
     assert_eq!(fleet.after(&["s1"]), ["s2"]);

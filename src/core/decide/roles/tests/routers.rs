@@ -2,17 +2,17 @@
 
 use super::bench::*;
 use super::plans::announce;
-use crate::command::{Command, RoleCommand};
-use crate::decide::facts::Routers;
+use crate::command::{RoleCommand, StateCommand};
+use crate::decide::facts::RouterProgress;
 use crate::id::Revision;
 use crate::reason::Reason;
-use crate::role::{FenceKind, Phase};
-use crate::spec::{AwaitRouters, Mode, ServiceSpec};
+use crate::role::{FenceKind, RoleChangePhase};
+use crate::spec::{AwaitRouters, ReplicationMode, ServiceSpec};
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 
 fn awaits(percent: u32) -> ServiceSpec {
-    let mut spec = spec(Mode::Quorum);
+    let mut spec = spec(ReplicationMode::Quorum);
     spec.policy.await_routers = AwaitRouters { percent, within_ms: 2_000 };
     spec
 }
@@ -21,19 +21,19 @@ fn awaits(percent: u32) -> ServiceSpec {
 fn prepared(percent: u32) -> (Bench, Revision) {
     let mut bench = Bench::established(awaits(percent));
     let id = announce(&mut bench, Some("c"));
-    bench.says("a", |seen| seen.prepared = Some(id));
+    bench.says("a", |seen| seen.checkpointed_switchover = Some(id));
     bench.decide_for(&ALL, TICK);
     (bench, id)
 }
 
-fn say(bench: &mut Bench, applied: &[u64], silent_nodes: usize) {
+fn say(bench: &mut Bench, applied: &[u64], silent_coordinators: usize) {
     let applied = applied.iter().copied().map(Revision).collect();
-    bench.facts.followed(&service(), Routers { applied, silent_nodes });
+    bench.facts.record_routers(&service(), RouterProgress { applied, silent_coordinators });
 }
 
 fn closed(bench: &Bench) -> u64 {
     let history = &bench.operation().history;
-    history.iter().find(|(phase, ..)| *phase == Phase::Drain).unwrap().1.0
+    history.iter().find(|(phase, ..)| *phase == RoleChangePhase::Drain).unwrap().1.0
 }
 
 #[test]
@@ -84,8 +84,11 @@ fn with_nobody_who_follows_nothing_is_waited_for() {
 fn a_switchover_that_is_given_up_lets_routers_in_again() {
     let (mut bench, id) = prepared(100);
     let reason = Reason::from("no");
-    bench.apply(Command::Role(service(), RoleCommand::CloseFence { fence: id, reason }));
-    assert_eq!((bench.role().routes_open, bench.operation().phase), (true, Phase::GivenUp));
+    bench.apply(StateCommand::Role(service(), RoleCommand::CloseFence { fence: id, reason }));
+    assert_eq!(
+        (bench.role().routes_open, bench.operation().phase),
+        (true, RoleChangePhase::GivenUp)
+    );
     bench.proposals();
     bench.decide_for(&ALL, 3_000);
     assert!(bench.proposals().is_empty());
@@ -95,19 +98,19 @@ fn a_switchover_that_is_given_up_lets_routers_in_again() {
 fn a_primary_that_dies_while_routers_leave_is_failed_over() {
     let (mut bench, id) = prepared(100);
     bench.proposals();
-    bench.says("a", |seen| seen.run = crate::role::observe::Run::Down);
+    bench.says("a", |seen| seen.run_state = crate::role::observe::ServerRunState::Down);
     bench.decide_for(&ALL, TICK);
     assert_eq!(bench.proposals(), ["OpenFence"]);
-    assert_eq!(bench.state.operations()[&(service(), id)].phase, Phase::GivenUp);
+    assert_eq!(bench.state.operations()[&(service(), id)].phase, RoleChangePhase::GivenUp);
     assert!(matches!(bench.operation().kind, FenceKind::Failover { .. }));
 }
 
 #[test]
 fn a_whole_switchover_is_done_when_routers_send_to_the_new_primary() {
     let (mut bench, _) = prepared(100);
-    bench.facts.followed_only(|_| false);
+    bench.facts.retain_routers(|_| false);
     let until = bench.now + 10_000;
-    while bench.operation().phase != Phase::Repair {
+    while bench.operation().phase != RoleChangePhase::Repair {
         assert!(bench.now < until, "{:?}", bench.lines);
         bench.tick();
     }
@@ -115,10 +118,10 @@ fn a_whole_switchover_is_done_when_routers_send_to_the_new_primary() {
     let promoted = bench.role().promoted.unwrap().revision.0;
     say(&mut bench, &[promoted - 1], 0);
     bench.run(1_000);
-    assert_eq!(bench.operation().phase, Phase::Repair);
+    assert_eq!(bench.operation().phase, RoleChangePhase::Repair);
     say(&mut bench, &[promoted], 0);
     bench.run(1_000);
-    assert_eq!(bench.operation().phase, Phase::Done);
+    assert_eq!(bench.operation().phase, RoleChangePhase::Done);
 }
 
 #[test]
@@ -129,7 +132,10 @@ fn closed_routes_are_opened_again_when_the_fence_cannot_come() {
     // no observer can say that the primary is gone, and no node can tell it to stop.
     bench.decide_for(&["b", "c"], 4_500);
     assert_eq!(bench.proposals(), ["CloseFence"], "{:?}", bench.lines);
-    assert_eq!((bench.role().routes_open, bench.operation().phase), (true, Phase::GivenUp));
+    assert_eq!(
+        (bench.role().routes_open, bench.operation().phase),
+        (true, RoleChangePhase::GivenUp)
+    );
 }
 
 #[test]
@@ -137,7 +143,7 @@ fn another_leader_waits_for_what_is_left_and_no_longer_than_that_again() {
     let (mut bench, id) = prepared(100);
     bench.decide_for(&ALL, 1_000);
     bench.proposals();
-    bench.roles = super::Roles::default();
+    bench.roles = super::RoleDecider::default();
     bench.decide_for(&ALL, 1_900);
     assert!(bench.proposals().is_empty());
     bench.decide_for(&ALL, 500);

@@ -2,50 +2,71 @@
 
 use super::bench::*;
 use crate::authz::Principal;
-use crate::command::{Command, RoleCommand};
-use crate::decide::facts::Facts;
-use crate::decide::roles::verdict::{self, Verdict};
-use crate::role::condition::{Condition, ConditionKind};
-use crate::role::observe::{Canary, Observation, Probe, Receiver, Run, Sight};
-use crate::role::{Lsn, Proof};
-use crate::spec::{Detection, Mode};
+use crate::command::{RoleCommand, StateCommand};
+use crate::decide::facts::LeaderFacts;
+use crate::decide::roles::verdict::{self, PrimaryVerdict};
+use crate::role::condition::{ConditionKind, InstanceCondition};
+use crate::role::observe::{
+    LoginProbeResult, Observation, PeerReachability, ServerRunState, TestCommitStatus,
+    WalReceiverStatus,
+};
+use crate::role::{FenceAckKind, Lsn};
+use crate::spec::{DetectionTimeouts, ReplicationMode};
 use crate::time::Micros;
 
 const NOW: u64 = 100_000;
-const PATIENT: Detection =
-    Detection { silent_host_ms: 2_500, stalled_disk_ms: 20_000, no_login_ms: 30_000 };
+const PATIENT: DetectionTimeouts =
+    DetectionTimeouts { silent_host_ms: 2_500, stalled_disk_ms: 20_000, no_login_ms: 30_000 };
 
 fn failing(since_ms: u64) -> Observation {
-    let probe = Probe::Failed { since_ms, why: "no login yet".to_owned() };
-    Observation { run: Run::Primary, probe, ..Observation::default() }
+    let probe = LoginProbeResult::Failed { since_ms, reason: "no login yet".to_owned() };
+    Observation { run_state: ServerRunState::Primary, probe, ..Observation::default() }
 }
 
 /// A standby that heard WAL of `a`, and an answer of its address, so long ago.
 fn standby(wal_ms: u64, answered_ms: u64, refused: bool) -> Observation {
-    let receiver = Some(Receiver { from: Some(name("a")), streams: true, silent_ms: wal_ms });
-    let sight = Sight { instance: name("a"), answered_ms: Some(answered_ms), refused, tried_ms: 0 };
-    Observation { run: Run::Standby, receiver, sights: vec![sight], ..Observation::default() }
+    let receiver = Some(WalReceiverStatus {
+        upstream: Some(name("a")),
+        is_streaming: true,
+        silent_ms: wal_ms,
+    });
+    let sight = PeerReachability {
+        instance: name("a"),
+        last_answer_age_ms: Some(answered_ms),
+        refused,
+        last_attempt_age_ms: 0,
+    };
+    Observation {
+        run_state: ServerRunState::Standby,
+        receiver,
+        peer_probes: vec![sight],
+        ..Observation::default()
+    }
 }
 
-fn found(detection: Detection, own: Option<(Observation, u64)>, other: &Observation) -> Verdict {
-    let (mut spec, mut facts) = (spec(Mode::Quorum), Facts::default());
+fn found(
+    detection: DetectionTimeouts,
+    own: Option<(Observation, u64)>,
+    other: &Observation,
+) -> PrimaryVerdict {
+    let (mut spec, mut facts) = (spec(ReplicationMode::Quorum), LeaderFacts::default());
     spec.policy.detection = detection;
     if let Some((own, age_ms)) = own {
-        facts.observed(&service(), &name("a"), own, Micros::from_ms(age_ms), at(NOW));
+        facts.record_observation(&service(), &name("a"), own, Micros::from_ms(age_ms), at(NOW));
     }
     for who in ["b", "c"] {
-        facts.observed(&service(), &name(who), other.clone(), Micros(0), at(NOW));
+        facts.record_observation(&service(), &name(who), other.clone(), Micros(0), at(NOW));
     }
-    verdict::of(&spec, &service(), &name("a"), &facts, at(NOW)).verdict
+    verdict::diagnose_primary(&spec, &service(), &name("a"), &facts, at(NOW)).verdict
 }
 
 #[test]
 fn each_sign_of_life_outranks_failing_logins_until_the_time_of_the_policy() {
-    let commit = |age_ms, returned| Some(Canary { age_ms, returned: Some(returned) });
+    let commit = |age_ms, returned| Some(TestCommitStatus { age_ms, succeeded: Some(returned) });
     for (detection, frozen_ms, alive_ms) in
-        [(Detection::default(), 700, 10_000), (PATIENT, 2_600, 30_000)]
+        [(DetectionTimeouts::default(), 700, 10_000), (PATIENT, 2_600, 30_000)]
     {
-        for (works, canary, wal_ms, limit_ms) in [
+        for (is_postmaster_active, canary, wal_ms, limit_ms) in [
             (true, None, 60_000, alive_ms),
             (false, commit(200, true), 60_000, alive_ms),
             (false, None, 100, alive_ms),
@@ -55,13 +76,17 @@ fn each_sign_of_life_outranks_failing_logins_until_the_time_of_the_policy() {
             (false, commit(200, false), 60_000, frozen_ms),
         ] {
             let after = |since_ms| {
-                let own = Observation { works, canary: canary.clone(), ..failing(since_ms) };
+                let own = Observation {
+                    is_postmaster_active,
+                    test_commit: canary.clone(),
+                    ..failing(since_ms)
+                };
                 found(detection, Some((own, 0)), &standby(wal_ms, 60_000, false))
             };
             assert_eq!(
                 [after(limit_ms - 1), after(limit_ms)],
-                [Verdict::Healthy, Verdict::PrimaryStalled],
-                "{works} {canary:?} {wal_ms}"
+                [PrimaryVerdict::Healthy, PrimaryVerdict::PrimaryStalled],
+                "{is_postmaster_active} {canary:?} {wal_ms}"
             );
         }
     }
@@ -69,27 +94,32 @@ fn each_sign_of_life_outranks_failing_logins_until_the_time_of_the_policy() {
 
 #[test]
 fn a_silent_agent_beside_slow_logins_is_no_dead_host_while_wal_arrives() {
-    let after = |wal_ms| found(Detection::default(), None, &standby(wal_ms, 5_000, false));
-    assert_eq!(after(100), Verdict::PrimaryUnreachableButReplicating);
-    assert_eq!(after(900), Verdict::PrimaryHostSilent);
+    let after = |wal_ms| found(DetectionTimeouts::default(), None, &standby(wal_ms, 5_000, false));
+    assert_eq!(after(100), PrimaryVerdict::PrimaryUnreachableButReplicating);
+    assert_eq!(after(900), PrimaryVerdict::PrimaryHostSilent);
 }
 
 #[test]
 fn the_policy_sets_the_wait_for_a_silent_host_and_a_stalled_disk_but_not_for_a_dead_process() {
-    let well = || Observation { run: Run::Primary, ..Observation::default() };
+    let well = || Observation { run_state: ServerRunState::Primary, ..Observation::default() };
     // A new leader has never heard the primary's agent.
     for has_heard in [true, false] {
         let silent = |ms, refused| {
             found(PATIENT, has_heard.then(|| (well(), ms)), &standby(ms, ms, refused))
         };
-        assert_eq!(silent(2_499, false), Verdict::NotEnoughObservers);
-        assert_eq!(silent(2_500, false), Verdict::PrimaryHostSilent);
-        assert_eq!(silent(601, true), Verdict::PrimaryHostSilent);
+        assert_eq!(silent(2_499, false), PrimaryVerdict::NotEnoughObservers);
+        assert_eq!(silent(2_500, false), PrimaryVerdict::PrimaryHostSilent);
+        assert_eq!(silent(601, true), PrimaryVerdict::PrimaryHostSilent);
     }
     let own = |seen| found(PATIENT, Some((seen, 0)), &standby(0, 0, false));
-    assert_eq!(own(Observation { run: Run::Down, ..well() }), Verdict::PrimaryProcessDead);
-    for (since_ms, want) in [(20_000, Verdict::Healthy), (20_050, Verdict::PrimaryStalled)] {
-        let stall = Condition::new(ConditionKind::DiskStalled, since_ms, "");
+    assert_eq!(
+        own(Observation { run_state: ServerRunState::Down, ..well() }),
+        PrimaryVerdict::PrimaryProcessDead
+    );
+    for (since_ms, want) in
+        [(20_000, PrimaryVerdict::Healthy), (20_050, PrimaryVerdict::PrimaryStalled)]
+    {
+        let stall = InstanceCondition::new(ConditionKind::DiskStalled, since_ms, "");
         assert_eq!(own(Observation { conditions: vec![stall], ..well() }), want);
     }
 }
@@ -98,23 +128,24 @@ fn the_policy_sets_the_wait_for_a_silent_host_and_a_stalled_disk_but_not_for_a_d
 fn the_load_that_stalled_one_primary_takes_the_role_from_no_other_but_a_death_does() {
     const ALL: [&str; 3] = ["a", "b", "c"];
     let overloaded = |seen: &mut Observation| {
-        (seen.run, seen.probe, seen.works) = (Run::Primary, failing(10_000).probe, true);
+        (seen.run_state, seen.probe, seen.is_postmaster_active) =
+            (ServerRunState::Primary, failing(10_000).probe, true);
     };
     for is_promoted in [true, false] {
-        let mut spec = spec(Mode::Lease);
+        let mut spec = spec(ReplicationMode::Lease);
         spec.policy.failover_cooldown_ms = 600_000;
         let mut bench = Bench::established(spec);
         bench.says("a", overloaded);
         bench.decide_for(&ALL, TICK);
-        bench.receipt("a", Proof::Stopped, None, true);
+        bench.receipt("a", FenceAckKind::Stopped, None, true);
         for who in ["b", "c"] {
-            bench.receipt(who, Proof::Recruited, Some(90_000), true);
+            bench.receipt(who, FenceAckKind::Recruited, Some(90_000), true);
         }
         bench.decide_for(&ALL, 200);
         assert_eq!(bench.holder(), "b");
         if is_promoted {
             let (service, epoch) = (service(), bench.role().epoch);
-            let record = Command::Role(
+            let record = StateCommand::Role(
                 service,
                 RoleCommand::RecordPromotion { epoch, timeline: 2, switch: Lsn(1) },
             );
@@ -125,7 +156,7 @@ fn the_load_that_stalled_one_primary_takes_the_role_from_no_other_but_a_death_do
         bench.decide_for(&ALL, 20_000);
         assert!(!bench.proposals().contains(&"OpenFence".to_owned()), "{:#?}", bench.lines);
         assert!(bench.lines.iter().any(|line| line.contains("the workload is the likely cause")));
-        bench.says("b", |seen| seen.run = Run::Down);
+        bench.says("b", |seen| seen.run_state = ServerRunState::Down);
         bench.decide_for(&ALL, 3 * TICK);
         assert!(bench.proposals().contains(&"OpenFence".to_owned()), "{:#?}", bench.lines);
     }
@@ -134,13 +165,13 @@ fn the_load_that_stalled_one_primary_takes_the_role_from_no_other_but_a_death_do
 #[test]
 fn a_stalled_postgresql_whose_standbys_lag_is_fenced_because_its_restart_needs_no_approval() {
     const ALL: [&str; 3] = ["a", "b", "c"];
-    let mut bench = Bench::established(spec(Mode::Lease));
+    let mut bench = Bench::established(spec(ReplicationMode::Lease));
     for who in ["b", "c"] {
         bench.agents.get_mut(who).unwrap().starves = true;
     }
     bench.run(6_000);
     bench.proposals();
-    bench.says("a", |seen| (seen.probe, seen.works) = (failing(10_000).probe, true));
+    bench.says("a", |seen| (seen.probe, seen.is_postmaster_active) = (failing(10_000).probe, true));
     bench.decide_for(&ALL, 2 * TICK);
     assert_eq!(bench.proposals(), ["OpenFence"], "{:#?}", bench.lines);
 }

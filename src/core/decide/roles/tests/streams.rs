@@ -4,19 +4,20 @@ use std::collections::BTreeSet;
 
 use super::bench::*;
 use crate::id::Incarnation;
-use crate::spec::Mode;
-use crate::state::annex::Annex;
-use crate::state::version::ANNEX_LEVEL;
+use crate::spec::ReplicationMode;
+use crate::state::extras::ServiceExtras;
+use crate::state::version::SERVICE_EXTRAS_LEVEL;
 
 /// The names while `a` leads, and these agents are of this release.
 fn names(current: &[&str], life: impl FnOnce(&mut Incarnation), service: &str) -> Vec<String> {
-    let bench = Bench::established(spec(Mode::Quorum));
-    let agent_levels = current.iter().map(|it| (name(it), ANNEX_LEVEL)).collect();
-    let (annex, mut spec) = (Annex { agent_levels, ..Annex::default() }, spec(Mode::Quorum));
+    let bench = Bench::established(spec(ReplicationMode::Quorum));
+    let agent_levels = current.iter().map(|it| (name(it), SERVICE_EXTRAS_LEVEL)).collect();
+    let (extras, mut spec) =
+        (ServiceExtras { agent_levels, ..ServiceExtras::default() }, spec(ReplicationMode::Quorum));
     let mut incarnation = bench.state.cluster().incarnation;
     life(&mut incarnation);
     spec.name = service.parse().unwrap();
-    annex.stream_names(incarnation, &spec, bench.role()).into_values().collect()
+    extras.stream_names(incarnation, &spec, bench.role()).into_values().collect()
 }
 
 #[test]

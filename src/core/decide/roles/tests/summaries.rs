@@ -5,43 +5,43 @@ use regent_formats::Format;
 use super::bench::*;
 use super::drills::Site;
 use super::regions::over_regions;
-use crate::authz::{Principal, Role};
-use crate::calendar::Span;
-use crate::command::{Command, RoleCommand};
-use crate::decide::roles::View;
+use crate::authz::{AccessRole, Principal};
+use crate::calendar::TimeSpan;
+use crate::command::{RoleCommand, StateCommand};
+use crate::decide::roles::LeaderView;
 use crate::decide::summary::{
-    Exposure, InstanceState, ServiceSummary, Severity, Summaries, Writes,
+    HealthSummarizer, InstanceState, LossExposure, ServiceSummary, Severity, WriteAvailability,
 };
 use crate::id::{Nonce, SessionId};
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
-use crate::role::condition::{Condition, ConditionKind};
-use crate::role::observe::{Discarded, Run};
-use crate::role::{AgentStart, Armed, Lsn, Proof, Receipt, RpoPromise};
-use crate::spec::{Mode, SyncScope};
-use crate::state::State;
-use crate::state::role::question::Say;
+use crate::role::condition::{ConditionKind, InstanceCondition};
+use crate::role::observe::{DiscardedCommits, ServerRunState};
+use crate::role::{AgentStart, FenceAckKind, FencerGuarantee, Lsn, Receipt, RpoPromise};
+use crate::spec::{ReplicationMode, SyncScope};
+use crate::state::ReplicatedState;
+use crate::state::role::approval_request::VoteChoice;
 use crate::state::version::LAST_COPY_LEVEL;
 use crate::state::windows::WindowKind;
 use crate::time::WallMs;
 
 pub struct Watched {
     pub bench: Bench,
-    pub summaries: Summaries,
+    pub summaries: HealthSummarizer,
     term: u64,
 }
 
 impl Watched {
     pub fn new(bench: Bench) -> Self {
-        let mut watched = Self { bench, summaries: Summaries::default(), term: 1 };
+        let mut watched = Self { bench, summaries: HealthSummarizer::default(), term: 1 };
         let first = watched.after(3_000);
-        assert_eq!((first.writes, first.problems), (Writes::Ok, Vec::new()));
+        assert_eq!((first.writes, first.problems), (WriteAvailability::Ok, Vec::new()));
         watched
     }
 
     /// The summary that a new leader would give, whatever the state of the service.
     pub fn once(bench: Bench) -> ServiceSummary {
-        Self { bench, summaries: Summaries::default(), term: 1 }.now()
+        Self { bench, summaries: HealthSummarizer::default(), term: 1 }.now()
     }
 
     /// The same for a leader that has led for long enough to read silence.
@@ -52,7 +52,7 @@ impl Watched {
     /// Such a leader.
     pub fn since_long(mut bench: Bench) -> Self {
         bench.now -= 3_000;
-        let mut watched = Self { bench, summaries: Summaries::default(), term: 1 };
+        let mut watched = Self { bench, summaries: HealthSummarizer::default(), term: 1 };
         watched.now();
         watched.bench.now += 3_000;
         watched
@@ -61,9 +61,12 @@ impl Watched {
     fn now(&mut self) -> ServiceSummary {
         let Bench { state, facts, now, .. } = &self.bench;
         let (term, skew) = (Some(self.term), SkewVerdict::Agrees);
-        let view = View { state, facts, term, skew, now: at(*now), wall: WallMs(*now) };
+        let view = LeaderView { state, facts, term, skew, now: at(*now), wall: WallMs(*now) };
         self.summaries.sample(&view);
-        self.summaries.of(&view, state.services().values().map(AsRef::as_ref)).next().unwrap()
+        self.summaries
+            .summarize_all(&view, state.services().values().map(AsRef::as_ref))
+            .next()
+            .unwrap()
     }
 
     pub fn after(&mut self, ms: u64) -> ServiceSummary {
@@ -85,15 +88,18 @@ fn a_lost_region_is_down_since_its_last_commit_and_a_new_leader_knows_a_lower_bo
     let lost_at = it.bench.now;
     it.bench.cut(&["a", "b"], true, 0);
     let found = it.after(10_000);
-    assert_eq!((found.writes, found.since.0, found.is_since_exact), (Writes::Down, lost_at, true));
+    assert_eq!(
+        (found.writes, found.since.0, found.is_since_exact),
+        (WriteAvailability::Down, lost_at, true)
+    );
     assert_eq!(codes(&found), ["health_region_silent", "health_failover_asks", "health_silent"]);
     assert_eq!((found.instances[1].state, found.instances[1].lag), (InstanceState::Silent, None));
     assert!(found.regions["us"].unwrap().is_lower_bound);
     it.term += 1;
-    assert_eq!(it.now().writes, Writes::Unknown);
+    assert_eq!(it.now().writes, WriteAvailability::Unknown);
     let found = it.after(3_000);
     assert!(found.since.0 < lost_at + 3_000 && !found.is_since_exact, "{found:?}");
-    assert_eq!((found.writes, found.region_loss), (Writes::Down, Exposure::Unknown));
+    assert_eq!((found.writes, found.region_loss), (WriteAvailability::Down, LossExposure::Unknown));
     it.bench.cut(&["a", "b"], false, 0);
     assert_eq!(it.after(3_000).severity(), Severity::Ok);
 }
@@ -105,7 +111,10 @@ fn a_standby_that_receives_nothing_lags_by_the_primarys_clock() {
     let found = it.after(20_000);
     let lag = found.regions["us"].unwrap();
     assert_eq!((lag.ms, lag.bytes, lag.is_lower_bound), (20_000, 4_000, false));
-    assert_eq!((found.primary_loss, found.region_loss), (Exposure::Nothing, Exposure::About(lag)));
+    assert_eq!(
+        (found.primary_loss, found.region_loss),
+        (LossExposure::Nothing, LossExposure::About(lag))
+    );
     assert_eq!(codes(&found), ["health_region_behind", "health_not_replicating"]);
     it.bench.agents.get_mut("c").unwrap().starves = false;
     assert_eq!(it.after(1_000).severity(), Severity::Ok);
@@ -137,7 +146,7 @@ fn a_new_leader_does_not_count_the_lag_of_a_standby_from_zero() {
 
 #[test]
 fn a_standby_whose_agent_cannot_query_it_has_no_known_lag_or_backlog() {
-    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
+    let mut it = Watched::new(Bench::established(spec(ReplicationMode::Quorum)));
     it.bench.says("b", |seen| (seen.position, seen.receiver) = (None, None));
     let standby = it.now().instances.remove(1);
     assert_eq!((standby.lag, standby.replay_bytes), (None, None));
@@ -145,7 +154,7 @@ fn a_standby_whose_agent_cannot_query_it_has_no_known_lag_or_backlog() {
 
 #[test]
 fn a_hard_rpo_limits_the_loss_of_a_region_only_while_a_witness_reports() {
-    let mut spec = spec(Mode::Lease);
+    let mut spec = spec(ReplicationMode::Lease);
     spec.instances[1..].iter_mut().for_each(|it| it.locality.region = "us".to_owned());
     let mut it = Watched::new(Bench::established(spec));
     it.bench.promises.rpo = Some(RpoPromise { ms: 5_000, witnesses: [name("b")].into() });
@@ -159,15 +168,15 @@ fn a_hard_rpo_limits_the_loss_of_a_region_only_while_a_witness_reports() {
 
 #[test]
 fn a_lower_bound_is_no_figure_for_the_loss() {
-    let mut it = Watched::new(Bench::established(spec(Mode::Lease)));
+    let mut it = Watched::new(Bench::established(spec(ReplicationMode::Lease)));
     assert_eq!(it.now().primary_loss.known_ms(), Some(0));
-    it.bench.says("a", |seen| seen.run = Run::Down);
+    it.bench.says("a", |seen| seen.run_state = ServerRunState::Down);
     assert_eq!(it.now().primary_loss.known_ms(), None);
 }
 
 #[test]
 fn a_standby_that_receives_and_does_not_replay_is_a_warning_after_a_minute() {
-    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
+    let mut it = Watched::new(Bench::established(spec(ReplicationMode::Quorum)));
     it.bench.says("b", |seen| seen.replay_lag_bytes = 10);
     for (ms, wanted) in [(59_000, vec![]), (2_000, vec!["health_replay_stuck"])] {
         it.bench.decide_for(&["a", "b", "c"], ms);
@@ -178,12 +187,14 @@ fn a_standby_that_receives_and_does_not_replay_is_a_warning_after_a_minute() {
 
 #[test]
 fn a_lock_on_the_agents_table_is_no_evidence_that_clients_cannot_write() {
-    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
-    for (is_of_own_commit, writes) in [(true, Writes::Unknown), (false, Writes::Down)] {
-        let waits = Condition::new(ConditionKind::CommitsWait, 5_000, "commits wait");
+    let mut it = Watched::new(Bench::established(spec(ReplicationMode::Quorum)));
+    for (is_test_commit_locked, writes) in
+        [(true, WriteAvailability::Unknown), (false, WriteAvailability::Down)]
+    {
+        let waits = InstanceCondition::new(ConditionKind::CommitsWait, 5_000, "commits wait");
         it.bench.says("a", |seen| {
-            seen.canary.as_mut().unwrap().returned = None;
-            seen.conditions = vec![Condition { is_of_own_commit, ..waits.clone() }];
+            seen.test_commit.as_mut().unwrap().succeeded = None;
+            seen.conditions = vec![InstanceCondition { is_test_commit_locked, ..waits.clone() }];
         });
         assert_eq!((it.now().writes, codes(&it.now())), (writes, vec!["health_condition"]));
     }
@@ -191,36 +202,45 @@ fn a_lock_on_the_agents_table_is_no_evidence_that_clients_cannot_write() {
 
 #[test]
 fn only_a_recent_commit_of_an_open_primary_counts() {
-    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
-    it.bench.says("a", |seen| seen.canary.as_mut().unwrap().age_ms = 4_501);
+    let mut it = Watched::new(Bench::established(spec(ReplicationMode::Quorum)));
+    it.bench.says("a", |seen| seen.test_commit.as_mut().unwrap().age_ms = 4_501);
     assert_eq!(codes(&it.now()), ["health_no_commit"]);
     it.bench.says("a", |seen| seen.senders.clear());
-    assert_eq!((it.now().writes, codes(&it.now())), (Writes::Down, vec!["health_lacks_standbys"]));
-    assert_eq!(it.after(200).writes, Writes::Ok);
-    it.bench.says("a", |seen| seen.serving = Default::default());
-    assert_eq!((it.now().writes, codes(&it.now())), (Writes::Down, vec!["health_closed"]));
+    assert_eq!(
+        (it.now().writes, codes(&it.now())),
+        (WriteAvailability::Down, vec!["health_lacks_standbys"])
+    );
+    assert_eq!(it.after(200).writes, WriteAvailability::Ok);
+    it.bench.says("a", |seen| seen.serving_epoch = Default::default());
+    assert_eq!(
+        (it.now().writes, codes(&it.now())),
+        (WriteAvailability::Down, vec!["health_closed"])
+    );
     // Clients write on while a new start of the agent waits for its first renewal.
     it.bench.says("a", |seen| seen.may_have_clients = true);
     assert_eq!(
         (it.now().writes, codes(&it.now())),
-        (Writes::Unknown, vec!["health_agent_resumes"])
+        (WriteAvailability::Unknown, vec!["health_agent_resumes"])
     );
 }
 
 #[test]
 fn a_silent_agent_makes_writes_and_lags_unknown() {
-    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
+    let mut it = Watched::new(Bench::established(spec(ReplicationMode::Quorum)));
     it.bench.decide_for(&["b", "c"], 2_500);
     let found = it.now();
-    assert_eq!((found.writes, found.instances[1].lag), (Writes::Unknown, None));
+    assert_eq!((found.writes, found.instances[1].lag), (WriteAvailability::Unknown, None));
     assert_eq!(codes(&found), ["health_agent_silent"]);
     it.bench.decide_for(&[], 2_500);
-    assert_eq!((it.now().writes, it.now().severity()), (Writes::Unknown, Severity::Critical));
+    assert_eq!(
+        (it.now().writes, it.now().severity()),
+        (WriteAvailability::Unknown, Severity::Critical)
+    );
 }
 
 #[test]
 fn a_quarantine_is_named_instead_of_a_silent_host() {
-    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
+    let mut it = Watched::new(Bench::established(spec(ReplicationMode::Quorum)));
     for (who, disk, fresh, count) in [("c", 3, &["a", "b"][..], 1), ("a", 1, &[][..], 2)] {
         // The disk is from before the first start.
         let (reply, ..) = it.bench.present(who, disk, Nonce(99));
@@ -239,62 +259,72 @@ fn a_quarantine_is_named_instead_of_a_silent_host() {
 
 #[test]
 fn the_way_back_of_a_last_copy_is_named_and_its_loss_is_unknown() {
-    let summary = |bench| Watched { bench, summaries: Summaries::default(), term: 1 }.after(3_000);
-    let found =
-        summary(Bench::without_state(spec(Mode::Quorum), LAST_COPY_LEVEL, &["a", "b", "c"]));
+    let summary =
+        |bench| Watched { bench, summaries: HealthSummarizer::default(), term: 1 }.after(3_000);
+    let found = summary(Bench::without_state(
+        spec(ReplicationMode::Quorum),
+        LAST_COPY_LEVEL,
+        &["a", "b", "c"],
+    ));
     assert_eq!(found.problems[0].next.code(), Some("next_last_copy"), "{found:?}");
-    assert_eq!(summary(Bench::admitted(spec(Mode::Quorum), None)).primary_loss, Exposure::Unknown);
+    assert_eq!(
+        summary(Bench::admitted(spec(ReplicationMode::Quorum), None)).primary_loss,
+        LossExposure::Unknown
+    );
 }
 
 #[test]
 fn no_loss_is_promised_only_while_commits_wait_for_a_standby_that_reports() {
-    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
+    let mut it = Watched::new(Bench::established(spec(ReplicationMode::Quorum)));
     assert_eq!(
         (it.now().primary_loss, it.now().region_loss),
-        (Exposure::Nothing, Exposure::NoStandby)
+        (LossExposure::Nothing, LossExposure::NoStandby)
     );
-    it.bench.says("a", |seen| seen.tampered = "synchronous_commit is off".into());
-    assert!(matches!(it.now().primary_loss, Exposure::About(_)));
+    it.bench.says("a", |seen| seen.sync_commit_tampering = "synchronous_commit is off".into());
+    assert!(matches!(it.now().primary_loss, LossExposure::About(_)));
     it.bench.cut(&["b", "c"], true, 0);
-    assert_eq!(it.after(3_000).primary_loss, Exposure::Unknown);
-    let mut lease = Watched::new(Bench::established(spec(Mode::Lease)));
-    assert!(matches!(lease.now().primary_loss, Exposure::About(_)));
-    let probe = crate::role::observe::Probe::Failed { since_ms: 10_000, why: "busy".into() };
+    assert_eq!(it.after(3_000).primary_loss, LossExposure::Unknown);
+    let mut lease = Watched::new(Bench::established(spec(ReplicationMode::Lease)));
+    assert!(matches!(lease.now().primary_loss, LossExposure::About(_)));
+    let probe =
+        crate::role::observe::LoginProbeResult::Failed { since_ms: 10_000, reason: "busy".into() };
     lease.bench.says("a", |seen| seen.probe = probe);
-    assert_eq!(lease.now().primary_loss, Exposure::Unknown, "its position is stale");
+    assert_eq!(lease.now().primary_loss, LossExposure::Unknown, "its position is stale");
 }
 
 #[test]
 fn the_loss_is_unknown_while_the_primary_may_run_without_its_agent() {
-    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
+    let mut it = Watched::new(Bench::established(spec(ReplicationMode::Quorum)));
     it.bench.decide_for(&["b", "c"], 2_500);
-    assert_eq!(it.now().primary_loss, Exposure::Unknown);
+    assert_eq!(it.now().primary_loss, LossExposure::Unknown);
 }
 
 #[test]
 fn the_loss_is_unknown_to_a_leader_that_has_never_seen_the_primary() {
-    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
+    let mut it = Watched::new(Bench::established(spec(ReplicationMode::Quorum)));
     it.bench.cut(&["a"], true, 0);
     (it.bench.facts, it.term) = (Default::default(), 2);
-    assert_eq!(it.after(200).primary_loss, Exposure::Unknown);
+    assert_eq!(it.after(200).primary_loss, LossExposure::Unknown);
 }
 
 #[test]
 fn a_crash_does_not_hide_that_commits_have_skipped_the_standbys() {
-    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
-    it.bench.says("a", |seen| seen.tampered = "synchronous_commit is off".into());
-    it.bench.says("a", |seen| (seen.run, seen.tampered) = (Run::Down, String::new()));
-    assert_ne!(it.now().primary_loss, Exposure::Nothing);
+    let mut it = Watched::new(Bench::established(spec(ReplicationMode::Quorum)));
+    it.bench.says("a", |seen| seen.sync_commit_tampering = "synchronous_commit is off".into());
+    it.bench.says("a", |seen| {
+        (seen.run_state, seen.sync_commit_tampering) = (ServerRunState::Down, String::new())
+    });
+    assert_ne!(it.now().primary_loss, LossExposure::Nothing);
 }
 
 #[test]
 fn availability_is_of_the_time_in_which_the_service_was_watched() {
-    let mut site = Site::new(spec(Mode::Quorum));
+    let mut site = Site::new(spec(ReplicationMode::Quorum));
     site.bench.window(WindowKind::Freeze, 0, 10_000);
     site.bench.cut(&["a"], true, 0);
     site.run(19_000);
-    let period = Span { from: WallMs(0), until: WallMs(site.bench.now) };
-    let found = site.bench.state.recovery_of(&spec(Mode::Quorum), period);
+    let period = TimeSpan { from: WallMs(0), until: WallMs(site.bench.now) };
+    let found = site.bench.state.availability_summary(&spec(ReplicationMode::Quorum), period);
     assert!(
         (19_000..=20_000).contains(&found.observed_ms) && found.availability_ppm < 500_000,
         "{found:?}"
@@ -307,7 +337,7 @@ fn an_outage_keeps_its_first_cause_when_an_operator_ends_it() {
     site.bench.cut(&["a", "b"], true, 0);
     site.run(3_000);
     site.bench.fail_over_abroad();
-    assert_eq!(site.bench.vote("bob", Say::YesUnproven), "");
+    assert_eq!(site.bench.vote("bob", VoteChoice::YesUnproven), "");
     site.run(2_000);
     site.bench.cut(&["a", "b"], false, 0);
     site.run(20_000);
@@ -317,12 +347,12 @@ fn an_outage_keeps_its_first_cause_when_an_operator_ends_it() {
 
 /// After a failover, `c` reports a rewind from its fork. `b` and the old primary `a` report other forks.
 fn with_losses() -> Site {
-    let mut site = Site::new(spec(Mode::Quorum));
+    let mut site = Site::new(spec(ReplicationMode::Quorum));
     site.bench.cut(&["a"], true, 3_000);
     site.bench.cut(&["a"], false, 3_000);
     let present = site.bench.role().promoted.unwrap().timeline;
     for (who, timeline) in [("a", 0), ("b", 0), ("c", present)] {
-        let discarded = Discarded {
+        let discarded = DiscardedCommits {
             fork: Lsn(100),
             timeline,
             count: 30,
@@ -345,29 +375,35 @@ fn a_measured_loss_is_recorded_once_and_only_with_the_failover_that_caused_it() 
 
 #[test]
 fn formats_of_measured_losses_are_read_and_written_as_each_release_did() {
-    let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
-    Format::new(env!("CARGO_MANIFEST_DIR"), "snapshot-11-losses", &State::encode_snapshot, &decode)
-        .without(&["index", "by_owner", "mixer"])
-        .check_cases(vec![("losses", with_losses().bench.state)]);
+    let decode =
+        |bytes: &[u8]| ReplicatedState::decode_snapshot(bytes).map_err(|why| why.to_string());
+    Format::new(
+        env!("CARGO_MANIFEST_DIR"),
+        "snapshot-11-losses",
+        &ReplicatedState::encode_snapshot,
+        &decode,
+    )
+    .without(&["index", "by_owner", "mixer"])
+    .check_cases(vec![("losses", with_losses().bench.state)]);
 }
 
 #[test]
 fn an_agent_counts_as_refused_for_its_start_but_not_for_a_receipt_that_came_late() {
-    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
+    let mut it = Watched::new(Bench::established(spec(ReplicationMode::Quorum)));
     it.bench.cut(&["c"], true, 1_000);
     let row = &it.bench.role().instances[&name("c")];
     let receipt = Box::new(Receipt {
         instance: name("c"),
         fence: it.bench.state.revision(),
-        proof: Proof::Detached,
+        proof: FenceAckKind::Detached,
         position: None,
         boot: row.boot,
         nonce: row.nonce,
         generation: row.disk,
         is_proven: true,
     });
-    let late = Command::Role(service(), RoleCommand::RecordReceipt { receipt, stopped: None });
-    let reply = it.bench.apply_as(&Principal::new(Role::Agent, "s/c"), late);
+    let late = StateCommand::Role(service(), RoleCommand::RecordReceipt { receipt, stopped: None });
+    let reply = it.bench.apply_as(&Principal::new(AccessRole::Agent, "s/c"), late);
     assert!(matches!(reply, Reply::Rejected(_)), "{reply:?}");
     assert!(!codes(&it.after(5_000)).contains(&"health_agent_refused"));
 
@@ -378,10 +414,11 @@ fn an_agent_counts_as_refused_for_its_start_but_not_for_a_receipt_that_came_late
         disk: 3,
         seen: Default::default(),
         data: None,
-        fencer: Armed::Armed,
+        fencer: FencerGuarantee::Armed,
         run: Nonce(0),
     };
     let start = RoleCommand::AcceptStart { instance: name("c"), start: start.into(), level: None };
-    it.bench.apply_as(&Principal::new(Role::Agent, "s/c"), Command::Role(service(), start));
+    it.bench
+        .apply_as(&Principal::new(AccessRole::Agent, "s/c"), StateCommand::Role(service(), start));
     assert!(codes(&it.after(1_000)).contains(&"health_agent_refused"));
 }

@@ -5,18 +5,18 @@ use super::drills::{Site, plan};
 use super::plans::announce;
 use super::regions::over_regions;
 use super::summaries::Watched;
-use crate::agent::local::Local;
-use crate::authz::{Principal, Role};
-use crate::command::{Command, MoveCommand};
-use crate::decide::forecast::{Event, Fate, Forecaster};
-use crate::decide::roles::View;
-use crate::drill::Step;
+use crate::agent::local_state::LocalInstanceState;
+use crate::authz::{AccessRole, Principal};
+use crate::command::{MoveCommand, StateCommand};
+use crate::decide::forecast::{ForecastEvent, Forecaster, RoleOutcome};
+use crate::decide::roles::LeaderView;
+use crate::drill::DrillStep;
 use crate::lease::skew::SkewVerdict;
-use crate::role::{CompleteProof, OutProof, Position};
+use crate::role::{CompletenessProof, FencingProof, Position};
 use crate::spec::{ServiceSpec, SyncScope};
-use crate::state::drills::Stage;
-use crate::state::moves::{Area, MoveKind, Wish};
-use crate::state::role::question::Say;
+use crate::state::drills::DrillStage;
+use crate::state::moves::{Area, MoveKind, MoveRequest};
+use crate::state::role::approval_request::VoteChoice;
 use crate::time::WallMs;
 
 /// `a` and `b` are in `eu`. `c` is alone in `us`, where its commits would wait for no standby.
@@ -36,7 +36,7 @@ fn unopened() -> Bench {
 fn fail_over(bench: &mut Bench) {
     bench.fail_over_abroad();
     bench.run(500);
-    bench.agents.get_mut("b").unwrap().world.shut_down = true;
+    bench.agents.get_mut("b").unwrap().world.was_shut_down_cleanly = true;
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn a_primary_that_never_opened_resigns_without_a_checkpoint() {
     let row = bench.operation();
     assert_eq!(
         (row.out, row.complete),
-        (Some(OutProof::Resigned), Some(CompleteProof::HoldsResign))
+        (Some(FencingProof::Resigned), Some(CompletenessProof::HoldsResign))
     );
 }
 
@@ -81,10 +81,10 @@ fn an_evacuation_moves_it_also_while_the_agent_of_its_missing_standby_reports() 
     bench.cut(&["a"], false, 3_000);
     let area = Area { region: "eu".into(), zone: String::new() };
     let (kind, to_region) = (MoveKind::Planned, String::new());
-    let wish = Box::new(Wish { kind, area, to_region, parallel: 1, reason: "so".into() });
+    let wish = Box::new(MoveRequest { kind, area, to_region, parallel: 1, reason: "so".into() });
     bench.apply_as(
-        &Principal::new(Role::Operator, "ann"),
-        Command::Move(MoveCommand::Begin { wish }),
+        &Principal::new(AccessRole::Operator, "ann"),
+        StateCommand::Move(MoveCommand::Begin { wish }),
     );
     bench.run(4_000);
     assert_eq!(bench.open(), ["c"], "{:#?}", bench.lines);
@@ -95,11 +95,11 @@ fn a_drill_returns_home_from_it() {
     let mut site = Site::new(two_regions());
     announce(&mut site.bench, Some("c"));
     site.run(10_000);
-    let to = crate::drill::Destination::Instance(name("a"));
-    let away = Step::Switchover { to, unprotected: false };
-    site.ask(plan(&[away, Step::Stay { seconds: 300 }]), false);
+    let to = crate::drill::SwitchoverDestination::Instance(name("a"));
+    let away = DrillStep::Switchover { to, unprotected: false };
+    site.ask(plan(&[away, DrillStep::Stay { seconds: 300 }]), false);
     site.run(20_000);
-    assert_eq!((site.bench.open(), site.newest().stage), (vec!["a"], Stage::Steps));
+    assert_eq!((site.bench.open(), site.newest().stage), (vec!["a"], DrillStage::Steps));
     site.bench.cut(&["a"], true, 0);
     site.run(15_000);
     assert_eq!(site.bench.open(), ["c"], "{:#?}", site.bench.lines);
@@ -107,7 +107,7 @@ fn a_drill_returns_home_from_it() {
 
 #[test]
 fn the_request_of_an_operators_failover_stays_open_until_it_is_answered() {
-    for (say, holder) in [(Say::Yes, "c"), (Say::No, "b")] {
+    for (say, holder) in [(VoteChoice::Yes, "c"), (VoteChoice::No, "b")] {
         let mut bench = unopened();
         bench.allow_loss();
         fail_over(&mut bench);
@@ -137,9 +137,9 @@ fn status_suggests_the_switchover() {
 
 #[test]
 fn its_resignation_names_the_epoch_whose_first_commit_never_returned() {
-    let (epoch, mut local) = (unopened().role().epoch, Local::new(name("b")));
-    local.begins(&crate::agent::Step::WriteEpoch(epoch));
-    local.stopped(true, Some(Position::default()), true);
+    let (epoch, mut local) = (unopened().role().epoch, LocalInstanceState::new(name("b")));
+    local.record_step_begun(&crate::agent::AgentStep::WriteEpoch(epoch));
+    local.record_primary_stopped(true, Some(Position::default()), true);
     assert_eq!(local.position().map(|end| end.epoch), Some(epoch));
 }
 
@@ -157,8 +157,8 @@ fn the_forecast_of_its_switchover_needs_no_approval() {
     bench.says("c", |seen| seen.position.as_mut().unwrap().epoch = epoch);
     let Bench { state, facts, now, .. } = &bench;
     let (skew, wall) = (SkewVerdict::Agrees, WallMs(*now));
-    let view = View { state, facts, term: None, skew, now: at(*now), wall };
-    let events = [Event::Switchover(name("c"))];
-    let forecast = Forecaster::new(&view, &events, &[], None).of(&service());
-    assert_eq!(forecast.fate, Fate::Changes, "{forecast:#?}");
+    let view = LeaderView { state, facts, term: None, skew, now: at(*now), wall };
+    let events = [ForecastEvent::Switchover(name("c"))];
+    let forecast = Forecaster::new(&view, &events, &[], None).predict(&service());
+    assert_eq!(forecast.role_outcome, RoleOutcome::Changes, "{forecast:#?}");
 }

@@ -1,26 +1,41 @@
 //! Each row of the table of verdicts.
 
 use super::bench::*;
-use crate::decide::facts::Facts;
-use crate::decide::roles::verdict::{self, Verdict};
-use crate::role::observe::{Observation, Probe, Receiver, Run, Sight};
-use crate::spec::Mode;
+use crate::decide::facts::LeaderFacts;
+use crate::decide::roles::verdict::{self, PrimaryVerdict};
+use crate::role::observe::{
+    LoginProbeResult, Observation, PeerReachability, ServerRunState, WalReceiverStatus,
+};
+use crate::spec::ReplicationMode;
 use crate::time::Micros;
 
 const NOW: u64 = 10_000;
 
 /// What an observer says of `a`.
-fn observer(streams: Option<u64>, answered_ms: Option<u64>, refused: bool) -> Observation {
-    let receiver =
-        streams.map(|silent_ms| Receiver { from: Some(name("a")), streams: true, silent_ms });
+fn observer(streams: Option<u64>, last_answer_age_ms: Option<u64>, refused: bool) -> Observation {
+    let receiver = streams.map(|silent_ms| WalReceiverStatus {
+        upstream: Some(name("a")),
+        is_streaming: true,
+        silent_ms,
+    });
     // The newest attempt began 100 ms ago; an answer that is older is of one before.
-    let sight = Sight { instance: name("a"), answered_ms, refused, tried_ms: 100 };
-    Observation { run: Run::Standby, receiver, sights: vec![sight], ..Observation::default() }
+    let sight = PeerReachability {
+        instance: name("a"),
+        last_answer_age_ms,
+        refused,
+        last_attempt_age_ms: 100,
+    };
+    Observation {
+        run_state: ServerRunState::Standby,
+        receiver,
+        peer_probes: vec![sight],
+        ..Observation::default()
+    }
 }
 
 /// What a standby says that streams from `a` and never tried to reach it otherwise.
 fn untried(silent_ms: u64) -> Observation {
-    Observation { sights: Vec::new(), ..observer(Some(silent_ms), None, false) }
+    Observation { peer_probes: Vec::new(), ..observer(Some(silent_ms), None, false) }
 }
 
 fn sees() -> Observation {
@@ -32,65 +47,82 @@ fn blind() -> Observation {
 }
 
 /// Facts of `b` and `c`, heard so many milliseconds ago.
-fn standbys(heard: &[(&str, Observation, u64)]) -> Facts {
-    let mut facts = Facts::default();
+fn standbys(heard: &[(&str, Observation, u64)]) -> LeaderFacts {
+    let mut facts = LeaderFacts::default();
     for (who, observation, age) in heard {
         let age = Micros::from_ms(*age);
-        facts.observed(&service(), &name(who), observation.clone(), age, at(NOW));
+        facts.record_observation(&service(), &name(who), observation.clone(), age, at(NOW));
     }
     facts
 }
 
-fn found(facts: &Facts) -> Verdict {
-    verdict::of(&spec(Mode::Quorum), &service(), &name("a"), facts, at(NOW)).verdict
+fn found(facts: &LeaderFacts) -> PrimaryVerdict {
+    verdict::diagnose_primary(
+        &spec(ReplicationMode::Quorum),
+        &service(),
+        &name("a"),
+        facts,
+        at(NOW),
+    )
+    .verdict
 }
 
 #[test]
 fn what_a_primarys_own_agent_says_is_believed_while_it_is_heard() {
-    let failed = |since_ms| Probe::Failed { since_ms, why: "timeout".into() };
+    let failed = |since_ms| LoginProbeResult::Failed { since_ms, reason: "timeout".into() };
     let rows = [
-        (Run::Primary, Probe::Answered(1), false, Verdict::Healthy),
-        (Run::Primary, Probe::Unknown, false, Verdict::Healthy),
-        (Run::Primary, failed(699), false, Verdict::Healthy),
-        (Run::Primary, failed(700), false, Verdict::PrimaryStalled),
-        (Run::Starting, failed(700), false, Verdict::Healthy),
-        (Run::Stopping, failed(700), false, Verdict::Healthy),
-        (Run::Down, Probe::Unknown, false, Verdict::PrimaryProcessDead),
-        (Run::Down, Probe::Unknown, true, Verdict::PrimaryStopped),
+        (ServerRunState::Primary, LoginProbeResult::Answered(1), false, PrimaryVerdict::Healthy),
+        (ServerRunState::Primary, LoginProbeResult::Unknown, false, PrimaryVerdict::Healthy),
+        (ServerRunState::Primary, failed(699), false, PrimaryVerdict::Healthy),
+        (ServerRunState::Primary, failed(700), false, PrimaryVerdict::PrimaryStalled),
+        (ServerRunState::Starting, failed(700), false, PrimaryVerdict::Healthy),
+        (ServerRunState::Stopping, failed(700), false, PrimaryVerdict::Healthy),
+        (
+            ServerRunState::Down,
+            LoginProbeResult::Unknown,
+            false,
+            PrimaryVerdict::PrimaryProcessDead,
+        ),
+        (ServerRunState::Down, LoginProbeResult::Unknown, true, PrimaryVerdict::PrimaryStopped),
     ];
-    for (run, probe, stopped_in_order, want) in rows {
-        let own = Observation { run, probe, stopped_in_order, ..Observation::default() };
+    for (run_state, probe, was_stopped_cleanly, want) in rows {
+        let own = Observation { run_state, probe, was_stopped_cleanly, ..Observation::default() };
         let facts = standbys(&[("a", own.clone(), 0), ("b", blind(), 0), ("c", blind(), 0)]);
         assert_eq!(found(&facts), want, "{own:?}");
         assert_eq!(
             want.calls_for_failover(),
-            matches!(want, Verdict::PrimaryStalled | Verdict::PrimaryProcessDead)
+            matches!(want, PrimaryVerdict::PrimaryStalled | PrimaryVerdict::PrimaryProcessDead)
         );
     }
 }
 
 #[test]
 fn a_disk_that_finishes_no_write_for_3_s_is_dead_and_a_shorter_stall_changes_nothing() {
-    use crate::role::condition::{Condition, ConditionKind as Kind};
-    let frozen = |since_ms| Probe::Failed { since_ms, why: "timeout".into() };
-    let well = || Probe::Answered(1);
+    use crate::role::condition::{ConditionKind as Kind, InstanceCondition};
+    let frozen = |since_ms| LoginProbeResult::Failed { since_ms, reason: "timeout".into() };
+    let well = || LoginProbeResult::Answered(1);
     let rows = [
-        (Kind::DiskStalled, 3_000, well(), Verdict::Healthy),
-        (Kind::DiskStalled, 3_050, well(), Verdict::PrimaryStalled),
+        (Kind::DiskStalled, 3_000, well(), PrimaryVerdict::Healthy),
+        (Kind::DiskStalled, 3_050, well(), PrimaryVerdict::PrimaryStalled),
         // Logins hang on the same disk.
-        (Kind::DiskStalled, 2_900, frozen(2_900), Verdict::Healthy),
-        (Kind::DiskStalled, 3_050, frozen(3_000), Verdict::PrimaryStalled),
+        (Kind::DiskStalled, 2_900, frozen(2_900), PrimaryVerdict::Healthy),
+        (Kind::DiskStalled, 3_050, frozen(3_000), PrimaryVerdict::PrimaryStalled),
         // Whatever else makes commits wait follows the role, or is people's to end.
-        (Kind::CommitsWait, 90_000, well(), Verdict::Healthy),
-        (Kind::WritesRefused, 90_000, well(), Verdict::Healthy),
-        (Kind::DiskFull, 90_000, well(), Verdict::Healthy),
-        (Kind::LoginRefused, 90_000, well(), Verdict::Healthy),
-        (Kind::ConnectionsFull, 90_000, well(), Verdict::Healthy),
-        (Kind::CommitsWait, 10_300, frozen(10_000), Verdict::PrimaryStalled),
+        (Kind::CommitsWait, 90_000, well(), PrimaryVerdict::Healthy),
+        (Kind::WritesRefused, 90_000, well(), PrimaryVerdict::Healthy),
+        (Kind::DiskFull, 90_000, well(), PrimaryVerdict::Healthy),
+        (Kind::LoginRefused, 90_000, well(), PrimaryVerdict::Healthy),
+        (Kind::ConnectionsFull, 90_000, well(), PrimaryVerdict::Healthy),
+        (Kind::CommitsWait, 10_300, frozen(10_000), PrimaryVerdict::PrimaryStalled),
     ];
     for (kind, since_ms, probe, want) in rows {
-        let conditions = vec![Condition::new(kind, since_ms, "")];
-        let own = Observation { run: Run::Primary, probe, conditions, ..Observation::default() };
+        let conditions = vec![InstanceCondition::new(kind, since_ms, "")];
+        let own = Observation {
+            run_state: ServerRunState::Primary,
+            probe,
+            conditions,
+            ..Observation::default()
+        };
         let facts = standbys(&[("a", own.clone(), 0), ("b", sees(), 0), ("c", sees(), 0)]);
         assert_eq!(found(&facts), want, "{own:?}");
     }
@@ -98,11 +130,11 @@ fn a_disk_that_finishes_no_write_for_3_s_is_dead_and_a_shorter_stall_changes_not
 
 #[test]
 fn a_silent_agent_is_dead_only_if_more_than_half_of_all_observers_miss_it() {
-    use Verdict::{
+    use PrimaryVerdict::{
         NotEnoughObservers as Few, PrimaryHostSilent as Gone,
         PrimaryUnreachableButReplicating as Replicates,
     };
-    let down = Observation { run: Run::Down, ..blind() };
+    let down = Observation { run_state: ServerRunState::Down, ..blind() };
     let rows = [
         // One observer, the coordinators, never decides alone.
         (vec![], Few),
@@ -136,12 +168,23 @@ fn a_silent_agent_is_dead_only_if_more_than_half_of_all_observers_miss_it() {
         (vec![("b", untried(899), 0)], Replicates),
         (vec![("b", untried(900), 0)], Gone),
         // An observer that neither streams from the primary nor ever tried it has nothing to say.
-        (vec![("b", Observation { run: Run::Standby, ..Observation::default() }, 0)], Few),
+        (
+            vec![(
+                "b",
+                Observation { run_state: ServerRunState::Standby, ..Observation::default() },
+                0,
+            )],
+            Few,
+        ),
     ];
     for (heard, want) in rows {
         assert_eq!(found(&standbys(&heard)), want, "{heard:?}");
         let mut with_old = heard.clone();
-        with_old.push(("a", Observation { run: Run::Primary, ..Observation::default() }, 601));
+        with_old.push((
+            "a",
+            Observation { run_state: ServerRunState::Primary, ..Observation::default() },
+            601,
+        ));
         assert_eq!(found(&standbys(&with_old)), want, "with an old word of its own: {heard:?}");
     }
 }
@@ -150,17 +193,19 @@ fn a_silent_agent_is_dead_only_if_more_than_half_of_all_observers_miss_it() {
 fn an_observer_whose_own_stream_is_lost_is_none() {
     let mut facts = standbys(&[("b", blind(), 0), ("c", blind(), 0)]);
     for who in ["b", "c"] {
-        facts.lost(&service(), &name(who), at(NOW));
+        facts.record_disconnect(&service(), &name(who), at(NOW));
     }
-    assert_eq!(found(&facts), Verdict::NotEnoughObservers);
+    assert_eq!(found(&facts), PrimaryVerdict::NotEnoughObservers);
 }
 
 #[test]
 fn a_stream_that_broke_this_moment_says_nothing_for_60_ms() {
-    let own = Observation { run: Run::Primary, ..Observation::default() };
-    for (ago, want) in [(59, Verdict::NotEnoughObservers), (60, Verdict::PrimaryHostSilent)] {
+    let own = Observation { run_state: ServerRunState::Primary, ..Observation::default() };
+    for (ago, want) in
+        [(59, PrimaryVerdict::NotEnoughObservers), (60, PrimaryVerdict::PrimaryHostSilent)]
+    {
         let mut facts = standbys(&[("a", own.clone(), 100), ("b", blind(), 0), ("c", blind(), 0)]);
-        facts.lost(&service(), &name("a"), at(NOW - ago));
+        facts.record_disconnect(&service(), &name("a"), at(NOW - ago));
         assert_eq!(found(&facts), want, "{ago} ms");
     }
 }
@@ -168,10 +213,10 @@ fn a_stream_that_broke_this_moment_says_nothing_for_60_ms() {
 #[test]
 fn a_broken_stream_counts_at_once_only_if_the_server_refuses_each_standby() {
     let verdict = |refused| {
-        let own = Observation { run: Run::Primary, ..Observation::default() };
+        let own = Observation { run_state: ServerRunState::Primary, ..Observation::default() };
         let [b, c] = [true, refused].map(|refused| observer(None, Some(200), refused));
         let mut facts = standbys(&[("a", own, 0), ("b", b, 0), ("c", c, 0)]);
-        facts.lost(&service(), &name("a"), at(NOW));
+        facts.record_disconnect(&service(), &name("a"), at(NOW));
         found(&facts)
     };
     assert_eq!([true, false].map(|it| verdict(it).calls_for_failover()), [true, false]);
@@ -180,16 +225,16 @@ fn a_broken_stream_counts_at_once_only_if_the_server_refuses_each_standby() {
 #[test]
 fn a_standby_that_lost_the_primary_long_ago_does_not_replace_it_while_its_agent_reattaches() {
     let after = |silent_ms, b: Observation| {
-        let primary = Observation { run: Run::Primary, ..Observation::default() };
+        let primary = Observation { run_state: ServerRunState::Primary, ..Observation::default() };
         found(&standbys(&[("a", primary, silent_ms), ("b", b, 0), ("c", sees(), 0)]))
     };
     let cut_off = || observer(None, Some(60_000), false);
-    assert_eq!(after(1_900, cut_off()), Verdict::PrimaryUnreachableButReplicating);
-    assert_eq!(after(2_000, cut_off()), Verdict::PrimaryHostSilent);
-    assert_eq!(after(700, observer(None, Some(700), false)), Verdict::PrimaryHostSilent);
+    assert_eq!(after(1_900, cut_off()), PrimaryVerdict::PrimaryUnreachableButReplicating);
+    assert_eq!(after(2_000, cut_off()), PrimaryVerdict::PrimaryHostSilent);
+    assert_eq!(after(700, observer(None, Some(700), false)), PrimaryVerdict::PrimaryHostSilent);
     assert_eq!(
         found(&standbys(&[("b", cut_off(), 0)])),
-        Verdict::NotEnoughObservers,
+        PrimaryVerdict::NotEnoughObservers,
         "a new leader"
     );
 }

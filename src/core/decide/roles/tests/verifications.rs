@@ -3,41 +3,45 @@
 use regent_formats::Format;
 
 use super::bench::*;
-use crate::agent::instruct::{Rows, instruction};
+use crate::agent::instruct::{InstructionRows, build_instruction};
 use crate::agent::messages::{InstructedSettings, Instruction};
-use crate::authz::{Principal, Role};
-use crate::command::{Command, VerifyCommand};
-use crate::decide::roles::View;
-use crate::decide::verify::Verifications;
+use crate::authz::{AccessRole, Principal};
+use crate::command::{StateCommand, VerifyCommand};
+use crate::decide::roles::LeaderView;
+use crate::decide::verify::VerificationScheduler;
 use crate::id::SessionId;
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
 use crate::role::FenceKind;
-use crate::spec::{Mode, ServiceSpec, VerifyPolicy};
-use crate::state::State;
+use crate::spec::{ReplicationMode, ServiceSpec, VerifyPolicy};
+use crate::state::ReplicatedState;
 use crate::state::verification::Verification;
-use crate::state::version::{EVIDENCE_LEVEL, RULED_OUT_LEVEL};
+use crate::state::version::{DIFFERENCE_RETENTION_LEVEL, EVIDENCE_LEVEL};
 use crate::time::WallMs;
-use crate::verify::{Aspect, BUSY_ROWS, Difference, Effort, Findings, Headway, Omission};
+use crate::verify::{
+    BUSY_ROWS_PREFIX, DatabaseAspect, Difference, Omission, VerifyEffort, VerifyFindings,
+    VerifyProgress,
+};
 
-fn difference(at: &str, aspect: Aspect) -> Difference {
+fn difference(at: &str, aspect: DatabaseAspect) -> Difference {
     Difference { at: at.into(), aspect, object: "app: public.t".into(), detail: "1 changed".into() }
 }
 
-fn found(differences: Vec<Difference>, omissions: Vec<Omission>) -> Headway {
+fn found(differences: Vec<Difference>, omissions: Vec<Omission>) -> VerifyProgress {
     let (difference_count, omission_count) = (differences.len() as u64, omissions.len() as u64);
-    Headway::Done(Findings {
+    VerifyProgress::Done(VerifyFindings {
         differences,
         difference_count,
         omissions,
         omission_count,
-        ..Findings::default()
+        ..VerifyFindings::default()
     })
 }
 
 fn with_policy(every_ms: u64, after_failover: bool) -> ServiceSpec {
-    let mut spec = spec(Mode::Quorum);
-    spec.policy.verify = Some(VerifyPolicy { every_ms, after_failover, effort: Effort::default() });
+    let mut spec = spec(ReplicationMode::Quorum);
+    spec.policy.verify =
+        Some(VerifyPolicy { every_ms, after_failover, effort: VerifyEffort::default() });
     spec
 }
 
@@ -53,32 +57,40 @@ impl Bench {
     }
 
     fn verify(&mut self) -> Reply {
-        let begin = VerifyCommand::Begin { effort: Effort::default(), reason: "why".into() };
-        self.apply_as(&Principal::new(Role::Operator, "ann"), Command::Verify(service(), begin))
+        let begin = VerifyCommand::Begin { effort: VerifyEffort::default(), reason: "why".into() };
+        self.apply_as(
+            &Principal::new(AccessRole::Operator, "ann"),
+            StateCommand::Verify(service(), begin),
+        )
     }
 
-    fn tell(&mut self, who: &str, headway: Headway) -> Reply {
+    fn tell(&mut self, who: &str, headway: VerifyProgress) -> Reply {
         let report =
             VerifyCommand::Report { id: self.verification().id, headway: Box::new(headway) };
         self.apply_as(
-            &Principal::new(Role::Agent, format!("s/{who}")),
-            Command::Verify(service(), report),
+            &Principal::new(AccessRole::Agent, format!("s/{who}")),
+            StateCommand::Verify(service(), report),
         )
     }
 
     fn told(&self, who: &str) -> Instruction {
-        instruction(&Rows::of(&self.state, &service()), &name(who), SessionId(0)).unwrap()
+        build_instruction(
+            &InstructionRows::from_state(&self.state, &service()),
+            &name(who),
+            SessionId(0),
+        )
+        .unwrap()
     }
 
     /// Runs for a time with the leader's decider of verifications. Returns the reasons of those that began.
-    fn verify_for(&mut self, decider: &mut Verifications, ms: u64) -> Vec<String> {
+    fn verify_for(&mut self, decider: &mut VerificationScheduler, ms: u64) -> Vec<String> {
         let mut reasons = Vec::new();
         for _ in 0..ms / 1_000 {
             self.run(1_000);
             // An agent of the bench states no level when it starts again.
             self.state.state_agent_levels(&service());
             let (state, facts, skew) = (&self.state, &self.facts, SkewVerdict::Agrees);
-            let view = View {
+            let view = LeaderView {
                 state,
                 facts,
                 term: Some(1),
@@ -102,17 +114,17 @@ impl Bench {
 #[test]
 fn only_the_primary_runs_a_verification_and_a_role_change_ends_its_order() {
     assert!(
-        matches!(Bench::established(spec(Mode::Quorum)).verify(), Reply::Rejected(_)),
+        matches!(Bench::established(spec(ReplicationMode::Quorum)).verify(), Reply::Rejected(_)),
         "an older agent"
     );
-    let mut bench = Bench::verifying(spec(Mode::Quorum));
+    let mut bench = Bench::verifying(spec(ReplicationMode::Quorum));
     assert!(matches!(bench.verify(), Reply::Done { .. }));
     assert!(matches!(bench.verify(), Reply::Rejected(_)), "one at a time");
     assert!(bench.told("a").verify.is_some() && bench.told("b").verify.is_none());
     assert!(matches!(bench.tell("b", found(Vec::new(), Vec::new())), Reply::Rejected(_)));
     bench.open_fence(FenceKind::Switchover { to: Some(name("b")) });
     assert!(bench.told("a").verify.is_none());
-    assert!(bench.verify_for(&mut Verifications::default(), 5_000).is_empty());
+    assert!(bench.verify_for(&mut VerificationScheduler::default(), 5_000).is_empty());
     assert_eq!(bench.holder(), "b");
     let record = &bench.state.all_operations()[&(Some(service()), bench.verification().id)];
     assert_eq!(record.end.as_ref().unwrap().why.to_string(), "the primary has changed");
@@ -120,13 +132,13 @@ fn only_the_primary_runs_a_verification_and_a_role_change_ends_its_order() {
 
 #[test]
 fn a_difference_is_a_condition_until_a_verification_has_looked_at_its_place_again() {
-    let mut bench = Bench::verifying(spec(Mode::Quorum));
+    let mut bench = Bench::verifying(spec(ReplicationMode::Quorum));
     let left_out =
         |object: &str| vec![Omission { at: "b".into(), object: object.into(), why: "no".into() }];
-    let both = vec![difference("b", Aspect::Rows), difference("c", Aspect::Damage)];
+    let both = vec![difference("b", DatabaseAspect::Rows), difference("c", DatabaseAspect::Damage)];
     for (headway, known) in [
         (found(both, Vec::new()), [true, true]),
-        (Headway::Failed("no".into()), [true, true]),
+        (VerifyProgress::Failed("no".into()), [true, true]),
         (found(Vec::new(), left_out("")), [true, true]),
         (found(Vec::new(), left_out("app:")), [true, true]),
         // Only amcheck rules damage out.
@@ -134,16 +146,23 @@ fn a_difference_is_a_condition_until_a_verification_has_looked_at_its_place_agai
     ] {
         bench.verify();
         bench.tell("a", headway.clone());
-        assert_eq!(["b", "c"].map(|who| bench.told(who).differs.is_some()), known, "{headway:?}");
-        assert_eq!(bench.told("a").differs, None);
+        assert_eq!(
+            ["b", "c"].map(|who| bench.told(who).data_difference.is_some()),
+            known,
+            "{headway:?}"
+        );
+        assert_eq!(bench.told("a").data_difference, None);
     }
-    assert!(bench.told("c").differs.unwrap().contains("REINDEX"));
+    assert!(bench.told("c").data_difference.unwrap().contains("REINDEX"));
 }
 
 #[test]
 fn busy_rows_keep_a_difference_whether_or_not_the_agent_names_their_table() {
-    let busy =
-        |object: &str| Omission { at: "b".into(), object: object.into(), why: BUSY_ROWS.into() };
+    let busy = |object: &str| Omission {
+        at: "b".into(),
+        object: object.into(),
+        why: BUSY_ROWS_PREFIX.into(),
+    };
     let unrelated = Omission { at: "c".into(), object: String::new(), why: "no".into() };
     for (omissions, is_known) in [
         (vec![], true),
@@ -151,40 +170,49 @@ fn busy_rows_keep_a_difference_whether_or_not_the_agent_names_their_table() {
         (vec![busy("app: public.t")], true),
         (vec![busy("app: public.other")], false),
     ] {
-        let mut bench = Bench::verifying(spec(Mode::Quorum));
+        let mut bench = Bench::verifying(spec(ReplicationMode::Quorum));
         bench.verify();
-        bench.tell("a", found(vec![difference("b", Aspect::Rows)], Vec::new()));
+        bench.tell("a", found(vec![difference("b", DatabaseAspect::Rows)], Vec::new()));
         let omission_count = omissions.len() as u64;
-        let report =
-            Findings { busy_row_count: 1, omissions, omission_count, ..Findings::default() };
-        let report = report.with_busy_rows_left_out();
-        assert_eq!(report.clone().with_busy_rows_left_out(), report);
+        let report = VerifyFindings {
+            busy_row_count: 1,
+            omissions,
+            omission_count,
+            ..VerifyFindings::default()
+        };
+        let report = report.with_busy_rows_omitted();
+        assert_eq!(report.clone().with_busy_rows_omitted(), report);
         bench.verify();
-        bench.tell("a", Headway::Done(report.clone()));
-        assert_eq!(bench.told("b").differs.is_some(), is_known, "{report:?}");
+        bench.tell("a", VerifyProgress::Done(report.clone()));
+        assert_eq!(bench.told("b").data_difference.is_some(), is_known, "{report:?}");
     }
 }
 
 #[test]
 fn a_difference_outlasts_a_cut_list_and_the_promotion_of_its_copy() {
     let dead = Omission { at: "a".into(), object: String::new(), why: "no".into() };
-    let differences = vec![difference("c", Aspect::Rows)];
-    let cut = Findings { differences, difference_count: 2, ..Findings::default() };
-    for level in [RULED_OUT_LEVEL - 1, RULED_OUT_LEVEL] {
-        for headway in [found(Vec::new(), vec![dead.clone()]), Headway::Done(cut.clone())] {
-            let mut bench = Bench::established_at(spec(Mode::Quorum), level);
+    let differences = vec![difference("c", DatabaseAspect::Rows)];
+    let cut = VerifyFindings { differences, difference_count: 2, ..VerifyFindings::default() };
+    for level in [DIFFERENCE_RETENTION_LEVEL - 1, DIFFERENCE_RETENTION_LEVEL] {
+        for headway in [found(Vec::new(), vec![dead.clone()]), VerifyProgress::Done(cut.clone())] {
+            let mut bench = Bench::established_at(spec(ReplicationMode::Quorum), level);
             bench.state.state_agent_levels(&service());
             bench.verify();
-            bench.tell("a", found(vec![difference("b", Aspect::Rows)], Vec::new()));
+            bench.tell("a", found(vec![difference("b", DatabaseAspect::Rows)], Vec::new()));
             bench.switchover(Some("b"));
             bench.quiesce();
             bench.state.state_agent_levels(&service());
-            for (headway, is_known) in
-                [(headway, level == RULED_OUT_LEVEL), (found(Vec::new(), Vec::new()), false)]
-            {
+            for (headway, is_known) in [
+                (headway, level == DIFFERENCE_RETENTION_LEVEL),
+                (found(Vec::new(), Vec::new()), false),
+            ] {
                 assert!(matches!(bench.verify(), Reply::Done { .. }));
                 bench.tell("b", headway.clone());
-                assert_eq!(bench.told("b").differs.is_some(), is_known, "{level}: {headway:?}");
+                assert_eq!(
+                    bench.told("b").data_difference.is_some(),
+                    is_known,
+                    "{level}: {headway:?}"
+                );
             }
         }
     }
@@ -193,7 +221,7 @@ fn a_difference_outlasts_a_cut_list_and_the_promotion_of_its_copy() {
 #[test]
 fn backups_are_suspect_until_the_end_of_the_last_difference() {
     for level in [EVIDENCE_LEVEL - 1, EVIDENCE_LEVEL] {
-        let mut bench = Bench::established_at(spec(Mode::Quorum), level);
+        let mut bench = Bench::established_at(spec(ReplicationMode::Quorum), level);
         assert_eq!(bench.told("c").backups_suspect_until, None);
         let mut verify = |differences| {
             bench.run(1_000);
@@ -205,7 +233,7 @@ fn backups_are_suspect_until_the_end_of_the_last_difference() {
             (ended_at, bench.told("c").backups_suspect_until)
         };
         let before = verify(Vec::new());
-        verify(vec![difference("b", Aspect::Rows)]);
+        verify(vec![difference("b", DatabaseAspect::Rows)]);
         let (repair, later) = (verify(Vec::new()), verify(Vec::new()));
         // Below that level, any verification may have ended a difference.
         let wanted = match level {
@@ -218,7 +246,7 @@ fn backups_are_suspect_until_the_end_of_the_last_difference() {
 
 #[test]
 fn no_declared_standby_is_a_clone_source_while_a_difference_is_known() {
-    let mut bench = Bench::verifying(spec(Mode::Quorum));
+    let mut bench = Bench::verifying(spec(ReplicationMode::Quorum));
     let source_count = |bench: &Bench| {
         let settings = InstructedSettings { clone_sources: vec![name("b")], ..Default::default() };
         let told = Instruction { settings: Some(settings), ..bench.told("c") };
@@ -226,24 +254,24 @@ fn no_declared_standby_is_a_clone_source_while_a_difference_is_known() {
     };
     assert_eq!(source_count(&bench), 1);
     bench.verify();
-    bench.tell("a", found(vec![difference("b", Aspect::Rows)], Vec::new()));
+    bench.tell("a", found(vec![difference("b", DatabaseAspect::Rows)], Vec::new()));
     assert_eq!(source_count(&bench), 0);
 }
 
 #[test]
 fn the_policy_begins_a_verification_on_its_schedule_and_after_a_failover() {
     let (mut bench, mut decider) =
-        (Bench::verifying(with_policy(60_000, false)), Verifications::default());
+        (Bench::verifying(with_policy(60_000, false)), VerificationScheduler::default());
     assert_eq!(bench.verify_for(&mut decider, 100_000), ["the schedule in policy.verify"; 2]);
 
     let (mut bench, mut decider) =
-        (Bench::verifying(with_policy(0, true)), Verifications::default());
+        (Bench::verifying(with_policy(0, true)), VerificationScheduler::default());
     bench.switchover(Some("b"));
     assert!(bench.verify_for(&mut decider, 5_000).is_empty());
     bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: None });
     let failover = bench.fence();
     let begun = bench.verify_for(&mut decider, 20_000);
-    let refusal = bench.state.why_no_verification(&service());
+    let refusal = bench.state.verification_blocker(&service());
     assert_eq!(begun, [format!("failover {failover}")], "{refusal:?}: {:#?}", bench.lines);
 }
 
@@ -253,18 +281,19 @@ fn formats_of_verifications_are_read_and_written_as_each_release_did() {
     let mut bench = Bench::verifying(with_policy(60_000, true));
     bench.verify();
     let omission = Omission { at: "c".into(), object: String::new(), why: "no".into() };
-    bench.tell("a", found(vec![difference("b", Aspect::Rows)], vec![omission]));
-    let mut repaired = Bench::verifying(spec(Mode::Quorum));
-    for differences in [vec![difference("b", Aspect::Rows)], Vec::new()] {
+    bench.tell("a", found(vec![difference("b", DatabaseAspect::Rows)], vec![omission]));
+    let mut repaired = Bench::verifying(spec(ReplicationMode::Quorum));
+    for differences in [vec![difference("b", DatabaseAspect::Rows)], Vec::new()] {
         repaired.verify();
         repaired.tell("a", found(differences, Vec::new()));
     }
     let repaired = repaired.state;
-    let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
+    let decode =
+        |bytes: &[u8]| ReplicatedState::decode_snapshot(bytes).map_err(|why| why.to_string());
     Format::new(
         env!("CARGO_MANIFEST_DIR"),
         "snapshot-11-verifications",
-        &State::encode_snapshot,
+        &ReplicatedState::encode_snapshot,
         &decode,
     )
     .without(&["index", "by_owner", "mixer"])

@@ -2,26 +2,29 @@
 //! stream.
 
 use super::bench::*;
-use crate::command::{Command, RoleCommand, SessionCommand};
-use crate::role::observe::{Observation, Run, Sight};
-use crate::role::{FenceKind, Phase, Proof};
-use crate::spec::{Mode, TooFewSync};
+use crate::command::{RoleCommand, SessionCommand, StateCommand};
+use crate::role::observe::{Observation, PeerReachability, ServerRunState};
+use crate::role::{FenceAckKind, FenceKind, RoleChangePhase};
+use crate::spec::{ReplicationMode, TooFewSync};
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 
 fn dead(seen: &mut Observation) {
-    seen.run = Run::Down;
+    seen.run_state = ServerRunState::Down;
     seen.senders.clear();
 }
 
 fn pause(bench: &mut Bench, paused: bool) {
     let (service, reason) = (service(), "by hand".to_owned());
-    bench.apply(Command::Role(service, RoleCommand::SetPause { paused, reason: reason.into() }));
+    bench.apply(StateCommand::Role(
+        service,
+        RoleCommand::SetPause { paused, reason: reason.into() },
+    ));
 }
 
 #[test]
 fn a_paused_service_is_left_alone_until_it_is_resumed() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     pause(&mut bench, true);
     bench.says("a", dead);
     bench.decide_for(&ALL, 5_000);
@@ -31,7 +34,7 @@ fn a_paused_service_is_left_alone_until_it_is_resumed() {
     bench.decide_for(&ALL, TICK);
     assert_eq!(bench.proposals(), ["OpenFence"]);
 
-    let mut first = Bench::new(spec(Mode::Quorum));
+    let mut first = Bench::new(spec(ReplicationMode::Quorum));
     pause(&mut first, true);
     first.decide_for(&[], 5_000);
     assert!(first.proposals().is_empty());
@@ -39,11 +42,11 @@ fn a_paused_service_is_left_alone_until_it_is_resumed() {
 
 #[test]
 fn a_fence_is_opened_only_if_somebody_could_follow() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.says("a", dead);
     bench.decide_for(&["a", "b"], 5_000);
     // c was fresh for its last 600 ms, so look at what happens with it silent from the start.
-    let mut alone = Bench::established(spec(Mode::Quorum));
+    let mut alone = Bench::established(spec(ReplicationMode::Quorum));
     alone.decide_for(&["a", "b"], 700);
     alone.proposals();
     alone.says("a", dead);
@@ -59,7 +62,7 @@ fn a_fence_is_opened_only_if_somebody_could_follow() {
     assert_eq!(alone.proposals(), ["OpenFence"]);
     assert_eq!(bench.proposals(), ["OpenFence"]);
 
-    let mut lease = Bench::established(spec(Mode::Lease));
+    let mut lease = Bench::established(spec(ReplicationMode::Lease));
     lease.decide_for(&["a"], 700);
     lease.says("a", dead);
     lease.decide_for(&["a"], 5_000);
@@ -70,22 +73,22 @@ fn a_fence_is_opened_only_if_somebody_could_follow() {
 
 #[test]
 fn a_dead_primary_that_nobody_can_follow_is_granted_again_if_it_does_not_help_itself() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.decide_for(&["a"], 700);
     bench.says("a", dead);
     bench.decide_for(&["a"], 9_900);
     assert!(bench.proposals().is_empty(), "a restart in place needs no fence");
     bench.decide_for(&["a"], 200);
     assert_eq!(bench.proposals(), ["OpenFence"]);
-    bench.receipt("a", Proof::Stopped, None, true);
+    bench.receipt("a", FenceAckKind::Stopped, None, true);
     bench.decide_for(&["a"], 5_100);
     assert_eq!((bench.proposals(), bench.holder()), (vec!["GrantRole".to_owned()], "a"));
 
     // Without a proof of the primary's end, people are asked. The question is about the old
     // primary, because no other candidate is left.
-    let mut unseen = Bench::established(spec(Mode::Quorum));
+    let mut unseen = Bench::established(spec(ReplicationMode::Quorum));
     unseen.open_fence(FenceKind::Failover { verdict: "operator".into(), to: None });
-    unseen.receipt("a", Proof::Stopped, None, false);
+    unseen.receipt("a", FenceAckKind::Stopped, None, false);
     unseen.decide_for(&["a"], 4_900);
     assert!(unseen.proposals().is_empty());
     unseen.decide_for(&["a"], 5_000);
@@ -94,7 +97,7 @@ fn a_dead_primary_that_nobody_can_follow_is_granted_again_if_it_does_not_help_it
     assert!(asked.without_out && asked.candidate == name("a"), "{asked:?}");
     let (service, reason) = (service(), "yes".to_owned());
     let (approval, granted) = (asked.id, true);
-    unseen.apply(Command::Role(
+    unseen.apply(StateCommand::Role(
         service,
         RoleCommand::AnswerApproval { approval, granted, reason: reason.into() },
     ));
@@ -104,7 +107,7 @@ fn a_dead_primary_that_nobody_can_follow_is_granted_again_if_it_does_not_help_it
 
 #[test]
 fn a_lapsed_primary_is_granted_again_at_once_where_nobody_else_is_left() {
-    let mut bench = Bench::established(spec(Mode::Lease));
+    let mut bench = Bench::established(spec(ReplicationMode::Lease));
     for gone in ["b", "c"] {
         bench.agents.get_mut(gone).unwrap().cut = true;
     }
@@ -112,8 +115,8 @@ fn a_lapsed_primary_is_granted_again_at_once_where_nobody_else_is_left() {
     assert!(bench.proposals().iter().all(|it| it != "OpenFence"));
     let session = bench.role().lease.as_ref().unwrap().session;
     let nonce = bench.state.sessions()[&session].nonce;
-    let by = crate::authz::Principal::new(crate::authz::Role::Agent, "s/a");
-    bench.apply_as(&by, Command::Session(SessionCommand::Close { session, nonce }));
+    let by = crate::authz::Principal::new(crate::authz::AccessRole::Agent, "s/a");
+    bench.apply_as(&by, StateCommand::Session(SessionCommand::Close { session, nonce }));
     bench.run(12_000);
     assert!(bench.proposals().contains(&"GrantRole".to_owned()), "{:#?}", bench.lines);
     assert_eq!((bench.holder(), bench.open()), ("a", vec!["a"]));
@@ -123,7 +126,7 @@ fn a_lapsed_primary_is_granted_again_at_once_where_nobody_else_is_left() {
 fn people_are_asked_when_who_could_prove_something_is_away_for_long() {
     use crate::spec::OnViolation;
     for (violation, asks) in [(OnViolation::Ask, true), (OnViolation::Refuse, false)] {
-        let mut spec = spec(Mode::Quorum);
+        let mut spec = spec(ReplicationMode::Quorum);
         spec.policy.loss_bound.on_violation = violation;
         let mut bench = Bench::established(spec);
         for gone in ["a", "c"] {
@@ -139,10 +142,10 @@ fn people_are_asked_when_who_could_prove_something_is_away_for_long() {
 
 #[test]
 fn who_was_stopped_in_order_has_the_grace_to_come_back() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.says("a", |seen| {
         dead(seen);
-        seen.stopped_in_order = true;
+        seen.was_stopped_cleanly = true;
     });
     bench.decide_for(&ALL, 10_000);
     assert!(bench.proposals().is_empty());
@@ -152,14 +155,16 @@ fn who_was_stopped_in_order_has_the_grace_to_come_back() {
 
 #[test]
 fn lowered_synchronous_commit_is_told_and_changes_nothing_else() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
-    bench.says("a", |seen| seen.tampered = "synchronous_commit = off for \"app\"".to_owned());
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
+    bench.says("a", |seen| {
+        seen.sync_commit_tampering = "synchronous_commit = off for \"app\"".to_owned()
+    });
     bench.decide_for(&ALL, 3_000);
     assert!(bench.proposals().iter().all(|it| it != "OpenFence"));
     let told =
         |bench: &Bench| bench.lines.iter().filter(|line| line.contains("SyncSetTampered")).count();
     assert_eq!(told(&bench), 1, "{:?}", bench.lines);
-    bench.says("a", |seen| seen.tampered.clear());
+    bench.says("a", |seen| seen.sync_commit_tampering.clear());
     bench.decide_for(&ALL, 1_000);
     bench.says("a", dead);
     bench.decide_for(&ALL, TICK);
@@ -168,11 +173,11 @@ fn lowered_synchronous_commit_is_told_and_changes_nothing_else() {
 
 #[test]
 fn who_comes_up_or_goes_down_for_longer_than_the_grace_is_replaced() {
-    for run in [Run::Starting, Run::Stopping] {
-        let mut bench = Bench::established(spec(Mode::Quorum));
+    for run in [ServerRunState::Starting, ServerRunState::Stopping] {
+        let mut bench = Bench::established(spec(ReplicationMode::Quorum));
         bench.says("a", |seen| {
             dead(seen);
-            seen.run = run;
+            seen.run_state = run;
         });
         bench.decide_for(&ALL, 10_000);
         assert!(bench.proposals().is_empty());
@@ -182,12 +187,12 @@ fn who_comes_up_or_goes_down_for_longer_than_the_grace_is_replaced() {
         assert_eq!(bench.proposals(), ["OpenFence"]);
 
         // One that serves again in between begins anew.
-        let mut back = Bench::established(spec(Mode::Quorum));
-        back.says("a", |seen| seen.run = run);
+        let mut back = Bench::established(spec(ReplicationMode::Quorum));
+        back.says("a", |seen| seen.run_state = run);
         back.decide_for(&ALL, 9_000);
-        back.says("a", |seen| seen.run = Run::Primary);
+        back.says("a", |seen| seen.run_state = ServerRunState::Primary);
         back.decide_for(&ALL, 1_000);
-        back.says("a", |seen| seen.run = run);
+        back.says("a", |seen| seen.run_state = run);
         back.decide_for(&ALL, 9_000);
         assert_eq!(back.proposals().iter().filter(|it| *it == "OpenFence").count(), 0);
     }
@@ -195,14 +200,14 @@ fn who_comes_up_or_goes_down_for_longer_than_the_grace_is_replaced() {
 
 /// `b` is granted by a failover, and does nothing about it.
 fn granted(cooldown_ms: u64) -> Bench {
-    let mut spec = spec(Mode::Lease);
+    let mut spec = spec(ReplicationMode::Lease);
     spec.policy.failover_cooldown_ms = cooldown_ms;
     let mut bench = Bench::established(spec);
     bench.says("a", dead);
     bench.decide_for(&ALL, TICK);
-    bench.receipt("a", Proof::Stopped, None, true);
+    bench.receipt("a", FenceAckKind::Stopped, None, true);
     for who in ["b", "c"] {
-        bench.receipt(who, Proof::Recruited, Some(90_000), true);
+        bench.receipt(who, FenceAckKind::Recruited, Some(90_000), true);
     }
     bench.decide_for(&ALL, 200);
     assert_eq!((bench.proposals().pop().as_deref(), bench.holder()), (Some("GrantRole"), "b"));
@@ -214,8 +219,8 @@ fn who_was_granted_and_whose_lease_lapsed_before_it_promoted_is_not_waited_for()
     let mut bench = granted(30_000);
     let session = bench.role().lease.as_ref().unwrap().session;
     let nonce = bench.state.sessions()[&session].nonce;
-    let by = crate::authz::Principal::new(crate::authz::Role::Agent, "s/b");
-    bench.apply_as(&by, Command::Session(SessionCommand::Close { session, nonce }));
+    let by = crate::authz::Principal::new(crate::authz::AccessRole::Agent, "s/b");
+    bench.apply_as(&by, StateCommand::Session(SessionCommand::Close { session, nonce }));
     bench.decide_for(&ALL, 3 * TICK);
     assert_eq!(bench.proposals(), ["OpenFence"], "{:#?}", bench.lines);
 }
@@ -237,7 +242,7 @@ fn another_instance_that_fails_is_replaced_at_once() {
     let (service, timeline, switch) = (service(), 2, crate::role::Lsn(1));
     bench.apply_as(
         &crate::authz::Principal::cluster(),
-        Command::Role(service, RoleCommand::RecordPromotion { epoch, timeline, switch }),
+        StateCommand::Role(service, RoleCommand::RecordPromotion { epoch, timeline, switch }),
     );
     bench.says("b", dead);
     bench.decide_for(&ALL, 3 * TICK);
@@ -246,7 +251,7 @@ fn another_instance_that_fails_is_replaced_at_once() {
 
 #[test]
 fn no_instance_loses_the_role_by_itself_twice_within_the_cooldown() {
-    let mut spec = spec(Mode::Quorum);
+    let mut spec = spec(ReplicationMode::Quorum);
     spec.policy.failover_cooldown_ms = 600_000;
     let mut bench = Bench::established(spec);
     let mut lost = Vec::new();
@@ -268,19 +273,19 @@ fn no_instance_loses_the_role_by_itself_twice_within_the_cooldown() {
 #[test]
 fn an_operation_is_done_when_all_stream_again_or_two_minutes_after_its_promotion() {
     for returns in [true, false] {
-        let mut bench = Bench::established(spec(Mode::Quorum));
+        let mut bench = Bench::established(spec(ReplicationMode::Quorum));
         bench.agents.get_mut("a").unwrap().cut = true;
         bench.run(10_000);
-        assert_eq!(bench.operation().phase, Phase::Repair);
+        assert_eq!(bench.operation().phase, RoleChangePhase::Repair);
         if returns {
             bench.agents.get_mut("a").unwrap().cut = false;
             bench.run(2_000);
         } else {
             bench.run(108_000);
-            assert_eq!(bench.operation().phase, Phase::Repair);
+            assert_eq!(bench.operation().phase, RoleChangePhase::Repair);
             bench.run(4_000);
         }
-        assert_eq!(bench.operation().phase, Phase::Done);
+        assert_eq!(bench.operation().phase, RoleChangePhase::Done);
     }
 }
 
@@ -291,7 +296,7 @@ fn members(bench: &Bench) -> (Vec<&str>, u32) {
 
 #[test]
 fn a_member_that_is_away_for_a_second_is_removed_and_added_when_it_streams_again() {
-    let mut spec = spec(Mode::Quorum);
+    let mut spec = spec(ReplicationMode::Quorum);
     spec.policy.sync_standbys = 2;
     let mut bench = Bench::established(spec);
     assert_eq!(members(&bench), (vec!["b", "c"], 2));
@@ -311,7 +316,7 @@ fn with_too_few_members_writes_block_or_the_promise_is_withdrawn_as_declared() {
     for (policy, want) in
         [(TooFewSync::Block, (vec!["b"], 1)), (TooFewSync::Degrade, (Vec::new(), 0))]
     {
-        let mut spec = spec(Mode::Quorum);
+        let mut spec = spec(ReplicationMode::Quorum);
         spec.policy.on_too_few_sync = policy;
         let mut bench = Bench::established(spec);
         bench.agents.get_mut("c").unwrap().cut = true;
@@ -330,7 +335,7 @@ fn with_too_few_members_writes_block_or_the_promise_is_withdrawn_as_declared() {
 }
 
 /// None of the others reaches the primary any more, and all agents report.
-fn cut_from_its_standbys(mode: Mode) -> Bench {
+fn cut_from_its_standbys(mode: ReplicationMode) -> Bench {
     let mut bench = Bench::established(spec(mode));
     bench.says("a", |seen| seen.senders.clear());
     for who in ["b", "c"] {
@@ -340,21 +345,26 @@ fn cut_from_its_standbys(mode: Mode) -> Bench {
 }
 
 fn misses_a(seen: &mut Observation) {
-    let (instance, answered_ms) = (name("a"), Some(10_000));
-    seen.receiver.as_mut().unwrap().streams = false;
-    seen.sights = vec![Sight { instance, answered_ms, refused: false, tried_ms: 0 }];
+    let (instance, last_answer_age_ms) = (name("a"), Some(10_000));
+    seen.receiver.as_mut().unwrap().is_streaming = false;
+    seen.peer_probes = vec![PeerReachability {
+        instance,
+        last_answer_age_ms,
+        refused: false,
+        last_attempt_age_ms: 0,
+    }];
 }
 
 #[test]
 fn a_primary_that_no_standby_reaches_is_replaced_after_2_s_in_quorum_mode_only() {
-    let mut bench = cut_from_its_standbys(Mode::Quorum);
+    let mut bench = cut_from_its_standbys(ReplicationMode::Quorum);
     bench.decide_for(&ALL, 2_000);
     assert!(bench.proposals().is_empty(), "{:?}", bench.lines);
     bench.decide_for(&ALL, 100);
     assert_eq!(bench.proposals(), ["OpenFence"]);
     assert!(bench.lines.iter().any(|line| line.contains("PrimaryIsolated")), "{:?}", bench.lines);
 
-    let mut lease = cut_from_its_standbys(Mode::Lease);
+    let mut lease = cut_from_its_standbys(ReplicationMode::Lease);
     lease.decide_for(&ALL, 11_000);
     assert!(lease.proposals().is_empty(), "its clients are served");
     assert!(lease.lines.iter().any(|line| line.contains("ReplicationBroken")), "{:?}", lease.lines);
@@ -362,15 +372,15 @@ fn a_primary_that_no_standby_reaches_is_replaced_after_2_s_in_quorum_mode_only()
 
 #[test]
 fn one_standby_that_reaches_its_primary_is_enough_for_it_to_stay() {
-    let mut bench = cut_from_its_standbys(Mode::Quorum);
-    bench.says("b", |seen| seen.sights[0].answered_ms = Some(0));
+    let mut bench = cut_from_its_standbys(ReplicationMode::Quorum);
+    bench.says("b", |seen| seen.peer_probes[0].last_answer_age_ms = Some(0));
     bench.decide_for(&ALL, 5_000);
     assert!(!bench.proposals().contains(&"OpenFence".to_owned()));
     // A reconnection within the two seconds is none of our business.
-    let mut short = cut_from_its_standbys(Mode::Quorum);
+    let mut short = cut_from_its_standbys(ReplicationMode::Quorum);
     for _ in 0..3 {
         short.decide_for(&ALL, 1_500);
-        short.says("b", |seen| seen.sights[0].answered_ms = Some(0));
+        short.says("b", |seen| seen.peer_probes[0].last_answer_age_ms = Some(0));
         short.decide_for(&ALL, TICK);
         short.says("b", misses_a);
     }
@@ -379,7 +389,7 @@ fn one_standby_that_reaches_its_primary_is_enough_for_it_to_stay() {
 
 #[test]
 fn a_standby_that_is_far_behind_is_told_of() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.says("a", |seen| seen.position.as_mut().unwrap().end.0 += 64 << 20);
     bench.decide_for(&ALL, 250);
     assert!(bench.proposals().is_empty());
@@ -389,7 +399,7 @@ fn a_standby_that_is_far_behind_is_told_of() {
 
 /// A primary that dies ten times, a minute and a half between: in one zone all of them, or each in its own.
 fn failovers_of_ten_deaths(one_zone: bool) -> usize {
-    let mut spec = spec(Mode::Quorum);
+    let mut spec = spec(ReplicationMode::Quorum);
     spec.policy.failover_cooldown_ms = 1_000;
     for one in spec.instances.iter_mut().filter(|_| one_zone) {
         one.locality.zone = "z0".into();

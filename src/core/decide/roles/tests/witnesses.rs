@@ -3,35 +3,38 @@
 use super::abroad::refusal;
 use super::bench::*;
 use crate::authz::Principal;
-use crate::command::{Command, Lapsed, RoleCommand, SessionCommand};
+use crate::command::{ExpiredSession, RoleCommand, SessionCommand, StateCommand};
 use crate::id::Nonce;
-use crate::role::observe::Receiver;
-use crate::role::{HoldPromise, OutProof, Promises, RpoPromise};
-use crate::spec::{CoordinatorLoss, LossBound, Mode, OnRpo, Policy, SyncScope};
-use crate::state::role::judge::Case;
-use crate::state::role::question::Say;
+use crate::role::observe::WalReceiverStatus;
+use crate::role::{FailsafePromise, FencingProof, RpoPromise, WitnessPromises};
+use crate::spec::{CoordinatorLoss, LossBound, OnRpo, Policy, ReplicationMode, SyncScope};
+use crate::state::role::approval_request::VoteChoice;
+use crate::state::role::grant_checks::FailoverEvidence;
 
 const RUN: Nonce = Nonce(9);
 
 fn holding(witnesses: &[&str]) -> Bench {
-    let mut spec = spec(Mode::Lease);
+    let mut spec = spec(ReplicationMode::Lease);
     spec.policy.on_coordinator_loss = CoordinatorLoss::Hold;
     let mut bench = Bench::established(spec);
     let witnesses = witnesses.iter().copied().map(name).collect();
-    bench.promises.hold = Some(HoldPromise { witnesses, run: RUN });
+    bench.promises.hold = Some(FailsafePromise { witnesses, run: RUN });
     bench.run(1_000);
     bench
 }
 
 impl Bench {
-    fn last_renewal(&self) -> Lapsed {
+    fn last_renewal(&self) -> ExpiredSession {
         let last = self.state.holders()[&service()].renewal.as_ref().unwrap();
-        Lapsed { session: last.session, seen: last.number }
+        ExpiredSession { session: last.session, seen: last.number }
     }
 
     pub(super) fn let_lease_lapse(&mut self) {
         let lapsed = vec![self.last_renewal()];
-        self.apply_as(&Principal::cluster(), Command::Session(SessionCommand::Expire { lapsed }));
+        self.apply_as(
+            &Principal::cluster(),
+            StateCommand::Session(SessionCommand::Expire { lapsed }),
+        );
         assert!(self.role().lapsed.is_some());
     }
 }
@@ -43,15 +46,19 @@ fn the_end_of_a_hold_needs_the_lapse_and_a_ttl_after_the_last_flush_of_a_witness
     bench.let_lease_lapse();
     bench.run(1_000);
     assert_eq!(bench.proposals(), ["OpenFence"], "the lapse alone proves nothing");
-    bench.promises = Promises::default();
+    bench.promises = WitnessPromises::default();
     bench.run(700);
     let row = bench.operation();
     assert_eq!(
         (bench.holder(), row.out),
-        ("b", Some(OutProof::Lapsed)),
+        ("b", Some(FencingProof::Lapsed)),
         "the wait began before the fence"
     );
-    assert!((3_000..=LossBound::usual_ms(3_000)).contains(&row.loss.ms.unwrap()), "{}", row.loss);
+    assert!(
+        (3_000..=LossBound::default_max_ms(3_000)).contains(&row.loss.ms.unwrap()),
+        "{}",
+        row.loss
+    );
 }
 
 #[test]
@@ -66,7 +73,8 @@ fn the_receipt_of_a_standby_that_is_no_witness_proves_nothing() {
         last: bench.last_renewal(),
         limit_ms: 9_000,
     };
-    let refused = refusal(bench.apply_as(&Principal::cluster(), Command::Role(service(), lapse)));
+    let refused =
+        refusal(bench.apply_as(&Principal::cluster(), StateCommand::Role(service(), lapse)));
     assert!(
         bench.holder() == "a" && refused.contains("since the detachment of a standby"),
         "{refused}"
@@ -79,12 +87,12 @@ pub fn a_witness_with_a_new_disk_does_not_prove_the_end_of_the_hold() {
     bench.cut(&["a", "c"], true, 0);
     bench.let_lease_lapse();
     let session = bench.role().instances[&name("c")].session;
-    let lapsed = vec![Lapsed { session, seen: bench.state.sessions()[&session].renewed }];
-    bench.apply_as(&Principal::cluster(), Command::Session(SessionCommand::Expire { lapsed }));
+    let lapsed = vec![ExpiredSession { session, seen: bench.state.sessions()[&session].renewed }];
+    bench.apply_as(&Principal::cluster(), StateCommand::Session(SessionCommand::Expire { lapsed }));
     // The old host of `c` may still flush the commits of `a`.
     bench.start("c", 13);
-    let case = Case::of(&bench.state, &service(), None).unwrap();
-    assert_eq!((case.hold().is_some(), case.hold_witnesses().count()), (true, 0));
+    let case = FailoverEvidence::of(&bench.state, &service(), None).unwrap();
+    assert_eq!((case.failsafe_promise().is_some(), case.failsafe_witnesses().count()), (true, 0));
 }
 
 #[test]
@@ -119,10 +127,10 @@ pub fn the_request_proves_a_hard_rpo_and_its_approval_lifts_the_block_until_the_
     assert_eq!(bench.asked().loss.ms, Some(5_000));
     assert!(bench.asked().question.to_string().contains("was enforcing its hard RPO against"));
     let promises = std::mem::take(&mut bench.promises);
-    assert_eq!(bench.vote("bob", Say::YesUnproven), "");
+    assert_eq!(bench.vote("bob", VoteChoice::YesUnproven), "");
     bench.run(3_000);
     let is_lifted = |bench: &Bench| {
-        bench.state.annexes().get(&service()).is_some_and(|it| it.rpo_lifted.is_some())
+        bench.state.extras().get(&service()).is_some_and(|it| it.rpo_lifted.is_some())
     };
     assert_eq!(
         (bench.holder(), bench.operation().loss.ms, is_lifted(&bench)),
@@ -137,9 +145,9 @@ pub fn the_request_proves_a_hard_rpo_and_its_approval_lifts_the_block_until_the_
 pub fn a_plain_switchover_to_another_region_does_not_lift_the_block() {
     let mut bench = promised("c");
     bench.switchover(Some("c"));
-    bench.promises = Promises::default();
+    bench.promises = WitnessPromises::default();
     bench.run(3_000);
-    let lifted = bench.state.annexes().get(&service()).and_then(|it| it.rpo_lifted);
+    let lifted = bench.state.extras().get(&service()).and_then(|it| it.rpo_lifted);
     assert_eq!((bench.holder(), lifted), ("c", None));
 }
 
@@ -153,8 +161,9 @@ pub fn a_hard_rpo_bounds_only_the_loss_of_a_witness() {
 #[test]
 pub fn a_new_session_of_the_primary_voids_the_hard_rpo_until_it_renews() {
     let mut bench = promised("c");
-    let is_proven =
-        |bench: &Bench| Case::of(&bench.state, &service(), None).unwrap().hard_rpo().is_some();
+    let is_proven = |bench: &Bench| {
+        FailoverEvidence::of(&bench.state, &service(), None).unwrap().hard_rpo().is_some()
+    };
     assert!(is_proven(&bench));
     bench.reopen("a");
     assert!(!is_proven(&bench));
@@ -163,11 +172,11 @@ pub fn a_new_session_of_the_primary_voids_the_hard_rpo_until_it_renews() {
 }
 
 /// States with an ended hold, and with a promised and lifted RPO.
-pub fn states() -> [(&'static str, crate::state::State); 2] {
+pub fn states() -> [(&'static str, crate::state::ReplicatedState); 2] {
     let (mut held, mut lifted) = (holding(&["b", "c"]), promised("c"));
     held.cut(&["a"], true, 5_000);
     lifted.cut(&["a", "b"], true, 60_000);
-    lifted.vote("bob", Say::YesUnproven);
+    lifted.vote("bob", VoteChoice::YesUnproven);
     while lifted.holder() == "a" {
         lifted.tick();
     }
@@ -177,7 +186,7 @@ pub fn states() -> [(&'static str, crate::state::State); 2] {
 #[test]
 fn the_request_proposes_the_witness_even_if_its_downstream_standby_has_replayed_more() {
     for (backlog_bytes, is_relayed) in [(0, false), (50, false), (50, true)] {
-        let mut spec = spec(Mode::Quorum);
+        let mut spec = spec(ReplicationMode::Quorum);
         for one in &mut spec.instances {
             one.locality.region = if one.name.as_str() == "a" { "eu" } else { "us" }.to_owned();
         }
@@ -190,7 +199,8 @@ fn the_request_proposes_the_witness_even_if_its_downstream_standby_has_replayed_
         for _ in 0..10_000 / TICK {
             bench.now += TICK;
             ["b", "c"].into_iter().for_each(|who| bench.report(who));
-            let relay = Receiver { from: Some(name("c")), streams: true, silent_ms: 0 };
+            let relay =
+                WalReceiverStatus { upstream: Some(name("c")), is_streaming: true, silent_ms: 0 };
             bench.says("b", |seen| seen.receiver = is_relayed.then_some(relay));
             bench.says("c", |seen| seen.replay_lag_bytes = backlog_bytes);
             bench.decide_and_apply();

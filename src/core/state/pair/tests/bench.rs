@@ -1,28 +1,32 @@
 //! The pair `shop` of the sites `eu` and `us`, with the partitions `emea` and `amer`.
 
-use crate::authz::{Principal, Role};
-use crate::command::{ClusterCommand, Command, Entry, Expect, SpecCommand};
-use crate::decide::facts::Facts;
-use crate::decide::pairs::Pairs;
-use crate::decide::roles::View;
+use crate::authz::{AccessRole, Principal};
+use crate::command::{ClusterCommand, CommandEntry, Expect, SpecCommand, StateCommand};
+use crate::decide::facts::LeaderFacts;
+use crate::decide::pairs::PairDecider;
+use crate::decide::roles::LeaderView;
 use crate::id::{Incarnation, Locality, ServiceName};
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
-use crate::site::{Fact, Hearing, Side, SiteOrder, SiteReport, Stream, Survey};
-use crate::spec::{
-    Engine, InstanceSpec, Mode, PairSpec, PartitionSpec, Policy, ServiceSpec, TopologyKind,
+use crate::site::{
+    PairSide, SiteFact, SiteInventory, SiteOrder, SiteReplicationState, SiteReport,
+    SubscriptionState,
 };
-use crate::state::State;
+use crate::spec::{
+    EngineKind, InstanceSpec, PairSpec, PartitionSpec, Policy, ReplicationMode, ServiceSpec,
+    TopologyKind,
+};
+use crate::state::ReplicatedState;
 use crate::state::pair::PairChange;
-use crate::state::pair::row::Pair;
+use crate::state::pair::row::PairRow;
 use crate::state::version::FEATURE_LEVEL;
-use crate::time::{Reading, WallMs};
+use crate::time::{ClockReading, WallMs};
 use crate::timing::Timing;
 
-pub const HEARD: crate::site::Heard =
-    crate::site::Heard { position: crate::role::Lsn(70), timeline: 1 };
-pub const EU: Side = Side::First;
-pub const US: Side = Side::Second;
+pub const HEARD: crate::site::AppliedPosition =
+    crate::site::AppliedPosition { position: crate::role::Lsn(70), timeline: 1 };
+pub const EU: PairSide = PairSide::First;
+pub const US: PairSide = PairSide::Second;
 pub const HOLD_MS: u64 = 10_000;
 pub const INSTANCES: [&str; 3] = ["a", "b", "c"];
 
@@ -30,16 +34,16 @@ pub fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
     text.parse().unwrap()
 }
 
-pub fn site(side: Side) -> ServiceName {
+pub fn site(side: PairSide) -> ServiceName {
     name(["eu", "us"][side])
 }
 
 pub fn person(name: &str) -> Principal {
-    Principal::new(Role::Admin, name)
+    Principal::new(AccessRole::Admin, name)
 }
 
-pub fn agent(side: Side, instance: &str) -> Principal {
-    Principal::new(Role::Agent, format!("{}/{instance}", site(side)))
+pub fn agent(side: PairSide, instance: &str) -> Principal {
+    Principal::new(AccessRole::Agent, format!("{}/{instance}", site(side)))
 }
 
 /// A service that is fit as a site.
@@ -50,12 +54,12 @@ pub fn service(site: &str) -> ServiceSpec {
         address: format!("{}-{it}:5432", site.replace('/', "-")),
         priority: 1,
     };
-    let mut policy = Policy::default_for(Mode::Quorum);
+    let mut policy = Policy::default_for(ReplicationMode::Quorum);
     policy.placement.hold_limit_ms = HOLD_MS;
     ServiceSpec {
         name: name(site),
         description: String::new(),
-        engine: Engine::Postgres,
+        engine: EngineKind::Postgres,
         topology: TopologyKind::ActivePassive,
         instances: INSTANCES.map(instance).into(),
         partitions: Vec::new(),
@@ -63,7 +67,7 @@ pub fn service(site: &str) -> ServiceSpec {
     }
 }
 
-pub fn partition(called: &str, value: u32, home: Side) -> PartitionSpec {
+pub fn partition(called: &str, value: u32, home: PairSide) -> PartitionSpec {
     PartitionSpec { name: name(called), value, home: site(home) }
 }
 
@@ -71,7 +75,7 @@ pub fn shop() -> PairSpec {
     PairSpec {
         name: name("shop"),
         description: String::new(),
-        sites: Side::BOTH.map(site),
+        sites: PairSide::BOTH.map(site),
         database: "shop".into(),
         column: "part".into(),
         shared: Vec::new(),
@@ -104,23 +108,24 @@ pub fn refused(reply: Reply, words: &str) {
 }
 
 pub struct Bench {
-    pub state: State,
+    pub state: ReplicatedState,
     /// Milliseconds, on every clock.
     pub now: u64,
-    pub leader: Pairs,
+    pub leader: PairDecider,
 }
 
 impl Bench {
     /// The two services, without primaries and without a pair.
     pub fn at_level(level: u32) -> Self {
-        let mut bench = Self { state: State::default(), now: 1_000, leader: Pairs::default() };
+        let mut bench =
+            Self { state: ReplicatedState::default(), now: 1_000, leader: PairDecider::default() };
         let incarnation = Incarnation { counter: 1, id: 7 };
-        done(bench.apply(Command::Cluster(ClusterCommand::Bootstrap {
+        done(bench.apply(StateCommand::Cluster(ClusterCommand::Bootstrap {
             incarnation,
             cluster: "lab".into(),
             timing: Timing::LAN,
         })));
-        done(bench.apply(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: level })));
+        done(bench.apply(StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to: level })));
         done(bench.put(service("eu")));
         done(bench.put(service("us")));
         bench
@@ -138,7 +143,7 @@ impl Bench {
     fn surveying_at(level: u32) -> Self {
         let mut bench = Self::at_level(level);
         done(bench.declare(shop()));
-        Side::BOTH.into_iter().for_each(|side| bench.adopt(side));
+        PairSide::BOTH.into_iter().for_each(|side| bench.adopt(side));
         bench
     }
 
@@ -149,33 +154,39 @@ impl Bench {
 
     pub fn calm_at(level: u32) -> Self {
         let mut bench = Self::surveying_at(level);
-        for side in Side::BOTH {
-            done(
-                bench.report(side, Fact::Surveyed(Survey { is_whole: true, ..Survey::default() })),
-            );
+        for side in PairSide::BOTH {
+            done(bench.report(
+                side,
+                SiteFact::Inventoried(SiteInventory { is_whole: true, ..SiteInventory::default() }),
+            ));
         }
-        for side in Side::BOTH {
-            done(bench.report(side, Fact::Confirmed));
+        for side in PairSide::BOTH {
+            done(bench.report(side, SiteFact::Confirmed));
             bench.flows(side);
         }
         bench
     }
 
-    pub fn apply_as(&mut self, by: &Principal, command: Command) -> Reply {
-        let entry =
-            Entry::at_level(self.state.level(), WallMs(self.now), by.clone(), None, &command)
-                .encode();
+    pub fn apply_as(&mut self, by: &Principal, command: StateCommand) -> Reply {
+        let entry = CommandEntry::at_level(
+            self.state.feature_level(),
+            WallMs(self.now),
+            by.clone(),
+            None,
+            &command,
+        )
+        .encode();
         let applied = self.state.apply(self.state.revision().next(), &entry);
-        self.state.check().unwrap();
+        self.state.check_invariants().unwrap();
         applied.reply
     }
 
-    pub fn apply(&mut self, command: Command) -> Reply {
+    pub fn apply(&mut self, command: StateCommand) -> Reply {
         self.apply_as(&person("ann"), command)
     }
 
     pub fn put(&mut self, spec: ServiceSpec) -> Reply {
-        self.apply(Command::Spec(SpecCommand::Put {
+        self.apply(StateCommand::Spec(SpecCommand::Put {
             spec: Box::new(spec),
             expect: Expect::Any,
             settings: None,
@@ -185,64 +196,64 @@ impl Bench {
     pub fn declare(&mut self, spec: PairSpec) -> Reply {
         let pair = spec.name.clone();
         let change = Box::new(PairChange::Declare { spec, expect: Expect::Any });
-        self.apply(Command::Pair(pair, change))
+        self.apply(StateCommand::Pair(pair, change))
     }
 
     pub fn change_as(&mut self, by: &Principal, change: PairChange) -> Reply {
-        self.apply_as(by, Command::Pair(name("shop"), Box::new(change)))
+        self.apply_as(by, StateCommand::Pair(name("shop"), Box::new(change)))
     }
 
     pub fn change(&mut self, change: PairChange) -> Reply {
         self.change_as(&person("ann"), change)
     }
 
-    pub fn pair(&self) -> &Pair {
+    pub fn pair(&self) -> &PairRow {
         &self.state.pairs()["shop"]
     }
 
-    pub fn order(&self, side: Side) -> SiteOrder {
+    pub fn order(&self, side: PairSide) -> SiteOrder {
         self.state.site_order(&site(side)).unwrap()
     }
 
     /// The partitions whose gates the order of a site opens.
-    pub fn open(&self, side: Side) -> Vec<String> {
+    pub fn open(&self, side: PairSide) -> Vec<String> {
         let open = self.order(side).gates.into_iter().filter(|gate| gate.is_open);
         open.map(|gate| gate.name.to_string()).collect()
     }
 
-    pub fn owner(&self, partition: &str) -> Side {
+    pub fn owner(&self, partition: &str) -> PairSide {
         self.pair().grants[partition].owner
     }
 
     /// The report with which the present primary would answer the present order.
-    pub fn answer(&self, side: Side, fact: Fact) -> SiteReport {
+    pub fn answer(&self, side: PairSide, fact: SiteFact) -> SiteReport {
         SiteReport { role: self.role(side).epoch, order: self.order(side).epoch, fact }
     }
 
-    pub fn send(&mut self, side: Side, instance: &str, report: SiteReport) -> Reply {
+    pub fn send(&mut self, side: PairSide, instance: &str, report: SiteReport) -> Reply {
         self.change_as(&agent(side, instance), PairChange::Report(report))
     }
 
-    pub fn report(&mut self, side: Side, fact: Fact) -> Reply {
+    pub fn report(&mut self, side: PairSide, fact: SiteFact) -> Reply {
         let holder = self.role(side).holder.unwrap();
         self.send(side, holder.as_str(), self.answer(side, fact))
     }
 
-    pub fn flows(&mut self, side: Side) {
+    pub fn flows(&mut self, side: PairSide) {
         let source = self.role(side.other()).epoch;
-        done(self.report(side, Fact::Stream(Stream::Flows { source })));
+        done(self.report(side, SiteFact::Stream(SiteReplicationState::Flows { source })));
     }
 
     /// Reports the refill that a site is ordered to do. Returns the partitions that the order named.
-    pub fn refill(&mut self, side: Side) -> Option<Vec<u32>> {
-        let Hearing::Refill { id, values, .. } = self.order(side).hearing else {
+    pub fn refill(&mut self, side: PairSide) -> Option<Vec<u32>> {
+        let SubscriptionState::Refill { id, values, .. } = self.order(side).subscription else {
             panic!("no refill is ordered")
         };
-        done(self.report(side, Fact::Refilled { id, row_count: 7 }));
+        done(self.report(side, SiteFact::Refilled { id, row_count: 7 }));
         values
     }
 
-    pub fn ask_to_move(&mut self, partition: &str, to: Side) -> Reply {
+    pub fn ask_to_move(&mut self, partition: &str, to: PairSide) -> Reply {
         self.change(PairChange::Move {
             partition: name(partition),
             to: site(to),
@@ -254,19 +265,19 @@ impl Bench {
     pub fn shutting() -> Self {
         let mut bench = Self::calm();
         done(bench.ask_to_move("emea", US));
-        done(bench.report(EU, Fact::Ready));
+        done(bench.report(EU, SiteFact::Ready));
         bench
     }
 
     /// The leader looks after `ms`. Returns how many commands it proposed; they are all applied.
     pub fn lead_after(&mut self, ms: u64) -> usize {
         self.now += ms;
-        let view = View {
+        let view = LeaderView {
             state: &self.state,
-            facts: &Facts::default(),
+            facts: &LeaderFacts::default(),
             term: Some(1),
             skew: SkewVerdict::Agrees,
-            now: Reading::at_us(self.now * 1_000),
+            now: ClockReading::at_us(self.now * 1_000),
             wall: WallMs(self.now),
         };
         let commands = self.leader.decide(&view).commands;
@@ -278,7 +289,7 @@ impl Bench {
     /// A new life of the cluster, in which no site has a primary yet.
     pub fn restore(&mut self) {
         let incarnation = Incarnation { counter: self.state.incarnation().counter + 1, id: 7 };
-        done(self.apply(Command::Cluster(ClusterCommand::BeginIncarnation {
+        done(self.apply(StateCommand::Cluster(ClusterCommand::BeginIncarnation {
             incarnation,
             reason: "a test".into(),
             hold_ms: None,

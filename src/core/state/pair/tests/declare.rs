@@ -1,10 +1,10 @@
 //! What a declaration refuses, and what a pair demands of services.
 
 use super::bench::{Bench, EU, US, done, name, partition, refused, service, shop, site, unchanged};
-use crate::command::{Command, Expect, ServiceCommand};
+use crate::command::{Expect, ServiceCommand, StateCommand};
 use crate::reply::{Rejection, Reply};
-use crate::site::{Fact, Task};
-use crate::spec::{Mode, PairSpec, PartitionSpec, Policy, ServiceSpec, TopologyKind};
+use crate::site::{SiteFact, SiteTask};
+use crate::spec::{PairSpec, PartitionSpec, Policy, ReplicationMode, ServiceSpec, TopologyKind};
 use crate::state::pair::PairChange;
 use crate::state::version::PAIRS_LEVEL;
 
@@ -13,7 +13,7 @@ fn of_instances(called: &str) -> ServiceSpec {
     ServiceSpec {
         topology,
         partitions,
-        policy: Policy::default_for(Mode::Lease),
+        policy: Policy::default_for(ReplicationMode::Lease),
         ..service(called)
     }
 }
@@ -22,7 +22,7 @@ fn assign(bench: &mut Bench, service: &str, to: Option<&str>) -> Reply {
     let (service, partition) = (name(service), name("emea"));
     let key = (service, partition);
     let seen = bench.state.partitions()[&key].epoch;
-    bench.apply(Command::Service(
+    bench.apply(StateCommand::Service(
         key.0,
         ServiceCommand::AssignPartition { partition: key.1, to: to.map(name), seen },
     ))
@@ -39,8 +39,8 @@ fn a_site_is_a_declared_active_passive_service_in_quorum_mode_with_a_hold_limit(
     refused(Bench::undeclared().declare(spec.clone()), "does not exist");
     for (unfit, words) in [
         (of_instances("asia"), "is not an active-passive PostgreSQL service"),
-        (with(Mode::Lease), "mode = \"quorum\""),
-        (with(Mode::Quorum), "hold_limit_ms"),
+        (with(ReplicationMode::Lease), "mode = \"quorum\""),
+        (with(ReplicationMode::Quorum), "hold_limit_ms"),
     ] {
         let mut bench = Bench::undeclared();
         done(bench.put(unfit));
@@ -115,7 +115,7 @@ fn a_new_partition_opens_at_its_home_but_not_during_a_hand_over_or_a_refill() {
     bench.refill(EU);
     done(bench.declare(spec.clone()));
     assert_eq!(bench.open(US), ["amer", "apac"]);
-    assert_eq!(bench.order(US).task, Task::Confirm);
+    assert_eq!(bench.order(US).task, SiteTask::Confirm);
     unchanged(bench.declare(spec));
 }
 
@@ -129,9 +129,10 @@ fn no_pair_is_declared_below_its_feature_level() {
 fn a_site_cannot_be_deleted_or_lose_its_hold_limit() {
     let mut bench = Bench::undeclared();
     done(bench.declare(shop()));
-    let delete = Command::Service(site(US), ServiceCommand::Delete { expect: Expect::Any });
+    let delete = StateCommand::Service(site(US), ServiceCommand::Delete { expect: Expect::Any });
     refused(bench.apply(delete.clone()), "it is a site of shop");
-    let endless = ServiceSpec { policy: Policy::default_for(Mode::Quorum), ..service("us") };
+    let endless =
+        ServiceSpec { policy: Policy::default_for(ReplicationMode::Quorum), ..service("us") };
     refused(bench.put(endless), "this site of shop");
     done(bench.change(PairChange::Delete { expect: Expect::Any }));
     done(bench.apply(delete));
@@ -141,10 +142,10 @@ fn a_site_cannot_be_deleted_or_lose_its_hold_limit() {
 fn a_pair_is_deleted_only_when_one_site_has_opened_all_partitions() {
     let (mut bench, delete) = (Bench::shutting(), PairChange::Delete { expect: Expect::Any });
     refused(bench.change(delete.clone()), "both sites still own partitions");
-    done(bench.report(EU, Fact::Shut));
-    done(bench.report(US, Fact::Holds));
+    done(bench.report(EU, SiteFact::Shut));
+    done(bench.report(US, SiteFact::Holds));
     refused(bench.change(delete.clone()), "in progress");
-    done(bench.report(US, Fact::Confirmed));
+    done(bench.report(US, SiteFact::Confirmed));
     done(bench.change(delete));
     assert_eq!(bench.state.site_order(&site(US)), None);
 }

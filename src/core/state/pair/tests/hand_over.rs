@@ -1,13 +1,15 @@
 //! A partition changes its owner only by both receipts of the present order and the present primaries.
 
 use super::bench::{Bench, EU, US, agent, done, refused, site, unchanged};
-use crate::command::{Command, VerifyCommand};
-use crate::decide::pairs::Pairs;
+use crate::command::{StateCommand, VerifyCommand};
+use crate::decide::pairs::PairDecider;
 use crate::role::FenceKind;
-use crate::site::{Fact, Hearing, Side, SiteReport, Stream, Task};
+use crate::site::{
+    PairSide, SiteFact, SiteReplicationState, SiteReport, SiteTask, SubscriptionState,
+};
 use crate::state::pair::PairChange;
 use crate::state::pair::row::HandOverStage;
-use crate::verify::{Aspect, Difference, Effort, Findings, Headway};
+use crate::verify::{DatabaseAspect, Difference, VerifyEffort, VerifyFindings, VerifyProgress};
 
 /// The leader's own 3 s, with `drain_ms` and `routers_ms` of the bench.
 const STAGE_MS: u64 = 3_700;
@@ -23,18 +25,18 @@ fn is_given_up(bench: &Bench, words: &str) {
 fn the_owner_writes_on_until_it_is_ready() {
     let mut bench = Bench::calm();
     done(bench.ask_to_move("emea", US));
-    assert_eq!(bench.order(EU).task, Task::Check { value: 1, drain_ms: 500 });
+    assert_eq!(bench.order(EU).task, SiteTask::Check { value: 1, drain_ms: 500 });
     assert_eq!(bench.open(EU), ["emea"]);
-    unchanged(bench.report(US, Fact::Ready));
-    done(bench.report(EU, Fact::Ready));
-    assert_eq!(bench.order(EU).task, Task::Shut { value: 1, drain_ms: 500, routers_ms: 200 });
-    assert_eq!(bench.order(US).task, Task::Hold);
+    unchanged(bench.report(US, SiteFact::Ready));
+    done(bench.report(EU, SiteFact::Ready));
+    assert_eq!(bench.order(EU).task, SiteTask::Shut { value: 1, drain_ms: 500, routers_ms: 200 });
+    assert_eq!(bench.order(US).task, SiteTask::Hold);
     assert!(bench.open(EU).is_empty());
 }
 
 #[test]
 fn one_receipt_assigns_nothing_and_the_second_one_assigns_under_a_new_epoch() {
-    let (shut, holds) = ((EU, Fact::Shut), (US, Fact::Holds));
+    let (shut, holds) = ((EU, SiteFact::Shut), (US, SiteFact::Holds));
     for [first, second] in [[shut.clone(), holds.clone()], [holds, shut]] {
         let mut bench = Bench::shutting();
         let barrier = bench.pair().epoch;
@@ -51,19 +53,19 @@ fn one_receipt_assigns_nothing_and_the_second_one_assigns_under_a_new_epoch() {
 #[test]
 fn a_site_cannot_give_the_receipt_of_the_other_one() {
     let mut bench = Bench::shutting();
-    unchanged(bench.report(US, Fact::Shut));
-    unchanged(bench.report(EU, Fact::Holds));
+    unchanged(bench.report(US, SiteFact::Shut));
+    unchanged(bench.report(EU, SiteFact::Holds));
 }
 
 #[test]
 fn a_receipt_for_an_old_order_does_not_count_for_the_next_hand_over() {
     let mut bench = Bench::shutting();
-    let late = bench.answer(EU, Fact::Shut);
-    done(bench.report(US, Fact::Refused("no subscription".into())));
-    done(bench.report(EU, Fact::Confirmed));
+    let late = bench.answer(EU, SiteFact::Shut);
+    done(bench.report(US, SiteFact::Refused("no subscription".into())));
+    done(bench.report(EU, SiteFact::Confirmed));
     done(bench.ask_to_move("emea", US));
-    done(bench.report(EU, Fact::Ready));
-    done(bench.report(US, Fact::Holds));
+    done(bench.report(EU, SiteFact::Ready));
+    done(bench.report(US, SiteFact::Holds));
     unchanged(bench.send(EU, "a", late));
     assert_eq!(bench.owner("emea"), EU);
 }
@@ -71,8 +73,8 @@ fn a_receipt_for_an_old_order_does_not_count_for_the_next_hand_over() {
 #[test]
 fn a_receipt_of_a_standby_or_of_a_person_is_refused() {
     let mut bench = Bench::shutting();
-    done(bench.report(US, Fact::Holds));
-    let shut = bench.answer(EU, Fact::Shut);
+    done(bench.report(US, SiteFact::Holds));
+    let shut = bench.answer(EU, SiteFact::Shut);
     refused(bench.send(EU, "b", shut.clone()), "is not the primary");
     refused(bench.change(PairChange::Report(shut)), "is not the primary");
     assert_eq!(bench.owner("emea"), EU);
@@ -80,11 +82,11 @@ fn a_receipt_of_a_standby_or_of_a_person_is_refused() {
 
 #[test]
 fn a_role_change_in_either_site_voids_the_receipt_that_is_there() {
-    for changes in Side::BOTH {
+    for changes in PairSide::BOTH {
         let mut bench = Bench::shutting();
-        done(bench.report(EU, Fact::Shut));
+        done(bench.report(EU, SiteFact::Shut));
         bench.fail_over(changes);
-        done(bench.report(US, Fact::Holds));
+        done(bench.report(US, SiteFact::Holds));
         is_given_up(&bench, &format!("the primary of {} changes", site(changes)));
     }
 }
@@ -92,7 +94,7 @@ fn a_role_change_in_either_site_voids_the_receipt_that_is_there() {
 #[test]
 fn a_receipt_of_the_former_primary_is_refused_under_either_epoch() {
     let mut bench = Bench::shutting();
-    let late = bench.answer(US, Fact::Holds);
+    let late = bench.answer(US, SiteFact::Holds);
     bench.fail_over(US);
     refused(bench.send(US, "a", late.clone()), "is not the primary");
     let role = bench.role(US).epoch;
@@ -103,7 +105,7 @@ fn a_receipt_of_the_former_primary_is_refused_under_either_epoch() {
 fn the_owner_opens_again_under_a_new_epoch_when_a_hand_over_is_refused() {
     let mut bench = Bench::shutting();
     let barrier = bench.pair().epoch;
-    done(bench.report(EU, Fact::Refused("a prepared transaction".into())));
+    done(bench.report(EU, SiteFact::Refused("a prepared transaction".into())));
     is_given_up(&bench, "a prepared transaction");
     assert!(bench.pair().grants["emea"].epoch > barrier);
     refused(bench.ask_to_move("emea", US), "is not accepting writes for it yet");
@@ -116,7 +118,10 @@ fn no_hand_over_opens_until_each_site_hears_the_present_primary_of_the_other() {
     refused(bench.ask_to_move("emea", US), "eu is not connected to the primary of us");
     bench.flows(EU);
     refused(bench.ask_to_move("emea", US), "us is not connected to the primary of eu");
-    done(bench.report(US, Fact::Stream(Stream::Stalled { beat: None, why: "a lock".into() })));
+    done(bench.report(
+        US,
+        SiteFact::Stream(SiteReplicationState::Stalled { heartbeat: None, why: "a lock".into() }),
+    ));
     refused(bench.ask_to_move("emea", US), "a lock");
     bench.flows(US);
     done(bench.ask_to_move("emea", US));
@@ -132,11 +137,11 @@ fn a_move_to_the_owner_changes_nothing() {
 fn a_broken_stream_ends_the_hand_over_and_orders_a_refill_of_the_foreign_partitions() {
     for both in [false, true] {
         let mut bench = Bench::shutting();
-        done(bench.report(US, Fact::Broken { why: "no slot".into(), both }));
+        done(bench.report(US, SiteFact::Broken { why: "no slot".into(), both }));
         is_given_up(&bench, "must be refilled");
         refused(bench.ask_to_move("emea", US), "has not finished loading the other site's data");
         assert_eq!(bench.refill(US), Some(vec![1]));
-        assert_eq!(matches!(bench.order(EU).hearing, Hearing::Refill { .. }), both);
+        assert_eq!(matches!(bench.order(EU).subscription, SubscriptionState::Refill { .. }), both);
     }
 }
 
@@ -145,7 +150,7 @@ fn the_leader_gives_each_stage_its_own_time_and_then_gives_the_hand_over_up() {
     let mut bench = Bench::calm();
     done(bench.ask_to_move("emea", US));
     assert_eq!((bench.lead_after(0), bench.lead_after(STAGE_MS - 1)), (0, 0));
-    done(bench.report(EU, Fact::Ready));
+    done(bench.report(EU, SiteFact::Ready));
     assert_eq!(
         (bench.lead_after(1), bench.lead_after(STAGE_MS - 1), bench.lead_after(1)),
         (0, 0, 1)
@@ -157,7 +162,7 @@ fn the_leader_gives_each_stage_its_own_time_and_then_gives_the_hand_over_up() {
 fn a_new_leader_waits_anew() {
     let mut bench = Bench::shutting();
     assert_eq!((bench.lead_after(0), bench.lead_after(STAGE_MS - 1)), (0, 0));
-    bench.leader = Pairs::default();
+    bench.leader = PairDecider::default();
     assert_eq!((bench.lead_after(1), bench.lead_after(STAGE_MS)), (0, 1));
 }
 
@@ -173,9 +178,9 @@ fn the_leader_gives_a_hand_over_up_as_soon_as_a_site_is_fenced() {
 fn below_the_level_of_operations_only_the_cluster_gives_a_hand_over_up() {
     let mut bench = Bench::calm_at(crate::state::version::OPERATIONS_LEVEL - 1);
     done(bench.ask_to_move("emea", US));
-    let hand_over = bench.pair().moving().unwrap().id;
+    let hand_over = bench.pair().open_hand_over().unwrap().id;
     refused(bench.change(PairChange::GiveUp { hand_over, reason: "a test".into() }), "");
-    assert!(bench.pair().moving().is_some());
+    assert!(bench.pair().open_hand_over().is_some());
 }
 
 #[test]
@@ -195,28 +200,33 @@ fn a_known_difference_of_rows_refuses_a_hand_over_until_a_verification_finds_non
     let mut bench = Bench::calm();
     bench.state.state_agent_levels(&site(EU));
     for (aspects, is_refused) in
-        [(&[Aspect::Rights][..], false), (&[Aspect::Rows], true), (&[], false)]
+        [(&[DatabaseAspect::Rights][..], false), (&[DatabaseAspect::Rows], true), (&[], false)]
     {
-        let (pair, effort) = (bench.pair().spec.name.clone(), Effort::default());
-        done(bench.apply(Command::Verify(
+        let (pair, effort) = (bench.pair().spec.name.clone(), VerifyEffort::default());
+        done(bench.apply(StateCommand::Verify(
             pair.clone(),
             VerifyCommand::Begin { effort, reason: "why".into() },
         )));
-        let one = |aspect: &Aspect| Difference {
+        let one = |aspect: &DatabaseAspect| Difference {
             at: site(US).to_string(),
             aspect: *aspect,
             object: "app: public.t".into(),
             detail: String::new(),
         };
-        let findings =
-            Findings { differences: aspects.iter().map(one).collect(), ..Findings::default() };
+        let findings = VerifyFindings {
+            differences: aspects.iter().map(one).collect(),
+            ..VerifyFindings::default()
+        };
         let row = bench.state.verifications()[&pair].clone();
         let report =
-            VerifyCommand::Report { id: row.id, headway: Box::new(Headway::Done(findings)) };
+            VerifyCommand::Report { id: row.id, headway: Box::new(VerifyProgress::Done(findings)) };
         done(
-            bench.apply_as(&agent(EU, row.runner.as_str()), Command::Verify(pair.clone(), report)),
+            bench.apply_as(
+                &agent(EU, row.runner.as_str()),
+                StateCommand::Verify(pair.clone(), report),
+            ),
         );
-        assert_eq!(bench.state.sites_differ(&pair).is_some(), is_refused);
+        assert_eq!(bench.state.pair_data_difference(&pair).is_some(), is_refused);
         if is_refused {
             refused(bench.ask_to_move("emea", US), "the sites differ in app: public.t");
         }

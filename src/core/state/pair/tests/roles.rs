@@ -2,14 +2,16 @@
 
 use super::bench::{Bench, HOLD_MS, INSTANCES, agent, done, name, site};
 use crate::authz::Principal;
-use crate::command::{Command, FullRenewal, Lapsed, Renewal, RoleCommand, SessionCommand};
+use crate::command::{
+    ExpiredSession, Renewal, RenewalWithReport, RoleCommand, SessionCommand, StateCommand,
+};
 use crate::id::{Epoch, Nonce, RenewalNumber, Revision};
 use crate::reply::{RenewalOutcome, Reply};
 use crate::role::{
-    AgentStart, Armed, DataIdentity, FenceKind, HolderInstant, HolderReport, Loss, Lsn,
-    MachineBoot, Position, Proof, Receipt,
+    AgentStart, DataIdentity, DataLoss, FenceAckKind, FenceKind, FencerGuarantee, HolderInstant,
+    HolderReport, Lsn, MachineBoot, Position, Receipt,
 };
-use crate::site::Side;
+use crate::site::PairSide;
 use crate::state::role::row::ServiceRole;
 use crate::state::version::FEATURE_LEVEL;
 
@@ -18,27 +20,27 @@ pub const BOOT: MachineBoot = MachineBoot(9);
 const NONCE: Nonce = Nonce(1);
 
 impl Bench {
-    pub fn role(&self, side: Side) -> ServiceRole {
+    pub fn role(&self, side: PairSide) -> ServiceRole {
         ServiceRole::clone(&self.state.roles()[&site(side)])
     }
 
-    pub fn fence(&self, side: Side) -> Revision {
+    pub fn fence(&self, side: PairSide) -> Revision {
         self.role(side).fence.unwrap().fence
     }
 
-    pub fn as_cluster(&mut self, command: Command) -> Reply {
+    pub fn as_cluster(&mut self, command: StateCommand) -> Reply {
         self.apply_as(&Principal::cluster(), command)
     }
 
     /// A new session of an instance's agent. For the holder it becomes the lease.
-    pub fn start(&mut self, side: Side, instance: &str) {
+    pub fn start(&mut self, side: PairSide, instance: &str) {
         self.start_with(side, instance, 1, Epoch::NONE);
     }
 
     /// The same from this disk, with data of this epoch.
-    pub fn start_with(&mut self, side: Side, instance: &str, disk: u64, epoch: Epoch) {
+    pub fn start_with(&mut self, side: PairSide, instance: &str, disk: u64, epoch: Epoch) {
         let (by, service) = (agent(side, instance), site(side));
-        let open = Command::Session(SessionCommand::Open {
+        let open = StateCommand::Session(SessionCommand::Open {
             ttl_ms: 3_000,
             renew_interval_ms: 300,
             fence_budget_ms: 250,
@@ -47,15 +49,15 @@ impl Bench {
         });
         let Reply::SessionOpened { session, .. } = self.apply_as(&by, open) else { panic!() };
         let row = self.state.roles().get(&service).and_then(|it| it.instances.get(instance));
-        let (boot, seen) = row.map(|it| (it.boot, it.pledged)).unwrap_or_default();
+        let (boot, seen) = row.map(|it| (it.boot, it.promised_directive)).unwrap_or_default();
         let out_of_recovery = instance == "a";
         let data =
             Some(DataIdentity { system: 1, generation: 1, epoch, position: None, out_of_recovery });
-        let (nonce, fencer, run) = (NONCE, Armed::Armed, Nonce(0));
+        let (nonce, fencer, run) = (NONCE, FencerGuarantee::Armed, Nonce(0));
         let start = Box::new(AgentStart { session, nonce, boot, disk, seen, data, fencer, run });
         done(self.apply_as(
             &by,
-            Command::Role(
+            StateCommand::Role(
                 service,
                 RoleCommand::AcceptStart { instance: name(instance), start, level: None },
             ),
@@ -63,26 +65,26 @@ impl Bench {
     }
 
     /// Instance `a` becomes the first primary, and serves.
-    pub fn adopt(&mut self, side: Side) {
+    pub fn adopt(&mut self, side: PairSide) {
         INSTANCES.into_iter().for_each(|it| self.start(side, it));
-        done(self.as_cluster(Command::Role(
+        done(self.as_cluster(StateCommand::Role(
             site(side),
             RoleCommand::GrantFirst { candidate: name("a") },
         )));
         self.serve(side);
     }
 
-    fn serve(&mut self, side: Side) {
+    fn serve(&mut self, side: PairSide) {
         assert!(self.renew(side));
         let ServiceRole { epoch, timeline, .. } = self.role(side);
-        done(self.as_cluster(Command::Role(
+        done(self.as_cluster(StateCommand::Role(
             site(side),
             RoleCommand::RecordPromotion { epoch, timeline, switch: Lsn(1) },
         )));
     }
 
     /// Whether the lease was extended.
-    pub fn renew(&mut self, side: Side) -> bool {
+    pub fn renew(&mut self, side: PairSide) -> bool {
         let role = self.role(side);
         let lease = role.lease.unwrap();
         let (session, known_grant) = (lease.session, lease.lease_revision);
@@ -95,7 +97,7 @@ impl Bench {
             known_grant,
         };
         let report = Some(Box::new(HolderReport {
-            armed: Armed::Armed,
+            armed: FencerGuarantee::Armed,
             boot: BOOT,
             sent: HolderInstant(self.now * 1_000),
             watermark: None,
@@ -105,42 +107,44 @@ impl Bench {
             hold_limit_ms: HOLD_MS,
             promises: None,
         }));
-        let reply =
-            self.as_cluster(Command::renew(&[FullRenewal { renewal, report }], FEATURE_LEVEL));
+        let reply = self.as_cluster(StateCommand::renew(
+            &[RenewalWithReport { renewal, report }],
+            FEATURE_LEVEL,
+        ));
         let Reply::Renewed { outcomes, .. } = reply else { panic!("{reply:?}") };
         matches!(outcomes[0], RenewalOutcome::Extended { .. })
     }
 
-    fn last_renewal(&self, side: Side) -> Lapsed {
+    fn last_renewal(&self, side: PairSide) -> ExpiredSession {
         let last = self.state.holders()[&site(side)].renewal.as_ref().unwrap();
-        Lapsed { session: last.session, seen: last.number }
+        ExpiredSession { session: last.session, seen: last.number }
     }
 
-    pub fn expire(&mut self, side: Side) {
-        self.as_cluster(Command::Session(SessionCommand::Expire {
+    pub fn expire(&mut self, side: PairSide) {
+        self.as_cluster(StateCommand::Session(SessionCommand::Expire {
             lapsed: vec![self.last_renewal(side)],
         }));
         assert_eq!(self.role(side).lease, None);
     }
 
-    pub fn lapse_hold(&mut self, side: Side) {
+    pub fn lapse_hold(&mut self, side: PairSide) {
         let (service, fence, last) = (site(side), self.fence(side), self.last_renewal(side));
-        done(self.as_cluster(Command::Role(
+        done(self.as_cluster(StateCommand::Role(
             service,
             RoleCommand::LapseHold { fence, last, limit_ms: HOLD_MS },
         )));
     }
 
-    pub fn open_fence(&mut self, side: Side, kind: FenceKind) {
+    pub fn open_fence(&mut self, side: PairSide, kind: FenceKind) {
         let (service, seen) = (site(side), self.role(side).epoch);
-        done(self.apply(Command::Role(
+        done(self.apply(StateCommand::Role(
             service,
             RoleCommand::OpenFence { kind, seen, reason: "a test".into() },
         )));
     }
 
     /// Instance `b` takes the role from `a`, under the open fence or a new one.
-    pub fn fail_over(&mut self, side: Side) {
+    pub fn fail_over(&mut self, side: PairSide) {
         if self.role(side).fence.is_none() {
             self.open_fence(side, FenceKind::Failover { verdict: "dead".into(), to: None });
         }
@@ -149,7 +153,7 @@ impl Bench {
             let receipt = Box::new(Receipt {
                 instance: name(instance),
                 fence,
-                proof: Proof::Recruited,
+                proof: FenceAckKind::Recruited,
                 position: Some(Position { epoch: role.epoch, end: Lsn(1), timeline: 1 }),
                 boot: role.instances[instance].boot,
                 nonce: NONCE,
@@ -158,11 +162,14 @@ impl Bench {
             });
             done(self.apply_as(
                 &agent(side, instance),
-                Command::Role(site(side), RoleCommand::RecordReceipt { receipt, stopped: None }),
+                StateCommand::Role(
+                    site(side),
+                    RoleCommand::RecordReceipt { receipt, stopped: None },
+                ),
             ));
         }
-        let (service, candidate, loss) = (site(side), name("b"), Loss::NOTHING);
-        done(self.as_cluster(Command::Role(
+        let (service, candidate, loss) = (site(side), name("b"), DataLoss::ZERO);
+        done(self.as_cluster(StateCommand::Role(
             service,
             RoleCommand::GrantRole { fence, candidate, loss, approval: None },
         )));

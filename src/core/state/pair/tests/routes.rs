@@ -1,30 +1,33 @@
 //! The routes of `shop/emea` in each stage.
 
 use super::bench::{Bench, EU, US, done, name, site};
-use crate::route::table::{Belief, Closed, Endpoint, Fitnesses, Heard, Routes, Write};
-use crate::site::{Fact, Side, Stream};
+use crate::route::table::{
+    FitnessByInstance, LeaseBelief, NoWriteRouteReason, ReceivedFitness, RouteEndpoint, Routes,
+    WriteRoute,
+};
+use crate::site::{PairSide, SiteFact, SiteReplicationState};
 use crate::state::pair::PairChange;
-use crate::state::role::question::Say;
+use crate::state::role::approval_request::VoteChoice;
 
-const HAND_OVER: Write = Write::Nobody(Closed::Fenced { kind: "hand-over" });
-const TAKEOVER: Write = Write::Nobody(Closed::Fenced { kind: "takeover" });
+const HAND_OVER: WriteRoute = WriteRoute::Nobody(NoWriteRouteReason::Fenced { kind: "hand-over" });
+const TAKEOVER: WriteRoute = WriteRoute::Nobody(NoWriteRouteReason::Fenced { kind: "takeover" });
 
 /// In each site, instance `c` takes reads.
 fn routes(bench: &Bench) -> Routes {
     let state = &bench.state;
-    let sites = Side::BOTH.map(|side| {
+    let sites = PairSide::BOTH.map(|side| {
         let (at, heard) = (
             (state.incarnation(), state.revision()),
-            Heard { rows: &Fitnesses::new(), settled: true },
+            ReceivedFitness { rows: &FitnessByInstance::new(), settled: true },
         );
         let (service, role) = (&state.services()[&site(side)], bench.role(side));
-        let routes = Routes::of(at, service, Some(&role), None, heard, |_| Belief::Live);
+        let routes = Routes::build(at, service, Some(&role), None, heard, |_| LeaseBelief::Live);
         Routes { reads: routes.all[2..].to_vec(), ..routes }
     });
-    Routes::of_partition(&name("shop/emea"), bench.pair(), &name("emea"), &sites)
+    Routes::for_partition(&name("shop/emea"), bench.pair(), &name("emea"), &sites)
 }
 
-fn names<'a>(all: impl IntoIterator<Item = &'a Endpoint>) -> Vec<String> {
+fn names<'a>(all: impl IntoIterator<Item = &'a RouteEndpoint>) -> Vec<String> {
     all.into_iter().map(|it| it.instance.to_string()).collect()
 }
 
@@ -34,7 +37,10 @@ fn writes(bench: &Bench) -> Vec<String> {
 
 #[test]
 fn a_partition_without_an_owner_has_no_route_for_writes() {
-    assert_eq!(routes(&Bench::surveying()).write, Write::Nobody(Closed::NoPrimary));
+    assert_eq!(
+        routes(&Bench::surveying()).write,
+        WriteRoute::Nobody(NoWriteRouteReason::NoPrimary)
+    );
 }
 
 #[test]
@@ -54,15 +60,15 @@ fn a_hand_over_closes_the_route_from_the_shut_until_the_next_owner_has_opened() 
     let before = routes(&bench).epoch;
     done(bench.ask_to_move("emea", US));
     assert_eq!(writes(&bench), ["eu.a"]);
-    done(bench.report(EU, Fact::Ready));
+    done(bench.report(EU, SiteFact::Ready));
     assert_eq!(
         (routes(&bench).write, names(&routes(&bench).former)),
         (HAND_OVER, vec!["eu.a".into()])
     );
-    done(bench.report(EU, Fact::Shut));
-    done(bench.report(US, Fact::Holds));
+    done(bench.report(EU, SiteFact::Shut));
+    done(bench.report(US, SiteFact::Holds));
     assert_eq!(routes(&bench).write, HAND_OVER);
-    done(bench.report(US, Fact::Confirmed));
+    done(bench.report(US, SiteFact::Confirmed));
     assert_eq!(writes(&bench), ["us.a"]);
     assert!(routes(&bench).epoch > before);
 }
@@ -70,20 +76,20 @@ fn a_hand_over_closes_the_route_from_the_shut_until_the_next_owner_has_opened() 
 #[test]
 fn the_route_returns_to_the_owner_when_it_has_opened_after_a_refusal() {
     let mut bench = Bench::shutting();
-    done(bench.report(US, Fact::Refused("no subscription".into())));
+    done(bench.report(US, SiteFact::Refused("no subscription".into())));
     assert_eq!(routes(&bench).write, HAND_OVER);
-    done(bench.report(EU, Fact::Confirmed));
+    done(bench.report(EU, SiteFact::Confirmed));
     assert_eq!(writes(&bench), ["eu.a"]);
 }
 
 #[test]
 fn a_takeover_closes_all_routes_to_the_lost_site_and_opens_one_to_the_heir() {
     let mut bench = Bench::calm().asked();
-    done(bench.vote("ann", Say::YesUnproven));
+    done(bench.vote("ann", VoteChoice::YesUnproven));
     assert_eq!((routes(&bench).write, routes(&bench).reads), (TAKEOVER, Vec::new()));
     done(bench.pledge());
     assert!(writes(&bench).is_empty());
-    done(bench.report(US, Fact::Confirmed));
+    done(bench.report(US, SiteFact::Confirmed));
     assert_eq!(writes(&bench), ["us.a"]);
     assert_eq!(names(&routes(&bench).reads), ["us.c"]);
 }
@@ -92,7 +98,10 @@ fn a_takeover_closes_all_routes_to_the_lost_site_and_opens_one_to_the_heir() {
 fn reads_leave_the_other_site_while_its_stream_is_stalled_or_it_is_refilled() {
     let mut bench = Bench::calm();
     assert_eq!(names(&routes(&bench).reads), ["eu.c", "us.c"]);
-    done(bench.report(US, Fact::Stream(Stream::Stalled { beat: None, why: "a lock".into() })));
+    done(bench.report(
+        US,
+        SiteFact::Stream(SiteReplicationState::Stalled { heartbeat: None, why: "a lock".into() }),
+    ));
     assert_eq!(names(&routes(&bench).reads), ["eu.c"]);
     bench.flows(US);
     done(bench.change(PairChange::Refill { site: site(US), reason: "a test".into() }));

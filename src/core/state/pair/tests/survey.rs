@@ -2,26 +2,28 @@
 
 use super::bench::{Bench, EU, HEARD, US, done, refused, unchanged};
 use crate::id::{Epoch, Revision};
-use crate::site::{Fact, Hearing, Recorded, Side, Survey, Task};
+use crate::site::{
+    PairSide, RecordedAssignment, SiteFact, SiteInventory, SiteTask, SubscriptionState,
+};
 
 /// The records of a whole site: value, revision, and whether the partition went to that site.
-fn records(grants: &[(u32, u64, bool)]) -> Fact {
-    let recorded = |&(value, at, is_own): &(u32, u64, bool)| Recorded {
+fn records(grants: &[(u32, u64, bool)]) -> SiteFact {
+    let recorded = |&(value, at, is_own): &(u32, u64, bool)| RecordedAssignment {
         value,
         epoch: Epoch { incarnation: 1, revision: Revision(at) },
         is_own,
     };
-    Fact::Surveyed(Survey {
+    SiteFact::Inventoried(SiteInventory {
         grants: grants.iter().map(recorded).collect(),
         is_whole: true,
-        pledged: None,
+        detached_at: None,
     })
 }
 
 fn restored() -> Bench {
     let mut bench = Bench::calm();
     bench.restore();
-    Side::BOTH.into_iter().for_each(|side| bench.adopt(side));
+    PairSide::BOTH.into_iter().for_each(|side| bench.adopt(side));
     bench
 }
 
@@ -29,9 +31,12 @@ fn restored() -> Bench {
 fn no_gate_opens_and_no_site_is_heard_before_both_sites_have_reported() {
     let mut bench = restored();
     done(bench.report(EU, records(&[(1, 30, true), (2, 30, true)])));
-    assert_eq!((bench.order(EU).task, bench.order(US).task), (Task::Rest, Task::Survey));
-    for side in Side::BOTH {
-        assert!(bench.open(side).is_empty() && bench.order(side).hearing == Hearing::Nothing);
+    assert_eq!((bench.order(EU).task, bench.order(US).task), (SiteTask::Rest, SiteTask::Inventory));
+    for side in PairSide::BOTH {
+        assert!(
+            bench.open(side).is_empty()
+                && bench.order(side).subscription == SubscriptionState::Nothing
+        );
     }
     refused(bench.ask_to_move("emea", US), "have not yet reported");
 }
@@ -48,12 +53,15 @@ fn the_highest_recorded_epoch_names_the_owner_whichever_site_has_it() {
 #[test]
 fn a_site_without_a_copy_gets_no_partition_and_loads_everything() {
     let mut bench = Bench::surveying();
-    done(bench.report(US, Fact::Surveyed(Survey::default())));
+    done(bench.report(US, SiteFact::Inventoried(SiteInventory::default())));
     done(bench.report(EU, records(&[])));
     assert_eq!(bench.open(EU), ["emea", "amer"]);
     assert!(!bench.order(US).is_current);
     assert_eq!(bench.refill(US), None);
-    assert!(bench.order(US).is_current && matches!(bench.order(US).hearing, Hearing::From(_)));
+    assert!(
+        bench.order(US).is_current
+            && matches!(bench.order(US).subscription, SubscriptionState::From(_))
+    );
 }
 
 #[test]
@@ -73,11 +81,15 @@ fn a_recorded_pledge_resumes_the_takeover_without_the_lost_site() {
     bench.adopt(US);
     done(bench.report(
         US,
-        Fact::Surveyed(Survey { is_whole: true, pledged: Some(HEARD), grants: Vec::new() }),
+        SiteFact::Inventoried(SiteInventory {
+            is_whole: true,
+            detached_at: Some(HEARD),
+            grants: Vec::new(),
+        }),
     ));
     assert_eq!(bench.open(US), ["emea", "amer"]);
     assert_eq!(
         (bench.order(EU).task, bench.order(EU).is_closed),
-        (Task::Export { after: HEARD }, true)
+        (SiteTask::Export { after: HEARD }, true)
     );
 }

@@ -5,21 +5,27 @@ use super::bench::{
 };
 use super::roles::BOOT;
 use crate::authz::Principal;
-use crate::command::{Command, Expect, RoleCommand, ServiceCommand};
-use crate::lease::Rules;
+use crate::command::{Expect, RoleCommand, ServiceCommand, StateCommand};
+use crate::lease::ClockMargins;
 use crate::reply::Reply;
 use crate::role::{FenceKind, HolderInstant, MachineBoot};
-use crate::site::{Beat, Export, Fact, Hearing, Side, Stream, Survey, Task};
+use crate::site::{
+    LostTransactionExport, PairSide, SiteFact, SiteHeartbeat, SiteInventory, SiteReplicationState,
+    SiteTask, SubscriptionState,
+};
 use crate::state::pair::PairChange;
 use crate::state::pair::row::{Takeover, TakeoverStage};
-use crate::state::role::question::Say;
+use crate::state::role::approval_request::VoteChoice;
 
 /// The newest beat that `us` has. The last renewal of `eu` is 400 ms younger.
-const BEAT: Beat = Beat { boot: BOOT, at: HolderInstant(600_000) };
+const BEAT: SiteHeartbeat = SiteHeartbeat { boot: BOOT, at: HolderInstant(600_000) };
 
 impl Bench {
-    fn stalls(&mut self, beat: Option<Beat>) {
-        done(self.report(US, Fact::Stream(Stream::Stalled { beat, why: "no beat".into() })));
+    fn stalls(&mut self, heartbeat: Option<SiteHeartbeat>) {
+        done(self.report(
+            US,
+            SiteFact::Stream(SiteReplicationState::Stalled { heartbeat, why: "no beat".into() }),
+        ));
     }
 
     fn ask(&mut self) -> Reply {
@@ -30,7 +36,7 @@ impl Bench {
         self.pair().takeover.clone().unwrap()
     }
 
-    pub fn vote(&mut self, by: &str, say: Say) -> Reply {
+    pub fn vote(&mut self, by: &str, say: VoteChoice) -> Reply {
         let question = self.takeover().asked.id;
         self.change_as(&person(by), PairChange::Vote { question, say, reason: "a test".into() })
     }
@@ -44,13 +50,13 @@ impl Bench {
     }
 
     pub fn pledge(&mut self) -> Reply {
-        self.report(US, Fact::Pledged { heard: HEARD, beat: Some(BEAT) })
+        self.report(US, SiteFact::DetachPromised { heard: HEARD, heartbeat: Some(BEAT) })
     }
 }
 
 fn fenced() -> Bench {
     let mut bench = Bench::calm().asked();
-    done(bench.vote("ann", Say::Yes));
+    done(bench.vote("ann", VoteChoice::Yes));
     bench
 }
 
@@ -89,13 +95,13 @@ fn the_leader_leaves_a_site_alone_that_has_a_lease_or_still_sends_changes() {
 
 #[test]
 fn the_bound_reaches_from_the_newest_beat_to_the_end_of_the_hold() {
-    let bound_ms = 400 + Rules::LAW.short(HOLD_MS).0.div_ceil(1_000);
+    let bound_ms = 400 + ClockMargins::PRODUCTION.shortened_ttl(HOLD_MS).0.div_ceil(1_000);
     assert_eq!(Bench::calm().asked().takeover().asked.loss.ms, Some(bound_ms));
 }
 
 #[test]
 fn the_loss_has_no_bound_without_a_beat_of_this_boot_or_while_the_primary_renews() {
-    let of_before = Beat { boot: MachineBoot(1), ..BEAT };
+    let of_before = SiteHeartbeat { boot: MachineBoot(1), ..BEAT };
     for (beat, is_lapsed) in [(None, true), (Some(of_before), true), (Some(BEAT), false)] {
         let mut bench = Bench::calm();
         bench.stalls(beat);
@@ -113,7 +119,7 @@ fn people_are_not_asked_unless_the_other_site_is_whole_and_has_a_primary() {
     bench.expire(US);
     refused(bench.ask(), "us has no primary");
     let mut bench = Bench::surveying();
-    done(bench.report(US, Fact::Surveyed(Survey::default())));
+    done(bench.report(US, SiteFact::Inventoried(SiteInventory::default())));
     refused(bench.ask(), "us does not have a complete copy");
 }
 
@@ -122,7 +128,7 @@ fn a_renewal_outdates_the_question_and_the_leader_withdraws_it() {
     let mut bench = Bench::calm().asked();
     bench.start(EU, "a");
     assert!(bench.renew(EU));
-    refused(bench.vote("ann", Say::Yes), "eu has a primary again");
+    refused(bench.vote("ann", VoteChoice::Yes), "eu has a primary again");
     assert_eq!(bench.lead_after(0), 1);
     assert!(matches!(bench.takeover().stage, TakeoverStage::Withdrawn(_)));
 }
@@ -130,22 +136,22 @@ fn a_renewal_outdates_the_question_and_the_leader_withdraws_it() {
 #[test]
 fn a_larger_bound_outdates_the_question_and_a_smaller_one_does_not() {
     let mut bench = Bench::calm().asked();
-    bench.stalls(Some(Beat { at: HolderInstant(500_000), ..BEAT }));
-    refused(bench.vote("ann", Say::Yes), "larger than the approval request showed");
-    bench.stalls(Some(Beat { at: HolderInstant(700_000), ..BEAT }));
-    done(bench.vote("ann", Say::Yes));
+    bench.stalls(Some(SiteHeartbeat { at: HolderInstant(500_000), ..BEAT }));
+    refused(bench.vote("ann", VoteChoice::Yes), "larger than the approval request showed");
+    bench.stalls(Some(SiteHeartbeat { at: HolderInstant(700_000), ..BEAT }));
+    done(bench.vote("ann", VoteChoice::Yes));
 }
 
 #[test]
 fn the_yes_fences_the_primary_for_good_and_shuts_its_gates() {
     let mut bench = Bench::calm();
     done(bench.ask());
-    done(bench.vote("ann", Say::Yes));
+    done(bench.vote("ann", VoteChoice::Yes));
     assert!(!bench.renew(EU) && bench.open(EU).is_empty());
-    assert_eq!(bench.order(EU).task, Task::Close);
+    assert_eq!(bench.order(EU).task, SiteTask::Close);
     let (service, fence) = (site(EU), bench.fence(EU));
     refused(
-        bench.apply(Command::Role(
+        bench.apply(StateCommand::Role(
             service,
             RoleCommand::CloseFence { fence, reason: "a test".into() },
         )),
@@ -157,44 +163,44 @@ fn the_yes_fences_the_primary_for_good_and_shuts_its_gates() {
 fn the_yes_ends_an_open_hand_over_and_waits_for_a_switchover() {
     let mut bench = Bench::shutting();
     done(bench.ask());
-    done(bench.vote("ann", Say::Yes));
-    assert!(bench.pair().moving().is_none() && bench.owner("emea") == EU);
+    done(bench.vote("ann", VoteChoice::Yes));
+    assert!(bench.pair().open_hand_over().is_none() && bench.owner("emea") == EU);
     let mut bench = Bench::calm();
     done(bench.ask());
     bench.open_fence(EU, FenceKind::Switchover { to: None });
-    refused(bench.vote("ann", Say::Yes), "a switchover of eu is in progress");
+    refused(bench.vote("ann", VoteChoice::Yes), "a switchover of eu is in progress");
 }
 
 #[test]
 fn two_approvers_are_two_people_and_neither_is_the_one_who_asked() {
     let mut bench = with_two_approvers();
     done(bench.ask());
-    refused(bench.vote("ann", Say::Yes), "cannot also approve it");
-    done(bench.vote("bob", Say::Yes));
-    unchanged(bench.vote("bob", Say::Yes));
+    refused(bench.vote("ann", VoteChoice::Yes), "cannot also approve it");
+    done(bench.vote("bob", VoteChoice::Yes));
+    unchanged(bench.vote("bob", VoteChoice::Yes));
     assert_eq!((bench.takeover().stage, bench.role(EU).fence), (TakeoverStage::Asked, None));
-    done(bench.vote("eve", Say::Yes));
+    done(bench.vote("eve", VoteChoice::Yes));
     assert_eq!(bench.takeover().stage, TakeoverStage::Fenced);
 }
 
 #[test]
 fn a_denial_is_final_and_only_people_ask_again() {
     let mut bench = Bench::calm().asked();
-    done(bench.vote("ann", Say::No));
-    refused(bench.vote("bob", Say::Yes), "has already denied this request");
+    done(bench.vote("ann", VoteChoice::No));
+    refused(bench.vote("bob", VoteChoice::Yes), "has already denied this request");
     assert_eq!(bench.lead_after(600_000), 0);
     done(bench.ask());
-    done(bench.vote("bob", Say::Yes));
+    done(bench.vote("bob", VoteChoice::Yes));
 }
 
 #[test]
 fn a_yes_that_is_withdrawn_before_the_proof_gives_the_site_its_partitions_back() {
     let mut bench = fenced();
     let closed = bench.pair().epoch;
-    done(bench.vote("ann", Say::Withdraw));
-    assert_eq!((bench.open(EU), bench.order(EU).task), (vec!["emea".into()], Task::Confirm));
+    done(bench.vote("ann", VoteChoice::Withdraw));
+    assert_eq!((bench.open(EU), bench.order(EU).task), (vec!["emea".into()], SiteTask::Confirm));
     assert!(bench.order(EU).epoch > closed);
-    refused(taken().vote("ann", Say::Withdraw), "the takeover has already started");
+    refused(taken().vote("ann", VoteChoice::Withdraw), "the takeover has already started");
 }
 
 #[test]
@@ -207,19 +213,19 @@ fn nothing_is_taken_over_before_the_proof_and_the_lost_site_is_heard_until_then(
     );
     unchanged(bench.pledge());
     assert_eq!((bench.lead_after(60_000), bench.owner("emea")), (0, EU));
-    assert!(matches!(bench.order(US).hearing, Hearing::From(_)));
+    assert!(matches!(bench.order(US).subscription, SubscriptionState::From(_)));
 }
 
 #[test]
 fn a_lapsed_hold_a_next_primary_or_shut_gates_prove_that_the_site_is_out() {
-    let closes = |bench: &mut Bench, side| done(bench.report(side, Fact::Closed));
+    let closes = |bench: &mut Bench, side| done(bench.report(side, SiteFact::Closed));
     for prove in [Bench::lapse_hold, Bench::fail_over, closes] {
         let mut bench = fenced();
         prove(&mut bench, EU);
         bench.lead_after(0);
         assert_eq!(
-            (bench.order(US).task, bench.order(US).hearing),
-            (Task::Pledge, Hearing::Nothing)
+            (bench.order(US).task, bench.order(US).subscription),
+            (SiteTask::PromiseDetach, SubscriptionState::Nothing)
         );
         assert_eq!(bench.open(US), ["amer"], "the pledge comes first");
     }
@@ -228,10 +234,10 @@ fn a_lapsed_hold_a_next_primary_or_shut_gates_prove_that_the_site_is_out() {
 #[test]
 fn the_proof_is_waived_only_by_all_the_approvers_that_are_needed() {
     let mut bench = with_two_approvers().asked();
-    done(bench.vote("ann", Say::YesUnproven));
-    done(bench.vote("bob", Say::Yes));
+    done(bench.vote("ann", VoteChoice::YesUnproven));
+    done(bench.vote("bob", VoteChoice::Yes));
     assert_eq!(bench.takeover().stage, TakeoverStage::Fenced);
-    done(bench.vote("bob", Say::YesUnproven));
+    done(bench.vote("bob", VoteChoice::YesUnproven));
     assert_eq!(bench.takeover().stage, TakeoverStage::Out);
 }
 
@@ -240,11 +246,14 @@ fn after_a_restore_nothing_proves_the_end_of_a_primary_that_has_not_reported() {
     let mut bench = Bench::calm();
     bench.restore();
     bench.adopt(US);
-    done(bench.report(US, Fact::Surveyed(Survey { is_whole: true, ..Survey::default() })));
+    done(bench.report(
+        US,
+        SiteFact::Inventoried(SiteInventory { is_whole: true, ..SiteInventory::default() }),
+    ));
     done(bench.ask());
-    done(bench.vote("ann", Say::Yes));
+    done(bench.vote("ann", VoteChoice::Yes));
     assert_eq!(bench.lead_after(600_000), 0);
-    done(bench.vote("ann", Say::YesUnproven));
+    done(bench.vote("ann", VoteChoice::YesUnproven));
     done(bench.pledge());
     assert_eq!(bench.open(US), ["emea", "amer"]);
 }
@@ -255,14 +264,17 @@ fn a_fence_without_a_holder_proves_nothing_and_can_be_aborted_in_a_lost_site() {
     let epoch = bench.role(EU).epoch;
     bench.restore();
     bench.adopt(US);
-    done(bench.report(US, Fact::Surveyed(Survey { is_whole: true, ..Survey::default() })));
+    done(bench.report(
+        US,
+        SiteFact::Inventoried(SiteInventory { is_whole: true, ..SiteInventory::default() }),
+    ));
     INSTANCES.into_iter().for_each(|instance| bench.start_with(EU, instance, 2, epoch));
-    let open = || Command::Role(site(EU), RoleCommand::FenceFormer { reason: "gone".into() });
+    let open = || StateCommand::Role(site(EU), RoleCommand::FenceFormer { reason: "gone".into() });
     done(bench.as_cluster(open()));
     done(bench.ask());
-    done(bench.vote("ann", Say::Yes));
+    done(bench.vote("ann", VoteChoice::Yes));
     let abort = RoleCommand::CloseFence { fence: bench.fence(EU), reason: "back".into() };
-    done(bench.as_cluster(Command::Role(site(EU), abort)));
+    done(bench.as_cluster(StateCommand::Role(site(EU), abort)));
     done(bench.as_cluster(open()));
     assert!(bench.state.proof_of_takeover(bench.pair()).unwrap().is_err());
 }
@@ -273,7 +285,11 @@ fn the_pledge_gives_the_other_site_everything_and_no_later_primary_of_the_lost_o
     bench.fail_over(EU);
     assert_eq!(bench.open(US), ["emea", "amer"]);
     assert!(bench.open(EU).is_empty());
-    assert!(Side::BOTH.into_iter().all(|side| bench.order(side).hearing == Hearing::Nothing));
+    assert!(
+        PairSide::BOTH
+            .into_iter()
+            .all(|side| bench.order(side).subscription == SubscriptionState::Nothing)
+    );
     refused(bench.ask_to_move("emea", EU), "has not returned");
 }
 
@@ -281,14 +297,15 @@ fn the_pledge_gives_the_other_site_everything_and_no_later_primary_of_the_lost_o
 fn a_lost_site_exports_and_is_refilled_before_a_partition_comes_home() {
     let mut bench = taken();
     bench.fail_over(EU);
-    assert_eq!(bench.order(EU).task, Task::Export { after: HEARD });
-    let export = Export { transaction_count: 2, row_count: 3, file: "lost.jsonl".into() };
-    done(bench.report(EU, Fact::Exported(export.clone())));
+    assert_eq!(bench.order(EU).task, SiteTask::Export { after: HEARD });
+    let export =
+        LostTransactionExport { transaction_count: 2, row_count: 3, file: "lost.jsonl".into() };
+    done(bench.report(EU, SiteFact::Exported(export.clone())));
     assert_eq!(bench.takeover().stage, TakeoverStage::Returned(Some(export)));
     refused(bench.ask_to_move("emea", EU), "eu has not finished loading the other site's data");
     assert_eq!((bench.refill(US), bench.refill(EU)), (Some(Vec::new()), None));
-    done(bench.report(US, Fact::Confirmed));
-    Side::BOTH.into_iter().for_each(|side| bench.flows(side));
+    done(bench.report(US, SiteFact::Confirmed));
+    PairSide::BOTH.into_iter().for_each(|side| bench.flows(side));
     done(bench.ask_to_move("emea", EU));
 }
 
@@ -304,10 +321,10 @@ fn operators_can_refill_a_lost_site_without_an_export_once_it_is_taken_over() {
 
 #[test]
 fn a_lost_site_that_never_returns_is_deleted_together_with_its_pair() {
-    let delete = Command::Service(site(EU), ServiceCommand::Delete { expect: Expect::Any });
+    let delete = StateCommand::Service(site(EU), ServiceCommand::Delete { expect: Expect::Any });
     refused(fenced().apply(delete.clone()), "it is a site of shop");
     let mut bench = taken();
-    done(bench.report(US, Fact::Confirmed));
+    done(bench.report(US, SiteFact::Confirmed));
     refused(
         bench.change(PairChange::Delete { expect: Expect::Any }),
         "eu does not have a complete copy",

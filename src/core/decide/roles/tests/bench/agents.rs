@@ -1,7 +1,7 @@
 //! What the bench's agents and servers do in one tick: hear, renew, take a step, stream and report.
 
 use super::*;
-use crate::agent::Halt;
+use crate::agent::HaltLevel;
 use crate::command::{RoleCommand, SessionCommand};
 
 impl Bench {
@@ -12,21 +12,22 @@ impl Bench {
             return;
         }
         let directive = &role.instances[&name(who)].directive;
-        if sim.notebook.take(directive) == Taken::New {
-            (sim.world.diverged, sim.world.replayed, sim.world.committed) = (None, false, None);
+        if sim.notebook.accept_directive(directive) == DirectiveOutcome::New {
+            (sim.world.diverged, sim.world.has_replayed_all, sim.world.committed_fence_ack) =
+                (None, false, None);
         }
         sim.world.timeline = role.timeline;
         let spec = &self.state.services()[&service()].spec;
-        sim.world.expected = expected(spec, &role) == Some(&name(who));
-        let annex = self.state.annexes().get(&service());
-        let is_down = annex.is_some_and(|it| it.keeps_down(spec, &role, &name(who)));
+        sim.world.is_likely_next_primary = predicted_primary(spec, &role) == Some(&name(who));
+        let extras = self.state.extras().get(&service());
+        let is_down = extras.is_some_and(|it| it.is_stopped_by_drill(spec, &role, &name(who)));
         if is_down || std::mem::take(&mut sim.was_kept_down) {
             (sim.world.halt, sim.was_kept_down) =
-                (if is_down { Halt::Server } else { Halt::No }, is_down);
+                (if is_down { HaltLevel::Server } else { HaltLevel::No }, is_down);
         }
-        sim.world.promoted = role.promoted.map_or(Epoch::NONE, |_| role.epoch);
+        sim.world.promoted_epoch = role.promoted.map_or(Epoch::NONE, |_| role.epoch);
         let covered = role.set.as_ref().filter(|_| role.is_covered());
-        sim.world.covered = covered.map(|set| set.revision);
+        sim.world.covered_sync_set = covered.map(|set| set.revision);
     }
 
     pub fn renew(&mut self, who: &str) {
@@ -36,7 +37,7 @@ impl Bench {
             .notebook
             .directive
             .as_ref()
-            .is_some_and(|directive| matches!(directive.order, Order::Lead { .. }));
+            .is_some_and(|directive| matches!(directive.order, DesiredRole::Lead { .. }));
         if sim.cut {
             // K: an unlatched certificate lasts as long as commits return; here that is never.
             sim.world.may_serve = false;
@@ -51,7 +52,7 @@ impl Bench {
         let acked = RenewalNumber(number.0 - 1);
         let renewal = Renewal { session, nonce, number, acked, known_grant };
         let report = mark.map(|_| Box::new(self.report_of(who)));
-        let command = Command::renew(&[FullRenewal { renewal, report }], FEATURE_LEVEL);
+        let command = StateCommand::renew(&[RenewalWithReport { renewal, report }], FEATURE_LEVEL);
         let reply = self.apply_as(&Principal::cluster(), command);
         let Reply::Renewed { outcomes, .. } = reply else { panic!("{reply:?}") };
         let extended = matches!(outcomes[0], RenewalOutcome::Extended { .. });
@@ -68,27 +69,30 @@ impl Bench {
         let sim = &self.agents[who];
         let sent = HolderInstant(self.now * 1_000);
         HolderReport {
-            armed: Armed::Armed,
+            armed: FencerGuarantee::Armed,
             boot: MachineBoot(sim.notebook.disk),
             sent,
             watermark: Some(Watermark { at: sim.wal, sampled: sent }),
             pause: self.pause,
             policy: self.state.services()[&service()].changed,
-            set: sim.world.in_force,
+            set: sim.world.effective_sync_set,
             hold_limit_ms: self.state.services()[&service()].spec.policy.placement.hold_limit_ms,
-            promises: self.promises.clone().boxed(),
+            promises: self.promises.clone().into_boxed_option(),
         }
     }
 
     /// A receipt with the instant at which all had ended.
-    pub(super) fn ends(&self, who: &str, receipt: Receipt) -> Command {
+    pub(super) fn ends(&self, who: &str, receipt: Receipt) -> StateCommand {
         let (service, receipt) = (service(), Box::new(receipt));
-        if receipt.proof < Proof::Stopped {
-            return Command::Role(service, RoleCommand::RecordReceipt { receipt, stopped: None });
+        if receipt.proof < FenceAckKind::Stopped {
+            return StateCommand::Role(
+                service,
+                RoleCommand::RecordReceipt { receipt, stopped: None },
+            );
         }
         let boot = MachineBoot(self.agents[who].notebook.disk);
         let stopped = StopInstant { boot, at: HolderInstant(self.now * 1_000) };
-        Command::Role(service, RoleCommand::RecordReceipt { receipt, stopped: Some(stopped) })
+        StateCommand::Role(service, RoleCommand::RecordReceipt { receipt, stopped: Some(stopped) })
     }
 
     /// A new session of the same start, after a fence ended the old one.
@@ -98,7 +102,7 @@ impl Bench {
     }
 
     pub fn open_again(&mut self, who: &str, boot: u64, data: Option<DataIdentity>) {
-        let by = Principal::new(Role::Agent, format!("s/{who}"));
+        let by = Principal::new(AccessRole::Agent, format!("s/{who}"));
         let sim = &self.agents[who];
         let nonce = Nonce(sim.notebook.disk);
         let mut start = AgentStart {
@@ -106,12 +110,12 @@ impl Bench {
             nonce,
             boot,
             disk: sim.notebook.disk,
-            seen: sim.notebook.seen(),
+            seen: sim.notebook.directive_number(),
             data,
-            fencer: Armed::Armed,
+            fencer: FencerGuarantee::Armed,
             run: self.run,
         };
-        let open = Command::Session(SessionCommand::Open {
+        let open = StateCommand::Session(SessionCommand::Open {
             ttl_ms: 3_000,
             renew_interval_ms: 300,
             fence_budget_ms: 250,
@@ -123,7 +127,7 @@ impl Bench {
         let (start, instance) = (Box::new(start), name(who));
         let reply = self.apply_as(
             &by,
-            Command::Role(
+            StateCommand::Role(
                 service(),
                 RoleCommand::AcceptStart { instance, start, level: self.level },
             ),
@@ -141,7 +145,7 @@ impl Bench {
             generation: sim.notebook.disk,
             epoch: sim.notebook.led.max(sim.wal.epoch),
             position: Some(sim.wal),
-            out_of_recovery: sim.world.data == Data::Present(OnDisk::Primary),
+            out_of_recovery: sim.world.data == DataDirState::Present(StartupRole::Primary),
         };
         self.open_again(who, sim.notebook.boot, Some(data));
     }
@@ -149,7 +153,7 @@ impl Bench {
     /// The agent closes its session.
     pub fn end_session(&mut self, who: &str) {
         let (session, nonce) = (self.agents[who].session, Nonce(self.agents[who].notebook.disk));
-        self.say(who, Command::Session(SessionCommand::Close { session, nonce }));
+        self.say(who, StateCommand::Session(SessionCommand::Close { session, nonce }));
     }
 
     pub(super) fn step(&mut self, who: &str) {
@@ -157,63 +161,68 @@ impl Bench {
         let (end, commits_return) = (self.wal_of_primary(), self.commits_return(who));
         let sim = self.agents.get_mut(who).unwrap();
         sim.world.position = match sim.world.run {
-            Run::Down => sim.world.shut_down.then_some(sim.wal),
-            Run::Standby => sim.world.replayed.then_some(sim.wal),
+            ServerRunState::Down => sim.world.was_shut_down_cleanly.then_some(sim.wal),
+            ServerRunState::Standby => sim.world.has_replayed_all.then_some(sim.wal),
             _ => Some(sim.wal),
         };
         sim.world.received = Some(sim.wal);
-        let step = next(&sim.notebook, &sim.world);
+        let step = next_step(&sim.notebook, &sim.world);
         // A message that cannot arrive is not sent, and an instance that is not reached is not followed.
         let needs_others = matches!(
             step,
-            Step::SendReceipt
-                | Step::ReportCovered(_)
-                | Step::ReportPromoted(_)
-                | Step::Compare(_)
-                | Step::Rewind(_)
-                | Step::Clone(_)
+            AgentStep::SendReceipt
+                | AgentStep::ReportCovered(_)
+                | AgentStep::ReportPromoted(_)
+                | AgentStep::Compare(_)
+                | AgentStep::Rewind(_)
+                | AgentStep::Clone(_)
         );
         // D6: a set is in force only after a commit has returned under it.
-        if sim.cut && needs_others || matches!(step, Step::ConfirmSet(_)) && !commits_return {
+        if sim.cut && needs_others || matches!(step, AgentStep::ConfirmSet(_)) && !commits_return {
             return;
         }
         does(&step, &mut sim.notebook, &mut sim.world);
         match &step {
-            Step::Kill | Step::ShutDown | Step::Withdraw => {
-                (sim.world.names, sim.world.in_force) = (None, None);
-                sim.world.open = false;
+            AgentStep::Kill | AgentStep::ShutDown | AgentStep::Withdraw => {
+                (sim.world.configured_sync_set, sim.world.effective_sync_set) = (None, None);
+                sim.world.accepts_clients = false;
             }
-            Step::StartStandby(_) | Step::StartPrimary => sim.world.shut_down = false,
-            Step::Promote(timeline) => {
+            AgentStep::StartStandby(_) | AgentStep::StartPrimary => {
+                sim.world.was_shut_down_cleanly = false
+            }
+            AgentStep::Promote(timeline) => {
                 sim.wal.timeline = *timeline;
                 self.forked_at = sim.wal.end.0;
             }
-            Step::WriteEpoch(epoch) => {
+            AgentStep::WriteEpoch(epoch) => {
                 sim.wal.epoch = *epoch;
                 sim.wal.end.0 += 1;
             }
-            Step::Compare(_) => {
+            AgentStep::Compare(_) => {
                 let left =
                     sim.wal.end.0 > forked_at && Some(sim.wal.epoch) < end.map(|at| at.epoch);
                 sim.world.diverged = Some(left);
             }
-            Step::Rewind(_) | Step::Clone(_) => {
+            AgentStep::Rewind(_) | AgentStep::Clone(_) => {
                 sim.wal.end.0 = forked_at;
-                sim.world.written = sim.wal.epoch;
+                sim.world.written_epoch = sim.wal.epoch;
             }
-            Step::SendReceipt => self.send_receipt(who),
-            Step::ReportCovered(set) => {
+            AgentStep::SendReceipt => self.send_receipt(who),
+            AgentStep::ReportCovered(set) => {
                 let (epoch, set) = (sim.notebook.led, *set);
-                self.say(who, Command::Role(service(), RoleCommand::ConfirmCovered { epoch, set }));
+                self.say(
+                    who,
+                    StateCommand::Role(service(), RoleCommand::ConfirmCovered { epoch, set }),
+                );
             }
-            Step::ReportPromoted(epoch) => {
+            AgentStep::ReportPromoted(epoch) => {
                 let (timeline, switch) = (sim.wal.timeline, Lsn(forked_at));
                 let epoch = *epoch;
                 let service = service();
-                sim.world.unrouted = false;
+                sim.world.are_routes_closed = false;
                 self.say(
                     who,
-                    Command::Role(
+                    StateCommand::Role(
                         service,
                         RoleCommand::RecordPromotion { epoch, timeline, switch },
                     ),
@@ -223,25 +232,25 @@ impl Bench {
         }
     }
 
-    fn say(&mut self, who: &str, command: Command) -> Reply {
-        let by = Principal::new(Role::Agent, format!("s/{who}"));
+    fn say(&mut self, who: &str, command: StateCommand) -> Reply {
+        let by = Principal::new(AccessRole::Agent, format!("s/{who}"));
         let reply = self.apply_as(&by, command);
         assert!(!matches!(reply, Reply::Rejected(_)), "{who}: {reply:?}");
         reply
     }
 
     fn send_receipt(&mut self, who: &str) {
-        let pledge = self.agents[who].notebook.pledge.clone().unwrap();
+        let promise = self.agents[who].notebook.promise.clone().unwrap();
         let row = &self.role().instances[&name(who)];
         let receipt = Receipt {
             instance: name(who),
-            fence: pledge.fence,
-            proof: pledge.proof,
-            position: pledge.position,
+            fence: promise.fence,
+            proof: promise.proof,
+            position: promise.position,
             boot: row.boot,
             nonce: row.nonce,
             generation: row.disk,
-            is_proven: pledge.is_proven,
+            is_proven: promise.is_proven,
         };
         let command = self.ends(who, receipt);
         self.say(who, command);
@@ -249,14 +258,14 @@ impl Bench {
 
     /// The primary that standbys can stream from: it runs, and is not cut off.
     fn wal_of_primary(&self) -> Option<Position> {
-        let runs = |sim: &&Sim| sim.world.run == Run::Primary && !sim.cut;
+        let runs = |sim: &&Sim| sim.world.run == ServerRunState::Primary && !sim.cut;
         self.agents.values().filter(runs).map(|sim| sim.wal).max()
     }
 
     /// Whether enough members of the set that `who` is ordered to lead with stream from it.
     pub fn commits_return(&self, who: &str) -> bool {
         let order = self.agents[who].notebook.directive.as_ref().map(|it| &it.order);
-        let Some(Order::Lead { set }) = order else { return false };
+        let Some(DesiredRole::Lead { set }) = order else { return false };
         let streams = |other: &&InstanceName| self.is_streaming(other.as_str()) == Some(who);
         set.members.iter().filter(streams).count() >= set.k as usize
     }
@@ -266,15 +275,16 @@ impl Bench {
         let from = sim.world.upstream()?.as_ref().filter(|_| sim.world.has_receiver)?;
         let (from, up) = self.agents.iter().find(|(name, _)| **name == from.as_str())?;
         let order = sim.notebook.directive.as_ref().map(|directive| &directive.order);
-        let fetches = matches!(order, Some(Order::Fetch { .. })) && up.world.run == Run::Standby;
-        let runs = (up.world.run == Run::Primary || fetches) && up.cut == sim.cut;
-        (sim.world.run == Run::Standby && runs && !sim.starves).then_some(*from)
+        let fetches = matches!(order, Some(DesiredRole::Fetch { .. }))
+            && up.world.run == ServerRunState::Standby;
+        let runs = (up.world.run == ServerRunState::Primary || fetches) && up.cut == sim.cut;
+        (sim.world.run == ServerRunState::Standby && runs && !sim.starves).then_some(*from)
     }
 
     /// Clients write, standbys follow, commits are acknowledged as the names in force say.
     pub(super) fn stream(&mut self) {
         for sim in self.agents.values_mut() {
-            if sim.world.run == Run::Primary && sim.world.open {
+            if sim.world.run == ServerRunState::Primary && sim.world.accepts_clients {
                 sim.wal.end.0 += 10;
             }
         }
@@ -283,18 +293,21 @@ impl Bench {
             let wal = self.agents[from].wal;
             let sim = self.agents.get_mut(who).unwrap();
             sim.wal = wal;
-            sim.world.written = wal.epoch;
+            sim.world.written_epoch = wal.epoch;
         }
         let mut acked = self.acked;
         for (who, sim) in &self.agents {
             let set = sim.notebook.directive.as_ref().and_then(|it| match &it.order {
-                Order::Lead { set } => Some(set),
+                DesiredRole::Lead { set } => Some(set),
                 _ => None,
             });
-            if set.is_none_or(|set| sim.world.in_force != Some(set.revision)) {
+            if set.is_none_or(|set| sim.world.effective_sync_set != Some(set.revision)) {
                 continue;
             }
-            if sim.world.run == Run::Primary && sim.world.open && self.commits_return(who) {
+            if sim.world.run == ServerRunState::Primary
+                && sim.world.accepts_clients
+                && self.commits_return(who)
+            {
                 acked = acked.max(sim.wal.end.0);
             }
         }
@@ -311,39 +324,41 @@ impl Bench {
         let senders =
             others.clone().filter(|(other, _)| self.is_streaming(other) == Some(static_name(who)));
         let receiver = sim.world.upstream().cloned().flatten().filter(|_| sim.world.has_receiver);
-        let streams = self.is_streaming(who).is_some();
-        let serves = sim.world.run == Run::Primary && sim.world.open;
+        let is_streaming = self.is_streaming(who).is_some();
+        let serves = sim.world.run == ServerRunState::Primary && sim.world.accepts_clients;
         let observation = Observation {
-            run: sim.world.run,
-            position: (sim.world.run != Run::Down).then_some(sim.wal),
-            receiver: receiver.map(|from| Receiver {
-                from: Some(from),
-                streams,
-                silent_ms: if streams { 0 } else { 10_000 },
+            run_state: sim.world.run,
+            position: (sim.world.run != ServerRunState::Down).then_some(sim.wal),
+            receiver: receiver.map(|from| WalReceiverStatus {
+                upstream: Some(from),
+                is_streaming,
+                silent_ms: if is_streaming { 0 } else { 10_000 },
             }),
             senders: senders
-                .map(|(to, sim)| Sender {
-                    to: name(to),
-                    streams: true,
+                .map(|(to, sim)| WalSenderStatus {
+                    standby: name(to),
+                    is_streaming: true,
                     is_sync: true,
-                    flushed: sim.wal.end,
+                    flush_lsn: sim.wal.end,
                 })
                 .collect(),
-            probe: Probe::Answered(1),
-            serving: if serves { sim.notebook.led } else { Epoch::NONE },
-            canary: serves
-                .then_some(crate::role::observe::Canary { age_ms: 0, returned: Some(true) }),
-            set_in_force: sim.world.in_force,
-            sights: others
-                .map(|(other, sim)| Sight {
+            probe: LoginProbeResult::Answered(1),
+            serving_epoch: if serves { sim.notebook.led } else { Epoch::NONE },
+            test_commit: serves.then_some(crate::role::observe::TestCommitStatus {
+                age_ms: 0,
+                succeeded: Some(true),
+            }),
+            active_sync_set: sim.world.effective_sync_set,
+            peer_probes: others
+                .map(|(other, sim)| PeerReachability {
                     instance: name(other),
-                    answered_ms: Some(if sim.cut { 5_000 } else { 0 }),
-                    refused: !sim.cut && sim.world.run == Run::Down,
-                    tried_ms: 0,
+                    last_answer_age_ms: Some(if sim.cut { 5_000 } else { 0 }),
+                    refused: !sim.cut && sim.world.run == ServerRunState::Down,
+                    last_attempt_age_ms: 0,
                 })
                 .collect(),
             ..Observation::default()
         };
-        self.facts.observed(&service(), &name(who), observation, Micros(0), at(self.now));
+        self.facts.record_observation(&service(), &name(who), observation, Micros(0), at(self.now));
     }
 }

@@ -1,23 +1,28 @@
 //! The real agent's machine over a fake engine, a fake fencer, and a link without delay.
 
 use super::super::bench::{Bench, at, name, service};
-use crate::agent::instruct::{Rows, instruction};
+use crate::agent::instruct::{InstructionRows, build_instruction};
 use crate::agent::machine::{
-    Effect, Event, Facts, Glimpse, Job, Machine, Sense, ServerEnd, SessionFacts, Setup,
+    AgentEffect, AgentEvent, AgentFacts, AgentMachine, AgentSetup, EnginePollResult, ProbeOutcome,
+    ServerEnd, SessionFacts, StepJob,
 };
-use crate::agent::messages::Ask;
-use crate::agent::{Done, Found, Local, Notebook, SeenReceiver, Step};
-use crate::authz::{Principal, Role};
-use crate::command::{Command, FullRenewal, Lapsed, Renewal, RoleCommand, SessionCommand};
+use crate::agent::messages::AgentLogRequest;
+use crate::agent::{
+    AgentState, AgentStep, DataDirContents, LocalInstanceState, StepResult, WalReceiverSnapshot,
+};
+use crate::authz::{AccessRole, Principal};
+use crate::command::{
+    ExpiredSession, Renewal, RenewalWithReport, RoleCommand, SessionCommand, StateCommand,
+};
 use crate::id::{InstanceName, Nonce, RenewalNumber, SessionId};
-use crate::lease::holder::Standing;
+use crate::lease::holder::EpochStatus;
 use crate::reply::{RenewalOutcome, Reply};
-use crate::role::lineage::{HistoryName, Holding};
-use crate::role::observe::{Sender, Sight};
+use crate::role::lineage::{DriverDataState, HistoryName};
+use crate::role::observe::{PeerReachability, WalSenderStatus};
 use crate::role::{HolderInstant, HolderReport, Lsn, StopInstant};
-use crate::spec::Engine;
+use crate::spec::EngineKind;
 use crate::state::version::FEATURE_LEVEL;
-use crate::time::{Micros, Reading};
+use crate::time::{ClockReading, Micros};
 
 #[derive(Clone, Debug, Default)]
 pub struct Data {
@@ -32,11 +37,11 @@ pub struct Server {
     pub is_primary: bool,
     pub is_open: bool,
     pub upstream: Option<InstanceName>,
-    deadline: Option<Reading>,
+    deadline: Option<ClockReading>,
 }
 
 pub struct Host {
-    pub machine: Machine,
+    pub machine: AgentMachine,
     pub server: Option<Server>,
     /// The data of the next start.
     pub snapshot: Data,
@@ -49,12 +54,12 @@ pub struct Host {
     /// Until then its server runs a long command, and its driver says so.
     pub busy_until: u64,
     /// The result of each promotion, which then leaves the server a standby.
-    pub failed_promotion: Option<Result<Done, String>>,
+    pub failed_promotion: Option<Result<StepResult, String>>,
     /// What the last promotion was told of earlier ones.
     pub failed_grant_count: u32,
-    pub sights: Vec<Sight>,
-    facts: Facts,
-    job: Option<Job>,
+    pub sights: Vec<PeerReachability>,
+    facts: AgentFacts,
+    job: Option<StepJob>,
     carries: Option<HolderReport>,
     session: SessionId,
     /// The last renewal that the log took, and its time.
@@ -63,23 +68,34 @@ pub struct Host {
 }
 
 impl Data {
-    fn holding(&self) -> Holding {
+    fn holding(&self) -> DriverDataState {
         let end = Lsn(self.writes.len() as u64);
-        let unplaced = if self.writes.is_empty() { Holding::Empty } else { Holding::Unplaced };
-        self.history.map_or(unplaced, |it| Holding::At(HistoryName(it), end))
+        let unplaced =
+            if self.writes.is_empty() { DriverDataState::Empty } else { DriverDataState::Unplaced };
+        self.history.map_or(unplaced, |it| DriverDataState::At(HistoryName(it), end))
     }
 }
 
 impl Host {
-    pub fn new(who: &str, disk: u64, engine: Engine) -> Self {
-        let (mut local, mut facts) = (Local::new(name(who)), Facts::default());
+    pub fn new(who: &str, disk: u64, engine: EngineKind) -> Self {
+        let (mut local, mut facts) = (LocalInstanceState::new(name(who)), AgentFacts::default());
         (local.engine, facts.fencer.is_armed) = (engine, true);
-        let system = u64::from(engine == Engine::Driver);
-        local.discovered(Found::Cluster { system, generation: disk, is_standby: true });
-        let report_every = Micros::from_ms(200);
-        let setup = Setup { nonce: Nonce(1), fence_budget_ms: 250, report_every, host: None };
+        let system_id = u64::from(engine == EngineKind::Driver);
+        local.record_data_directory(DataDirContents::Cluster {
+            system_id,
+            generation: disk,
+            is_standby: true,
+        });
+        let report_interval = Micros::from_ms(200);
+        let setup =
+            AgentSetup { nonce: Nonce(1), fence_budget_ms: 250, report_interval, host_id: None };
         Self {
-            machine: Machine::new(setup, Notebook { disk, ..Notebook::default() }, local, facts),
+            machine: AgentMachine::new(
+                setup,
+                AgentState { disk, ..AgentState::default() },
+                local,
+                facts,
+            ),
             server: None,
             snapshot: Data::default(),
             cut_until: 0,
@@ -103,7 +119,7 @@ impl Host {
     }
 
     fn principal(&self) -> Principal {
-        Principal::new(Role::Agent, format!("s/{}", self.machine.me()))
+        Principal::new(AccessRole::Agent, format!("s/{}", self.machine.me()))
     }
 
     pub fn crash(&mut self, bench: &mut Bench) {
@@ -111,22 +127,22 @@ impl Host {
             self.ended_at = bench.now;
             let end = ServerEnd {
                 is_proven: true,
-                is_in_order: false,
-                is_fired: false,
+                is_clean_exit: false,
+                is_killed_at_deadline: false,
                 sequence: bench.now,
             };
-            self.on(bench, Event::ServerEnded(end));
+            self.on(bench, AgentEvent::ServerEnded(end));
         }
     }
 
-    pub fn tick(&mut self, bench: &mut Bench, senders: Vec<Sender>, streams: bool) {
+    pub fn tick(&mut self, bench: &mut Bench, senders: Vec<WalSenderStatus>, is_streaming: bool) {
         let now = at(bench.now);
         if self.server.as_ref().and_then(|it| it.deadline).is_some_and(|it| !now.is_before(it)) {
             self.crash(bench);
         }
         let answers = bench.now >= self.slow_until;
-        if let Some(job) = self.job.take_if(|job| answers || job.step == Step::Kill) {
-            let promotes = matches!(job.step, Step::Promote(_));
+        if let Some(job) = self.job.take_if(|job| answers || job.step == AgentStep::Kill) {
+            let promotes = matches!(job.step, AgentStep::Promote(_));
             if promotes {
                 self.failed_grant_count = job.input.failed_grant_count;
             }
@@ -134,25 +150,32 @@ impl Host {
                 Some(result) => result,
                 None => self.take(&job, bench.now).ok_or_else(|| "no server".to_owned()),
             };
-            self.on(bench, Event::StepEnded(job.id, result));
+            self.on(bench, AgentEvent::StepEnded(job.id, result));
         }
         if bench.now < self.busy_until {
-            let (why, tried) = ("the server is busy".to_owned(), Micros(0));
-            self.on(bench, Event::Sensed(Sense::LoginFailed { why, works: true, tried }));
+            let (why, elapsed) = ("the server is busy".to_owned(), Micros(0));
+            self.on(
+                bench,
+                AgentEvent::Probed(ProbeOutcome::LoginFailed {
+                    why,
+                    is_postmaster_active: true,
+                    elapsed,
+                }),
+            );
         } else if std::mem::take(&mut self.busy_until) > 0 {
-            self.on(bench, Event::Sensed(Sense::LoggedIn { took: Micros(0) }));
+            self.on(bench, AgentEvent::Probed(ProbeOutcome::LoggedIn { took: Micros(0) }));
         }
         let sees = answers && bench.now >= self.blind_until.max(self.busy_until);
         if let Some(server) = self.server.clone().filter(|_| sees) {
-            let receiver = |it| SeenReceiver {
+            let receiver = |it| WalReceiverSnapshot {
                 address: format!("{it}:5432"),
-                streams,
+                is_streaming,
                 silent_ms: 0,
-                head: Lsn(0),
+                upstream_end_lsn: Lsn(0),
             };
             let glimpse = match self.machine.local().engine {
-                Engine::Exec => Glimpse::Healthy,
-                _ => Glimpse::Server {
+                EngineKind::Exec => EnginePollResult::Healthy,
+                _ => EnginePollResult::Server {
                     is_primary: server.is_primary,
                     is_open: server.is_open,
                     holding: server.data.holding(),
@@ -160,19 +183,19 @@ impl Host {
                     senders,
                 },
             };
-            self.on(bench, Event::Sensed(Sense::Glimpsed(now, Box::new(glimpse))));
+            self.on(bench, AgentEvent::Probed(ProbeOutcome::Glimpsed(now, Box::new(glimpse))));
         }
         self.link(bench);
-        self.on(bench, Event::Tick);
+        self.on(bench, AgentEvent::Tick);
     }
 
     fn link(&mut self, bench: &mut Bench) {
         let is_open = bench.state.sessions().contains_key(&self.session);
         if is_open && bench.now > self.renewed.1 + 3_300 {
-            let lapsed = vec![Lapsed { session: self.session, seen: self.renewed.0 }];
+            let lapsed = vec![ExpiredSession { session: self.session, seen: self.renewed.0 }];
             bench.apply_as(
                 &Principal::cluster(),
-                Command::Session(SessionCommand::Expire { lapsed }),
+                StateCommand::Session(SessionCommand::Expire { lapsed }),
             );
         }
         self.facts.session.take_if(|_| bench.now >= self.renewed.1 + 2_700);
@@ -188,24 +211,27 @@ impl Host {
                 label: String::new(),
             };
             let Reply::SessionOpened { session, .. } =
-                bench.apply_as(&self.principal(), Command::Session(open))
+                bench.apply_as(&self.principal(), StateCommand::Session(open))
             else {
                 panic!()
             };
             (self.session, self.renewed, self.carries) =
                 (session, (RenewalNumber(0), bench.now), None);
-            self.on(bench, Event::SessionOpened(session));
-            self.on(bench, Event::Attached);
+            self.on(bench, AgentEvent::SessionOpened(session));
+            self.on(bench, AgentEvent::Attached);
         }
-        if self.machine.leads() || bench.now >= self.renewed.1 + 1_000 {
+        if self.machine.is_assigned_primary() || bench.now >= self.renewed.1 + 1_000 {
             self.renew(bench);
         }
-        let mut told =
-            instruction(&Rows::of(&bench.state, &service()), self.machine.me(), self.session)
-                .unwrap();
-        told.at.1 = bench.role().changed;
+        let mut told = build_instruction(
+            &InstructionRows::from_state(&bench.state, &service()),
+            self.machine.me(),
+            self.session,
+        )
+        .unwrap();
+        told.read_at.1 = bench.role().changed;
         if self.machine.instruction() != Some(&told) {
-            self.on(bench, Event::Instructed(Box::new(told)));
+            self.on(bench, AgentEvent::Instructed(Box::new(told)));
         }
     }
 
@@ -215,7 +241,7 @@ impl Host {
         let renewal =
             Renewal { session: self.session, nonce: Nonce(1), number, acked, known_grant: grant };
         let report = self.carries.clone().map(|it| Box::new(HolderReport { sent, ..it }));
-        let command = Command::renew(&[FullRenewal { renewal, report }], FEATURE_LEVEL);
+        let command = StateCommand::renew(&[RenewalWithReport { renewal, report }], FEATURE_LEVEL);
         let Reply::Renewed { outcomes, .. } = bench.apply_as(&Principal::cluster(), command) else {
             panic!()
         };
@@ -226,107 +252,112 @@ impl Host {
                 is_weak_committed: false,
                 id: self.session,
                 grant,
-                standing: Standing::Held,
+                standing: EpochStatus::Held,
                 deadline: Some((number, until)),
                 heard_until: Some(until),
-                if_renewed: until,
+                expiry_if_renewed: until,
                 renewed_at: Some(at(bench.now)),
-                promised: None,
+                promised_limit: None,
                 committed_pause: None,
                 is_hold_committed: false,
-                is_settled: true,
-                void: None,
+                are_promises_settled: true,
+                void_reason: None,
             });
         }
     }
 
-    fn take(&mut self, job: &Job, now: u64) -> Option<Done> {
-        let (after, deadline) = (now, job.arm.map(|it| it.until));
-        let position = |it: &Server| self.machine.notebook().lineage.position(it.data.holding());
+    fn take(&mut self, job: &StepJob, now: u64) -> Option<StepResult> {
+        let (after, deadline) = (now, job.fencer_deadline.map(|it| it.until));
+        let position = |it: &Server| self.machine.agent_state().lineage.position(it.data.holding());
         Some(match (&job.step, &mut self.server) {
             // F2: the fencer refuses a start whose deadline has passed.
-            (Step::StartPrimary, _) if deadline.is_some_and(|it| !at(now).is_before(it)) => {
+            (AgentStep::StartPrimary, _) if deadline.is_some_and(|it| !at(now).is_before(it)) => {
                 return None;
             }
-            (Step::StartStandby(None), None) => {
+            (AgentStep::StartStandby(None), None) => {
                 self.server = Some(Server { data: self.snapshot.clone(), ..Server::default() });
-                Done::StartedStandby { after, upstream: None }
+                StepResult::StartedStandby { after, upstream: None }
             }
-            (Step::StartPrimary, None) => {
+            (AgentStep::StartPrimary, None) => {
                 self.server =
                     Some(Server { is_primary: true, is_open: true, deadline, ..Server::default() });
-                Done::StartedPrimary { after }
+                StepResult::StartedPrimary { after }
             }
-            (Step::Kill | Step::ShutDown, server) => {
-                let clean =
-                    server.take().filter(|_| job.step == Step::ShutDown).as_ref().map(position);
+            (AgentStep::Kill | AgentStep::ShutDown, server) => {
+                let clean = server
+                    .take()
+                    .filter(|_| job.step == AgentStep::ShutDown)
+                    .as_ref()
+                    .map(position);
                 self.ended_at = now;
-                Done::Stopped { is_proven: true, clean, is_closed: true }
+                StepResult::Stopped { is_proven: true, clean, is_closed: true }
             }
             (_, None) => return None,
-            (Step::Detach, Some(server)) => {
+            (AgentStep::Detach, Some(server)) => {
                 server.upstream = None;
-                Done::Detached(Some(position(server)))
+                StepResult::Detached(Some(position(server)))
             }
-            (Step::Follow(from), Some(server)) => {
-                Done::Follows(server.upstream.insert(from.clone()).clone())
+            (AgentStep::Follow(from), Some(server)) => {
+                StepResult::Follows(server.upstream.insert(from.clone()).clone())
             }
-            (Step::Promote(_), Some(server)) => {
+            (AgentStep::Promote(_), Some(server)) => {
                 (server.is_primary, server.deadline, server.data.history) =
                     (true, deadline, Some(now));
-                Done::Promoted(0)
+                StepResult::Promoted(0)
             }
-            (Step::Open, Some(server)) => {
+            (AgentStep::Open, Some(server)) => {
                 server.is_open = true;
-                Done::Opened(Vec::new())
+                StepResult::Opened(Vec::new())
             }
-            (Step::Close | Step::ShutReaders, Some(server)) => {
+            (AgentStep::Close | AgentStep::ShutReaders, Some(server)) => {
                 // A program cannot be closed.
-                server.is_open = self.machine.local().engine == Engine::Exec;
-                Done::Closed
+                server.is_open = self.machine.local().engine == EngineKind::Exec;
+                StepResult::Closed
             }
             (step, _) => panic!("no such engine can do {step:?}"),
         })
     }
 
-    fn on(&mut self, bench: &mut Bench, event: Event) {
+    fn on(&mut self, bench: &mut Bench, event: AgentEvent) {
         self.facts.now = at(bench.now);
         let mut events = std::collections::VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
-            for effect in self.machine.on(event, self.facts) {
+            for effect in self.machine.handle_event(event, self.facts) {
                 match effect {
-                    Effect::Store(_) => events.push_front(Event::Stored(Ok(()))),
-                    Effect::Turn => events.push_front(Event::Tick),
+                    AgentEffect::Store(_) => events.push_front(AgentEvent::Stored(Ok(()))),
+                    AgentEffect::Turn => events.push_front(AgentEvent::Tick),
                     other => events.extend(self.carry_out(bench, other)),
                 }
             }
         }
     }
 
-    fn carry_out(&mut self, bench: &mut Bench, effect: Effect) -> Option<Event> {
+    fn carry_out(&mut self, bench: &mut Bench, effect: AgentEffect) -> Option<AgentEvent> {
         match effect {
-            Effect::Begin(job) => self.job = Some(*job),
-            Effect::Abort => self.job = None,
-            Effect::Arm(arm) => self.server.as_mut()?.deadline = Some(arm.until),
-            Effect::Carry(report) => self.carries = report.map(|it| *it),
-            Effect::Checkpoint(id) => return Some(Event::Sensed(Sense::Checkpointed(id?))),
-            Effect::Inspect => {
-                let Local { system, generation, .. } = *self.machine.local();
-                return Some(Event::Inspected(Found::Cluster {
-                    system,
-                    generation,
+            AgentEffect::Begin(job) => self.job = Some(*job),
+            AgentEffect::Abort => self.job = None,
+            AgentEffect::Arm(arm) => self.server.as_mut()?.deadline = Some(arm.until),
+            AgentEffect::Carry(report) => self.carries = report.map(|it| *it),
+            AgentEffect::Checkpoint(id) => {
+                return Some(AgentEvent::Probed(ProbeOutcome::Checkpointed(id?)));
+            }
+            AgentEffect::Inspect => {
+                let LocalInstanceState { system_id, data_generation, .. } = *self.machine.local();
+                return Some(AgentEvent::Inspected(DataDirContents::Cluster {
+                    system_id,
+                    generation: data_generation,
                     is_standby: true,
                 }));
             }
             _ if bench.now < self.cut_until => {}
-            Effect::Hello(start) => return self.ask(bench, Ask::Start(start)),
-            Effect::Ask(_, ask) => return self.ask(bench, ask),
-            Effect::Observe { mut seen, .. } => {
-                seen.sights.clone_from(&self.sights);
-                bench.facts.observed(
+            AgentEffect::Hello(start) => return self.ask(bench, AgentLogRequest::Start(start)),
+            AgentEffect::Ask(_, ask) => return self.ask(bench, ask),
+            AgentEffect::Observe { mut observation, .. } => {
+                observation.peer_probes.clone_from(&self.sights);
+                bench.facts.record_observation(
                     &service(),
                     self.machine.me(),
-                    *seen,
+                    *observation,
                     Micros(0),
                     at(bench.now),
                 );
@@ -336,11 +367,11 @@ impl Host {
         None
     }
 
-    fn ask(&mut self, bench: &mut Bench, ask: Ask) -> Option<Event> {
+    fn ask(&mut self, bench: &mut Bench, ask: AgentLogRequest) -> Option<AgentEvent> {
         let (instance, level, mut said) = (self.machine.me().clone(), Some(FEATURE_LEVEL), None);
         let command = match ask {
-            Ask::Start(start) => RoleCommand::AcceptStart { instance, start, level },
-            Ask::Receipt(receipt, _) => {
+            AgentLogRequest::Start(start) => RoleCommand::AcceptStart { instance, start, level },
+            AgentLogRequest::Receipt(receipt, _) => {
                 said = Some((receipt.fence, receipt.proof));
                 let ended = StopInstant {
                     boot: self.facts.fencer.boot,
@@ -349,18 +380,22 @@ impl Host {
                 let has_ended = self.server.is_none() && bench.holder() == instance.as_str();
                 RoleCommand::RecordReceipt { receipt, stopped: has_ended.then_some(ended) }
             }
-            Ask::History(epoch, history) => RoleCommand::RecordHistory { epoch, history },
-            Ask::Promoted { epoch, timeline, switch } => {
+            AgentLogRequest::History(epoch, history) => {
+                RoleCommand::RecordHistory { epoch, history }
+            }
+            AgentLogRequest::Promoted { epoch, timeline, switch } => {
                 RoleCommand::RecordPromotion { epoch, timeline, switch }
             }
             other => panic!("no such engine asks for {other:?}"),
         };
-        match bench.apply_as(&self.principal(), Command::Role(service(), command)) {
-            Reply::StartAccepted { boot, lease_revision: mark, .. } => {
-                Some(Event::StartAccepted { boot, mark })
-            }
+        match bench.apply_as(&self.principal(), StateCommand::Role(service(), command)) {
+            Reply::StartAccepted {
+                boot: accepted_start_count,
+                lease_revision: grant_revision,
+                ..
+            } => Some(AgentEvent::StartAccepted { accepted_start_count, grant_revision }),
             Reply::Rejected(_) => None,
-            _ => said.map(|_| Event::AskCommitted { receipt: said }),
+            _ => said.map(|_| AgentEvent::AskCommitted { receipt: said }),
         }
     }
 }

@@ -31,7 +31,9 @@ fn test_of(mutant: Mutant) -> fn() {
         Mutant::BelowFork => lineage::an_end_below_a_fork_belongs_to_the_history_before,
         Mutant::SparesCandidate => super::a_second_fence_spares_a_candidate_with_the_last_copy,
         Mutant::SparesUntold => stalls::a_fence_spares_a_candidate_whose_promotion_was_never_sent,
-        Mutant::KillsTold => stalls::a_fence_kills_a_candidate_that_was_told_to_promote,
+        Mutant::KillsPromotingCandidate => {
+            stalls::a_fence_kills_a_candidate_that_was_told_to_promote
+        }
         Mutant::RunningPrimaryAsks => {
             stalls::a_busy_primary_is_not_fenced_and_its_recovery_withdraws_the_request
         }
@@ -49,5 +51,5 @@ fn each_rule_of_other_engines_left_out_fails_its_test() {
         let test = test_of(*mutant);
         with(Some(*mutant), || std::panic::catch_unwind(test)).is_ok()
     };
-    assert_eq!(Vec::from_iter(Mutant::OF_OTHER_ENGINES.into_iter().filter(passes)), []);
+    assert_eq!(Vec::from_iter(Mutant::OTHER_ENGINE_MUTANTS.into_iter().filter(passes)), []);
 }

@@ -5,13 +5,13 @@ use super::super::abroad::refusal;
 use super::super::bench::*;
 use super::super::summaries::Watched;
 use super::{Rig, declared};
-use crate::authz::{Principal, Role};
-use crate::command::{ClusterCommand, Command, RoleCommand};
+use crate::authz::{AccessRole, Principal};
+use crate::command::{ClusterCommand, RoleCommand, StateCommand};
 use crate::id::{Incarnation, Nonce};
 use crate::reply::Reply;
 use crate::role::FenceKind;
-use crate::spec::{Engine, Mode, OnViolation, Policy};
-use crate::state::role::question::Say;
+use crate::spec::{EngineKind, OnViolation, Policy, ReplicationMode};
+use crate::state::role::approval_request::VoteChoice;
 use crate::state::version::{ENGINES_LEVEL, EVIDENCE_LEVEL};
 
 /// The file from which a server restarts.
@@ -23,7 +23,7 @@ enum Disk {
 
 impl Rig {
     fn with(change: impl FnOnce(&mut Policy)) -> Self {
-        let mut spec = declared(Engine::Driver);
+        let mut spec = declared(EngineKind::Driver);
         change(&mut spec.policy);
         Self::at_level(spec, EVIDENCE_LEVEL)
     }
@@ -70,7 +70,7 @@ impl Rig {
     }
 
     fn approve(&mut self) {
-        assert_eq!(self.bench.vote("bob", Say::Yes), "");
+        assert_eq!(self.bench.vote("bob", VoteChoice::Yes), "");
         self.until(|it| it.writer().is_some());
         self.tick();
     }
@@ -79,8 +79,8 @@ impl Rig {
         let kind = FenceKind::Failover { verdict: "operator".into(), to: to.map(name) };
         let open =
             RoleCommand::OpenFence { kind, seen: self.bench.role().epoch, reason: "so".into() };
-        let by = Principal::new(Role::Operator, "ann");
-        refusal(self.bench.apply_as(&by, Command::Role(service(), open)))
+        let by = Principal::new(AccessRole::Operator, "ann");
+        refusal(self.bench.apply_as(&by, StateCommand::Role(service(), open)))
     }
 
     /// All servers restart from append-only files, and the coordinators from a backup.
@@ -95,7 +95,7 @@ impl Rig {
         let incarnation = Incarnation { counter: 2, id: 8 };
         let (reason, hold_ms) = ("restore".into(), Some(0));
         let restore = ClusterCommand::BeginIncarnation { incarnation, reason, hold_ms };
-        self.bench.apply(Command::Cluster(restore));
+        self.bench.apply(StateCommand::Cluster(restore));
         self.bench.facts.clear();
         self.run(4_000);
     }
@@ -103,7 +103,7 @@ impl Rig {
 
 #[test]
 pub fn a_server_with_more_data_replaces_an_open_a_denied_and_a_granted_request() {
-    for (needed, say) in [(2, Say::Yes), (1, Say::No), (1, Say::Yes)] {
+    for (needed, say) in [(2, VoteChoice::Yes), (1, VoteChoice::No), (1, VoteChoice::Yes)] {
         let mut rig = Rig::stale_one_returns(|it| it.approvals.needed = needed, Disk::Snapshot);
         let first = rig.bench.asked().id;
         // The leader sees the vote only together with the receipt of the better server.
@@ -117,7 +117,9 @@ pub fn a_server_with_more_data_replaces_an_open_a_denied_and_a_granted_request()
         assert_eq!((rig.writer(), rig.proposed()), (None, "c"), "{:#?}", rig.bench.lines);
         assert!(rig.bench.terms().votes.is_empty() && rig.bench.asked().answer.is_none());
         assert!(
-            rig.bench.vote_on(first, "dan", Say::Yes).contains("the standby to promote is now c")
+            rig.bench
+                .vote_on(first, "dan", VoteChoice::Yes)
+                .contains("the standby to promote is now c")
         );
     }
 }
@@ -141,7 +143,7 @@ fn a_request_survives_an_equal_server_a_restart_of_its_candidate_and_a_new_leade
 
 #[test]
 fn a_server_with_more_data_replaces_a_request_from_before_the_fence() {
-    let mut spec = declared(Engine::Driver);
+    let mut spec = declared(EngineKind::Driver);
     spec.instances[1..].iter_mut().for_each(|it| it.locality.region = "far".into());
     let mut rig = Rig::at_level(spec, EVIDENCE_LEVEL);
     rig.power_off(1, Disk::AppendOnly);
@@ -193,14 +195,14 @@ fn an_operator_chooses_another_candidate_or_repeats_a_denied_request() {
     let mut rig = Rig::stale_one_returns(|_| {}, Disk::AppendOnly);
     [0, 2].into_iter().for_each(|at| rig.power_on(at, 2_000));
     assert!(rig.fail_over(None).contains("in progress"));
-    assert_eq!(rig.bench.vote("cy", Say::No), "");
+    assert_eq!(rig.bench.vote("cy", VoteChoice::No), "");
     for (to, proposed) in [(None, "a"), (Some("c"), "c"), (Some("a"), "a")] {
         assert_eq!(rig.fail_over(to), "");
         rig.run(6_000);
         assert_eq!((rig.proposed(), &rig.bench.asked().answer), (proposed, &None));
     }
     rig.approve();
-    assert_eq!((rig.writer(), rig.bench.operation().miss()), (Some(0), None));
+    assert_eq!((rig.writer(), rig.bench.operation().missed_goal()), (Some(0), None));
 }
 
 #[test]
@@ -224,7 +226,7 @@ fn after_a_restore_empty_servers_and_a_removed_primary_need_an_approval() {
         (0..3).for_each(|at| rig.power_off(at, Disk::Snapshot));
         rig.restore_coordinators();
         if is_removed {
-            let mut spec = declared(Engine::Driver);
+            let mut spec = declared(EngineKind::Driver);
             spec.instances.remove(0);
             rig.bench.put(spec);
         } else {
@@ -245,7 +247,7 @@ fn without_an_approval_request_only_the_policy_allows_such_a_first_grant() {
         (ENGINES_LEVEL, OnViolation::Accept, true),
         (ENGINES_LEVEL, OnViolation::Ask, false),
     ] {
-        let mut spec = declared(Engine::Driver);
+        let mut spec = declared(EngineKind::Driver);
         spec.policy.loss_bound.on_violation = on_violation;
         let mut rig = Rig::at_level(spec, level);
         rig.restore();
@@ -256,7 +258,7 @@ fn without_an_approval_request_only_the_policy_allows_such_a_first_grant() {
 
 #[test]
 fn a_postgresql_standby_with_more_wal_replaces_a_candidate_that_does_not_fetch_it() {
-    let mut bench = Bench::established(spec(Mode::Lease));
+    let mut bench = Bench::established(spec(ReplicationMode::Lease));
     bench.agents.get_mut("b").unwrap().starves = true;
     bench.run(5_000);
     bench.agents.get_mut("c").unwrap().starves = true;

@@ -1,0 +1,54 @@
+//! Measures and explains the ends that the fencer reports (protocol.md C6).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use regent_fencer::receipt::TerminationReason;
+use regent_fencer::{FencerStatus, StopRecord};
+
+use crate::fence_timing::{FenceTimings, MeasuredBy};
+
+/// Measures how long each end took that the fencer reports. That includes ends without an order.
+pub(crate) struct StopMonitor {
+    pub timings: FenceTimings,
+    pub status: Arc<Mutex<FencerStatus>>,
+}
+
+impl StopMonitor {
+    /// Logs why the fencer may be gone: a fencer that is killed cannot say so itself.
+    pub fn log_kernel_kill(&self) {
+        let kernel = self.status.lock().kernel;
+        let until_us = kernel.and_then(|kernel| kernel.until_us);
+        if until_us.is_some_and(|us| us <= regent_fencer::clock::now().boottime_us) {
+            let why = "neither the agent nor the fencer got CPU time before the deadline";
+            tracing::error!(
+                why,
+                "Regent's watchdog process (the fencer) did not act by its deadline for stopping \
+                 the server, so the kernel killed the fencer and PostgreSQL"
+            );
+        }
+    }
+
+    pub fn measure(&self, receipt: &StopRecord) {
+        let (since, what) = match receipt.reason {
+            TerminationReason::Stop(_) => (receipt.killed_at, "the agent's request"),
+            // A fencer that gets no time notices late.
+            TerminationReason::Deadline => {
+                let until = self.status.lock().lease.until;
+                let until = until.filter(|until| until.is_before(receipt.killed_at));
+                (until.unwrap_or(receipt.killed_at), "the fencer's deadline")
+            }
+            TerminationReason::PostmasterExit => {
+                (receipt.killed_at, "the exit of the server's main process")
+            }
+            TerminationReason::NamespaceKilled => {
+                (receipt.killed_at, "the agent, because the fencer did not answer")
+            }
+        };
+        let took = Duration::from_micros(receipt.ended_at.since(since).0);
+        if receipt.started_at.is_some() {
+            self.timings.record(took, MeasuredBy::Fencer, what);
+        }
+    }
+}

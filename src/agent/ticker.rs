@@ -1,0 +1,143 @@
+//! The common beat of the agent's senses. Waking a process costs more than most looks do, so all of them
+//! look at the same instants.
+
+use std::time::Duration;
+
+use regent_core::agent::idle_polling::{self, PollingMode};
+use regent_core::time::Micros;
+use regent_rpc::clock::{Clock as _, SystemClock, since_aligned_report};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+/// A time of the core, for a timer.
+pub const fn duration(time: Micros) -> Duration {
+    Duration::from_micros(time.0)
+}
+
+/// The beat; clones share it.
+#[derive(Clone, Debug)]
+pub struct Ticker {
+    origin: Instant,
+    busy_interval: Duration,
+    idle_interval: Duration,
+    /// The tempo, and whether test commits may be seldom.
+    poll_mode: watch::Sender<(PollingMode, bool)>,
+}
+
+impl Ticker {
+    /// A beat of `every`, which slows down while the agent is calm.
+    pub fn new(busy_interval: Duration) -> Self {
+        let idle_interval =
+            duration(idle_polling::idle_report_interval(crate::local::micros(busy_interval)));
+        Self {
+            origin: Instant::now(),
+            busy_interval,
+            idle_interval,
+            poll_mode: watch::Sender::default(),
+        }
+    }
+
+    /// The same beat at the instants of the other agents of `service`.
+    pub fn aligned_with_service(self, service: &str) -> Self {
+        let since = since_aligned_report(service, SystemClock.wall());
+        let origin = Instant::now().checked_sub(duration(since));
+        Self { origin: origin.unwrap_or(self.origin), ..self }
+    }
+
+    /// The loop says whether anything happens.
+    pub fn set_poll_mode(&self, poll_mode: PollingMode, commits_seldom: bool) {
+        self.poll_mode.send_replace((poll_mode, commits_seldom));
+    }
+
+    /// Whether the agent is calm or rests.
+    pub fn is_idle(&self) -> bool {
+        self.poll_mode.borrow().0 != PollingMode::Busy
+    }
+
+    /// The time between two reports, if the agent rests.
+    pub fn idle_report_interval(&self) -> Option<Duration> {
+        self.poll_mode.borrow().0.idle_polling_interval().map(duration)
+    }
+
+    /// Returns when the agent does not rest.
+    pub async fn wait_until_active(&self) {
+        let _ = self
+            .poll_mode
+            .subscribe()
+            .wait_for(|(poll_mode, _)| poll_mode.idle_polling_interval().is_none())
+            .await;
+    }
+
+    /// Returns when test commits must be frequent.
+    pub async fn wait_for_frequent_commits(&self) {
+        let _ = self.poll_mode.subscribe().wait_for(|(_, seldom)| !seldom).await;
+    }
+
+    /// Waits until the last beat within `about`.
+    pub async fn pause(&self, about: Duration) {
+        sleep_until(self.last_tick_within(about)).await;
+    }
+
+    /// Waits for `awake`, and then on up to `resting` as long as the agent rests.
+    pub async fn pause_adaptive(&self, awake: Duration, resting: Duration) {
+        let (least, most) = (self.last_tick_within(awake), self.last_tick_within(resting));
+        if timeout_at(most, self.wait_until_active()).await.is_ok() {
+            sleep_until(least).await;
+        }
+    }
+
+    /// The time between two beats while something happens.
+    pub fn busy_interval(&self) -> Duration {
+        self.busy_interval
+    }
+
+    /// The time between two beats now.
+    pub fn period(&self) -> Duration {
+        if self.is_idle() { self.idle_interval } else { self.busy_interval }
+    }
+
+    /// The next beat.
+    pub fn next_tick(&self) -> Instant {
+        self.last_tick_within(self.period())
+    }
+
+    /// The beat of the next report.
+    pub fn next_report(&self) -> Instant {
+        let every = self.idle_report_interval().unwrap_or(self.period());
+        self.last_before(Instant::now() + every, every)
+    }
+
+    /// The last beat within `most` from now. If the beat is slower than that, the end of `most`.
+    pub fn last_tick_within(&self, most: Duration) -> Instant {
+        let (end, period) = (Instant::now() + most, self.period());
+        if period > most { end } else { self.last_before(end, period) }
+    }
+
+    fn last_before(&self, end: Instant, period: Duration) -> Instant {
+        let beyond = (end - self.origin).as_nanos() % period.as_nanos().max(1);
+        end - Duration::from_nanos(u64::try_from(beyond).unwrap_or(0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: fn(u64) -> Duration = Duration::from_millis;
+
+    #[test]
+    fn senses_of_different_intervals_meet_on_the_beat_and_none_waits_longer_than_it_may() {
+        let beat = Ticker::new(MS(200));
+        for (poll_mode, period) in [(PollingMode::Busy, 200), (PollingMode::Idle, 290)] {
+            beat.set_poll_mode(poll_mode, false);
+            for most in [MS(period), MS(300), MS(1_000)] {
+                let before = Instant::now();
+                let at = beat.last_tick_within(most);
+                assert_eq!((at - beat.origin).as_nanos() % MS(period).as_nanos(), 0);
+                assert!(at > before + most - MS(period) && at <= Instant::now() + most);
+            }
+        }
+        let before = Instant::now();
+        assert!(beat.last_tick_within(MS(50)) >= before + MS(50));
+    }
+}

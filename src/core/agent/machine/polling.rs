@@ -1,0 +1,121 @@
+//! When the agent rests, and when it wakes (protocol.md Q).
+
+use super::{AgentEffect, AgentMachine};
+use crate::agent::ServerSnapshot;
+use crate::agent::idle_polling::{
+    self, PING_WITHIN, PollingMode, RENEWAL_LATE_AFTER, TICK_INTERVAL,
+};
+use crate::agent::right::CLIENT_LOCKOUT_LEAD;
+use crate::role::DesiredRole;
+use crate::role::observe::ServerRunState;
+use crate::time::{ClockReading, Micros};
+
+/// A primary's agent turns at least this often.
+pub(super) const MAX_PRIMARY_TICK_INTERVAL: Micros = Micros::from_ms(300);
+
+#[derive(Debug, Default)]
+pub(super) struct AgentPollingState {
+    pub poll_mode: PollingMode,
+    /// When the agent last had a doubt.
+    pub last_suspected_at: ClockReading,
+    /// When its last rest ended.
+    pub idle_ended_at: ClockReading,
+    has_idle_commit_rate: bool,
+}
+
+impl AgentMachine {
+    /// How often the agent probes and reports.
+    pub fn poll_mode(&self) -> PollingMode {
+        self.polling.poll_mode
+    }
+
+    /// Whether test commits may be seldom.
+    pub fn has_idle_commit_rate(&self) -> bool {
+        self.polling.has_idle_commit_rate
+    }
+
+    pub(super) fn update_poll_mode(&mut self) {
+        let now = self.now();
+        if !self.are_probes_healthy() {
+            self.polling.last_suspected_at = now;
+        }
+        let is_busy = self.outbox.is_report_urgent()
+            || !self.outbox.is_attached
+            || self.lease.is_renewal_suspended
+            || self.facts.is_disk_stalled
+            || self.is_assigned_primary()
+                && !self
+                    .lease
+                    .advertisement
+                    .is_valid_at(now.plus(CLIENT_LOCKOUT_LEAD).plus(MAX_PRIMARY_TICK_INTERVAL));
+        // An operator who has chosen another interval gets that interval.
+        let instruction = self.instruction().filter(|_| {
+            idle_polling::idle_report_interval(self.setup.report_interval) == TICK_INTERVAL
+        });
+        let rest_ms = instruction.map_or(0, |instruction| instruction.idle_polling_interval_ms);
+        let since_news =
+            if is_busy { Micros(0) } else { now.since(self.outbox.last_urgent_change_at) };
+        let mut poll_mode =
+            PollingMode::choose(since_news, now.since(self.polling.last_suspected_at), rest_ms);
+        if self.poll_mode().idle_polling_interval().is_some()
+            && poll_mode.idle_polling_interval().is_none()
+        {
+            (poll_mode, self.polling.idle_ended_at) = (PollingMode::Busy, now);
+            self.outbox.report_now();
+            self.emit(AgentEffect::PollServer);
+        }
+        // Q5. Only the commits hurry: more reports would add to the load of nodes that are late.
+        let allows_rare_commits =
+            poll_mode.idle_polling_interval().is_some() && !self.is_renewal_late();
+        if (poll_mode, allows_rare_commits)
+            != (self.polling.poll_mode, self.polling.has_idle_commit_rate)
+        {
+            (self.polling.poll_mode, self.polling.has_idle_commit_rate) =
+                (poll_mode, allows_rare_commits);
+            self.emit(AgentEffect::SetPollMode { poll_mode, allows_rare_commits });
+        }
+    }
+
+    /// Whether this primary may soon need a certificate.
+    pub(super) fn is_renewal_late(&self) -> bool {
+        let sent = self.session().filter(|_| self.holds_lease()).and_then(|it| it.renewed_at);
+        self.is_assigned_primary()
+            && sent.is_none_or(|sent| self.now().since(sent) >= RENEWAL_LATE_AFTER)
+    }
+
+    /// Q2: whether the newest result of each probe is good.
+    fn are_probes_healthy(&self) -> bool {
+        let local = &self.local;
+        let does_its_part = match (self.order(), local.run_state()) {
+            (Some(DesiredRole::Lead { .. }), ServerRunState::Primary) => {
+                local.last_test_commit.is_some_and(|(_, has_returned)| has_returned)
+                    && local.has_expected_sync_names()
+            }
+            (Some(DesiredRole::Follow { .. }), ServerRunState::Standby) => {
+                let within_ms = TICK_INTERVAL.saturating_add(PING_WITHIN).as_ms();
+                local.is_streaming()
+                    && self.facts.upstream_answered_ms.is_some_and(|ms| ms < within_ms)
+            }
+            _ => false,
+        };
+        does_its_part
+            && local.accepts_clients
+            && local.login_probe.is_answered()
+            && !local.conditions.needs_frequent_reports()
+            && self.work.is_idle()
+    }
+
+    /// Commits wait if the sync set still lacks WAL that the primary had at the look before.
+    pub(super) fn check_sync_standby_progress(&mut self, seen: &ServerSnapshot) {
+        let (Some(DesiredRole::Lead { set }), Some(before)) = (self.order(), self.local.position())
+        else {
+            return;
+        };
+        let is_due = self.now().since(self.local.poll_started_at) >= PING_WITHIN;
+        let members =
+            seen.senders.iter().filter(|it| it.is_streaming && set.members.contains(&it.standby));
+        if members.filter(|it| !is_due || it.flush_lsn >= before.end).count() < set.k as usize {
+            self.polling.last_suspected_at = self.now();
+        }
+    }
+}

@@ -1,0 +1,443 @@
+//! The steps of the machine, one at a time: when each begins, and what its end changes.
+
+use super::state_writes::StateWriteReason;
+use super::{
+    AgentEffect, AgentMachine, AgentNotice, RETRY_DELAY, RequestTopic, StepId, StepInput, StepJob,
+};
+use crate::agent::StepResult;
+use crate::agent::backoff::FailoverBackoff;
+use crate::agent::engines::{PromoteCalls, StepInputs};
+use crate::agent::messages::AgentLogRequest;
+use crate::agent::streams::StreamNames;
+use crate::agent::{AgentStep, DataDirContents, ExternalFollowAction, STREAM_SILENT_MS};
+use crate::id::{Epoch, InstanceName, Revision};
+use crate::mutant::{Mutant, leaves_out};
+use crate::role::condition::ConditionKind;
+use crate::role::{DesiredRole, MaintenanceKind};
+use crate::spec::EngineKind;
+use crate::time::{ClockReading, Micros};
+
+/// Steps of one turn: no order has more in a row that are over at once.
+const MAX_STEPS_PER_TICK: usize = 4;
+/// A step that has failed this many times in a row is tried at longer intervals.
+const MAX_FAST_RETRIES: u32 = 50;
+const SLOW_RETRY_INTERVAL: Micros = Micros::from_ms(2_000);
+/// Half of the pause after the first clone that failed, which is short: the source of a new service is still
+/// starting. A clone loads its source, so each further failure doubles the pause, up to about a minute.
+const CLONE_BACKOFF_BASE: Micros = Micros::from_ms(125);
+const MAX_CLONE_BACKOFF_DOUBLINGS: u32 = 9;
+/// An upstream answers if its last answer is younger than this.
+const UPSTREAM_REACHABLE_WITHIN_MS: u64 = 1_000;
+/// So many servers in a row that end before they answer are no accident.
+const CRASH_LOOP_THRESHOLD: u32 = 3;
+/// A start that fails so often before any server runs, as beside a taken port, does not just come too early.
+const START_ERROR_THRESHOLD: u32 = 10;
+/// The pause before each further start. A start after a crash syncs the whole data directory.
+const CRASH_LOOP_RESTART_DELAY: Micros = Micros::from_ms(2_000);
+
+#[derive(Debug, Default)]
+pub(super) struct StepExecution {
+    pub running_step: Option<(StepId, AgentStep)>,
+    last_step_id: StepId,
+    /// The shell reads the data directory. No step begins meanwhile.
+    is_inspecting: bool,
+    /// The last step is a promotion that has not succeeded so far.
+    pub may_be_promoted: bool,
+    promote_calls: PromoteCalls,
+    backoff: FailoverBackoff,
+    /// Failures in a row of the step that is tried.
+    pub failure_count: u32,
+    /// Servers in a row that ended by themselves before they answered.
+    failed_start_count: u32,
+    /// The condition `starts_fail` names the error of a step, and not that of a server.
+    is_start_step_failing: bool,
+    /// The last server ended by itself.
+    pub has_died: bool,
+    pub next_step_at: Option<ClockReading>,
+    /// When the last step ended, and when the directive came.
+    pub last_step_ended_at: ClockReading,
+    pub directive_received_at: ClockReading,
+    /// The work that operators had asked for when the step began.
+    requested_maintenance: Option<(Revision, MaintenanceKind)>,
+    /// The agent has stopped the server for that work.
+    has_stopped_for_restart: bool,
+    /// The names that steps use. They follow those of the notebook between two steps.
+    stream_names: StreamNames,
+    /// The switchover for which the shell makes a checkpoint.
+    checkpoint_switchover: Option<Revision>,
+}
+
+impl StepExecution {
+    pub fn new(stream_names: StreamNames) -> Self {
+        Self { stream_names, ..Self::default() }
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.running_step.is_none() && !self.is_inspecting
+    }
+}
+
+impl AgentMachine {
+    pub(super) fn begin_steps(&mut self) {
+        self.view.upstream_answers =
+            matches!(self.view.external_source_action, ExternalFollowAction::Follow(_))
+                || self
+                    .facts
+                    .upstream_answered_ms
+                    .is_some_and(|ms| ms < UPSTREAM_REACHABLE_WITHIN_MS);
+        self.update_relay_choice();
+        for _ in 0..MAX_STEPS_PER_TICK {
+            if !self.work.is_idle() || !self.is_time_reached(self.work.next_step_at) {
+                return;
+            }
+            let step = self.choose_step();
+            let is_immediate = matches!(
+                step,
+                AgentStep::Pledge(_) | AgentStep::NoteLead(_) | AgentStep::ConfirmSet(_)
+            );
+            self.dispatch_step(step);
+            if !is_immediate || self.is_storing() {
+                return;
+            }
+        }
+    }
+
+    fn choose_step(&mut self) -> AgentStep {
+        let (agent_state, local, now) = (&self.agent_state, &self.local, self.now());
+        let (world, directive_age) =
+            (&local.snapshot(&self.view, now), now.since(self.work.directive_received_at));
+        let step = StepInputs {
+            agent_state,
+            local,
+            world,
+            directive_age,
+            promote_calls: self.work.promote_calls,
+        }
+        .next_step();
+        self.work.backoff.update_counts(agent_state.directive_number().epoch, world, now);
+        match agent_state.directive.as_ref().filter(|_| local.engine == EngineKind::Postgres) {
+            Some(directive) => {
+                self.work.backoff.delay_kill(step, (directive, directive_age), world, now)
+            }
+            None => step,
+        }
+    }
+
+    /// A relay keeps its streams alive while the region is cut off, and a standby behind it would pass for
+    /// current. So the primary must answer too.
+    fn update_relay_choice(&mut self) {
+        let is_reachable = self.facts.upstream_answered_ms.is_some_and(|ms| ms < STREAM_SILENT_MS);
+        let instruction = self
+            .instruction()
+            .filter(|_| is_reachable)
+            .and_then(|it| it.relays.get(self.me()).cloned());
+        let (local, now) = (&mut self.local, self.facts.now);
+        let is_streamless = local.is_streamless(now);
+        local.relay.update(instruction, local.running, is_streamless, now);
+    }
+
+    fn dispatch_step(&mut self, step: AgentStep) {
+        if !matches!(step, AgentStep::Rest | AgentStep::Stuck(_)) {
+            self.log(AgentNotice::StepChosen(step.clone()));
+        }
+        match step {
+            AgentStep::Rest => self.local.activity.clear(),
+            AgentStep::Stuck(why) => why.clone_into(&mut self.local.activity),
+            // Data can vanish under such a pledge, and a stale one would cost a grant (N3).
+            AgentStep::Pledge(ref promise) if self.local.engine == EngineKind::Driver => {
+                let promise = Some(promise.clone());
+                self.view.committed_fence_ack = None;
+                self.change_state(StateWriteReason::Promise(step), |book| book.promise = promise);
+            }
+            AgentStep::Pledge(ref promise) => {
+                let promise = promise.clone();
+                self.change_state(StateWriteReason::Promise(step), |book| {
+                    _ = book.record_promise(promise)
+                });
+            }
+            AgentStep::SendReceipt => self.send_receipt(),
+            AgentStep::NoteLead(epoch) => {
+                self.work.promote_calls = PromoteCalls::for_epoch(epoch);
+                self.change_state(StateWriteReason::Lead, |book| book.led = epoch);
+            }
+            // The next step sets the same names again, and returns when they are in force.
+            AgentStep::ConfirmSet(set) => {
+                _ = self.local.loaded_sync_set.take_if(|names| *names == set)
+            }
+            AgentStep::ReportCovered(set) => {
+                self.send_request(
+                    RequestTopic::Covered,
+                    AgentLogRequest::Covered { epoch: self.agent_state.led, set },
+                );
+            }
+            AgentStep::ReportHistory(epoch, name) => {
+                self.send_request(RequestTopic::Promoted, AgentLogRequest::History(epoch, name))
+            }
+            AgentStep::ReportPromoted(epoch) => self.report_promotion(epoch),
+            step => self.launch_step(step),
+        }
+    }
+
+    fn report_promotion(&mut self, epoch: Epoch) {
+        let at = self.local.position().unwrap_or_default();
+        let timeline = at.timeline;
+        // A repeated report is of the same promotion, although the WAL has grown.
+        let switch = match self.outbox.pending_request(RequestTopic::Promoted) {
+            Some(AgentLogRequest::Promoted { epoch: of, timeline: on, switch })
+                if (*of, *on) == (epoch, timeline) =>
+            {
+                *switch
+            }
+            _ => at.end,
+        };
+        self.send_request(
+            RequestTopic::Promoted,
+            AgentLogRequest::Promoted { epoch, timeline, switch },
+        );
+    }
+
+    pub(super) fn launch_step(&mut self, step: AgentStep) {
+        let fencer_deadline = match (&step, self.lease.write_permission.lease) {
+            (AgentStep::StartPrimary, None) if leaves_out(Mutant::ProgramConfirmed) => None,
+            (AgentStep::StartPrimary | AgentStep::Promote(_), None) => return,
+            (AgentStep::StartPrimary | AgentStep::Promote(_), Some(until)) => {
+                Some(self.next_fencer_deadline(until))
+            }
+            _ => None,
+        };
+        // D16 holds for a standby that streams from its upstream, so its next start needs no comparison.
+        if matches!(step, AgentStep::Restart(_)) && self.local.streams_from_upstream(&self.view) {
+            self.local.diverged = Some(false);
+        }
+        self.local.record_step_begun(&step);
+        let has_permit = self.instruction().is_some_and(|instruction| instruction.has_permit);
+        let input = StepInput {
+            max_wal_epoch: match leaves_out(Mutant::EndCarriesDirective) {
+                true => self.agent_state.led,
+                false => self.agent_state.max_possible_wal_epoch(),
+            },
+            sync_commit_enforcement: self.local.required_lockout(&self.view),
+            stream_names: self.work.stream_names.clone(),
+            failure_count: self.work.failure_count,
+            failed_grant_count: self.work.backoff.failed_grant_count(),
+            has_died: self.work.has_died,
+            needs_upstream: !has_permit || self.local.diverged != Some(false),
+            are_starts_failing: self.work.failed_start_count >= CRASH_LOOP_THRESHOLD,
+            checkpointed_at: self.local.prepared_switchover.map(|(_, at)| at),
+        };
+        let stopped_for = self.stopped_for_maintenance();
+        let work = &mut self.work;
+        work.requested_maintenance = self.view.maintenance_task.or(stopped_for);
+        work.has_stopped_for_restart =
+            matches!(step, AgentStep::Restart(_) | AgentStep::RestartPrimary)
+                || stopped_for.is_some();
+        work.may_be_promoted = matches!(step, AgentStep::Promote(_));
+        if work.may_be_promoted {
+            work.promote_calls.record_attempt();
+        }
+        work.has_died &= !matches!(step, AgentStep::StartStandby(_));
+        work.last_step_id.0 += 1;
+        let id = work.last_step_id;
+        work.running_step = Some((id, step.clone()));
+        self.emit(AgentEffect::Begin(Box::new(StepJob { id, step, fencer_deadline, input })));
+    }
+
+    /// The work for which the server is down. A permit that ends after the stop does not undo the restart.
+    fn stopped_for_maintenance(&self) -> Option<(Revision, MaintenanceKind)> {
+        self.work
+            .requested_maintenance
+            .filter(|_| !self.local.running && self.work.has_stopped_for_restart)
+    }
+
+    /// Aborts a step that may take long, because another order is in force.
+    pub(super) fn interrupt_step(&mut self) {
+        let run = self.local.run_state();
+        let Some((_, step)) =
+            self.work.running_step.take_if(|(_, step)| step.is_interruptible(run))
+        else {
+            return;
+        };
+        self.emit(AgentEffect::Abort);
+        self.local.rebuilding = false;
+        if step.rebuilds_data() {
+            self.set_condition(ConditionKind::Copying, None);
+            self.inspect_data_dir();
+        }
+        self.log(AgentNotice::StepAborted(step));
+    }
+
+    /// A step may have left the directory half done, so the agent reads it before the next step.
+    pub(super) fn inspect_data_dir(&mut self) {
+        self.work.is_inspecting = true;
+        self.emit(AgentEffect::Inspect);
+    }
+
+    pub(super) fn handle_inspection_result(&mut self, found: DataDirContents) {
+        self.work.is_inspecting = false;
+        if !self.local.running {
+            self.local.record_data_directory(found);
+        }
+    }
+
+    pub(super) fn handle_step_result(&mut self, id: StepId, result: Result<StepResult, String>) {
+        let Some((_, step)) = self.work.running_step.take_if(|(busy, _)| *busy == id) else {
+            return;
+        };
+        self.local.record_step_ended(&step);
+        self.work.last_step_ended_at = self.now();
+        match result {
+            Ok(StepResult::PromotionNotSent(error)) => {
+                self.work.promote_calls.record_not_sent();
+                self.handle_step_failure(step, error);
+            }
+            Ok(done) => self.handle_step_success(step, done),
+            Err(error) => self.handle_step_failure(step, error),
+        }
+        self.emit(AgentEffect::PollServer);
+        self.outbox.report_now();
+    }
+
+    fn handle_step_success(&mut self, step: AgentStep, done: StepResult) {
+        self.log(AgentNotice::StepDone(step.clone()));
+        (self.work.failure_count, self.work.may_be_promoted) = (0, false);
+        self.local.problem.clear();
+        if step.starts_server() && std::mem::take(&mut self.work.is_start_step_failing) {
+            self.set_condition(ConditionKind::StartsFail, None);
+        }
+        if self.local.is_unhealthy {
+            self.handle_unexpected_exit();
+        }
+        self.local.apply_step_result(done);
+        if step.rebuilds_data() && self.view.external_source_action != ExternalFollowAction::None {
+            // A takeover needs the copy's identity in the log.
+            self.outbox.has_reported_wal_end = false;
+            self.outside.clone_count += 1;
+        }
+        self.local.record_maintenance_done(&step, self.work.requested_maintenance);
+        if step.stops_server() && !leaves_out(Mutant::RenewalAfterStop) {
+            self.drop_write_permission();
+        }
+        if step == AgentStep::Close {
+            self.disarm_if_allowed();
+        }
+    }
+
+    fn handle_step_failure(&mut self, step: AgentStep, error: String) {
+        let is_repeated = std::mem::replace(&mut self.local.problem, error.clone()) == error;
+        let count = self.work.failure_count.saturating_add(1);
+        let pause = match step {
+            AgentStep::Clone(_) => {
+                Micros(CLONE_BACKOFF_BASE.0 << count.min(MAX_CLONE_BACKOFF_DOUBLINGS))
+            }
+            _ if count > MAX_FAST_RETRIES => SLOW_RETRY_INTERVAL,
+            _ => RETRY_DELAY,
+        };
+        (self.work.failure_count, self.work.next_step_at) = (count, Some(self.now().plus(pause)));
+        if step.starts_server() && count >= START_ERROR_THRESHOLD {
+            self.work.is_start_step_failing = true;
+            self.set_condition(ConditionKind::StartsFail, Some(error.clone()));
+        }
+        self.local.record_step_failed(&step, self.facts.fencer.is_busy);
+        if !self.local.running && !step.stops_server() {
+            self.inspect_data_dir();
+        }
+        self.log(AgentNotice::StepFailed { step, error, is_repeated });
+    }
+
+    /// The server has ended, and no step, deadline or operator has asked for that.
+    pub(super) fn handle_unexpected_exit(&mut self) {
+        // An agent that wakes renews at once. Its restart would overtake the leader's call, and clients would
+        // wait for a crash recovery instead of a failover.
+        let may_rest =
+            self.instruction().is_some_and(|instruction| instruction.idle_polling_interval_ms > 0);
+        if (may_rest || self.local.engine == EngineKind::Exec)
+            && self.is_assigned_primary()
+            && self.local.last_poll.is_some()
+        {
+            self.work.next_step_at =
+                Some(self.now().plus(crate::agent::idle_polling::TICK_INTERVAL));
+        }
+        if self.local.last_poll.is_none() {
+            self.work.failed_start_count = self.work.failed_start_count.saturating_add(1);
+        }
+        if self.work.failed_start_count >= CRASH_LOOP_THRESHOLD {
+            self.work.next_step_at = Some(self.now().plus(CRASH_LOOP_RESTART_DELAY));
+        }
+    }
+
+    pub(super) fn reset_failed_starts(&mut self) {
+        if std::mem::take(&mut self.work.failed_start_count) >= CRASH_LOOP_THRESHOLD {
+            self.set_condition(ConditionKind::StartsFail, None);
+        }
+    }
+
+    /// D18: gives the steps the names of the notebook. A step that runs keeps the names that it began with,
+    /// so the change waits for its end. A step that waits for standbys under their former names is aborted.
+    pub(super) fn rename_streams(&mut self) {
+        let (was, now) = (&self.work.stream_names, &self.agent_state.stream_names);
+        if was == now {
+            return;
+        }
+        let differs = |instance: &InstanceName| was.name_of(instance) != now.name_of(instance);
+        let is_member = matches!(self.order(), Some(DesiredRole::Lead { set }) if set.members.iter().any(differs));
+        let is_own_name = differs(self.me());
+        if is_member
+            && matches!(
+                self.running_step(),
+                Some((_, AgentStep::SetNames(_) | AgentStep::WriteEpoch(_)))
+            )
+        {
+            self.interrupt_step();
+        }
+        if self.work.running_step.is_none() {
+            self.local.record_streams_renamed(is_own_name, is_member);
+            self.work.stream_names = self.agent_state.stream_names.clone();
+        }
+    }
+
+    /// A primary makes the checkpoint of an announced switchover beside its steps, so that no order waits.
+    pub(super) fn update_switchover_checkpoint(&mut self) {
+        let instruction =
+            self.instruction().and_then(|instruction| instruction.switchover_to_prepare);
+        if self.local.record_switchover_announcement(instruction, self.facts.now) {
+            self.outbox.report_now();
+        }
+        // A checkpoint that finds no room ends the server.
+        let has_free_space = !self.local.conditions.has(ConditionKind::DiskFull);
+        let desired = self
+            .local
+            .announced_switchover
+            .filter(|_| has_free_space)
+            .map(|(operation, _)| operation);
+        if std::mem::replace(&mut self.work.checkpoint_switchover, desired) != desired {
+            self.emit(AgentEffect::Checkpoint(desired));
+        }
+    }
+
+    /// Whether the agent may start again to replace an idle, outdated fencer: only in an operator's restart.
+    /// That start loses the lease (E2), so a primary with standbys keeps its fencer. It would also forget
+    /// that the host shuts down.
+    pub fn may_replace_fencer(&self) -> bool {
+        self.host_shutdown_action().is_none()
+            && self.instruction().is_some_and(|instruction| {
+                matches!(
+                    instruction.maintenance_task.or(self.stopped_for_maintenance()),
+                    Some((_, MaintenanceKind::Restart { .. }))
+                ) && instruction.fence.is_none()
+                    && (instruction.upstream().is_some()
+                        || instruction.spec.instances.len() == 1
+                        || leaves_out(Mutant::PrimaryKeepsFencer))
+            })
+    }
+
+    /// Reloads the server's configuration if operators asked for that. A start reads the files anyway.
+    pub(super) fn reload_if_requested(&mut self) {
+        let due =
+            self.view.maintenance_task.filter(|(id, _)| *id > self.local.completed_maintenance);
+        let Some((id, MaintenanceKind::Reload)) = due else { return };
+        self.local.completed_maintenance = id;
+        if self.local.running {
+            self.emit(AgentEffect::Reload(id));
+        }
+    }
+}

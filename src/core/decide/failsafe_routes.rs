@@ -1,0 +1,110 @@
+//! The write route of a primary that holds without a lease (protocol.md K9).
+//!
+//! A primary that is cut off from the coordinators keeps taking writes for as long as its standbys confirm
+//! it, and no failover starts. Its lease expires, so C3 alone would take it out of DNS and of all other
+//! routes. The leader therefore confirms such holds in its answers to read index rounds. A coordinator
+//! counts a confirmation from the moment at which it sent the request, so a delay can only shorten the route.
+
+use super::facts::{LeaderFacts, is_fresh};
+use crate::id::{InstanceName, ServiceName};
+use crate::lease::node_clock::FailsafeConfirmation;
+use crate::mutant::{Mutant, leaves_out};
+use crate::spec::CoordinatorLoss;
+use crate::state::ReplicatedState;
+use crate::state::role::grant_checks::FailoverEvidence;
+use crate::state::role::row::ServiceRole;
+use crate::time::ClockReading;
+
+/// The holds that the leader confirms now. `state` must include each entry that was committed before the
+/// request was sent, because the answer also proves that no fence was open then.
+pub fn confirmed_routes(
+    state: &ReplicatedState,
+    facts: &LeaderFacts,
+    now: ClockReading,
+) -> Vec<FailsafeConfirmation> {
+    let needs_confirmation = |name: &ServiceName, role: &ServiceRole| {
+        let report = role.holder.as_ref().and_then(|primary| facts.latest_report(name, primary));
+        role.lease.is_none() || !report.is_some_and(|fact| is_fresh(fact, now))
+    };
+    let roles = state.roles().iter().filter(|(name, role)| needs_confirmation(name, role));
+    roles
+        .filter_map(|(name, role)| {
+            let remaining_ms = route_remaining_ms(state, facts, name, now)?;
+            Some(FailsafeConfirmation { service: name.clone(), epoch: role.epoch, remaining_ms })
+        })
+        .collect()
+}
+
+/// Whether the primary can continue after its lease has expired.
+pub(super) fn can_outlive_lease(case: &FailoverEvidence<'_>) -> bool {
+    case.failsafe_promise().is_some()
+        || case.has_renewed_in_pause()
+        || case.policy.on_coordinator_loss == CoordinatorLoss::Hold
+            && !case.role.can_expiry_prove_fencing(case.policy.mode)
+}
+
+/// For how much longer the standbys' last confirmation keeps the write route of `service`.
+pub(super) fn route_remaining_ms(
+    state: &ReplicatedState,
+    facts: &LeaderFacts,
+    service: &ServiceName,
+    now: ClockReading,
+) -> Option<u64> {
+    let case = FailoverEvidence::of(state, service, None)?;
+    let (role, primary) = (case.role, case.role.holder.as_ref()?);
+    let is_routed = role.fence.is_none() && role.routes_open;
+    let own_report = facts.latest_report(service, primary).filter(|fact| is_fresh(fact, now));
+    let is_closed = own_report.is_some_and(|fact| fact.observation.serving_epoch != role.epoch);
+    if !(is_routed || leaves_out(Mutant::HeldRouteUnfenced))
+        || is_closed
+        || !can_outlive_lease(&case)
+    {
+        return None;
+    }
+    // K8 waits for the ttl of the last renewal. A longer one may have been declared since.
+    let renewed_ttl_ms = case.last_renewal().filter(|last| last.epoch == role.epoch)?.ttl_ms;
+    let ttl_ms = renewed_ttl_ms.min(case.spec.policy.ttl_ms);
+    // No timeout can replace a primary whose fencer a pause has disarmed (E5), and the agents of its standbys
+    // may be stopped too.
+    if case.has_renewed_in_pause() {
+        return Some(ttl_ms);
+    }
+    let age_ms = confirmation_age_ms(&case, facts, now).filter(|age_ms| *age_ms < ttl_ms)?;
+    Some(if leaves_out(Mutant::HeldRouteAges) { ttl_ms } else { ttl_ms - age_ms })
+}
+
+/// How long ago the standbys on which the hold depends last confirmed the primary.
+fn confirmation_age_ms(
+    case: &FailoverEvidence<'_>,
+    facts: &LeaderFacts,
+    now: ClockReading,
+) -> Option<u64> {
+    let (service, primary) = (&case.spec.name, case.role.holder.as_ref()?);
+    let message_age_ms = |name: &InstanceName| {
+        let fact =
+            facts.latest_report(service, name).filter(|it| it.observation.is_following(primary))?;
+        Some(fact.observation.receiver.as_ref()?.silent_ms.saturating_add(fact.age(now).as_ms()))
+    };
+    let Some(hold) = case.failsafe_promise() else {
+        // The primary may not have heard of the newest sync set.
+        let sets = case.role.ack_sets.iter().filter_map(|set| {
+            let mut ages = Vec::from_iter(set.members.iter().filter_map(message_age_ms));
+            ages.sort_unstable();
+            ages.get((set.k as usize).checked_sub(1)?).copied()
+        });
+        return sets.min();
+    };
+    if hold.witnesses.is_empty() {
+        // No timeout ends this hold (K8), so any standby can confirm it.
+        return case.spec.instances.iter().filter_map(|one| message_age_ms(&one.name)).min();
+    }
+    // The wait of K8 starts when the position of any one witness stops advancing, which can be before the
+    // fence. If keepalives counted here, a coordinator could still name this primary after the next grant.
+    hold.witnesses.iter().try_fold(0, |oldest_ms: u64, witness| {
+        let flush_age_ms = match leaves_out(Mutant::HeldRouteByFlush) {
+            false => now.since(facts.advanced_at(service, witness)?).as_ms(),
+            true => 0,
+        };
+        Some(oldest_ms.max(flush_age_ms).max(message_age_ms(witness)?))
+    })
+}

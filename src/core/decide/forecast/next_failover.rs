@@ -1,0 +1,71 @@
+//! The next failover in one sentence: what follows if the primary's host dies now.
+
+use super::{Forecast, ForecastEvent, Forecaster, HostSelector, RoleOutcome};
+use crate::decide::health::ServiceHealth;
+use crate::decide::roles::LeaderView;
+use crate::decide::voters::Voter;
+use crate::id::ServiceName;
+use crate::reason;
+use crate::reason::Reason;
+use crate::spec::EngineKind;
+
+/// The forecast for the loss of the primary's host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NextFailover {
+    /// The outcome.
+    pub forecast: Forecast,
+    /// The outcome in words.
+    pub description: Reason,
+    /// The age of the oldest trial of a standby that reports; `None`: one of them has made none.
+    /// Other engines than PostgreSQL have no trials, so their reports count.
+    pub check_age_ms: Option<u64>,
+}
+
+impl NextFailover {
+    /// `None`: no primary runs, or a role change is open.
+    pub fn predict(
+        view: &LeaderView<'_>,
+        service: &ServiceName,
+        voters: &[Voter],
+        hook_ms: Option<u64>,
+    ) -> Option<Self> {
+        let health =
+            ServiceHealth::of(view, service).ok().filter(|it| it.check_stable().is_ok())?;
+        let primary = health.primary;
+        let events =
+            [ForecastEvent::HostDown(HostSelector::of_instance(health.spec.instance(primary)?))];
+        let forecast = Forecaster::new(view, &events, voters, hook_ms).predict(service);
+        let standbys = health.spec.instances.iter().filter(|it| it.name != *primary);
+        let engine = health.role.engine(health.spec, view.state.feature_level());
+        let ages = standbys.filter_map(|it| {
+            let trial_ms = health.fresh_report(&it.name)?.gauges.self_test_age_ms;
+            let report_ms = view.facts.latest_report(service, &it.name)?.age(view.now).as_ms();
+            Some(if engine == EngineKind::Postgres { trial_ms } else { Some(report_ms) })
+        });
+        let check_age_ms = ages.collect::<Option<Vec<_>>>().and_then(|all| all.into_iter().max());
+        let description =
+            reason!(if_primary_dies, primary, then = describe_outcome(&health, &forecast));
+        Some(Self { forecast, description, check_age_ms })
+    }
+}
+
+fn describe_outcome(health: &ServiceHealth<'_>, forecast: &Forecast) -> Reason {
+    let heirs = forecast.primaries_text();
+    let taken_over = match (forecast.role_outcome, forecast.loss.ms) {
+        _ if health.spec.instances.len() == 1 => return reason!(then_no_standby),
+        (RoleOutcome::Changes, Some(0)) => reason!(then_loses_nothing, heirs),
+        (RoleOutcome::Changes, Some(ms)) if health.spec.engine == EngineKind::Postgres => {
+            reason!(then_loses_at_most, heirs, ms)
+        }
+        (RoleOutcome::Changes, Some(ms)) => reason!(then_loses_writes, heirs, ms),
+        (RoleOutcome::Changes, None) => reason!(then_loses_unknown, heirs),
+        (RoleOutcome::Asks, _) => return reason!(then_asks, heirs),
+        (RoleOutcome::Stays | RoleOutcome::Stuck, _) => {
+            return reason!(then_stuck, why = forecast.caveat().unwrap_or(Reason::NONE));
+        }
+    };
+    match forecast.caveat() {
+        Some(why) => reason!(but_in_doubt, taken_over, why),
+        None => taken_over,
+    }
+}

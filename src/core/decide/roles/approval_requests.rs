@@ -1,0 +1,341 @@
+//! Questions to people, and what follows from their answers (protocol.md H).
+
+use super::fence::{OUT_OF_SCOPE, REINSTATE_AFTER, promotion_proofs};
+use super::{ReconcileAction, ReconcilePass};
+use crate::command::{RoleCommand, StateCommand};
+use crate::id::{InstanceName, Revision};
+use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
+use crate::role::{DataLoss, FencingProof, Position};
+use crate::spec::{ApprovalPolicy, OnViolation, ReplicationMode};
+use crate::state::role::approval_request::{ApprovalProposal, OverridableRule};
+use crate::state::role::grant_checks::FailoverEvidence;
+use crate::state::role::row::{Approval, Fence, RoleOperation};
+use crate::state::version::REGIONS_LEVEL;
+use crate::time::Micros;
+
+/// An approved loss waits this long for the receipt of an instance that has come back, and may make it
+/// needless.
+const RETURNED_INSTANCE_WAIT: Micros = Micros::from_ms(3_000);
+
+impl ReconcilePass<'_> {
+    /// Whether the cluster has the level for questions with terms.
+    pub(super) fn supports_approval_terms(&self) -> bool {
+        self.view.state.cluster().feature_level >= REGIONS_LEVEL
+    }
+
+    /// People may allow what the proofs lack, where the policy lets them be asked.
+    ///
+    /// # Errors
+    /// What keeps the candidate from being granted, where that is more than the proofs lack.
+    pub(super) fn seek_approval(
+        &self,
+        fence: &Fence,
+        candidate: &InstanceName,
+    ) -> Result<ReconcileAction, Option<Reason>> {
+        let case = self.evidence(None).ok_or(None)?;
+        case.check_eligible(candidate).map_err(|_| None)?;
+        let (loss, candidate_position) =
+            (case.max_loss(candidate), case.wal_position_of(candidate));
+        let far = || self.remaining_remote_candidate(fence).map(|_| OUT_OF_SCOPE.to_owned());
+        let (lacks, yes) = (
+            promotion_proofs(&case, candidate, loss).err(),
+            self.required_approval_reason(&case, candidate),
+        );
+        let lacks_only_yes = lacks.is_none() && yes.is_some();
+        let mut why = lacks.or_else(far).or(yes).ok_or(None)?;
+        let asks = match case.policy.loss_bound.on_violation {
+            OnViolation::Ask => true,
+            // G2: without a holder, no later proof can come.
+            OnViolation::Accept => {
+                self.role.holder.is_none()
+                    || case.forced_approval_reason(fence, candidate).is_some()
+            }
+            OnViolation::Refuse => false,
+        };
+        if !asks && !lacks_only_yes {
+            return Err(self.role.holder.is_none().then(|| reason!(former_primary_refused, why)));
+        }
+        if let (Some(outstanding), Some(holder)) = (case.outstanding, &self.role.holder)
+            && outstanding.loss != DataLoss::ZERO
+            && holder != candidate
+        {
+            let loss = outstanding.loss;
+            why = reason!(also_uncovered_loss, why, holder, loss);
+        }
+        let mut broken = None;
+        if let Some(asked) = self.approval_request(fence).filter(|it| it.candidate == *candidate) {
+            let id = asked.id;
+            match &asked.answer {
+                Some(answer) if !answer.granted => {
+                    return Err(Some(reason!(approval_denied, id, by = answer.by, why)));
+                }
+                _ if self.void_request_reason(asked, candidate).is_some() => {}
+                None => return Err(Some(reason!(approval_pending, id, why))),
+                Some(answer) if self.approval_permits_grant(asked, loss) => {
+                    let text = format!(
+                        "{} approved the failover ({why}); promoting {candidate}",
+                        answer.by
+                    );
+                    let grant = || self.propose_grant(fence, candidate, loss, Some(id), text);
+                    return Ok(self.lossless_alternative(fence, candidate).unwrap_or_else(grant));
+                }
+                Some(_) if self.awaits_fencing_proof(&case, asked) => {
+                    return Err(Some(reason!(approval_awaits_proof, id, why)));
+                }
+                Some(_) => {
+                    broken = asked.violated_limit(candidate, candidate_position, loss);
+                    why = reason!(also_approval_allowed_less, why, id);
+                }
+            }
+        }
+        // Asked too early, people would be asked about what a moment later needs no answer.
+        let since = self.memory.fence_since.map_or(Micros(0), |(_, at)| self.view.now.since(at));
+        if since < self.approval_request_delay() && !lacks_only_yes {
+            return Err(Some(why));
+        }
+        if let Some(wait) = self.replay_wait_reason(fence, candidate, candidate_position) {
+            return Err(Some(wait));
+        }
+        Ok(self.propose_approval_request(
+            fence.operation,
+            &case,
+            (candidate, candidate_position),
+            &why,
+            broken,
+        ))
+    }
+
+    /// Why a grant needs a yes beside its proofs.
+    pub(super) fn required_approval_reason(
+        &self,
+        case: &FailoverEvidence<'_>,
+        candidate: &InstanceName,
+    ) -> Option<Reason> {
+        case.lacks_required_approval(candidate).then(|| {
+            match case.drill.and_then(|it| it.down.as_ref()) {
+                Some(area) => reason!(drill_asks, area),
+                None if case
+                    .is_outside_former_scope(self.spec.policy.max_failover_scope, candidate) =>
+                {
+                    OUT_OF_SCOPE
+                }
+                None => reason!(policy_asks, when = self.spec.policy.failover_approval()),
+            }
+        })
+    }
+
+    /// A standby names the end of its WAL only after its replay (D15). While that advances, and the candidate
+    /// has all WAL that the standby reports, an approval would be about a loss that does not exist.
+    fn replay_wait_reason(
+        &self,
+        fence: &Fence,
+        candidate: &InstanceName,
+        candidate_position: Option<Position>,
+    ) -> Option<Reason> {
+        if self.spec.policy.mode != ReplicationMode::Quorum
+            || self.check_proofs_obtainable().is_err()
+        {
+            return None;
+        }
+        let replays = |instance: &InstanceName| {
+            let seen = &self.view.facts.latest_report(self.name, instance)?.observation;
+            self.view.facts.replay_ms(self.name, instance)?;
+            let is_awaited = self.role.is_sync_member(instance)
+                && self.is_reachable(instance)
+                && fence.receipts.get(instance).is_some_and(|it| it.position.is_none())
+                && candidate_position?.covers(&seen.position?);
+            // The figure is rounded, because each new line of the leader goes to its log.
+            let mib = (seen.replay_lag_bytes >> 20).max(1).next_multiple_of(16);
+            is_awaited.then(|| reason!(awaits_replay, instance, mib, candidate))
+        };
+        self.role.instances.keys().find_map(replays)
+    }
+
+    /// Why a request has to be replaced, whatever loss it shows.
+    pub(super) fn void_request_reason(
+        &self,
+        asked: &Approval,
+        candidate: &InstanceName,
+    ) -> Option<Reason> {
+        if asked.candidate != *candidate {
+            return asked.violated_limit(candidate, None, asked.loss);
+        }
+        let stale = asked.stale_reason(&self.spec.policy.approvals, self.view.wall);
+        stale.or_else(|| self.changed_data_reason(asked))
+    }
+
+    /// The proposal of a question. `broken` is the ceiling that makes the one before it void.
+    pub(super) fn propose_approval_request(
+        &self,
+        operation: Revision,
+        case: &FailoverEvidence<'_>,
+        (candidate, candidate_position): (&InstanceName, Option<Position>),
+        why: &Reason,
+        broken: Option<Reason>,
+    ) -> ReconcileAction {
+        let why = &self.with_data_warning(why, candidate, candidate_position);
+        let (service, without_out) = (self.name.clone(), case.fencing_proof(candidate).is_err());
+        let likely = candidate_position
+            .and_then(|candidate_position| case.likely_loss_ms_at(&candidate_position))
+            .filter(|_| without_out);
+        let likely = likely.map_or(Reason::NONE, |ms| reason!(likely_loss, ms));
+        let proven = promotion_proofs(case, candidate, case.max_loss(candidate)).ok();
+        let hard_rpo_ms = candidate_position
+            .and_then(|candidate_position| case.hard_rpo_ms(candidate, &candidate_position));
+        let text = match (proven.filter(|_| case.lacks_required_approval(candidate)), hard_rpo_ms) {
+            (Some((out, complete)), _) => {
+                reason!(ask_proven, candidate, why, proof = reason!(proofs_at_hand, out, complete))
+            }
+            (None, Some(rpo_ms)) => {
+                let proof = reason!(proof_by_hard_rpo, candidate, rpo_ms);
+                reason!(ask_bounded_promotion, candidate, why, proof)
+            }
+            // G3: no later proof can bound this loss, so the approval is all that is missing.
+            (None, None) => {
+                match case.fencing_proof(candidate).ok().filter(|_| self.role.holder.is_none()) {
+                    Some(out) => {
+                        let proof = reason!(former_primary_fenced, out);
+                        reason!(ask_fenced_promotion, candidate, why, proof)
+                    }
+                    None => reason!(ask_promotion, candidate, why, likely),
+                }
+            }
+        };
+        let status_line = format!("requesting approval: {text}");
+        let (loss, candidate) = (case.max_loss(candidate), candidate.clone());
+        if let Some(fence) = self.role.fence.as_ref().filter(|_| !self.supports_approval_terms()) {
+            let (fence, question) = (fence.fence, text);
+            return ReconcileAction::Do(
+                StateCommand::Role(
+                    service,
+                    RoleCommand::OpenApproval { fence, candidate, loss, without_out, question },
+                ),
+                status_line,
+            );
+        }
+        let is_far =
+            self.spec.instance(&candidate).is_some_and(|one| !self.is_in_failover_scope(one))
+                || case.is_outside_former_scope(self.spec.policy.max_failover_scope, &candidate);
+        let overrides = [
+            (OverridableRule::LossBound, case.completeness_proof(&candidate, loss).is_err()),
+            (OverridableRule::Scope, is_far),
+            (OverridableRule::Policy, case.lacks_required_approval(&candidate) && !is_far),
+            (OverridableRule::UnprovenFence, without_out && self.approval_waives_fencing_proof()),
+        ];
+        let overrides = overrides.into_iter().filter(|(_, is)| *is).map(|(rule, _)| rule).collect();
+        let replaces = self.newest_operation().and_then(|row| row.approval.as_ref()).map(|asked| {
+            let why = self.void_request_reason(asked, &candidate).or(broken);
+            (asked.id, why.unwrap_or_else(|| reason!(end_unproven_again)))
+        });
+        let question = Box::new(ApprovalProposal {
+            candidate,
+            holds: candidate_position,
+            overrides,
+            text,
+            replaces,
+        });
+        ReconcileAction::Do(
+            StateCommand::Role(service, RoleCommand::RequestApproval { operation, question }),
+            status_line,
+        )
+    }
+
+    fn newest_operation(&self) -> Option<&RoleOperation> {
+        self.view
+            .state
+            .operations()
+            .get(&(self.name.clone(), self.role.operation?))
+            .map(|row| &**row)
+    }
+
+    /// Whether a plain approval also waives the proof that the old primary has stopped. It does only where no
+    /// such proof can be waited for, and the fence was opened before this request (docs/adr/0023). Any key in
+    /// `[policy.approvals]` prevents it; `explicit_fence_waiver` exists for that purpose alone.
+    fn approval_waives_fencing_proof(&self) -> bool {
+        let policy = &self.spec.policy;
+        let is_unbidden = self
+            .newest_operation()
+            .is_some_and(|row| row.is_automatic() && row.kind.requested_candidate().is_some());
+        let is_strict = is_unbidden
+            || self.role.holder.is_none()
+            || self
+                .role
+                .fence
+                .as_ref()
+                .is_some_and(|fence| self.remaining_remote_candidate(fence).is_some())
+            || policy.placement.hold_limit_ms > 0
+            || policy.uses_witness_failsafe()
+                && self.evidence(None).is_some_and(|it| self.will_expiry_prove_fencing(&it))
+            || policy.approvals != ApprovalPolicy::default()
+            || self.fence_hook_timeout_ms.is_some();
+        !is_strict || !self.supports_approval_terms()
+    }
+
+    /// Whether a granted approval lacks OUT. Its ceilings are judged when that proof has come.
+    fn awaits_fencing_proof(&self, case: &FailoverEvidence<'_>, asked: &Approval) -> bool {
+        let needs_proof = !asked.without_out && !self.approval_waives_fencing_proof();
+        case.fencing_proof(&asked.candidate).is_err()
+            && (needs_proof || self.will_expiry_prove_fencing(case))
+    }
+
+    /// H4: an old primary that is back goes before an approved loss, and so do standbys that hold its
+    /// commits.
+    pub(super) fn lossless_alternative(
+        &self,
+        fence: &Fence,
+        candidate: &InstanceName,
+    ) -> Option<ReconcileAction> {
+        let holder = self
+            .role
+            .holder
+            .as_ref()
+            .filter(|it| *it != candidate && !leaves_out(Mutant::HolderFirst))?;
+        // A drill has stopped that primary on purpose, and loses nothing.
+        self.evidence(None).filter(|case| case.drill.is_none())?;
+        if let Some(back) = self
+            .reinstate_old_primary(fence, REINSTATE_AFTER, false)
+            .filter(|_| self.has_writable_disk(holder))
+        {
+            return Some(back);
+        }
+        let is_back = |name: &&InstanceName| {
+            (*name == holder || self.role.is_sync_member(name))
+                && self.is_reachable(name)
+                && self.role.untrusted_admission(name).is_none()
+                && fence.receipts.get(*name).is_none_or(|receipt| receipt.position.is_none())
+        };
+        let back = self
+            .role
+            .instances
+            .keys()
+            .find(is_back)
+            .filter(|_| self.role_unchanged_for() < RETURNED_INSTANCE_WAIT)?;
+        Some(ReconcileAction::Wait(format!(
+            "{back} is back, and may have the missing commits; waiting for its WAL position"
+        )))
+    }
+
+    /// Whether `apply` would take a grant by this approval.
+    fn approval_permits_grant(&self, approval: &Approval, loss: DataLoss) -> bool {
+        let name = &approval.candidate;
+        self.evidence(Some(approval.id)).is_some_and(|case| {
+            let out = case.fencing_proof(name);
+            out.is_ok()
+                && case.completeness_proof(name, loss).is_ok()
+                && (out != Ok(FencingProof::Approved) || case.is_loss_approved(name, loss))
+        })
+    }
+
+    /// Proofs that time brings are waited for first: a lapse, a receipt.
+    fn approval_request_delay(&self) -> Micros {
+        let lapse = match self.spec.policy.mode {
+            ReplicationMode::Lease if self.role.holder.is_some() => {
+                Micros::from_ms(self.spec.policy.ttl_ms.saturating_mul(2))
+            }
+            ReplicationMode::Lease | ReplicationMode::Quorum => Micros(0),
+        };
+        lapse.saturating_add(Micros::from_ms(2_000))
+    }
+}

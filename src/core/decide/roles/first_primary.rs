@@ -1,0 +1,154 @@
+//! The first grant of a service, and of each life of the cluster (protocol.md G).
+
+use super::{ReconcileAction, ReconcilePass};
+use crate::command::{RoleCommand, StateCommand};
+use crate::id::{Epoch, InstanceName};
+use crate::reason::Reason;
+use crate::role::DataIdentity;
+use crate::role::lineage::DataExtent;
+use crate::spec::{EngineKind, OnViolation};
+use crate::state::version::EVIDENCE_LEVEL;
+
+impl ReconcilePass<'_> {
+    /// The first primary: the instance that is out of recovery; else the one that is furthest, and of those
+    /// the highest priority.
+    pub(super) fn choose_first_primary(&mut self) -> ReconcileAction {
+        self.remember_writer();
+        // A pause forbids a change of the primary. After a restore of the nodes, the one instance with a
+        // primary's data only keeps its role, and would stop without the grant.
+        let leading = self
+            .role
+            .instances
+            .iter()
+            .filter(|(_, row)| row.data.is_some_and(|it| it.out_of_recovery));
+        let leading: Vec<_> = leading.map(|(name, _)| self.spec.instance(name)).collect();
+        let keeps_role = self.role.epoch != Epoch::NONE
+            && matches!(leading[..], [Some(one)] if one.is_promotable());
+        if self.role.paused.is_some() && !keeps_role {
+            return ReconcileAction::Wait("no first primary yet: the service is paused".to_owned());
+        }
+        let mut missing = Vec::new();
+        let mut reported = Vec::new();
+        for declared in &self.spec.instances {
+            let row = self.role.instances.get(&declared.name);
+            let is_here = row.is_some_and(|row| {
+                row.quarantined.is_none() && self.view.state.sessions().contains_key(&row.session)
+            });
+            match row.filter(|_| is_here) {
+                Some(row) => reported.push((declared, row.data)),
+                None => missing.push(declared.name.as_str()),
+            }
+        }
+        if !missing.is_empty() {
+            return ReconcileAction::Wait(self.missing_agents_message(&missing));
+        }
+        if let Some(action) = self.fence_former_primary() {
+            return action;
+        }
+        // N15: among servers whose positions are unknown, the last primary in the log is the best guess.
+        let mut granted =
+            self.view.state.operations_of(self.name).filter_map(|(_, it)| it.to.as_ref());
+        let last_primary = granted.next_back().filter(|_| {
+            let mut positions = reported.iter().filter_map(|(_, data)| data.as_ref()?.position);
+            self.engine() == EngineKind::Driver
+                && positions.any(|it| DataExtent::from_position(it) == DataExtent::Unknown)
+        });
+        let by_timeline = self.evidence(None).is_some_and(|case| case.compares_timelines());
+        let electable = reported
+            .iter()
+            .filter(|(declared, data)| declared.is_promotable() && data.is_some())
+            .max_by_key(|(declared, data)| {
+                let data = data.as_ref();
+                let at = data.map(|data| data_recency_key(data, by_timeline));
+                let was_primary = last_primary == Some(&declared.name);
+                (at, was_primary, declared.priority, std::cmp::Reverse(&declared.name))
+            });
+        let Some((declared, data)) = electable else {
+            return ReconcileAction::Wait(
+                "no first primary yet: no instance has a database".to_owned(),
+            );
+        };
+        let copies = reported.iter().filter_map(|(declared, data)| Some((declared, (*data)?)));
+        let mut unknown = copies.filter(|(_, data)| data.position.is_none());
+        let is_rivalled = reported.iter().filter(|(_, data)| data.is_some()).count() > 1;
+        let compares = (is_rivalled || self.engine() == EngineKind::Driver)
+            && data.is_some_and(|data| !data.out_of_recovery);
+        if let Some((which, _)) = unknown.next().filter(|_| compares) {
+            let why = format!("the replication position of {} is unknown", which.name);
+            return ReconcileAction::Wait(format!("no first primary yet: {why}"));
+        }
+        let doubt = self.evidence(None).and_then(|case| case.incomparable_reason(&declared.name));
+        if let Some(wait) = doubt.as_ref().and_then(|why| self.wait_if_approval_unavailable(why)) {
+            return wait;
+        }
+        let text = format!(
+            "all agents have reported; choosing the first primary: {}",
+            match self.engine() {
+                EngineKind::Postgres => describe_choice(&declared.name, data.as_ref()),
+                EngineKind::Driver if doubt.is_some() => format!(
+                    "{}, provisionally, because the servers' data cannot be compared",
+                    declared.name
+                ),
+                EngineKind::Driver if self.role.epoch != Epoch::NONE => format!(
+                    "{}, although any number of a former primary's writes may be lost",
+                    declared.name
+                ),
+                _ => declared.name.to_string(),
+            }
+        );
+        let candidate = declared.name.clone();
+        ReconcileAction::Do(
+            StateCommand::Role(self.name.clone(), RoleCommand::GrantFirst { candidate }),
+            text,
+        )
+    }
+
+    fn missing_agents_message(&self, missing: &[&str]) -> String {
+        let text =
+            format!("no first primary yet: waiting for the agents of {}", missing.join(", "));
+        match &self.streaming_from_unreported()[..] {
+            [] => text,
+            standbys => format!(
+                "{text}. The former primary is still running and streaming to {}, so connect its \
+                 agent instead of removing it",
+                standbys.join(", ")
+            ),
+        }
+    }
+
+    /// N16: the wait that takes the place of an approval request, if there can be none.
+    fn wait_if_approval_unavailable(&self, why: &Reason) -> Option<ReconcileAction> {
+        let remedy = match self.spec.policy.loss_bound.on_violation {
+            OnViolation::Accept => return None,
+            OnViolation::Ask if self.view.state.feature_level() >= EVIDENCE_LEVEL => return None,
+            OnViolation::Ask => {
+                "upgrade all coordinators, so that Regent can ask an operator to \
+                approve a primary"
+            }
+            OnViolation::Refuse => {
+                "set loss_bound.on_violation = \"ask\", so that Regent asks an operator to approve \
+                 a primary"
+            }
+        };
+        Some(ReconcileAction::Wait(format!("no first primary yet: {why}; {remedy}")))
+    }
+}
+
+/// Sorts data by how recent it is.
+fn data_recency_key(data: &DataIdentity, by_timeline: bool) -> impl Ord + use<> {
+    let on_timeline = data.position.filter(|_| by_timeline).map(|it| (it.timeline, it.end));
+    let by_epoch = (!by_timeline).then_some((data.epoch, data.position));
+    (data.out_of_recovery, on_timeline, by_epoch)
+}
+
+fn describe_choice(name: &InstanceName, data: Option<&DataIdentity>) -> String {
+    match data {
+        Some(data) if data.out_of_recovery => {
+            format!("{name}, whose data directory is that of a primary")
+        }
+        Some(DataIdentity { position: Some(position), .. }) => {
+            format!("{name}, whose WAL ends at {position}")
+        }
+        _ => name.to_string(),
+    }
+}

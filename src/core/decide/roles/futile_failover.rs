@@ -1,0 +1,99 @@
+//! A failover that cannot help does not begin: the next primary would lack standbys as this one does.
+//!
+//! Two facts say so. The probes of the agents show which instances reach each other. The log shows which
+//! instances got the role since the last promotion, and never took a write. The second fact covers causes
+//! that no probe sees, such as a wrong certificate on all hosts.
+
+use std::collections::BTreeSet;
+
+use super::ReconcilePass;
+use super::verdict;
+use crate::id::InstanceName;
+use crate::reason;
+use crate::reason::Reason;
+use crate::role::RoleChangePhase;
+use crate::role::observe::ServerRunState;
+use crate::spec::ReplicationMode;
+
+/// What one look has found out about a primary that lacks standbys.
+#[derive(Clone, Debug, Default)]
+pub(super) struct FailoverOutlook {
+    /// The instances that would lack standbys too. A failover prefers the others.
+    pub lacking_standbys: BTreeSet<InstanceName>,
+    /// Why the primary stays.
+    pub futility_reason: Option<Reason>,
+}
+
+impl ReconcilePass<'_> {
+    /// Whether the primary runs, has too few standbys, and no other primary would have enough.
+    pub(super) fn is_failover_futile(&mut self) -> bool {
+        self.memory.failover_outlook = self.assess_failover().unwrap_or_default();
+        self.memory.failover_outlook.futility_reason.is_some()
+    }
+
+    fn assess_failover(&self) -> Option<FailoverOutlook> {
+        let (holder, set) = (self.role.holder.as_ref()?, self.role.set.as_ref()?);
+        let (facts, now) = (self.view.facts, self.view.now);
+        let own = &facts.latest_report(self.name, holder)?.observation;
+        let streams =
+            own.senders.iter().filter(|it| it.is_streaming && set.members.contains(&it.standby));
+        let lacks = own.run_state == ServerRunState::Primary && streams.count() < set.k as usize;
+        if !lacks
+            || self.spec.policy.mode != ReplicationMode::Quorum
+            || self.is_lease_expiry_final()
+        {
+            return None;
+        }
+        let others = verdict::collect_peer_votes(self.spec, self.name, holder, facts, now);
+        let is_cut_off = others.reached_by.is_empty() && !others.missed_by.is_empty();
+        let tried: BTreeSet<_> = self.unpromoted_grants().filter(|it| *it != holder).collect();
+        let has_returned = self.unpromoted_grants().filter(|it| *it == holder).count() > 1;
+        let rivals = self.spec.instances.iter().filter(|one| one.name != *holder);
+        let (hopeful, lacking_standbys): (Vec<_>, Vec<_>) = rivals.partition(|one| {
+            let name = &one.name;
+            self.would_have_standbys(name, is_cut_off) && (is_cut_off || !tried.contains(name))
+        });
+        let obstacle = match hopeful.iter().any(|one| self.could_take_over(one)) {
+            false if tried.is_empty() => Some(reason!(futile_no_standbys)),
+            false => Some(reason!(futile_tried, tried = Vec::from_iter(tried))),
+            // The role has come back to this instance, or it would for lack of proofs.
+            true if has_returned => Some(reason!(futile_returned, holder)),
+            true => self.check_proofs_obtainable().err(),
+        };
+        let futility_reason = obstacle.map(|obstacle| match is_cut_off {
+            true => reason!(futile_link, holder, standbys = others.missed_by, obstacle),
+            false => reason!(futile_streams, holder, obstacle),
+        });
+        let lacking_standbys = lacking_standbys.into_iter().map(|one| one.name.clone()).collect();
+        Some(FailoverOutlook { lacking_standbys, futility_reason })
+    }
+
+    /// The instance of each grant since the last promotion.
+    fn unpromoted_grants(&self) -> impl Iterator<Item = &InstanceName> {
+        let rows = self.view.state.operations_of(self.name).rev().map(|(_, row)| row);
+        rows.filter(|_| self.role.promoted.is_none())
+            .take_while(|row| {
+                row.history.iter().all(|(phase, ..)| *phase != RoleChangePhase::Repair)
+            })
+            .filter_map(|row| row.to.as_ref())
+    }
+
+    /// Whether enough instances report, and reach `candidate`. Without a probe a link counts as whole,
+    /// except that a primary which no standby reaches is taken to reach none of them.
+    fn would_have_standbys(&self, candidate: &InstanceName, is_cut_off: bool) -> bool {
+        let reaches = |name: &&InstanceName| {
+            let fact =
+                self.view.facts.latest_report(self.name, name).filter(|_| self.is_reachable(name));
+            fact.is_some_and(|fact| {
+                match fact.observation.peer_probes.iter().find(|it| it.instance == *candidate) {
+                    // A host that refuses the connection is there.
+                    Some(sight) => sight.refused || !sight.has_failed(),
+                    None => !is_cut_off || Some(*name) != self.role.holder.as_ref(),
+                }
+            })
+        };
+        let policy = &self.spec.policy;
+        let standbys = self.spec.sync_candidates(candidate).map(|one| &one.name).filter(reaches);
+        self.spec.has_enough_sync_standbys(policy, candidate, &standbys.cloned().collect())
+    }
+}

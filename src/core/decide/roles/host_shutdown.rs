@@ -1,0 +1,46 @@
+//! The switchover of a primary whose host shuts down.
+
+use super::verdict::is_fresh;
+use super::{ReconcileAction, ReconcilePass};
+use crate::command::{RoleCommand, StateCommand};
+use crate::reason;
+use crate::role::condition::ConditionKind;
+use crate::role::observe::{Observation, ServerRunState};
+
+impl ReconcilePass<'_> {
+    /// A primary whose host shuts down hands its role over. Where that is not possible, its agent stops it.
+    pub(super) fn switch_over_on_host_shutdown(&mut self) -> ReconcileAction {
+        let Some(holder) = &self.role.holder else { return ReconcileAction::Fine };
+        let fact = self
+            .view
+            .facts
+            .latest_report(self.name, holder)
+            .filter(|it| is_fresh(it, self.view.now));
+        let stops = |seen: &&Observation| seen.condition(ConditionKind::HostStops).is_some();
+        let Some(seen) = fact.map(|fact| &fact.observation).filter(stops) else {
+            return ReconcileAction::Fine;
+        };
+        let why_not = if self.role.paused.is_some() {
+            reason!(service_paused)
+        } else if let Some(freeze) = self.active_freeze() {
+            reason!(freeze_holds, freeze)
+        } else if self.is_primary_disk_full() || seen.run_state != ServerRunState::Primary {
+            reason!(cannot_checkpoint)
+        } else if self.cannot_prove_stop() {
+            reason!(switchover_unprovable)
+        } else if !self.has_streaming_successor(seen, None) {
+            reason!(no_heir)
+        } else {
+            let (service, seen) = (self.name.clone(), self.role.epoch);
+            let reason = reason!(host_shuts_down, holder);
+            let text = format!("{reason}; starting a switchover");
+            return ReconcileAction::Do(
+                StateCommand::Role(service, RoleCommand::PlanSwitchover { to: None, seen, reason }),
+                text,
+            );
+        };
+        ReconcileAction::Wait(format!(
+            "the host of {holder} is shutting down; no switchover: {why_not}"
+        ))
+    }
+}

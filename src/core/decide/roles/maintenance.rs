@@ -1,0 +1,483 @@
+//! Work that operators asked for, and new names of streams: which instance is done, and which gets the next
+//! permit (protocol.md V).
+//!
+//! Standbys restart one by one. The primary is last: it hands its role to a standby that has the new
+//! settings, and restarts as a standby. So clients miss it once, and only for a switchover. Where that is
+//! not possible it restarts in place. If a setting is lowered that standbys need at least as high,
+//! PostgreSQL demands another order: the primary restarts first, in place.
+//!
+//! An instance keeps its permit until it is back. The cause of a failed start may be a setting that all
+//! share.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{ReconcileAction, ReconcilePass};
+use crate::command::{MaintenanceCommand, RoleCommand, StateCommand};
+use crate::decide::health::ServiceHealth;
+use crate::decide::streams::is_login_blocked;
+use crate::id::{InstanceName, Revision};
+use crate::reason;
+use crate::reason::Reason;
+use crate::role::condition::ConditionKind;
+use crate::role::observe::{Observation, ServerRunState};
+use crate::role::{Lsn, MaintenanceKind, RestartTurn};
+use crate::state::maintenance::MaintenanceTask;
+use crate::state::permits::{Permit, PermitPurpose, StopCheckResult};
+use crate::state::role::grant_checks::check_promotable;
+use crate::time::{ClockReading, Micros};
+
+/// Agents report within this time what new settings need, and what a new name has changed.
+const AGENT_REPORT_DELAY: Micros = Micros::from_ms(1_500);
+/// A standby that has streamed this lately may only be connecting again. A shorter wait is not recorded.
+const TRANSIENT_GRACE: Micros = Micros::from_ms(2_000);
+/// An instance that is away for this long holds a restart up. Without permits, its agent keeps the others
+/// waiting for 60 s, and an agent that has asked for its turn waits for 30 s. So the sum must stay below 60
+/// s.
+const SLOW_RESTART_THRESHOLD: Micros = Micros::from_ms(20_000);
+/// A standby that replays within this time what it has received connects again without delay.
+const MAX_REPLAY_DELAY: Micros = Micros::from_ms(1_000);
+
+/// The leader's memory of a service's upkeep.
+#[derive(Clone, Debug, Default)]
+pub(super) struct MaintenanceTracker {
+    /// The open permit, or else the open work, and when this leader first saw it.
+    current_step: Option<(Revision, ClockReading)>,
+    /// When this leader last saw each standby stream.
+    last_streamed_at: BTreeMap<InstanceName, ClockReading>,
+    /// The obstacle of the work, and since when.
+    obstacle: Option<(Reason, ClockReading)>,
+    /// How far each standby with a former name had received WAL, and when.
+    received_lsn_samples: BTreeMap<InstanceName, (Lsn, ClockReading)>,
+}
+
+/// One service with a primary, at one look.
+struct MaintenanceReconciler<'a> {
+    health: ServiceHealth<'a>,
+    memory: &'a mut MaintenanceTracker,
+    /// For how long the leader has known the subject.
+    step_age: Micros,
+    freeze_reason: Option<Reason>,
+}
+
+impl ReconcilePass<'_> {
+    /// The leader does this under each verdict, since the work may be the repair.
+    pub(super) fn reconcile_maintenance(&mut self) -> ReconcileAction {
+        let (state, now) = (self.view.state, self.view.now);
+        let row = state.maintenance().get(self.name);
+        let (work, permit) = row.map_or((None, None), |it| (it.running_task(), it.permit.as_ref()));
+        let former = state.extras().get(self.name).and_then(|it| it.former_names.as_ref());
+        let health =
+            ServiceHealth::of(self.view, self.name).ok().filter(|_| self.has_collected_reports);
+        let Some(health) =
+            health.filter(|_| work.is_some() || permit.is_some() || former.is_some())
+        else {
+            self.memory.maintenance = MaintenanceTracker::default();
+            return ReconcileAction::Fine;
+        };
+        let freeze_reason =
+            self.active_freeze().map(|freeze_reason| reason!(freeze_holds, freeze = freeze_reason));
+        let memory = &mut self.memory.maintenance;
+        let id = permit.map(|it| it.id).or(work.map(|it| it.id)).unwrap_or_default();
+        let (_, since) = *memory.current_step.insert(match memory.current_step {
+            Some(known) if known.0 == id => known,
+            _ => (id, now),
+        });
+        let mut reconciler =
+            MaintenanceReconciler { health, memory, step_age: now.since(since), freeze_reason };
+        reconciler.track_streams(permit);
+        let of_work = match (work, permit) {
+            (_, Some(permit)) if permit.purpose == PermitPurpose::Rename => {
+                return reconciler.finish_stream_rename(permit);
+            }
+            (Some(work), _) => reconciler.advance_work(work, permit),
+            (None, _) => ReconcileAction::Fine,
+        };
+        if permit.is_some() || matches!(of_work, ReconcileAction::Do(..)) {
+            return of_work;
+        }
+        reconciler
+            .start_stream_rename(former.iter().flat_map(|names| names.keys()))
+            .unwrap_or(of_work)
+    }
+}
+
+impl<'a> MaintenanceReconciler<'a> {
+    fn track_streams(&mut self, permit: Option<&Permit>) {
+        let ServiceHealth { view, spec, primary, .. } = self.health;
+        // Standbys lose their streams by the primary's restart, and not by a fault of their own.
+        let is_excused = permit.is_some_and(|it| it.instance == *primary);
+        for one in spec.instances.iter().filter(|one| one.name != *primary) {
+            if is_excused || self.health.may_stream(&one.name) {
+                self.memory.last_streamed_at.insert(one.name.clone(), view.now);
+            }
+        }
+    }
+
+    fn has_streamed_within(&self, standby: &InstanceName, within: Micros) -> bool {
+        self.memory
+            .last_streamed_at
+            .get(standby)
+            .is_some_and(|at| self.health.view.now.since(*at) < within)
+    }
+
+    fn streaming_for_stop_check(&self, instance: &InstanceName) -> BTreeSet<InstanceName> {
+        let mut streaming = self.health.streaming_for_stop_check(instance);
+        streaming
+            .extend(self.has_streamed_within(instance, TRANSIENT_GRACE).then(|| instance.clone()));
+        streaming
+    }
+
+    fn check_stop(&self, work: &MaintenanceTask, instance: &InstanceName) -> StopCheckResult {
+        let answer = self.health.may_stop(instance, &self.streaming_for_stop_check(instance));
+        work.adjust_stop_verdict(answer, instance, self.health.role)
+    }
+
+    fn propose(&self, command: MaintenanceCommand, text: String) -> ReconcileAction {
+        ReconcileAction::Do(StateCommand::Work(self.health.spec.name.clone(), command), text)
+    }
+
+    fn propose_permit(
+        &self,
+        instance: &InstanceName,
+        purpose: PermitPurpose,
+        text: String,
+    ) -> ReconcileAction {
+        let (seen, streaming) = (self.health.role.epoch, self.streaming_for_stop_check(instance));
+        let instance = instance.clone();
+        self.propose(MaintenanceCommand::Permit { instance, purpose, seen, streaming }, text)
+    }
+
+    fn advance_work(
+        &mut self,
+        work: &'a MaintenanceTask,
+        permit: Option<&Permit>,
+    ) -> ReconcileAction {
+        let title = format!("{} {}", work.kind.name(), work.id);
+        let done: BTreeSet<_> =
+            work.remaining_instances().filter(|it| self.is_done(work, it)).cloned().collect();
+        if !done.is_empty() {
+            let text = format!("{title}: {} done", join_names(&done));
+            // The permit of another instance stays. Without permits the next look decides again.
+            let turn = if work.needs_permit() { work.turn } else { RestartTurn::Undecided };
+            return self.propose(MaintenanceCommand::Advance { work: work.id, done, turn }, text);
+        }
+        let next = match permit {
+            _ if work.kind == MaintenanceKind::Reload
+                || self.health.open_role_change().is_some() =>
+            {
+                Ok(ReconcileAction::Wait(format!(
+                    "{title} is waiting for {}",
+                    join_names(work.remaining_instances())
+                )))
+            }
+            Some(permit) => self.monitor_permit(work, permit, &title),
+            None if work.turn == RestartTurn::Undecided && self.step_age < AGENT_REPORT_DELAY => {
+                Ok(ReconcileAction::Wait(format!("{title}: waiting for the agents' reports")))
+            }
+            None if work.needs_permit() => self.propose_next_permit(work, &title),
+            None => return self.advance_without_permits(work, &title),
+        };
+        match next {
+            Ok(action) => {
+                self.memory.obstacle = None;
+                action
+            }
+            Err(why) => self.handle_obstacle(work, why, &title),
+        }
+    }
+
+    /// Records an obstacle that lasts.
+    fn handle_obstacle(
+        &mut self,
+        work: &MaintenanceTask,
+        why: Reason,
+        title: &str,
+    ) -> ReconcileAction {
+        let now = self.health.view.now;
+        let known = self.memory.obstacle.take().filter(|(was, _)| *was == why);
+        let (why, since) = self.memory.obstacle.insert(known.unwrap_or((why, now))).clone();
+        let text = format!("{title} is waiting: {why}");
+        if now.since(since) < TRANSIENT_GRACE || work.waits_for.as_ref() == Some(&why) {
+            return ReconcileAction::Wait(text);
+        }
+        if work.remaining_instances().any(|instance| why == reason!(clone_pauses, instance)) {
+            let text = format!("{title}: {why}; aborting it");
+            return self.propose(MaintenanceCommand::End { work: work.id, reason: why }, text);
+        }
+        self.propose(MaintenanceCommand::Hold { work: work.id, why }, text)
+    }
+
+    /// The instance with the permit is at work. `Err`: it does not get on.
+    fn monitor_permit(
+        &self,
+        work: &MaintenanceTask,
+        permit: &Permit,
+        title: &str,
+    ) -> Result<ReconcileAction, Reason> {
+        let (health, instance) = (&self.health, &permit.instance);
+        let seen = health.fresh_report(instance);
+        let serves = seen.is_some_and(|it| it.run_state == ServerRunState::Primary)
+            || health.may_stream(instance);
+        if serves && seen.is_none_or(|it| it.completed_maintenance < work.id) {
+            // The log hears of a lost stream only when the sync set changes.
+            if let StopCheckResult::Waits(why) = self.check_stop(work, instance) {
+                let text = format!("{title}: {why}; revoking the permission to stop {instance}");
+                return Ok(
+                    self.propose(MaintenanceCommand::Revoke { permit: permit.id, why }, text)
+                );
+            }
+        }
+        let has_failed = |seen: &Observation| {
+            let kinds = [ConditionKind::StartsFail, ConditionKind::CopyFailed];
+            kinds.into_iter().any(|kind| seen.condition(kind).is_some())
+                || seen.completed_maintenance >= work.id && is_login_blocked(seen)
+        };
+        // A server behind a driver counts as starting until it has its copy.
+        let needs_primary = |run| {
+            run == ServerRunState::Standby
+                || run == ServerRunState::Starting
+                    && health.spec.engine == crate::spec::EngineKind::Driver
+        };
+        let is_slow = self.step_age >= SLOW_RESTART_THRESHOLD;
+        match seen {
+            None if self.step_age >= TRANSIENT_GRACE => Err(reason!(not_heard, name = instance)),
+            Some(seen) if has_failed(seen) => Err(reason!(work_fails, instance)),
+            Some(seen) if is_slow && !serves && needs_primary(seen.run_state) => {
+                Err(reason!(work_unstreamed, instance))
+            }
+            Some(seen) if is_slow && seen.run_state != ServerRunState::Rebuilding => {
+                Err(reason!(work_slow, instance))
+            }
+            // The obstacle is gone.
+            _ if work.waits_for.is_some() => {
+                let command = MaintenanceCommand::Hold { work: work.id, why: Reason::NONE };
+                Ok(self.propose(command, format!("{title} continues with {instance}")))
+            }
+            _ => Ok(ReconcileAction::Wait(format!("{title} is waiting for {instance}"))),
+        }
+    }
+
+    /// The instance that comes next: a primary that lowers a setting, because a standby that starts before
+    /// it keeps the higher value. Then a standby that is away anyway, unless an operator has overridden the
+    /// check to get past it.
+    fn choose_next_instance(&self, work: &'a MaintenanceTask) -> Option<&'a InstanceName> {
+        let ServiceHealth { primary, role, .. } = self.health;
+        let lowers =
+            self.health.fresh_report(primary).is_some_and(|seen| seen.restart_lowers_setting);
+        work.remaining_instances().min_by_key(|one| {
+            match (*one == primary, self.has_streamed_within(one, TRANSIENT_GRACE)) {
+                (false, false) if work.is_stop_check_overridden(role) => 6,
+                (false, false) => 1,
+                (true, _) if lowers => 0,
+                // After its restart, a delayed standby is no copy until its delay has passed.
+                (false, true)
+                    if self.health.fresh_report(one).is_some_and(Observation::is_delayed) =>
+                {
+                    4
+                }
+                (false, true) => {
+                    2 + u8::from(matches!(self.check_stop(work, one), StopCheckResult::Waits(_)))
+                }
+                (true, _) => 5,
+            }
+        })
+    }
+
+    /// Asks for the next permit. `Err`: the obstacle.
+    fn propose_next_permit(
+        &self,
+        work: &'a MaintenanceTask,
+        title: &str,
+    ) -> Result<ReconcileAction, Reason> {
+        let Some(instance) = self.choose_next_instance(work) else {
+            return Ok(ReconcileAction::Fine);
+        };
+        let cost = match self.check_stop(work, instance) {
+            StopCheckResult::Waits(why) => return Err(why),
+            StopCheckResult::Safe => String::new(),
+            cost => format!("; {}", cost.reason()),
+        };
+        if instance != self.health.primary {
+            let text = format!("{title}: {instance} is next{cost}");
+            return Ok(self.propose_permit(instance, PermitPurpose::Work(work.id), text));
+        }
+        Ok(if self.should_restart_in_place(work)? {
+            let text = format!("{title}: restarting the primary {instance} in place{cost}");
+            self.propose_permit(instance, PermitPurpose::Work(work.id), text)
+        } else {
+            let text = format!("{title}: switching over to restart the primary {instance}");
+            self.propose_permit(instance, PermitPurpose::Switchover(work.id), text)
+        })
+    }
+
+    /// Whether the primary restarts without a switchover. `Err`: it must not restart now.
+    fn should_restart_in_place(&self, work: &MaintenanceTask) -> Result<bool, Reason> {
+        let ServiceHealth { spec, role, primary, .. } = self.health;
+        if role.paused.is_some() {
+            return Err(reason!(service_paused));
+        }
+        self.freeze_reason.clone().map_or(Ok(()), Err)?;
+        let has_heir = self.streaming_for_stop_check(primary).iter().any(|one| {
+            // A switchover without a named candidate stays within `max_failover_scope`.
+            spec.instance(one)
+                .is_some_and(|it| super::is_in_scope(spec, spec.instance(primary), it))
+                && check_promotable(spec, role, one).is_ok()
+                && self.health.stream_reports(one)[1] == Some(true)
+        });
+        // A switchover begins with a checkpoint, which needs a session.
+        let must_stay = self
+            .health
+            .fresh_report(primary)
+            .is_some_and(|it| it.restart_lowers_setting || is_login_blocked(it));
+        Ok(work.kind == MaintenanceKind::Restart { in_place: true } || must_stay || !has_heir)
+    }
+
+    /// Work that began below the feature level of permits. All standbys have the turn together, and a lock in
+    /// the primary orders them. So the check must pass for each, and counts on one that is just restarting.
+    fn advance_without_permits(&self, work: &'a MaintenanceTask, title: &str) -> ReconcileAction {
+        let ServiceHealth { primary, role, spec, .. } = self.health;
+        let waits = |why: String| ReconcileAction::Wait(format!("{title} is waiting{why}"));
+        let left = || waits(format!(" for {}", join_names(work.remaining_instances())));
+        if !matches!(work.kind, MaintenanceKind::Restart { .. })
+            || work.turn == RestartTurn::Primary
+        {
+            return left();
+        }
+        let is_restarting = |one: &&InstanceName| {
+            let fails = self
+                .health
+                .fresh_report(one)
+                .and_then(|it| it.condition(ConditionKind::StartsFail));
+            work.turn == RestartTurn::Standbys
+                && fails.is_none()
+                && self.has_streamed_within(one, SLOW_RESTART_THRESHOLD)
+        };
+        let (restarting, others): (Vec<_>, Vec<_>) =
+            work.remaining_instances().partition(is_restarting);
+        let obstacle = |one: &InstanceName| {
+            let mut streaming = self.streaming_for_stop_check(one);
+            streaming.extend(restarting.iter().map(|it| (*it).clone()));
+            let answer = match restarting.is_empty() {
+                true => self.health.may_stop(one, &streaming),
+                false => self.health.may_stop_by_log(one, &streaming),
+            };
+            match answer {
+                // The set changes by the restarts themselves.
+                StopCheckResult::Waits(why)
+                    if why != reason!(set_changes) || restarting.is_empty() =>
+                {
+                    Some(why)
+                }
+                _ => None,
+            }
+        };
+        let is_away = |one: &&&InstanceName| **one != primary && !self.health.may_stream(one);
+        let away = others.iter().find(is_away).filter(|_| work.remaining_instances().count() > 1);
+        let is_primarys_turn = self.choose_next_instance(work) == Some(primary);
+        let mut due =
+            work.remaining_instances().filter(|one| (*one == primary) == is_primarys_turn);
+        let why =
+            away.map(|name| reason!(does_not_stream, name)).or_else(|| due.find_map(obstacle));
+        let turn = match why.map_or(Ok(is_primarys_turn), Err) {
+            Ok(true) => self
+                .should_restart_in_place(work)
+                .map(|stays| stays.then_some(RestartTurn::Primary)),
+            other => other.map(|_| Some(RestartTurn::Standbys)),
+        };
+        let (turn, text) = match turn {
+            Ok(Some(turn)) if turn == work.turn => return left(),
+            Err(why) if work.turn == RestartTurn::Undecided => return waits(format!(": {why}")),
+            Err(why) => (RestartTurn::Undecided, format!("{why}; restarting no other instance")),
+            Ok(Some(RestartTurn::Primary)) => {
+                (RestartTurn::Primary, format!("restarting {primary} in place"))
+            }
+            // The old primary restarts as a standby, so the standbys need the turn before the switchover.
+            Ok(None) if work.turn == RestartTurn::Standbys => {
+                let reason = reason!(of_restart, id = work.id, why = work.reason);
+                let plan = RoleCommand::PlanSwitchover { to: None, seen: role.epoch, reason };
+                let text = format!("{title}: switching over to restart the primary {primary}");
+                return ReconcileAction::Do(StateCommand::Role(spec.name.clone(), plan), text);
+            }
+            Ok(_) => (RestartTurn::Standbys, "restarting the standbys".to_owned()),
+        };
+        let command = MaintenanceCommand::Advance { work: work.id, done: BTreeSet::new(), turn };
+        self.propose(command, format!("{title}: {text}"))
+    }
+
+    /// Whether an instance reports that it is done with this work, and does its part again.
+    fn is_done(&self, work: &MaintenanceTask, name: &InstanceName) -> bool {
+        let Some(seen) =
+            self.health.fresh_report(name).filter(|seen| seen.completed_maintenance >= work.id)
+        else {
+            return false;
+        };
+        let said = self.health.stream_reports(name);
+        match (work.kind, name == self.health.primary) {
+            (MaintenanceKind::Reload, _) => true,
+            (_, true) => {
+                seen.run_state == ServerRunState::Primary
+                    && seen.serving_epoch == self.health.role.epoch
+            }
+            // Its agent has lost its last sessions by the restart, and the next one would too.
+            (_, false) if is_login_blocked(seen) && work.remaining_instances().count() > 1 => false,
+            (_, false) => seen.is_delayed() || said[0].or(said[1]) == Some(true),
+        }
+    }
+
+    /// D18: the next instance that can take the new name of its stream. PostgreSQL connects again only when
+    /// it has replayed the WAL that it has, so a standby with a backlog keeps its former name.
+    fn start_stream_rename(
+        &mut self,
+        due: impl Iterator<Item = &'a InstanceName>,
+    ) -> Option<ReconcileAction> {
+        let now = self.health.view.now;
+        let is_drilled = self.health.view.state.drills().values().any(|row| row.is_active());
+        if self.step_age < TRANSIENT_GRACE || is_drilled || self.health.role.paused.is_some() {
+            return None;
+        }
+        for instance in due.filter(|one| *one != self.health.primary) {
+            let seen = self.health.fresh_report(instance).filter(|it| !it.is_delayed());
+            let at = seen.and_then(|it| Some((it.position?.end, it.replay_lag_bytes)));
+            let keeps_up = at.is_none_or(|(end, backlog)| {
+                let (mark, since) =
+                    *self.memory.received_lsn_samples.entry(instance.clone()).or_insert((end, now));
+                let (has_replayed, age) =
+                    (end.0.saturating_sub(backlog) >= mark.0, now.since(since));
+                if has_replayed {
+                    self.memory.received_lsn_samples.insert(instance.clone(), (end, now));
+                }
+                has_replayed && age <= MAX_REPLAY_DELAY
+            });
+            let streaming = self.streaming_for_stop_check(instance);
+            let answer = self.health.may_stop(instance, &streaming);
+            if (keeps_up || !streaming.contains(instance))
+                && !matches!(answer, StopCheckResult::Waits(_))
+            {
+                let text = format!(
+                    "reconnecting {instance} so that it streams under a new application_name"
+                );
+                return Some(self.propose_permit(instance, PermitPurpose::Rename, text));
+            }
+        }
+        None
+    }
+
+    /// The permit of a rename ends when the standby streams again. Earlier reports show its former stream.
+    fn finish_stream_rename(&self, permit: &Permit) -> ReconcileAction {
+        let instance = &permit.instance;
+        let streams = self.health.stream_reports(instance) == [Some(true); 2];
+        if self.step_age < AGENT_REPORT_DELAY
+            || !streams && self.has_streamed_within(instance, SLOW_RESTART_THRESHOLD)
+        {
+            return ReconcileAction::Wait(format!(
+                "waiting for {instance} to stream under its new application_name"
+            ));
+        }
+        let command = MaintenanceCommand::Revoke { permit: permit.id, why: Reason::NONE };
+        self.propose(command, format!("{instance} has its new application_name"))
+    }
+}
+
+fn join_names<'n>(names: impl IntoIterator<Item = &'n InstanceName>) -> String {
+    names.into_iter().map(InstanceName::as_str).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,263 @@
+//! A holder without a fence: whether to open one, and whether its operation is over.
+
+use super::verdict::{self, PrimaryDiagnosis, PrimaryVerdict};
+use super::{NO_FAILOVER, ReconcileAction, ReconcilePass};
+use crate::command::{RoleCommand, StateCommand};
+use crate::reason;
+use crate::role::observe::ServerRunState;
+use crate::role::{FenceKind, RoleChangePhase};
+use crate::spec::{EngineKind, ReplicationMode};
+use crate::state::version::EVIDENCE_LEVEL;
+use crate::time::Micros;
+
+/// An operation is over after this long, even if standbys are still missing; `explain` names those.
+const REPAIR_WITHIN: Micros = Micros::from_ms(120_000);
+
+impl ReconcilePass<'_> {
+    pub(super) fn monitor_primary(&mut self) -> ReconcileAction {
+        let Some(holder) = &self.role.holder else { return ReconcileAction::Fine };
+        if !self.has_collected_reports {
+            return ReconcileAction::Wait("waiting for the agents' reports".to_owned());
+        }
+        let now = self.view.now;
+        self.memory.failover_outlook = Default::default();
+        let found = verdict::diagnose_primary(self.spec, self.name, holder, self.view.facts, now);
+        let mut finding = self.check_zone_outage(self.check_unobserved_program(found));
+        if self.role.promoted.is_none() {
+            finding = self.assess_pending_promotion(finding);
+            if finding.verdict == PrimaryVerdict::Healthy {
+                finding = self.check_lease_expiry(finding);
+            }
+        } else if finding.verdict == PrimaryVerdict::PrimaryStopped {
+            finding = self.check_clean_shutdown(finding);
+        } else if finding.verdict == PrimaryVerdict::Healthy {
+            finding = self.check_restart_grace(self.check_lease_expiry(finding));
+            finding = self.escalate_isolation(finding);
+            finding = self.escalate_full_disk(finding);
+        }
+        self.memory.last_verdict = Some(finding.verdict);
+        if let Some(action) = self.advance_announced_failover(&finding) {
+            return action;
+        }
+        if finding.verdict.calls_for_failover() {
+            return self.start_failover(finding);
+        }
+        if matches!(
+            finding.verdict,
+            PrimaryVerdict::PrimaryUnreachableButReplicating | PrimaryVerdict::AgentDead
+        ) {
+            self.memory.failover_blocked_since = None;
+        }
+        if finding.verdict != PrimaryVerdict::Healthy {
+            return ReconcileAction::Wait(format!("{}: {}", finding.verdict, finding.reason));
+        }
+        self.memory.failover_blocked_since = None;
+        match self.prepare_switchover() {
+            // The primary serves during the checkpoint, so its sync set still follows the standbys
+            // that stream. Otherwise a lost member would block writes until the checkpoint is over.
+            // A primary that cannot serve never begins the checkpoint, so the wait would not end.
+            Some(ReconcileAction::Wait(text)) => match self.reconcile_sync_set() {
+                ReconcileAction::Fine => ReconcileAction::Wait(text),
+                verdict => verdict,
+            },
+            Some(verdict) => verdict,
+            None => self.finish_repaired_operation(),
+        }
+    }
+
+    /// A program need not have a port that standbys could probe, so its silence counts from its lapse. No
+    /// other copy could start before that anyway.
+    fn check_unobserved_program(&self, finding: PrimaryDiagnosis) -> PrimaryDiagnosis {
+        let is_unheard = finding.verdict == PrimaryVerdict::NotEnoughObservers;
+        match is_unheard && self.is_lease_expiry_final() && self.engine() == EngineKind::Exec {
+            true => PrimaryDiagnosis::new(
+                PrimaryVerdict::PrimaryHostSilent,
+                reason!(lease_ended_in_silence),
+            ),
+            false => finding,
+        }
+    }
+
+    /// A lapse is final where it proves something (E2). An agent that came back under another
+    /// session reports, but its instance may serve nothing before a new grant.
+    fn check_lease_expiry(&self, finding: PrimaryDiagnosis) -> PrimaryDiagnosis {
+        if !self.is_lease_expiry_final() {
+            return finding;
+        }
+        let why = reason!(lease_lapsed_while_reporting);
+        PrimaryDiagnosis { verdict: PrimaryVerdict::PrimaryStalled, reason: why }
+    }
+
+    /// The primary comes up or goes down, and serves no client meanwhile (E4). The policy's
+    /// `restart_grace_ms` bounds this, as it bounds a stop.
+    fn check_restart_grace(&self, finding: PrimaryDiagnosis) -> PrimaryDiagnosis {
+        let (Some(since), PrimaryVerdict::Healthy) =
+            (self.memory.in_transition_since, finding.verdict)
+        else {
+            return finding;
+        };
+        let holder = self.role.holder.as_ref();
+        let fact = holder.and_then(|holder| self.view.facts.latest_report(self.name, holder));
+        let run = fact.map_or("away", |fact| fact.observation.run_state.as_str());
+        let (waited, grace) =
+            (self.view.now.since(since).as_ms(), self.spec.policy.restart_grace_ms);
+        let why = reason!(restarting, run, waited, grace);
+        let verdict = if waited < grace {
+            PrimaryVerdict::PrimaryRestarting
+        } else {
+            PrimaryVerdict::PrimaryStalled
+        };
+        PrimaryDiagnosis { verdict, reason: why }
+    }
+
+    /// Records in the log whether the primary's commits wait for its sync set, if that has changed.
+    pub(super) fn record_commit_protection(&self) -> Option<ReconcileAction> {
+        let primary = self.role.holder.as_ref().filter(|_| self.role.fence.is_none())?;
+        let are_protected = self.view.facts.commits_wait(self.name, primary)?;
+        let is_recorded = self.spec.policy.mode == ReplicationMode::Quorum
+            && self.view.state.feature_level() >= EVIDENCE_LEVEL;
+        if !is_recorded || self.evidence(None)?.has_unprotected_commits() != are_protected {
+            return None;
+        }
+        let text = match are_protected {
+            true => reason!(commits_protected_again, primary),
+            false => reason!(commits_skip_standbys, primary),
+        };
+        let command = RoleCommand::RecordProtection { epoch: self.role.epoch, are_protected };
+        Some(ReconcileAction::Do(StateCommand::Role(self.name.clone(), command), text.to_string()))
+    }
+
+    /// S2 is promised only for commits that wait for the set. While a setting lowers that,
+    /// operators are told so loudly (protocol.md D, `report`).
+    pub(super) fn check_sync_tampering(&mut self) -> ReconcileAction {
+        let holder = self.role.holder.as_ref();
+        let fact = holder.and_then(|holder| self.view.facts.latest_report(self.name, holder));
+        let found = fact.filter(|fact| verdict::is_fresh(fact, self.view.now));
+        let found = found.map_or("", |fact| fact.observation.sync_commit_tampering.as_str());
+        if found.is_empty() || self.spec.policy.mode != ReplicationMode::Quorum {
+            return ReconcileAction::Fine;
+        }
+        let what = PrimaryVerdict::SyncSetTampered;
+        self.memory.last_verdict = Some(what);
+        ReconcileAction::Wait(format!("{what}: {found}; a failover may lose such commits"))
+    }
+
+    /// After a clean shutdown the primary has time to come back. Then a failover begins
+    /// (E5).
+    fn check_clean_shutdown(&self, finding: PrimaryDiagnosis) -> PrimaryDiagnosis {
+        let Some(holder) = &self.role.holder else { return finding };
+        let Some(fact) = self.view.facts.latest_report(self.name, holder) else { return finding };
+        let grace = Micros::from_ms(self.spec.policy.restart_grace_ms);
+        let since = self.memory.stopped_since.unwrap_or(fact.received_at);
+        if self.view.now.since(since) < grace {
+            return finding;
+        }
+        let why = reason!(longer_ago, why = finding.reason, grace_ms = grace.as_ms());
+        PrimaryDiagnosis { verdict: PrimaryVerdict::PrimaryProcessDead, reason: why }
+    }
+
+    fn start_failover(&mut self, finding: PrimaryDiagnosis) -> ReconcileAction {
+        let what = format!("{}: {}", finding.verdict, finding.reason);
+        if self.role.paused.is_some() {
+            return ReconcileAction::Wait(format!("{what}; {NO_FAILOVER}the service is paused"));
+        }
+        if let Some(action) = self.announce_cross_region_failover(&finding) {
+            return action;
+        }
+        // If the primary has never promoted, the earlier failover goes on. That is no flap.
+        let flaps = self.flap_control_blocker().filter(|_| self.role.promoted.is_some());
+        // Flap control leaves a failover to people, and so does a policy that asks.
+        let held = flaps.or_else(|| self.overload_blocker(&finding));
+        if let Some(why) = held.filter(|_| !self.policy_requires_approval()) {
+            return ReconcileAction::Wait(format!("{what}; {why}"));
+        }
+        let since = *self.memory.failover_blocked_since.get_or_insert(self.view.now);
+        if let Err(why) = self.check_failover_feasible(self.view.now.since(since)) {
+            return ReconcileAction::Wait(format!("{what}; {NO_FAILOVER}{why}"));
+        }
+        if self.view.now.since(since) <= verdict::SILENT_AFTER
+            && self.may_primary_region_be_down(&finding)
+        {
+            return ReconcileAction::Wait(format!(
+                "{what}; the primary's whole region may be down, so waiting to see whether the \
+                 standbys there still report"
+            ));
+        }
+        if let Some(question) =
+            self.protect_running_primary(&finding).or_else(|| self.hold_back_failover(&finding))
+        {
+            return question;
+        }
+        let verdict = finding.verdict.as_str().to_owned();
+        let command = StateCommand::Role(
+            self.name.clone(),
+            RoleCommand::OpenFence {
+                kind: FenceKind::Failover { verdict, to: None },
+                seen: self.role.epoch,
+                reason: finding.reason,
+            },
+        );
+        ReconcileAction::Do(command, format!("{what}; starting a failover"))
+    }
+
+    /// The newest operation: verified and repaired?
+    fn finish_repaired_operation(&self) -> ReconcileAction {
+        let Some(id) = self.role.operation else { return ReconcileAction::Fine };
+        let key = (self.name.clone(), id);
+        let Some(operation) = self.view.state.operations().get(&key) else {
+            return ReconcileAction::Fine;
+        };
+        if operation.phase != RoleChangePhase::Repair {
+            return ReconcileAction::Fine;
+        }
+        let away = self.missing_standbys();
+        let since = self.role.promoted.map_or(self.role.changed, |promoted| promoted.revision);
+        let waited = self.memory.repair_since.filter(|(of, _)| *of == since);
+        let over = waited.is_some_and(|(_, at)| self.view.now.since(at) >= REPAIR_WITHIN);
+        if !away.is_empty() && !over {
+            return ReconcileAction::Fine;
+        }
+        // The look reports this last, because work for the set and the standbys goes first.
+        if self.pending_route_adoption().is_some() {
+            return ReconcileAction::Fine;
+        }
+        let text = if away.is_empty() {
+            "all standbys are streaming again; finishing the operation".to_owned()
+        } else {
+            format!(
+                "not all standbys came back in time; finishing the operation without {}",
+                away.join(", ")
+            )
+        };
+        let (service, phase) = (self.name.clone(), RoleChangePhase::Done);
+        ReconcileAction::Do(
+            StateCommand::Role(service, RoleCommand::AdvanceOperation { operation: id, phase }),
+            text,
+        )
+    }
+
+    /// The standbys that do not report a stream from the primary.
+    pub(super) fn missing_standbys(&self) -> Vec<&str> {
+        let all = self.spec.instances.iter().map(|one| &one.name);
+        all.filter(|name| {
+            Some(*name) != self.role.holder.as_ref() && !self.is_standby_replicating(name)
+        })
+        .map(|name| name.as_str())
+        .collect()
+    }
+
+    fn is_standby_replicating(&self, name: &crate::id::InstanceName) -> bool {
+        let fact = self.view.facts.latest_report(self.name, name);
+        fact.is_some_and(|fact| {
+            let seen = &fact.observation;
+            verdict::is_fresh(fact, self.view.now)
+                && seen.run_state == ServerRunState::Standby
+                && (seen.is_delayed()
+                    || self
+                        .role
+                        .holder
+                        .as_ref()
+                        .is_some_and(|it| self.view.facts.receives_wal_from(self.name, seen, it)))
+        })
+    }
+}

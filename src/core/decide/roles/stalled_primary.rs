@@ -1,0 +1,197 @@
+//! A stalled primary that still runs is not fenced for a failover that needs approval (protocol.md H11).
+//!
+//! The fence would kill a server that may still recover, for example at the end of a long command, and
+//! writes would then wait for an operator. So the approval request comes first, and ends with the stall.
+
+use std::cmp::Reverse;
+
+use super::cross_region::CANDIDATE_UNREACHABLE_TIMEOUT;
+use super::verdict::{PrimaryDiagnosis, PrimaryVerdict};
+use super::{NO_FAILOVER, ReconcileAction, ReconcilePass};
+use crate::command::{RoleCommand, StateCommand};
+use crate::id::{InstanceName, Revision};
+use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
+use crate::role::Position;
+use crate::role::observe::{LoginProbeResult, ServerRunState};
+use crate::spec::{EngineKind, OnViolation};
+use crate::state::role::announcement;
+use crate::state::role::row::Approval;
+use crate::state::version::EVIDENCE_LEVEL;
+
+/// Why a fence would not be followed by an automatic promotion.
+enum PromotionObstacle<'a> {
+    /// The loss of this candidate, which has the most data, is not allowed.
+    Loss(&'a InstanceName, Reason),
+    /// No standby reports a position, so the primary may have the only copy of data in memory.
+    NoCopy,
+}
+
+impl<'l> ReconcilePass<'l> {
+    /// The approval request or the wait that replaces the fence. `None`: the failover may begin.
+    pub(super) fn protect_running_primary(
+        &self,
+        finding: &PrimaryDiagnosis,
+    ) -> Option<ReconcileAction> {
+        let announced = announcement::announced_failover(self.view.state, self.name, self.role);
+        let may_be_busy = self.is_silent_under_lease(finding) && self.was_driver_primary_running();
+        if announced.is_some_and(|(_, row)| !row.is_automatic())
+            || !self.is_stalled_but_running(finding) && !may_be_busy
+        {
+            return None;
+        }
+        let what = format!("{}: {}", finding.verdict, finding.reason);
+        let wait = |why: Reason| {
+            let why = reason!(running_primary_kept, why, service = self.name);
+            ReconcileAction::Wait(format!("{what}; {NO_FAILOVER}{why}"))
+        };
+        let (to, why) = match self.promotion_obstacle(finding)? {
+            _ if may_be_busy => {
+                return Some(ReconcileAction::Wait(format!(
+                    "{what}; the server may only be busy, and a failover would not be automatic, \
+                     so waiting for the primary's agent to report until its lease expires"
+                )));
+            }
+            PromotionObstacle::Loss(to, why) => (to, why),
+            PromotionObstacle::NoCopy if self.possible_successors().next().is_none() => {
+                return Some(wait(self.explain_no_candidate_in_scope()));
+            }
+            PromotionObstacle::NoCopy => return Some(wait(reason!(no_other_copy))),
+        };
+        if self.evidence(None)?.policy.loss_bound.on_violation == OnViolation::Refuse {
+            return Some(wait(why));
+        }
+        let text = format!("{what}; the primary is still running, and {why}; requesting approval");
+        let command = RoleCommand::AskFirst {
+            to: to.clone(),
+            holds: self.replayed_position(to),
+            proofs: self.expected_proofs(),
+            verdict: finding.verdict.as_str().to_owned(),
+            seen: self.role.epoch,
+            reason: finding.reason.clone(),
+            excess: Some(why),
+        };
+        Some(ReconcileAction::Do(StateCommand::Role(self.name.clone(), command), text))
+    }
+
+    /// The next step while that request is open or denied. The next look starts an ordinary failover if the
+    /// request is withdrawn because the primary has died.
+    pub(super) fn await_approval_to_stop(
+        &mut self,
+        id: Revision,
+        asked: &Approval,
+        finding: &PrimaryDiagnosis,
+    ) -> ReconcileAction {
+        let (what, name) = (format!("{}: {}", finding.verdict, finding.reason), self.name);
+        let away = self.memory.candidate_unavailable_since.take().unwrap_or(self.view.now);
+        // A primary counts as healthy for the first seconds of each stall.
+        let report =
+            self.role.holder.as_ref().and_then(|it| self.view.facts.latest_report(self.name, it));
+        let answers = report
+            .is_some_and(|it| !matches!(it.observation.probe, LoginProbeResult::Failed { .. }));
+        if self.has_primary_recovered(asked, finding.verdict == PrimaryVerdict::Healthy && answers)
+        {
+            return self.propose_abort(id, reason!(primary_is_back));
+        }
+        let is_due = finding.verdict.calls_for_failover() && !self.is_silent_under_lease(finding);
+        if is_due && !self.is_stalled_but_running(finding) {
+            return self.propose_abort(id, reason!(primary_runs_no_more));
+        }
+        if let Some(denied) = &asked.answer {
+            return ReconcileAction::Wait(format!(
+                "{what}; {} has denied the failover; `regent failover {name}` stops the primary anyway",
+                denied.by
+            ));
+        }
+        let why = match self.promotion_obstacle(finding) {
+            _ if self.role.paused.is_some() => Some(reason!(service_paused)),
+            // An approval would now kill the only copy.
+            Some(PromotionObstacle::NoCopy) => Some(reason!(no_other_copy)),
+            _ if self.view.now.since(away) >= CANDIDATE_UNREACHABLE_TIMEOUT => {
+                Some(reason!(failover_not_due))
+            }
+            None if is_due && self.is_reachable(&asked.candidate) => {
+                Some(reason!(policy_asks_no_more))
+            }
+            Some(PromotionObstacle::Loss(best, _))
+                if is_due && self.is_reachable(&asked.candidate) =>
+            {
+                self.outdated_request_reason(asked, best)
+            }
+            _ => {
+                self.memory.candidate_unavailable_since = Some(away);
+                None
+            }
+        };
+        match why {
+            Some(why) => self.propose_abort(id, why),
+            None => ReconcileAction::Wait(format!(
+                "{what}; the primary is still running, and a failover needs approval because it \
+                 may lose data: `regent approvals show {name}`"
+            )),
+        }
+    }
+
+    /// Why the request must be replaced: it has expired, its candidate has lost data, or `best` has data that
+    /// the candidate cannot fetch (H10).
+    fn outdated_request_reason(&self, asked: &Approval, best: &InstanceName) -> Option<Reason> {
+        let (candidate, holds) = (&asked.candidate, self.last_reported_position(&asked.candidate));
+        // Standbys that still receive data overtake each other, and must not take turns in the request.
+        let is_at_rest = asked.terms.as_ref().is_some_and(|it| it.least == holds);
+        let is_behind = is_at_rest
+            && holds
+                .zip(self.last_reported_position(best))
+                .is_some_and(|(own, other)| !own.covers(&other));
+        let candidate = if is_behind { best } else { candidate };
+        self.void_request_reason(asked, candidate)
+            .or_else(|| asked.violated_limit(candidate, holds, asked.loss))
+    }
+
+    /// A busy server whose agent restarts looks like a silent host. It may be back before its lease ends, and
+    /// no failover could finish before that.
+    fn is_silent_under_lease(&self, finding: &PrimaryDiagnosis) -> bool {
+        finding.verdict.is_host_silent() && self.role.lease.is_some()
+    }
+
+    /// Whether the primary is stalled, but could go on under its lease.
+    fn is_stalled_but_running(&self, finding: &PrimaryDiagnosis) -> bool {
+        finding.verdict == PrimaryVerdict::PrimaryStalled && self.was_driver_primary_running()
+    }
+
+    /// Whether the primary ran at its last report, and has kept its lease.
+    ///
+    /// Only a server behind a driver qualifies, because it cannot be restarted (N2). PostgreSQL restarts on
+    /// its own disk after the fence, which loses nothing and needs no approval.
+    fn was_driver_primary_running(&self) -> bool {
+        let (Some(holder), view) = (&self.role.holder, self.view) else { return false };
+        // A new agent reports a server as starting until it has answered, which a busy one does not.
+        let run =
+            view.facts.latest_report(self.name, holder).map(|fact| fact.observation.run_state);
+        self.engine() == EngineKind::Driver
+            && matches!(run, Some(ServerRunState::Primary | ServerRunState::Starting))
+            && self.role.promoted.is_some()
+            && !self.is_lease_expiry_final()
+            && view.state.feature_level() >= EVIDENCE_LEVEL
+            && !leaves_out(Mutant::RunningPrimaryAsks)
+    }
+
+    fn promotion_obstacle(&self, finding: &PrimaryDiagnosis) -> Option<PromotionObstacle<'l>> {
+        let case = self.evidence(None)?;
+        let heirs = self.possible_successors().filter(|one| self.has_writable_disk(&one.name));
+        let placed = heirs.filter_map(|one| Some((one, self.last_reported_position(&one.name)?)));
+        let best =
+            placed.max_by_key(|(one, at)| (at.epoch, at.end, one.priority, Reverse(&one.name)));
+        let Some((best, own)) = best else {
+            let accepts = case.policy.loss_bound.on_violation == OnViolation::Accept;
+            return (!accepts).then_some(PromotionObstacle::NoCopy);
+        };
+        let excess =
+            case.excess_loss_before_fence(&best.name, own, finding.verdict.is_host_silent());
+        excess.map(|why| PromotionObstacle::Loss(&best.name, why))
+    }
+
+    fn last_reported_position(&self, name: &InstanceName) -> Option<Position> {
+        self.view.facts.latest_report(self.name, name)?.observation.position
+    }
+}

@@ -1,0 +1,168 @@
+//! A switchover that is announced: when its fence is opened, and when it is given up.
+
+use super::{ReconcileAction, ReconcilePass};
+use crate::command::{RoleCommand, StateCommand};
+use crate::decide::health::ServiceHealth;
+use crate::id::{InstanceName, Revision};
+use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::role::{FencerGuarantee, RoleChangePhase};
+use crate::spec::EngineKind;
+use crate::state::role::announcement;
+use crate::state::role::grant_checks::check_promotable;
+use crate::state::role::row::RoleOperation;
+use crate::time::Micros;
+
+/// A checkpoint may write out all memory to a slow disk, and a standby may have to receive a lot. The primary
+/// serves meanwhile; what takes longer than this is looked at by people first.
+const PREPARATION_TIMEOUT: Micros = Micros::from_ms(300_000);
+/// A closed primary has this long to open and begin its checkpoint, before the switchover does without it.
+const SKIP_CHECKPOINT_AFTER: Micros = Micros::from_ms(1_000);
+/// What closed routes may last beyond the wait for routers, before they are opened again.
+const DRAIN_GRACE_MS: u64 = 2_000;
+
+impl ReconcilePass<'_> {
+    fn announced_switchover(&self) -> Option<(Revision, RoleOperation)> {
+        let (id, row) = announcement::announced_switchover(self.view.state, self.name, self.role)?;
+        Some((id, row.clone()))
+    }
+
+    /// Gives up what cannot be any more, whatever is the matter with the primary.
+    pub(super) fn abort_infeasible_switchover(&mut self) -> Option<ReconcileAction> {
+        let Some((id, _)) = self.announced_switchover() else {
+            self.memory.switchover_since = None;
+            self.memory.catch_up_targets.clear();
+            self.memory.standby_missing_since = None;
+            return None;
+        };
+        let since = match self.memory.switchover_since {
+            Some((of, since)) if of == id => since,
+            _ => {
+                self.memory.switchover_since = Some((id, self.view.now));
+                self.view.now
+            }
+        };
+        let (id, row) = self.announced_switchover()?;
+        let waited = self.view.now.since(since);
+        let drained = self.drain_duration(id, &row);
+        let longest = Micros::from_ms(self.spec.policy.await_routers.within_ms + DRAIN_GRACE_MS);
+        let reason = if row.from != self.role.holder {
+            reason!(primary_changed)
+        } else if row.phase == RoleChangePhase::Prepare && self.is_primary_disk_full() {
+            reason!(disk_full_for_checkpoint)
+        } else if row.phase == RoleChangePhase::Prepare && self.cannot_prove_stop() {
+            reason!(switchover_unprovable)
+        } else if drained.is_some_and(|drained| drained >= longest) {
+            // Closed routes are an outage to new clients: it has its own, shorter end.
+            reason!(cannot_fence_in_order)
+        } else if row.phase == RoleChangePhase::Prepare && waited >= PREPARATION_TIMEOUT {
+            let within = waited.as_ms() / 1_000;
+            reason!(preparation_late, seconds = within)
+        } else {
+            let to = row.kind.requested_candidate()?;
+            check_promotable(self.spec, self.role, to).err()?
+        };
+        let text = format!("{reason}; aborting the switchover");
+        let command =
+            StateCommand::Role(self.name.clone(), RoleCommand::CloseFence { fence: id, reason });
+        Some(ReconcileAction::Do(command, text))
+    }
+
+    /// Only PostgreSQL resigns without the fencer's namespace. Another server would stop, and its successor
+    /// would wait for an approval. A fencer that is only slow still has its kernel deadline.
+    pub(super) fn cannot_prove_stop(&self) -> bool {
+        let Some(holder) = &self.role.holder else { return false };
+        let fact = self.view.facts.latest_report(self.name, holder);
+        self.engine() != EngineKind::Postgres
+            && self
+                .role
+                .instances
+                .get(holder)
+                .is_some_and(|row| row.fencer == FencerGuarantee::Weak)
+            && fact.is_some_and(|it| it.observation.fencer.has_kernel_deadline != Some(true))
+    }
+
+    /// An agent runs the checkpoint only while its primary serves, so a primary that cannot open would wait
+    /// forever. None of its commits can return, so a longer shutdown costs no writes (D10).
+    fn should_skip_checkpoint(&self) -> bool {
+        let waited = self.memory.switchover_since.map(|(_, since)| self.view.now.since(since));
+        waited >= Some(SKIP_CHECKPOINT_AFTER)
+            && ServiceHealth::of(self.view, self.name)
+                .is_ok_and(|health| health.is_awaiting_sync_standbys())
+    }
+
+    /// Its fence, once the primary has written out what a stop would have to.
+    pub(super) fn prepare_switchover(&mut self) -> Option<ReconcileAction> {
+        let (id, row) = self.announced_switchover()?;
+        let holder = self.role.holder.as_ref()?;
+        let fact = self.view.facts.latest_report(self.name, holder)?;
+        let has_checkpointed = fact.observation.checkpointed_switchover == Some(id);
+        if row.phase == RoleChangePhase::Prepare
+            && !has_checkpointed
+            && !self.should_skip_checkpoint()
+        {
+            let text = "a switchover is announced; waiting for the primary's checkpoint";
+            return Some(ReconcileAction::Wait(text.to_owned()));
+        }
+        let far = match (row.phase, row.kind.requested_candidate()) {
+            (RoleChangePhase::Prepare, Some(to)) if !leaves_out(Mutant::CatchUpFirst) => {
+                self.standbys_to_catch_up(&to.clone())
+            }
+            _ => Vec::new(),
+        };
+        let target = row.kind.requested_candidate();
+        let lacks_stream = row.phase == RoleChangePhase::Prepare
+            && !self.has_streaming_successor(&fact.observation, target);
+        let lacks_stream = lacks_stream.then(|| match target {
+            Some(instance) => reason!(heir_without_stream, instance),
+            None => reason!(no_heir_streams),
+        });
+        if let Some(reason) = self.catch_up_abort_reason(&far, lacks_stream.as_ref()) {
+            let text = format!("{reason}; aborting the switchover");
+            let command = StateCommand::Role(
+                self.name.clone(),
+                RoleCommand::CloseFence { fence: id, reason },
+            );
+            return Some(ReconcileAction::Do(command, text));
+        }
+        if !far.is_empty() {
+            let names: Vec<_> = far.iter().map(InstanceName::as_str).collect();
+            let text =
+                format!("a switchover is announced; waiting for {} to catch up", names.join(", "));
+            return Some(ReconcileAction::Wait(text));
+        }
+        if let Some(why) = lacks_stream {
+            return Some(ReconcileAction::Wait(format!("a switchover is announced; {why}")));
+        }
+        // A primary that is in no route has none to be taken out of.
+        let awaits = self.spec.policy.await_routers.percent > 0
+            && self.role.routes_open
+            && !leaves_out(Mutant::RoutesFirst);
+        let ready = match has_checkpointed || row.phase != RoleChangePhase::Prepare {
+            true => "the primary has finished its checkpoint",
+            false => "the primary is not open for clients, and needs no checkpoint",
+        };
+        if row.phase == RoleChangePhase::Prepare && awaits {
+            let (service, operation) = (self.name.clone(), id);
+            let text = format!("{ready}; closing the routes to the primary");
+            return Some(ReconcileAction::Do(
+                StateCommand::Role(service, RoleCommand::CloseRoutes { operation }),
+                text,
+            ));
+        }
+        if row.phase == RoleChangePhase::Drain
+            && let Some(waits) = self.pending_route_removal(id, &row)
+        {
+            return Some(ReconcileAction::Wait(waits));
+        }
+        let command = StateCommand::Role(
+            self.name.clone(),
+            RoleCommand::OpenFence {
+                kind: row.kind.clone(),
+                seen: self.role.epoch,
+                reason: row.reason.clone(),
+            },
+        );
+        Some(ReconcileAction::Do(command, format!("{ready}; shutting the primary down")))
+    }
+}

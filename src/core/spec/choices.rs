@@ -1,0 +1,116 @@
+//! The word of each choice: what people write in TOML and on the command line, and read in answers.
+
+use std::fmt;
+use std::str::FromStr;
+
+use super::{
+    CoordinatorLoss, EngineKind, FailoverApproval, FailoverScope, LoweredSync, OnRpo, OnViolation,
+    ReplicationMode, SurvivalTarget, SyncScope, TooFewSync, TopologyKind,
+};
+
+/// A word that names no choice.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{got:?} is not one of {}", allowed.join(", "))]
+pub struct InvalidChoice {
+    /// What was written.
+    pub got: String,
+    /// What could have been.
+    pub allowed: &'static [&'static str],
+}
+
+/// A field that holds one of a few words.
+pub trait StringChoice: fmt::Display {
+    /// Every word, in the order of the choices.
+    fn allowed_values(&self) -> &'static [&'static str];
+    /// Takes the choice of a word. `None`: there is no such word.
+    fn choose(&mut self, word: &str) -> Option<()>;
+}
+
+macro_rules! words {
+    ($choice:ident { $($variant:ident = $word:literal),+ $(,)? }) => {
+        impl $choice {
+            /// Every word, in the order of the choices.
+            pub const WORDS: &'static [&'static str] = &[$($word),+];
+
+            /// The word of this choice.
+            pub fn word(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $word),+
+                }
+            }
+        }
+        impl fmt::Display for $choice {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.pad(self.word())
+            }
+        }
+        crate::reason::fields_as_text!($choice);
+
+        impl StringChoice for $choice {
+            fn allowed_values(&self) -> &'static [&'static str] {
+                Self::WORDS
+            }
+            fn choose(&mut self, word: &str) -> Option<()> {
+                word.parse().ok().map(|it| *self = it)
+            }
+        }
+        impl FromStr for $choice {
+            type Err = InvalidChoice;
+            fn from_str(text: &str) -> Result<Self, InvalidChoice> {
+                match text {
+                    $($word => Ok(Self::$variant),)+
+                    _ => Err(InvalidChoice { got: text.to_owned(), allowed: Self::WORDS }),
+                }
+            }
+        }
+    };
+}
+
+words!(EngineKind { Postgres = "postgres", Exec = "exec", Driver = "driver" });
+words!(TopologyKind { ActivePassive = "active-passive", ActiveActive = "active-active" });
+words!(ReplicationMode { Lease = "lease", Quorum = "quorum" });
+words!(TooFewSync { Block = "block", Degrade = "degrade" });
+words!(LoweredSync { Report = "report", Strict = "strict" });
+words!(CoordinatorLoss { Stop = "stop", Hold = "hold" });
+words!(OnViolation { Refuse = "refuse", Ask = "ask", Accept = "accept" });
+words!(FailoverScope { Zone = "zone", Region = "region", Any = "any" });
+words!(SyncScope { Everywhere = "everywhere", Region = "region", Regions = "any" });
+words!(OnRpo { Alarm = "alarm", Block = "block" });
+words!(FailoverApproval {
+    Never = "never",
+    LeavesRegion = "leaves_region",
+    LeavesZone = "leaves_zone",
+    Always = "always",
+});
+words!(SurvivalTarget { Instance = "instance", Zone = "zone", Region = "region" });
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_word_reads_back_as_the_choice_that_it_names() {
+        fn check<T: FromStr<Err = InvalidChoice> + fmt::Display>(words: &[&str]) {
+            for word in words {
+                assert_eq!(word.parse::<T>().expect("an own word").to_string(), *word);
+            }
+        }
+        check::<EngineKind>(EngineKind::WORDS);
+        check::<TopologyKind>(TopologyKind::WORDS);
+        check::<ReplicationMode>(ReplicationMode::WORDS);
+        check::<TooFewSync>(TooFewSync::WORDS);
+        check::<LoweredSync>(LoweredSync::WORDS);
+        check::<CoordinatorLoss>(CoordinatorLoss::WORDS);
+        check::<OnViolation>(OnViolation::WORDS);
+        check::<FailoverScope>(FailoverScope::WORDS);
+        check::<SurvivalTarget>(SurvivalTarget::WORDS);
+        check::<SyncScope>(SyncScope::WORDS);
+        check::<OnRpo>(OnRpo::WORDS);
+    }
+
+    #[test]
+    fn a_wrong_word_is_answered_with_the_right_ones() {
+        let error = "async".parse::<ReplicationMode>().expect_err("no such mode");
+        assert_eq!(error.to_string(), "\"async\" is not one of lease, quorum");
+    }
+}

@@ -1,0 +1,69 @@
+//! The automatic failovers that wait for approval although they have their proofs (protocol.md H9).
+
+use minicbor::{Decode, Encode};
+
+use super::{FailoverScope, Policy, ServiceSpec};
+use crate::id::{InstanceName, Locality};
+
+/// Each choice asks wherever the one before it does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub enum FailoverApproval {
+    /// None.
+    #[default]
+    #[n(0)]
+    Never,
+    /// A failover to another region.
+    #[n(1)]
+    LeavesRegion,
+    /// A failover to another zone.
+    #[n(2)]
+    LeavesZone,
+    /// Each failover.
+    #[n(3)]
+    Always,
+}
+
+impl Policy {
+    /// The value of `ask_before_failover`.
+    pub fn failover_approval(&self) -> FailoverApproval {
+        self.ask_before_failover.unwrap_or_default()
+    }
+}
+
+impl FailoverScope {
+    /// Whether a failover between these places stays within this scope.
+    pub fn includes(self, from: &Locality, to: &Locality) -> bool {
+        match self {
+            Self::Any => true,
+            Self::Region => from.region == to.region,
+            Self::Zone => from.region == to.region && from.zone == to.zone,
+        }
+    }
+}
+
+impl ServiceSpec {
+    /// Whether an automatic failover between these instances needs approval.
+    pub fn policy_requires_approval(&self, from: &InstanceName, to: &InstanceName) -> bool {
+        match self.policy.failover_approval() {
+            FailoverApproval::Never => false,
+            FailoverApproval::LeavesRegion => !self.is_within(FailoverScope::Region, from, to),
+            FailoverApproval::LeavesZone => !self.is_within(FailoverScope::Zone, from, to),
+            FailoverApproval::Always => from != to,
+        }
+    }
+
+    /// Whether that holds, or the failover would leave `max_failover_scope`.
+    pub fn needs_approvers(&self, from: &InstanceName, to: &InstanceName) -> bool {
+        self.policy_requires_approval(from, to)
+            || !self.is_within(self.policy.max_failover_scope, from, to)
+    }
+
+    fn is_within(&self, scope: FailoverScope, one: &InstanceName, other: &InstanceName) -> bool {
+        let zone = |name| self.instance(name).map(|it| &it.locality.zone);
+        match scope {
+            FailoverScope::Zone => self.is_same_region(one, other) && zone(one) == zone(other),
+            FailoverScope::Region => self.is_same_region(one, other),
+            FailoverScope::Any => true,
+        }
+    }
+}

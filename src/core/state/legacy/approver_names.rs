@@ -1,0 +1,61 @@
+//! Below feature level 18, a cutover and a weaker policy kept only the names of their approvers. These
+//! functions make approval requests of them, for readers and for the conversion.
+
+use crate::authz::{AccessRole, Principal};
+use crate::cutover::CutoverPhase;
+use crate::id::{Revision, ServiceName};
+use crate::reason::Reason;
+use crate::spec::{ApprovalPolicy, Policy};
+use crate::state::change_approval::{self, ChangeApproval};
+use crate::state::cutover::row::CutoverRow;
+use crate::state::role::approval_request::ApprovalVote;
+use crate::state::role::row::{Approval, ApprovalAnswer};
+use crate::time::WallMs;
+
+fn with_approver_votes<'a>(
+    mut asked: Approval,
+    names: impl Iterator<Item = &'a String>,
+) -> Approval {
+    let terms = asked.terms.get_or_insert_default();
+    let vote = |name: &String| ApprovalVote {
+        by: Principal::new(AccessRole::Approver, name),
+        reason: Reason::NONE,
+        unproven_fence: false,
+    };
+    terms.votes = names.map(vote).collect();
+    asked
+}
+
+/// The request has the id of the cutover. Its `expire_ms` counts from `now`.
+pub(in crate::state) fn cutover_request(
+    row: &CutoverRow,
+    rules: &ApprovalPolicy,
+    now: WallMs,
+) -> Option<Approval> {
+    let (_, asked_at) =
+        row.history.last().filter(|_| row.is_open() && row.stage == CutoverPhase::Ask)?;
+    let mut asked =
+        with_approver_votes(row.new_approval_request(row.id, rules, now), row.approvers.iter());
+    asked.terms.get_or_insert_default().asked_at = *asked_at;
+    Some(asked)
+}
+
+/// The request ends with the oldest yes that still counts.
+pub(in crate::state) fn policy_request(
+    name: &ServiceName,
+    row: &ChangeApproval,
+    in_force: &Policy,
+    (id, now): (Revision, WallMs),
+) -> Option<Approval> {
+    let recent = || {
+        row.legacy_approvers.iter().filter(|(_, at)| change_approval::is_within_validity(**at, now))
+    };
+    let oldest = recent().map(|(_, at)| *at).min()?;
+    let asked = change_approval::new_request(name, (in_force, &row.policy), &[], id, oldest);
+    let mut asked = with_approver_votes(asked, recent().map(|(name, _)| name));
+    if recent().count() >= in_force.approvals.needed as usize {
+        let by = recent().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ");
+        asked.answer = Some(ApprovalAnswer { granted: true, by, reason: Reason::NONE });
+    }
+    Some(asked)
+}

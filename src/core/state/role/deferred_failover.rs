@@ -1,0 +1,214 @@
+//! A failover that a freeze or the policy holds back: it is announced, and approvers are asked
+//! (protocol.md H6, H9).
+//!
+//! A yes to this request must never widen the loss bound or skip a proof. It opens the fence, and leaves the
+//! operation. The failover then goes on as an automatic one, and asks again if a proof is missing.
+//!
+//! The request about a primary that still runs (H11) also comes before the fence, but it is about the loss.
+//! Its approval therefore stays with the operation, and the grant uses it.
+
+use super::approval_request::{ApprovalTerms, OverridableRule};
+use super::grant_checks::FailoverEvidence;
+use super::row::{Approval, RoleOperation};
+use super::{announcement, load_role, require_coordinator, rule_violation};
+use crate::calendar::TimeSpan;
+use crate::id::{Epoch, InstanceName, Revision, ServiceName};
+use crate::limits::MAX_TEXT_BYTES;
+use crate::reason;
+use crate::reason::Reason;
+use crate::reply::{Rejection, Reply, RoleRule};
+use crate::role::{DataLoss, FenceKind, Position};
+use crate::spec::OnViolation;
+use crate::state::describe::{not_found, truncate_reason};
+use crate::state::journal::Transaction;
+use crate::state::windows::{ActiveFreeze, find_freeze};
+
+impl Approval {
+    /// Whether a yes lets a failover pass a freeze.
+    pub fn is_about_freeze(&self) -> bool {
+        self.terms.as_ref().is_some_and(|terms| terms.overrides.contains(&OverridableRule::Freeze))
+    }
+
+    /// Whether `ask_before_failover` has caused the request, before the fence.
+    pub fn is_required_by_policy(&self) -> bool {
+        self.question.code() == Some("ask_before_failover")
+    }
+
+    /// Whether a yes only lets the failover begin.
+    pub fn only_starts_failover(&self) -> bool {
+        self.is_about_freeze() || self.is_required_by_policy()
+    }
+
+    /// Whether the request is about the loss of a failover from a primary that still runs (H11).
+    pub fn is_about_running_primary(&self) -> bool {
+        self.question.code() == Some("ask_to_stop_primary")
+    }
+
+    /// Whether only the leader withdraws the request. The agent of a stalled or dead server still renews its
+    /// lease, so a renewal does not show that the primary has recovered.
+    pub fn outlasts_renewals(&self) -> bool {
+        self.only_starts_failover() || self.is_about_running_primary()
+    }
+}
+
+/// The request that takes the place of a fence.
+struct PreFenceRequest {
+    candidate: InstanceName,
+    kind: FenceKind,
+    question: Reason,
+    overrides: Vec<OverridableRule>,
+    candidate_position: Option<Position>,
+    /// For the audit chain.
+    outcome: Reason,
+}
+
+pub(in crate::state) fn request_freeze_override(
+    tx: &mut Transaction<'_>,
+    name: &ServiceName,
+    (freeze, candidate): (Revision, InstanceName),
+    cause: (String, Reason),
+    seen: Epoch,
+) -> Result<Reply, Rejection> {
+    announce_with_request(tx, name, cause, seen, |tx, verdict| {
+        let row = tx.tables().windows().get(&freeze).ok_or_else(|| not_found("freeze", freeze))?;
+        let (freeze, id) = (ActiveFreeze(freeze, row).reason(), tx.revision);
+        Ok(PreFenceRequest {
+            kind: FenceKind::Failover { verdict, to: None },
+            question: reason!(ask_despite_freeze, candidate, freeze),
+            overrides: vec![OverridableRule::Freeze],
+            candidate_position: None,
+            outcome: reason!(held_back_by_freeze, candidate, freeze, id),
+            candidate,
+        })
+    })
+}
+
+pub(super) fn request_policy_approval(
+    tx: &mut Transaction<'_>,
+    name: &ServiceName,
+    (candidate, candidate_position, proof): (InstanceName, Option<Position>, Reason),
+    cause: (String, Reason),
+    seen: Epoch,
+) -> Result<Reply, Rejection> {
+    announce_with_request(tx, name, cause, seen, |tx, verdict| {
+        let (service, role) = load_role(tx, name)?;
+        let now = TimeSpan::starting_at(tx.proposed_at, 1);
+        let freeze = role.holder.as_ref().and_then(|it| find_freeze(tx.tables(), name, it, now));
+        let policy = reason!(policy_asks, when = service.spec.policy.failover_approval());
+        let why =
+            freeze.map_or(policy.clone(), |it| reason!(and_freeze, why = policy, freeze = it));
+        // A clipped question would lose its code.
+        let [why, proof] = [why, proof].map(|it| truncate_reason(it, MAX_TEXT_BYTES / 3));
+        Ok(PreFenceRequest {
+            kind: FenceKind::Failover { verdict, to: Some(candidate.clone()) },
+            question: reason!(ask_before_failover, candidate, why, proof),
+            overrides: [OverridableRule::Policy]
+                .into_iter()
+                .chain(freeze.map(|_| OverridableRule::Freeze))
+                .collect(),
+            candidate_position,
+            outcome: reason!(held_back_by_policy, candidate, why, id = tx.revision),
+            candidate,
+        })
+    })
+}
+
+/// H11. The primary can acknowledge more writes until it is stopped, so the request shows no bound.
+pub(super) fn request_loss_approval(
+    tx: &mut Transaction<'_>,
+    name: &ServiceName,
+    (candidate, candidate_position, proof): (InstanceName, Option<Position>, Reason),
+    why: Reason,
+    cause: (String, Reason),
+    seen: Epoch,
+) -> Result<Reply, Rejection> {
+    announce_with_request(tx, name, cause, seen, |tx, verdict| {
+        let (service, role) = load_role(tx, name)?;
+        let case = FailoverEvidence::from_tables(tx.tables(), name, &service.spec, &role, None);
+        if !case.can_approve_loss(&candidate) {
+            return Err(rule_violation(RoleRule::LossBound, reason!(policy_refuses)));
+        }
+        let holder = role.holder.as_ref();
+        let policy_asks =
+            holder.is_some_and(|it| service.spec.policy_requires_approval(it, &candidate));
+        let freeze = holder.and_then(|it| {
+            find_freeze(tx.tables(), name, it, TimeSpan::starting_at(tx.proposed_at, 1))
+        });
+        let why = freeze.map_or(why.clone(), |it| reason!(and_freeze, why, freeze = it));
+        let [why, proof] = [why, proof].map(|it| truncate_reason(it, MAX_TEXT_BYTES / 3));
+        Ok(PreFenceRequest {
+            kind: FenceKind::Failover { verdict, to: Some(candidate.clone()) },
+            question: reason!(ask_to_stop_primary, candidate, why, proof),
+            overrides: [OverridableRule::LossBound]
+                .into_iter()
+                .chain(policy_asks.then_some(OverridableRule::Policy))
+                .collect(),
+            candidate_position,
+            outcome: reason!(held_back_by_policy, candidate, why, id = tx.revision),
+            candidate,
+        })
+    })
+}
+
+fn announce_with_request(
+    tx: &mut Transaction<'_>,
+    name: &ServiceName,
+    (verdict, reason): (String, Reason),
+    seen: Epoch,
+    request: impl FnOnce(&Transaction<'_>, String) -> Result<PreFenceRequest, Rejection>,
+) -> Result<Reply, Rejection> {
+    require_coordinator(tx)?;
+    let (service, role) = load_role(tx, name)?;
+    let rows = tx.tables();
+    // A proposal that comes twice must not strike the answers to the first one.
+    let newest = role.operation.and_then(|id| rows.operations().get(&(name.clone(), id)));
+    if newest.is_some_and(|row| {
+        row.is_announced_failover()
+            && row.approval.as_ref().is_some_and(Approval::outlasts_renewals)
+    }) {
+        return Ok(Reply::Unchanged { revision: role.changed });
+    }
+    let why = reason!(about, subject = verdict, why = reason);
+    let PreFenceRequest { candidate, kind, question, overrides, candidate_position, outcome } =
+        request(tx, verdict)?;
+    let case = FailoverEvidence::from_tables(rows, name, &service.spec, &role, None);
+    // What this failover may lose without a further request.
+    let is_about_loss = overrides.contains(&OverridableRule::LossBound);
+    let loss = match &case.policy.loss_bound {
+        _ if is_about_loss => DataLoss::default(),
+        _ if !case.loss_bound_applies() => DataLoss::ZERO,
+        bound => DataLoss {
+            ms: (bound.on_violation != OnViolation::Accept).then_some(bound.max_ms),
+            bytes: None,
+        },
+    };
+    let (least, estimated) =
+        if is_about_loss { (candidate_position, None) } else { (None, candidate_position) };
+    let likely_ms =
+        estimated.filter(|_| loss != DataLoss::ZERO).and_then(|it| case.likely_loss_ms_at(&it));
+    let reply = announcement::announce(tx, name, kind, seen, reason)?;
+    let (id, key) = (tx.revision, (name.clone(), tx.revision));
+    let terms = ApprovalTerms {
+        overrides,
+        least,
+        likely_ms,
+        ..ApprovalTerms::new(&service.spec.policy.approvals, tx.proposed_at)
+    };
+    let approval = Some(Approval {
+        id,
+        candidate,
+        loss,
+        without_out: false,
+        question: truncate_reason(question, MAX_TEXT_BYTES),
+        answer: None,
+        terms: Some(Box::new(terms)),
+    });
+    let row = tx
+        .tables()
+        .operations()
+        .get(&key)
+        .map(|row| RoleOperation { approval, ..RoleOperation::clone(row) });
+    tx.set_operation(&key, row);
+    tx.audit("failover.held_back", name.as_str(), &why, &outcome);
+    Ok(reply)
+}

@@ -1,0 +1,201 @@
+//! The first grant of a service in a life of the cluster (protocol.md G): adoption of what runs, or the
+//! first primary.
+//!
+//! Nothing is known of leases and sets, so *all* declared instances must have reported, in this life
+//! and on sessions that are open, and what they report must leave no doubt.
+
+use std::collections::BTreeSet;
+
+use super::grant_checks::{FailoverEvidence, check_promotable};
+use super::row::{InstanceRow, ServiceRole};
+use super::{grant, load_role, outstanding, require_no_fence, rule_violation};
+use crate::id::{InstanceName, ServiceName};
+use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
+use crate::reply::{Rejection, Reply, RoleRule};
+use crate::role::{CompletenessProof, DataIdentity, FencingProof, SyncSet};
+use crate::spec::{ReplicationMode, ServiceSpec};
+use crate::state::cutover;
+use crate::state::journal::Transaction;
+use crate::state::service::DeclaredService;
+use crate::state::version::EVIDENCE_LEVEL;
+
+pub(super) fn grant(
+    tx: &mut Transaction<'_>,
+    name: &ServiceName,
+    candidate: InstanceName,
+) -> Result<Reply, Rejection> {
+    let (service, role) = load_role(tx, name)?;
+    if tx.tables().cutovers().get(name).is_some_and(|row| row.stops_writes()) {
+        cutover::check_no_open_cutover(tx.tables(), name)?;
+    }
+    if let Some(holder) = &role.holder {
+        let (what, name) = ("primary".to_owned(), describe_primary(holder, &role));
+        return Err(Rejection::AlreadyExists { what, name, revision: role.epoch.revision });
+    }
+    require_no_fence(&role)?;
+    check_promotable(&service.spec, &role, &candidate)
+        .map_err(|why| rule_violation(RoleRule::NotFree, why))?;
+    // O2.
+    if tx.tables().external_primary(name).is_some()
+        && !role.has_primary_data(&candidate)
+        && !leaves_out(Mutant::NoFirstGrantToCopy)
+    {
+        return Err(rule_violation(RoleRule::NotAdopted, reason!(needs_takeover, service = name)));
+    }
+    let own = check_candidate(tx, &service.spec, &role, &candidate)
+        .map_err(|why| rule_violation(RoleRule::NotAdopted, why))?;
+    let fit = |(other, row): (&InstanceName, &InstanceRow)| {
+        let fit = *other != candidate && row.data.is_some() && row.quarantined.is_none();
+        fit.then(|| other.clone())
+    };
+    let (epoch, fit) = (tx.epoch(), role.instances.iter().filter_map(fit).collect());
+    let runs = if own.out_of_recovery { reason!(as_it_runs) } else { Reason::NONE };
+    let (out, complete) = (FencingProof::NoHolder, CompletenessProof::First);
+    let outcome = reason!(granted_first, candidate, epoch, runs, out, complete);
+    install_first_primary(tx, &service, role, candidate, fit);
+    if own.out_of_recovery {
+        mark_grant_confirmed(tx, name);
+    }
+    tx.audit("role.granted", name.as_str(), reason!(first_grant), &outcome);
+    Ok(Reply::Granted { epoch, revision: tx.revision })
+}
+
+/// Gives a role without a holder to `candidate`, with a first sync set of the standbys that are `fit`.
+pub(super) fn install_first_primary(
+    tx: &mut Transaction<'_>,
+    service: &DeclaredService,
+    mut role: ServiceRole,
+    candidate: InstanceName,
+    fit: BTreeSet<InstanceName>,
+) {
+    let name = &service.spec.name;
+    role.ack_sets.clear();
+    role.uncovered_sets.clear();
+    role.set = None;
+    if service.spec.policy.mode == ReplicationMode::Quorum {
+        let (members, k) = grant::choose_sync_standbys(tx, &service.spec, &candidate, fit);
+        let set = SyncSet { epoch: tx.epoch(), revision: tx.revision, members, k };
+        role.ack_sets.push(set.clone());
+        role.uncovered_sets.push(set.clone());
+        // Under which sets the last life acknowledged is not known: one of them alone may hold something.
+        if set.k > 1 && outstanding::is_tracking_enabled(tx.tables()) {
+            role.uncovered_sets.push(SyncSet { k: 1, ..set.clone() });
+        }
+        role.set = Some(set);
+    }
+    grant::install_primary(tx, name, role, candidate);
+    grant::mark_established(tx, service);
+}
+
+fn describe_primary(holder: &InstanceName, role: &ServiceRole) -> String {
+    format!("{holder} under epoch {}", role.epoch)
+}
+
+/// A primary that is adopted as it runs acts before it has heard of any grant: "it never confirmed"
+/// (C8) would prove nothing about it.
+fn mark_grant_confirmed(tx: &mut Transaction<'_>, name: &ServiceName) {
+    let Some(role) = tx.tables().roles().get(name) else { return };
+    let role = ServiceRole { confirmed: true, ..ServiceRole::clone(role) };
+    tx.set_role(name, Some(role));
+}
+
+/// What speaks against this candidate.
+fn check_candidate(
+    tx: &Transaction<'_>,
+    spec: &ServiceSpec,
+    role: &ServiceRole,
+    candidate: &InstanceName,
+) -> Result<DataIdentity, Reason> {
+    check_all_reporting(tx, spec, role)?;
+    let case = FailoverEvidence::from_tables(tx.tables(), &spec.name, spec, role, None);
+    if tx.feature_level() >= EVIDENCE_LEVEL && case.is_former_primary_missing() {
+        return Err(reason!(former_primary_unreported));
+    }
+    let highest = |name| case.data_epoch_of(name);
+    let data = |name: &InstanceName| role.instances.get(name).and_then(|row| row.data);
+    let Some(own) = data(candidate) else {
+        return Err(reason!(no_data_directory, candidate));
+    };
+    // G4. The log cannot tell whether a primary is accepting writes, so the leader decides that case.
+    let instances = case.possible_later_primaries();
+    if !instances.is_empty() && !own.out_of_recovery {
+        return Err(reason!(later_primary_possible, instances));
+    }
+    let others = role.instances.iter().filter(|(name, _)| *name != candidate);
+    for (name, other) in others.filter_map(|(name, row)| Some((name, row.data?))) {
+        if other.system != own.system {
+            let (ours, theirs) = (own.system, other.system);
+            return Err(reason!(other_system, candidate, ours, name, theirs));
+        }
+        if other.out_of_recovery {
+            return Err(reason!(other_was_primary, instance = name));
+        }
+        let by_timeline = case.compares_timelines() && !own.out_of_recovery;
+        if highest(name) > highest(candidate) && !by_timeline {
+            return Err(reason!(higher_epoch_seen, instance = name, candidate));
+        }
+        // What runs as a primary is ahead of its copies, whatever it reported and when.
+        if own.out_of_recovery {
+            continue;
+        }
+        let unknown = |who: &InstanceName| reason!(wal_end_unknown, instance = who);
+        let theirs = other.position.ok_or_else(|| unknown(name))?;
+        let ours = own.position.ok_or_else(|| unknown(candidate))?;
+        let is_covered = match by_timeline {
+            true => (ours.timeline, ours.end) >= (theirs.timeline, theirs.end),
+            false => ours.covers(&theirs),
+        };
+        if !is_covered {
+            return Err(reason!(ahead_of_candidate, instance = name, candidate));
+        }
+    }
+    if highest(candidate) >= Some(tx.epoch()) {
+        let why = reason!(of_later_incarnation);
+        return Err(reason!(epoch_seen, candidate, why));
+    }
+    if tx.tables().cluster().grants_held_ms > 0 && !own.out_of_recovery {
+        return Err(reason!(old_lease_may_hold));
+    }
+    Ok(own)
+}
+
+/// Checks that all instances report, and that their data belong to one database system.
+pub(super) fn check_comparable(
+    tx: &Transaction<'_>,
+    spec: &ServiceSpec,
+    role: &ServiceRole,
+) -> Result<(), Reason> {
+    check_all_reporting(tx, spec, role)?;
+    let mut systems =
+        role.instances.iter().filter_map(|(name, row)| Some((name, row.data?.system)));
+    let Some((candidate, ours)) = systems.next() else { return Ok(()) };
+    match systems.find(|(_, theirs)| *theirs != ours) {
+        Some((name, theirs)) => Err(reason!(other_system, candidate, ours, name, theirs)),
+        None => Ok(()),
+    }
+}
+
+/// Every declared instance must have an agent whose start was accepted and whose session is open.
+fn check_all_reporting(
+    tx: &Transaction<'_>,
+    spec: &ServiceSpec,
+    role: &ServiceRole,
+) -> Result<(), Reason> {
+    let sessions = tx.tables().sessions();
+    let absent: Vec<_> = spec
+        .instances
+        .iter()
+        .map(|declared| &declared.name)
+        .filter(|name| {
+            let row = role.instances.get(*name);
+            row.is_none_or(|row| row.quarantined.is_some() || !sessions.contains_key(&row.session))
+        })
+        .map(InstanceName::as_str)
+        .collect();
+    if absent.is_empty() {
+        return Ok(());
+    }
+    Err(reason!(instances_unreported, instances = absent))
+}

@@ -1,0 +1,152 @@
+//! Questions to the hosts of an outside primary.
+//!
+//! They need only the replication login. They must never write there, except for the slot that the
+//! declaration asks for.
+
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+
+use regent_core::agent::outside::SourceHostStatus;
+use regent_core::role::{Lsn, Position};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::error::{DiskError, SqlError};
+use crate::facts::{HistoryFile, SourceTimeline};
+use crate::orders::{ExternalPrimarySource, SourceServer};
+use crate::postgres::instance::Postgres;
+use crate::postgres::options::PostgresOptions;
+use crate::postgres::pgdata::pg_control;
+use crate::postgres::replication::identify_system::{history, identify, is_primary};
+use crate::postgres::replication::protocol::ReplicationClient;
+use crate::postgres::wal::waldump;
+
+const WAL_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+
+async fn show(stream: &mut ReplicationClient, setting: &str) -> io::Result<String> {
+    Ok(stream.row(&format!("SHOW {setting}")).await?.pop().unwrap_or_default())
+}
+
+/// Makes the instance's slot, unless it is there. The source's manager may have dropped it.
+async fn ensure_slot(
+    stream: &mut ReplicationClient,
+    outside: &ExternalPrimarySource,
+) -> io::Result<()> {
+    let Some(slot) = &outside.slot else { return Ok(()) };
+    match stream.command(&format!("CREATE_REPLICATION_SLOT \"{slot}\" PHYSICAL RESERVE_WAL")).await
+    {
+        Ok(()) => tracing::info!(
+            slot,
+            "the source server had no replication slot for this instance; created the slot"
+        ),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+        Err(error) => return Err(error),
+    }
+    Ok(())
+}
+
+/// The history of the source's primary, and its major version. This comes before each new stream and clone.
+pub(crate) async fn fetch_external_history(
+    options: &PostgresOptions,
+    (host, outside): (&SourceServer, &ExternalPrimarySource),
+    within: Duration,
+) -> Result<(SourceTimeline, Option<u32>), SqlError> {
+    let ask = async {
+        let mut stream = ReplicationClient::open(options, host).await?;
+        if !is_primary(&mut stream).await? {
+            return Err(io::Error::other("the server is not a primary"));
+        }
+        let it = identify(&mut stream).await?;
+        let history =
+            HistoryFile { timeline: it.timeline, text: history(&mut stream, it.timeline).await? };
+        let version = show(&mut stream, "server_version_num").await?.parse::<u32>().ok();
+        ensure_slot(&mut stream, outside).await?;
+        stream.close().await;
+        let line = SourceTimeline {
+            system_identifier: it.system_identifier,
+            history,
+            oldest_segment: String::new(),
+        };
+        Ok((line, version.map(|it| it / 10_000)))
+    };
+    let answer =
+        timeout(within, ask).await.map_err(|_| SqlError::TimedOut("read the source's timeline"))?;
+    answer.map_err(SqlError::Source)
+}
+
+fn is_connection_closed(error: &io::Error) -> bool {
+    use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
+}
+
+async fn refuses_connections(host: &SourceServer, by: Instant) -> bool {
+    let connected = timeout_at(by, ReplicationClient::connect(host)).await;
+    matches!(connected, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+}
+
+impl Postgres {
+    /// See [`crate::Followers::ask_source`].
+    pub async fn ask_source(&self, host: &SourceServer, within: Duration) -> SourceHostStatus {
+        let by = Instant::now() + within;
+        let tcp = match timeout_at(by, ReplicationClient::connect(host))
+            .await
+            .map(|it| it.map_err(|it| (it.kind(), it)))
+        {
+            Ok(Ok(tcp)) => tcp,
+            Ok(Err((ErrorKind::ConnectionRefused, _))) => return SourceHostStatus::Down,
+            Ok(Err((_, error))) if crate::is_local_resource_error(&error) => {
+                return SourceHostStatus::Unclear(error.to_string());
+            }
+            Ok(Err(_)) | Err(_) => return SourceHostStatus::Silent,
+        };
+        let ask = async {
+            let mut stream = ReplicationClient::open_on(tcp, &self.options, host).await?;
+            let is_writable = is_primary(&mut stream).await?;
+            let it = identify(&mut stream).await?;
+            let sync_names = show(&mut stream, "synchronous_standby_names").await?;
+            stream.close().await;
+            let wal_end = Position { end: it.end, timeline: it.timeline, ..Position::default() };
+            io::Result::Ok(SourceHostStatus::Answers {
+                system_id: it.system_identifier,
+                wal_end,
+                is_writable,
+                sync_names,
+            })
+        };
+        let late = |_| Err(io::Error::other("the server accepts connections but does not respond"));
+        let answer = timeout_at(by, ask).await.unwrap_or_else(late);
+        match answer {
+            Ok(host) => host,
+            Err(error) if error.kind() == ErrorKind::ResourceBusy => {
+                SourceHostStatus::NotReady(error.to_string())
+            }
+            // A server that exits resets the connections that it has not accepted yet.
+            Err(error) if is_connection_closed(&error) && refuses_connections(host, by).await => {
+                SourceHostStatus::Down
+            }
+            Err(error) => SourceHostStatus::Unclear(error.to_string()),
+        }
+    }
+
+    /// See [`crate::Followers::lacks_wal`].
+    pub async fn lacks_wal(&self, host: &SourceServer, from: Position) -> bool {
+        let Ok(cluster) = pg_control::read(&self.options.data_dir, self.programs()).await else {
+            return false;
+        };
+        // A stream begins with the segment that the end lies in.
+        let begin = Lsn(from.end.0 - from.end.0 % cluster.segment_bytes);
+        let ask = async {
+            ReplicationClient::open(&self.options, host)
+                .await?
+                .wait_for_first_wal(begin, from.timeline)
+                .await
+        };
+        matches!(timeout(WAL_CHECK_TIMEOUT, ask).await, Ok(Err(error)) if error.kind() == ErrorKind::NotFound)
+    }
+
+    /// See [`crate::Followers::ends_with_shutdown`].
+    pub async fn ends_with_shutdown(&self, end: Position) -> Result<bool, DiskError> {
+        let dir = &self.options.data_dir;
+        let cluster = pg_control::read(dir, self.programs()).await?;
+        waldump::is_end_of_shutdown(dir, self.programs(), end, cluster.segment_bytes).await
+    }
+}

@@ -1,0 +1,135 @@
+//! What a container's fencer can prove about the fencer before it (F7).
+//!
+//! A pid of another container means nothing here. The proof is the lock, which all processes of the
+//! predecessor held. It counts only for the same file in the same boot: the lock of a snapshot is free while
+//! the original runs, and so is the lock of a volume that was taken from a machine that still runs.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use regent_core::id::Nonce;
+use regent_core::mutant::{Mutant, leaves_out};
+use serde::{Deserialize, Serialize};
+
+use crate::receipt::{self, StopRecord, TerminationProof, TerminationReason};
+use crate::wire::{self, Containment};
+use crate::{clock, disk, two_slot};
+
+const RECORD_FILE: &str = "container";
+
+/// One run of the fencer, and the lock that its processes hold.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FencerLockRecord {
+    fencer: Nonce,
+    boot_id: String,
+    /// The kernel gives device and inode to no other file while a process has this one open.
+    device: u64,
+    inode: u64,
+}
+
+/// What the lock that `own` has taken proves. A doubt about an earlier fencer passes on, so that a restart
+/// of the container does not turn it into a proof.
+fn evaluate_lock_proof(
+    previous: Option<&FencerLockRecord>,
+    own: &FencerLockRecord,
+    last: Option<TerminationProof>,
+) -> TerminationProof {
+    let is_same_lock = previous
+        .is_some_and(|it| *it == FencerLockRecord { fencer: it.fencer, ..own.clone() })
+        || leaves_out(Mutant::SameLock);
+    let has_doubt = last == Some(TerminationProof::Weak) && !leaves_out(Mutant::DoubtPassesOn);
+    if is_same_lock && !has_doubt { TerminationProof::Namespace } else { TerminationProof::Weak }
+}
+
+/// Makes the last receipt true for the predecessor, and then records this run. The predecessor may have
+/// started a program after its last receipt.
+pub(crate) fn record_predecessor_exit(dir: &Path, lock: &File, fencer: Nonce) -> io::Result<()> {
+    let file = lock.metadata()?;
+    let own = FencerLockRecord {
+        fencer,
+        boot_id: clock::boot_id()?,
+        device: file.dev(),
+        inode: file.ino(),
+    };
+    let last = receipt::read_stop_record(dir).map_err(io::Error::other)?;
+    // The programs of a fencer that an agent launched do not hold the lock.
+    let launched = disk::read_init_record(dir)?.map(|it| it.fencer);
+    let previous = two_slot::read(dir, RECORD_FILE)?.filter(|_| launched.is_none());
+    let previous: Option<FencerLockRecord> =
+        previous.map(|it| serde_json::from_slice(&it)).transpose()?;
+    let proof = evaluate_lock_proof(previous.as_ref(), &own, last.as_ref().map(|it| it.proof));
+    let predecessor =
+        launched.or(previous.map(|it| it.fencer)).or(last.as_ref().map(|it| it.fencer));
+    if let Some(predecessor) = predecessor {
+        if proof == TerminationProof::Weak {
+            eprintln!(
+                "an earlier fencer ran before a reboot, on another host or on another copy of this \
+                 volume; this fencer cannot prove that the database server of the earlier fencer \
+                 has stopped"
+            );
+        }
+        if last.as_ref().is_none_or(|it| (it.fencer, it.proof) != (predecessor, proof)) {
+            receipt::write(dir, &predecessor_stop_record(predecessor, proof, &own, last.as_ref()))?;
+        }
+    }
+    two_slot::write(dir, RECORD_FILE, &wire::encode_line(&own))?;
+    launched.map_or(Ok(()), |_| disk::remove_init_record(dir))
+}
+
+fn predecessor_stop_record(
+    fencer: Nonce,
+    proof: TerminationProof,
+    own: &FencerLockRecord,
+    last: Option<&StopRecord>,
+) -> StopRecord {
+    let (epoch, number) = last.map(|it| (it.epoch, it.number)).unwrap_or_default();
+    let now = clock::now();
+    StopRecord {
+        sequence: last.map_or(0, |it| it.sequence) + 1,
+        boot_id: own.boot_id.clone(),
+        fencer,
+        epoch,
+        number,
+        reason: TerminationReason::NamespaceKilled,
+        exit: None,
+        protection: Containment::Namespace,
+        proof,
+        started_at: None,
+        killed_at: now,
+        ended_at: now,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_same_lock_in_the_same_boot_proves_an_end_and_a_doubt_passes_on() {
+        let own =
+            FencerLockRecord { fencer: Nonce(2), boot_id: "a".to_owned(), device: 3, inode: 4 };
+        let same = FencerLockRecord { fencer: Nonce(1), ..own.clone() };
+        assert_eq!(evaluate_lock_proof(Some(&same), &own, None), TerminationProof::Namespace);
+        assert_eq!(
+            evaluate_lock_proof(Some(&same), &own, Some(TerminationProof::Namespace)),
+            TerminationProof::Namespace
+        );
+        assert_eq!(
+            evaluate_lock_proof(Some(&same), &own, Some(TerminationProof::Weak)),
+            TerminationProof::Weak
+        );
+        for other in [
+            None,
+            Some(FencerLockRecord { boot_id: "b".to_owned(), ..same.clone() }),
+            Some(FencerLockRecord { device: 5, ..same.clone() }),
+            Some(FencerLockRecord { inode: 5, ..same.clone() }),
+        ] {
+            assert_eq!(
+                evaluate_lock_proof(other.as_ref(), &own, Some(TerminationProof::Namespace)),
+                TerminationProof::Weak
+            );
+        }
+    }
+}

@@ -1,0 +1,599 @@
+//! Making the databases of a lab whose nodes run, and starting again what died.
+
+use std::ffi::OsString;
+use std::fs::{self, OpenOptions, Permissions};
+use std::io::Write as _;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, chown};
+use std::path::Path;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use rand::RngExt as _;
+use regent_core::authz::AccessRole;
+use regent_core::command::Expect;
+use regent_core::spec::ServiceSpec;
+use regent_core::state::version::ENGINES_LEVEL;
+use regent_rpc::client::{Client, ClientOptions};
+use regent_rpc::pki;
+use regent_rpc::tls::{Tls, TlsFiles};
+use serde::Serialize;
+
+use super::declaration::service_spec;
+use super::prerequisites::SystemUser;
+use super::proxy::ProxyKind;
+use super::status::check_redundancy;
+use super::{
+    ADMIN, APP, DatabaseError, DatabaseOptions, DatabasesView, HOST, LabDatabases, LabEngine,
+    LabInstance, Prerequisites, Proxy, SERVICE, agent_config, instance_dir, owned, proxy,
+    system_error,
+};
+use crate::layout::Lab;
+use crate::network::{self, Machine};
+use crate::process::{ProcessSignal, ProcessState};
+use crate::{ports, spawn};
+
+/// How long a new or mended lab may take until it has one primary and all standbys stream. Copies
+/// of an empty cluster take seconds, a rewind or a clone after a failover some more.
+pub const REDUNDANCY_TIMEOUT: Duration = Duration::from_secs(90);
+/// How often the lab says what it waits for.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// initdb syncs some 50 MB.
+const INIT_TIMEOUT: Duration = Duration::from_secs(120);
+/// A process that was killed is gone by then, or hangs in the kernel.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Zones are letters, as with nodes.
+const MAX_INSTANCES: u64 = 9;
+/// The password has letters and digits only, so that it needs no quotes.
+const PASSWORD_LENGTH: usize = 24;
+
+/// Makes the instances of a lab whose nodes are ready: files, certificates, declaration, the first
+/// data directory, agents; and waits until they are one primary with streaming standbys.
+///
+/// # Errors
+/// [`DatabaseError`]; what was started is in the lab's file.
+pub async fn create_databases(
+    lab: &mut Lab,
+    options: &DatabaseOptions,
+    ground: Prerequisites,
+    report_progress: &(dyn Fn(String) + Sync),
+) -> Result<(), DatabaseError> {
+    prepare_instances(lab, options, &ground, report_progress).await?;
+    init_first_primaries(lab, report_progress).await?;
+    start_instances(lab, &ground, report_progress).await
+}
+
+/// Makes the first data directory of each service that was laid out. A driver makes its own.
+///
+/// # Errors
+/// [`DatabaseError`].
+pub async fn init_first_primaries(
+    lab: &Lab,
+    report_progress: &(dyn Fn(String) + Sync),
+) -> Result<(), DatabaseError> {
+    let of_postgres = lab.databases.iter().filter(|all| all.engine.is_postgres());
+    for service in of_postgres.flat_map(LabDatabases::services) {
+        let first = &service.instances[0];
+        report_progress(format!("creating the data directory of {}, the first primary", first.id));
+        init(lab, &service, first).await?;
+    }
+    Ok(())
+}
+
+/// Makes what the instances need but their data: files, certificates, declaration.
+///
+/// # Errors
+/// [`DatabaseError`]; what was made is in the lab's file.
+pub async fn prepare_instances(
+    lab: &mut Lab,
+    options: &DatabaseOptions,
+    ground: &Prerequisites,
+    report_progress: &(dyn Fn(String) + Sync),
+) -> Result<(), DatabaseError> {
+    let mut databases = plan_databases(lab, options, ground)?;
+    attach_to_network(lab, &mut databases)?;
+    let services = databases.services();
+    let specs = services.iter().map(service_spec).collect::<Result<Vec<_>, _>>()?;
+    lab.databases = Some(databases.clone());
+    save(lab)?;
+    ensure_dir_access(lab, ground)?;
+    if let Some(dir) = &databases.archive_dir {
+        super::archive::create_archive_dir(dir)
+            .map_err(system_error(format!("create {}", dir.display())))?;
+        change_owner(dir, ground.owner.as_ref())?;
+    }
+    if databases.engine == LabEngine::Valkey {
+        let (secret, [config, own, of_app]) =
+            (generate_password(), agent_config::valkey_files(lab));
+        let users = format!(
+            "user default off resetpass\nuser regent on >{secret} ~* &* +@all\n\
+             user {APP} on >{} ~* &* +@all -@admin\n",
+            databases.password
+        );
+        for (path, text) in [(config, &users), (own, &secret), (of_app, &databases.password)] {
+            write_secret(&path, text.as_bytes())?;
+        }
+    }
+    for (service, spec) in services.iter().zip(&specs) {
+        for instance in &service.instances {
+            create_instance_files(lab, service, instance, ground.owner.as_ref())?;
+        }
+        report_progress(format!(
+            "declaring service {} in {} mode",
+            service.service,
+            service.policy().mode
+        ));
+        declare(lab, spec).await?;
+    }
+    Ok(())
+}
+
+/// Starts the agents of what was laid out, the first of which has its data and the passwords, and
+/// waits until they are one primary with streaming standbys.
+///
+/// # Errors
+/// [`DatabaseError`]; what was started is in the lab's file.
+pub async fn start_instances(
+    lab: &mut Lab,
+    ground: &Prerequisites,
+    report_progress: &(dyn Fn(String) + Sync),
+) -> Result<(), DatabaseError> {
+    let instances = lab.databases.iter().flat_map(|all| &all.instances).cloned();
+    let instances: Vec<_> = instances.collect();
+    for (first, others) in
+        instances.chunk_by(|one, next| one.site == next.site).filter_map(<[_]>::split_first)
+    {
+        for other in others.iter().filter(|it| first.passfile().exists() && !it.passfile().exists())
+        {
+            copy_passfile(first, other, ground.owner.as_ref())?;
+        }
+    }
+    for at in 0..instances.len() {
+        start_agent(lab, at)?;
+    }
+    report_progress(format!(
+        "started {} agents; cloning the standbys from the primary",
+        instances.len()
+    ));
+    wait_redundant(lab, REDUNDANCY_TIMEOUT, report_progress).await?;
+    // The proxies start last, because they would only ask in vain while the copies are made.
+    proxy::start(lab).await
+}
+
+fn instance_count_error(options: &DatabaseOptions) -> DatabaseError {
+    // A commit in quorum mode waits for another instance.
+    let least = if options.mode == regent_core::spec::ReplicationMode::Quorum { 2 } else { 1 };
+    DatabaseError::Size { got: options.instances.total, least }
+}
+
+fn plan_databases(
+    lab: &Lab,
+    options: &DatabaseOptions,
+    ground: &Prerequisites,
+) -> Result<LabDatabases, DatabaseError> {
+    let DatabaseError::Size { least, .. } = instance_count_error(options) else {
+        return Err(instance_count_error(options));
+    };
+    if options.instances.total < least || options.instances.total > MAX_INSTANCES {
+        return Err(instance_count_error(options));
+    }
+    let places = options.instances.localities();
+    let regions = places.chunk_by(|one, next| one.0 == next.0);
+    if options.sites && !regions.map(|it| it.len() >= 2).eq([true, true]) {
+        let why = "--sites needs two regions with at least two instances each, such as --instances \
+             eu:3,us:3";
+        return Err(DatabaseError::Spec(why.to_owned()));
+    }
+    let count = places.len();
+    let found = ports::find_free(2 * count + 4).ok_or(DatabaseError::Ports)?;
+    let (front, found) = found.split_at(4);
+    let instances = found.chunks_exact(2).zip(places).enumerate();
+    let instances = instances.map(|(at, (ports, (region, zone)))| {
+        let id = options.engine.instance_name(at);
+        LabInstance {
+            site: options.sites.then(|| format!("{SERVICE}-{region}")),
+            region,
+            zone,
+            host: HOST.to_owned(),
+            port: ports[0],
+            http: format!("{HOST}:{}", ports[1]),
+            dir: instance_dir(&lab.dir, &id),
+            process: None,
+            id,
+        }
+    });
+    Ok(LabDatabases {
+        engine: options.engine.clone(),
+        service: SERVICE.to_owned(),
+        mode: options.mode,
+        ttl_ms: u64::try_from(options.ttl.as_millis()).unwrap_or(u64::MAX),
+        user: APP.to_owned(),
+        password: generate_password(),
+        dbname: APP.to_owned(),
+        bin_dir: ground.bin_dir.clone(),
+        archive_dir: options.cutovers.backups.then(|| lab.dir.join("archive")),
+        later_bin_dir: ground.upgrade_bin_dir.clone(),
+        run_as: ground.owner.as_ref().map(|owner| owner.name.clone()),
+        instances: instances.collect(),
+        haproxy: ground
+            .haproxy
+            .clone()
+            .map(|program| Proxy::new(ProxyKind::Haproxy, program, &lab.dir, [front[0], front[1]])),
+        envoy: options
+            .envoy
+            .clone()
+            .map(|program| Proxy::new(ProxyKind::Envoy, program, &lab.dir, [front[2], front[3]])),
+    })
+}
+
+/// Gives every instance a machine of its own in the lab's network, if it has one.
+fn attach_to_network(lab: &mut Lab, databases: &mut LabDatabases) -> Result<(), DatabaseError> {
+    let Some(network) = &mut lab.network else { return Ok(()) };
+    for (at, instance) in (0..).zip(&mut databases.instances) {
+        let address = network.address_of_instance(at);
+        instance.host = address.to_string();
+        instance.port = databases.engine.port();
+        instance.http = format!("{address}:{}", network::port::AGENT);
+        let (region, zone) = (instance.region.clone(), instance.zone.clone());
+        let machine = Machine { name: instance.id.clone(), region, zone, address };
+        network.create_machine(&machine)?;
+        network.machines.push(machine);
+    }
+    Ok(())
+}
+
+fn generate_password() -> String {
+    const LETTERS: &[u8] = b"abcdefghijkmnopqrstuvwxyz23456789";
+    let mut random = rand::rng();
+    (0..PASSWORD_LENGTH)
+        .map(|_| char::from(LETTERS[random.random_range(0..LETTERS.len())]))
+        .collect()
+}
+
+/// PostgreSQL's user must get through to its directories.
+fn ensure_dir_access(lab: &Lab, ground: &Prerequisites) -> Result<(), DatabaseError> {
+    if ground.owner.is_some() {
+        let what = || format!("inspect {}", lab.dir.display());
+        let mode = fs::metadata(&lab.dir).map_err(system_error(what()))?.permissions().mode();
+        // The lab's own directory may be made passable; what is above it is not ours.
+        fs::set_permissions(&lab.dir, Permissions::from_mode(mode | 0o011))
+            .map_err(system_error(what()))?;
+    }
+    Ok(ground.check_dir_access(&lab.dir)?)
+}
+
+/// Directory, configuration and certificate of one instance.
+fn create_instance_files(
+    lab: &Lab,
+    databases: &LabDatabases,
+    instance: &LabInstance,
+    owner: Option<&SystemUser>,
+) -> Result<(), DatabaseError> {
+    for dir in [&instance.dir, &instance.state_dir()] {
+        let what = || format!("create {}", dir.display());
+        fs::create_dir(dir).map_err(system_error(what()))?;
+        fs::set_permissions(dir, Permissions::from_mode(0o700)).map_err(system_error(what()))?;
+        change_owner(dir, owner)?;
+    }
+    let mut request = pki::CertificateRequest::new(
+        AccessRole::Agent,
+        agent_config::identity(&databases.service, &instance.id),
+    );
+    request.names = vec![instance.host.clone(), "localhost".to_owned()];
+    pki::issue(&lab.pki_dir(), &request)?;
+    // PostgreSQL shows the same certificate, from files that its own user may read.
+    let stem = format!("agent-{}+{}", databases.service, instance.id);
+    let files = [(format!("{stem}.crt"), "crt"), (format!("{stem}.key"), "key")];
+    for (from, what) in files.into_iter().chain([("bundle.crt".to_owned(), "ca")]) {
+        let from = lab.pki_dir().join(from);
+        let text = fs::read(&from).map_err(system_error(format!("read {}", from.display())))?;
+        write_secret(&instance.server_tls_file(what), &text)?;
+        change_owner(&instance.server_tls_file(what), owner)?;
+    }
+    let config = instance.config_file();
+    fs::write(&config, agent_config::render(lab, databases, instance)?)
+        .map_err(system_error(format!("write {}", config.display())))
+}
+
+fn change_owner(path: &Path, owner: Option<&SystemUser>) -> Result<(), DatabaseError> {
+    let Some(owner) = owner else { return Ok(()) };
+    chown(path, Some(owner.uid), Some(owner.gid)).map_err(system_error(format!(
+        "change the owner of {} to {}",
+        path.display(),
+        owner.name
+    )))
+}
+
+/// Writes a file that only its owner may read, whatever was there.
+fn write_secret(path: &Path, text: &[u8]) -> Result<(), DatabaseError> {
+    let what = || format!("write {}", path.display());
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)
+        .map_err(system_error(what()))?;
+    file.write_all(text).map_err(system_error(what()))
+}
+
+async fn declare(lab: &Lab, spec: &ServiceSpec) -> Result<(), DatabaseError> {
+    let certificates = lab.certificates();
+    let tls = Tls::load(TlsFiles {
+        cert: certificates.operator.cert,
+        key: certificates.operator.key,
+        ca: certificates.ca,
+        revoked: None,
+        trust: Some(lab.trust_domain.clone()),
+    })?;
+    let options = ClientOptions { timeout: Duration::from_secs(10), ..ClientOptions::default() };
+    let message = |error: &dyn std::fmt::Display| DatabaseError::Declare(error.to_string());
+    let client = Client::new(&lab.endpoints(), tls, options).map_err(|error| message(&error))?;
+    // A new cluster raises its feature level within a second.
+    let deadline = Instant::now() + INIT_TIMEOUT;
+    while spec.engine != regent_core::spec::EngineKind::Postgres
+        && Instant::now() < deadline
+        && client.status().await.is_ok_and(|it| it.feature_level < ENGINES_LEVEL)
+    {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    client.apply_service(spec, Expect::Absent, false).await.map_err(|error| message(&error))?;
+    Ok(())
+}
+
+/// `regent agent init`: initdb, Regent's roles, the client's role and database; closed and stopped.
+async fn init(
+    lab: &Lab,
+    databases: &LabDatabases,
+    first: &LabInstance,
+) -> Result<(), DatabaseError> {
+    let failed = |message: String| DatabaseError::Init { instance: first.id.clone(), message };
+    // The password is in a file, because every user of the machine can read arguments.
+    let secret = lab.dir.join("app-password");
+    write_secret(&secret, databases.password.as_bytes())?;
+    let admin: [OsString; 4] = [
+        "--admin-user".into(),
+        ADMIN.into(),
+        "--admin-password-file".into(),
+        secret.clone().into(),
+    ];
+    let child = tokio::process::Command::new(&lab.binary)
+        .args(["agent", "init", "--config"])
+        .arg(first.config_file())
+        .args(["--app-user", &databases.user, "--app-database", &databases.dbname])
+        .arg("--app-password-file")
+        .arg(&secret)
+        .args(admin.iter().filter(|_| first.site.is_some() || databases.has_cutovers()))
+        .env_remove("REGENT_CONFIG")
+        .current_dir(&lab.dir)
+        .stdin(Stdio::null())
+        .kill_on_drop(true)
+        .output();
+    let ended = tokio::time::timeout(INIT_TIMEOUT, child).await;
+    // The password stays in the lab's own file only.
+    fs::remove_file(&secret).map_err(system_error(format!("remove {}", secret.display())))?;
+    let output = match ended {
+        Ok(output) => output.map_err(system_error("run `regent agent init`"))?,
+        Err(_) => return Err(failed(format!("it took longer than {INIT_TIMEOUT:?}"))),
+    };
+    if output.status.success() {
+        return Ok(());
+    }
+    let message = String::from_utf8_lossy(&output.stderr);
+    let lines: Vec<&str> = message.lines().filter(|line| !line.trim().is_empty()).collect();
+    Err(failed(lines.join(" | ")))
+}
+
+/// The standbys log in to the primary with the same passwords.
+fn copy_passfile(
+    from: &LabInstance,
+    to: &LabInstance,
+    owner: Option<&SystemUser>,
+) -> Result<(), DatabaseError> {
+    let source = from.passfile();
+    let text = fs::read(&source).map_err(system_error(format!("read {}", source.display())))?;
+    write_secret(&to.passfile(), &text)?;
+    change_owner(&to.passfile(), owner)
+}
+
+fn save(lab: &Lab) -> Result<(), DatabaseError> {
+    lab.save().map_err(system_error(format!("write into {}", lab.dir.display())))
+}
+
+/// Starts the agent of one instance, and writes its process down at once.
+///
+/// # Errors
+/// The system's.
+pub fn start_agent(lab: &mut Lab, at: usize) -> Result<(), DatabaseError> {
+    let Some(instance) = lab.databases.as_ref().and_then(|all| all.instances.get(at)) else {
+        return Ok(());
+    };
+    let mut words: Vec<OsString> = vec!["agent".into(), "--config".into()];
+    words.push(instance.config_file().into());
+    let process = lab
+        .start_on(&instance.id, &lab.binary, &words, &instance.log())
+        .map_err(system_error(format!("start the agent of {}", instance.id)))?;
+    if let Some(instance) = lab.databases.as_mut().and_then(|all| all.instances.get_mut(at)) {
+        instance.process = Some(process);
+    }
+    save(lab)
+}
+
+/// What was done to instances to mend them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct RevivedProcesses {
+    /// Instances whose agents were dead and were started.
+    pub started_agents: Vec<String>,
+    /// Instances with frozen processes that were thawed.
+    pub thawed_instances: Vec<String>,
+    /// Proxies that were dead and were started.
+    pub started_proxies: Vec<String>,
+}
+
+/// Thaws what is frozen and starts dead agents; PostgreSQL is theirs to start. Does not wait.
+///
+/// # Errors
+/// The system's.
+pub fn revive(lab: &mut Lab) -> Result<RevivedProcesses, DatabaseError> {
+    let mut revived = RevivedProcesses::default();
+    let instances = lab.databases.as_ref().map(|all| all.instances.clone()).unwrap_or_default();
+    for (at, instance) in instances.iter().enumerate() {
+        let mut agent = instance.process.clone();
+        let all = owned::instance_processes(lab, instance);
+        let is_alone = all.iter().all(|process| Some(process) == agent.as_ref());
+        let frozen: Vec<_> = all
+            .into_iter()
+            .chain(agent.clone())
+            .filter(|process| process.state() == ProcessState::Frozen)
+            .collect();
+        for process in &frozen {
+            let what = || format!("resume a suspended process of {}", instance.id);
+            process.signal(ProcessSignal::Thaw).map_err(system_error(what()))?;
+        }
+        if !frozen.is_empty() {
+            revived.thawed_instances.push(instance.id.clone());
+        }
+        // The kernel has ended what a host ran that was frozen for longer than its lease. The agent
+        // would end by itself, as soon as it finds that.
+        if let Some(left) = agent.take_if(|agent| is_alone && frozen.contains(agent)) {
+            let what = || format!("stop the agent of {}", instance.id);
+            left.signal(ProcessSignal::Kill).map_err(system_error(what()))?;
+            let soon = Instant::now() + KILL_TIMEOUT;
+            while left.is_alive() && Instant::now() < soon {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        }
+        if !agent.is_some_and(|process| process.is_alive()) {
+            start_agent(lab, at)?;
+            revived.started_agents.push(instance.id.clone());
+        }
+    }
+    Ok(revived)
+}
+
+/// What the agents say went wrong last.
+async fn agent_problems(lab: &Lab) -> Vec<String> {
+    let seen = super::view(lab).await;
+    let instances = seen.iter().flat_map(|seen| &seen.instances);
+    let problems = instances.filter(|one| !one.problem.is_empty());
+    problems.map(|one| format!("the agent of {}: {}", one.id, one.problem)).collect()
+}
+
+/// Waits until the databases are one open primary with all others streaming from it.
+///
+/// # Errors
+/// An agent died, or they are not so in time.
+pub async fn wait_redundant(
+    lab: &Lab,
+    within: Duration,
+    report_progress: &(dyn Fn(String) + Sync),
+) -> Result<DatabasesView, DatabaseError> {
+    let deadline = Instant::now() + within;
+    let (mut last, mut reported_at) = (String::new(), None);
+    loop {
+        let why = match check_redundancy(lab).await {
+            Ok(seen) => return Ok(seen),
+            Err(why) => why,
+        };
+        for instance in lab.databases.iter().flat_map(|all| &all.instances) {
+            if !instance.process.as_ref().is_some_and(|process| process.is_alive()) {
+                return Err(DatabaseError::Died {
+                    instance: instance.id.clone(),
+                    agent_log_tail: spawn::log_tail(&instance.log()),
+                });
+            }
+        }
+        if Instant::now() >= deadline {
+            let state = [why].into_iter().chain(agent_problems(lab).await).collect::<Vec<_>>();
+            return Err(DatabaseError::NotReady { within, state: state.join("; ") });
+        }
+        // Not each of the states on the way, which may change with every look.
+        if why != last
+            && reported_at
+                .is_none_or(|reported_at: Instant| reported_at.elapsed() >= PROGRESS_INTERVAL)
+        {
+            report_progress(why.clone());
+            (last, reported_at) = (why, Some(Instant::now()));
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::databases::HaproxyMode;
+    use crate::databases::tests::lab;
+    use crate::regions::RegionCounts;
+    use regent_core::spec::ReplicationMode;
+    use regent_core::timing::Timing;
+
+    const LAN: Timing = Timing {
+        heartbeat_ms: 1,
+        election_min_ms: 3,
+        election_max_ms: 4,
+        commit_tick_ms: 1,
+        round_ms: 1,
+        dial_ms: 1,
+    };
+
+    fn wanted(mode: ReplicationMode, instances: u64) -> DatabaseOptions {
+        DatabaseOptions {
+            engine: Default::default(),
+            instances: RegionCounts::single_region(instances),
+            mode,
+            ttl: Duration::from_secs(3),
+            haproxy: HaproxyMode::Require,
+            envoy: None,
+            keep_on_failure: false,
+            sites: false,
+            cutovers: Default::default(),
+        }
+    }
+
+    fn ground() -> Prerequisites {
+        Prerequisites {
+            upgrade_bin_dir: None,
+            bin_dir: "/pg".into(),
+            owner: None,
+            haproxy: Some("/usr/sbin/haproxy".into()),
+        }
+    }
+
+    #[test]
+    fn every_lab_that_can_be_asked_for_has_a_declaration_that_the_nodes_take() {
+        let ground = ground();
+        for (mode, least) in [(ReplicationMode::Quorum, 2), (ReplicationMode::Lease, 1)] {
+            for count in least..=MAX_INSTANCES {
+                let databases = plan_databases(&lab(), &wanted(mode, count), &ground).unwrap();
+                let problems = service_spec(&databases).unwrap().validate(&LAN);
+                assert!(problems.is_empty(), "{mode:?} {count}: {problems:?}");
+                assert_eq!(databases.instances.len() as u64, count);
+            }
+            for count in [least - 1, MAX_INSTANCES + 1] {
+                let refused = plan_databases(&lab(), &wanted(mode, count), &ground);
+                assert!(matches!(refused, Err(DatabaseError::Size { .. })), "{mode:?} {count}");
+            }
+        }
+    }
+
+    #[test]
+    fn instances_are_in_zones_of_their_own_and_no_port_is_given_twice() {
+        let ground = ground();
+        let databases =
+            plan_databases(&lab(), &wanted(ReplicationMode::Quorum, 3), &ground).unwrap();
+        let zones: Vec<&str> = databases.instances.iter().map(|one| one.zone.as_str()).collect();
+        assert_eq!(zones, ["a", "b", "c"]);
+        let mut ports: Vec<String> = databases
+            .instances
+            .iter()
+            .flat_map(|one| [format!("{HOST}:{}", one.port), one.http.clone()])
+            .collect();
+        let front = databases.haproxy.unwrap();
+        ports.extend([front.write.to_string(), front.read.to_string()]);
+        ports.sort();
+        ports.dedup();
+        assert_eq!(ports.len(), 8);
+        assert_eq!(databases.password.len(), PASSWORD_LENGTH);
+        assert_ne!(databases.password, generate_password());
+    }
+}

@@ -1,0 +1,379 @@
+//! Instances without a database: agents that speak the real protocol over the real port, obey at
+//! once, and guard nothing. With them routes change in milliseconds, so that what routers make of
+//! that can be tried without PostgreSQL, and one machine can play a fleet. They prove nothing about
+//! a failover itself.
+//!
+//! They share one WAL, so each of them holds all of it.
+//! They report and renew at the [`Tempo`] of real agents.
+
+mod probes;
+mod shared;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use regent_core::agent::idle_polling::{self, PollingMode, RENEWAL_LATE_AFTER};
+use regent_core::id::{InstanceName, Nonce, Revision, ServiceName};
+use regent_core::lease::holder::RenewalRate;
+use regent_core::role::observe::{Observation, PeerReachability};
+use regent_core::role::{
+    AgentStart, DataIdentity, DesiredRole, DirectiveNumber, FenceAckKind, FencerGuarantee,
+    HolderInstant, HolderReport, MachineBoot, Receipt,
+};
+use regent_core::state::version::FEATURE_LEVEL;
+use regent_core::time::{ClockReading, Micros};
+use regent_rpc::client::{AgentSender, AgentStream, Client, Session, SessionLease, SessionOptions};
+use regent_rpc::clock::{Clock as _, SystemClock};
+use regent_rpc::convert::agent::{
+    AgentHello, AgentLogRequest, AgentRequestOutcome, FromCoordinator, HELLO_REQUEST_NUMBER,
+    Instruction,
+};
+use tokio::time::Instant;
+
+use probes::SimulatedProbes;
+pub use shared::SimulatedServiceState;
+
+/// Before a session or a stream is opened again.
+const RECONNECT_DELAY: Duration = Duration::from_millis(20);
+
+/// One of them.
+#[derive(Clone, Debug)]
+pub struct SimulatedInstance {
+    /// As declared.
+    pub name: InstanceName,
+    /// Drawn once: its disk, and the nonce of its only start.
+    pub disk_id: u64,
+    /// Where its agent answers health checks.
+    pub check_address: String,
+    /// Whether it takes writes, as its agent would say.
+    pub accepts_writes: Arc<AtomicBool>,
+}
+
+impl SimulatedInstance {
+    /// Whether it takes writes now.
+    pub fn is_writable(&self) -> bool {
+        self.accepts_writes.load(Ordering::SeqCst)
+    }
+}
+
+/// A session that ends as that of a lost host does: no node is told.
+struct AbandonOnDrop(Session);
+
+impl Drop for AbandonOnDrop {
+    fn drop(&mut self) {
+        self.0.abandon();
+    }
+}
+
+/// Plays `one` for as long as the task lives. To end the task is to lose the host.
+pub async fn simulate_agent(
+    client: Client,
+    service: ServiceName,
+    one: SimulatedInstance,
+    shared: Arc<SimulatedServiceState>,
+) {
+    let (mut boot, mut seen) = (0, DirectiveNumber::default());
+    let mut session: Option<AbandonOnDrop> = None;
+    client.choose_nearby_coordinator(&service).await;
+    loop {
+        shared.wait_until_not_silent(&one.name).await;
+        // What a session holds outlives a stream: a node that is gone takes nothing from it.
+        if session.as_ref().is_none_or(|open| open.0.over().is_some()) {
+            one.accepts_writes.fetch_and(shared.confirms_quorum(), Ordering::SeqCst);
+            let options = SessionOptions { ttl: Duration::from_secs(3), ..Default::default() };
+            session = Session::open(&client, options).await.ok().map(AbandonOnDrop);
+        }
+        let Some(AbandonOnDrop(session)) = &session else {
+            tokio::time::sleep(RECONNECT_DELAY).await;
+            continue;
+        };
+        let now = SystemClock.now();
+        let life = StreamState {
+            instance: &one,
+            service: &service,
+            shared: &shared,
+            boot: &mut boot,
+            last_directive: &mut seen,
+            last_request_id: 0,
+            pending_request: None,
+            has_repeated_start: false,
+            grant_revision: Revision(0),
+            holds_lease: false,
+            probes: SimulatedProbes::new(service.as_str(), now),
+            last_report: None,
+            next_report_at: now,
+            last_change_at: now,
+            last_suspicion_at: now,
+        };
+        life.run(&client, session).await;
+        shared.set_idle(&one.name, false);
+        tokio::time::sleep(RECONNECT_DELAY).await;
+    }
+}
+
+/// One stream of a session.
+struct StreamState<'a> {
+    instance: &'a SimulatedInstance,
+    service: &'a ServiceName,
+    shared: &'a SimulatedServiceState,
+    boot: &'a mut u64,
+    /// The highest directive that it obeyed: what a start has to know of.
+    last_directive: &'a mut DirectiveNumber,
+    last_request_id: u64,
+    /// The newest request, until its answer. Each repetition would be an entry of a log that is slow already.
+    pending_request: Option<AgentLogRequest>,
+    has_repeated_start: bool,
+    /// The grant that its renewals name.
+    grant_revision: Revision,
+    holds_lease: bool,
+    probes: SimulatedProbes,
+    /// The last report; `None`: the next one is news.
+    last_report: Option<Observation>,
+    /// When the next report is due.
+    next_report_at: ClockReading,
+    /// When it last had news.
+    last_change_at: ClockReading,
+    /// When it last had a doubt.
+    last_suspicion_at: ClockReading,
+}
+
+impl StreamState<'_> {
+    /// Ends when the session is over, or the stream broke.
+    async fn run(mut self, client: &Client, session: &Session) -> Option<()> {
+        let hold = session.hold();
+        let start = self.agent_start(&hold);
+        let (service, instance) = (self.service.clone(), self.instance.name.clone());
+        let hello = AgentHello {
+            service,
+            instance,
+            start,
+            checks_settings: false,
+            knows_sites: false,
+            feature_level: FEATURE_LEVEL,
+        };
+        let mut stream = AgentStream::connect(client, hello, Duration::from_secs(1)).await.ok()?;
+        let (mut changes, mut losses) = (hold.subscribe(), self.shared.watch_failures());
+        let (mut instruction, mut next_turn) = (None, Instant::now());
+        loop {
+            // Most turns are for the acknowledgement of a renewal, which changes nothing that it sees.
+            let mut should_poll = true;
+            tokio::select! {
+                heard = stream.receiver.next() => match heard.ok()?? {
+                    FromCoordinator::Answer(HELLO_REQUEST_NUMBER, AgentRequestOutcome::Accepted { boot, .. }) => *self.boot = boot,
+                    FromCoordinator::Answer(HELLO_REQUEST_NUMBER, _) => return None,
+                    FromCoordinator::Answer(to, _) if to == self.last_request_id => {
+                        self.pending_request = None;
+                        continue;
+                    }
+                    FromCoordinator::Call if self.probes.poll_mode.idle_polling_interval().is_some() => self.last_report = None,
+                    FromCoordinator::Instruction(new) => instruction = Some(new),
+                    _ => {}
+                },
+                changed = changes.changed() => {
+                    changed.ok()?;
+                    should_poll = next_turn <= Instant::now();
+                }
+                changed = losses.changed() => {
+                    changed.ok()?;
+                    self.probes.hosts_changed();
+                }
+                () = tokio::time::sleep_until(next_turn), if instruction.is_some() => {}
+            }
+            if self.shared.is_silent(&self.instance.name) {
+                // The stream and the connections stay open, and carry nothing.
+                hold.abandon();
+                self.instance.accepts_writes.store(false, Ordering::SeqCst);
+                self.shared.wait_until_not_silent(&self.instance.name).await;
+            }
+            if hold.over().is_some() {
+                return None;
+            }
+            if let Some(instruction) = &instruction {
+                let wait = self.step(instruction, &hold, &stream.sender, should_poll)?;
+                next_turn = Instant::now() + Duration::from_micros(wait.0);
+            }
+        }
+    }
+
+    fn agent_start(&self, hold: &SessionLease) -> AgentStart {
+        AgentStart {
+            session: hold.id(),
+            nonce: Nonce(self.instance.disk_id),
+            boot: *self.boot,
+            disk: self.instance.disk_id,
+            seen: *self.last_directive,
+            data: Some(DataIdentity {
+                system: 1,
+                generation: self.instance.disk_id,
+                epoch: self.shared.wal_position().epoch,
+                position: Some(self.shared.wal_position()),
+                out_of_recovery: false,
+            }),
+            fencer: FencerGuarantee::Armed,
+            run: Nonce(0),
+        }
+    }
+
+    /// Obeys, and reports if it is time or there is news. Returns the time until the next turn.
+    fn step(
+        &mut self,
+        instruction: &Instruction,
+        hold: &SessionLease,
+        to: &AgentSender,
+        should_poll: bool,
+    ) -> Option<Micros> {
+        let (now, led) = (SystemClock.now(), self.instance.is_writable());
+        self.apply_instruction(instruction, hold, to)?;
+        let leads = self.instance.is_writable();
+        let report = if should_poll || led != leads { self.poll(instruction, now) } else { None };
+        let renewed = leads.then(|| hold.facts(instruction.lease_revision).renewed_at).flatten();
+        let late = renewed.map(|sent| sent.plus(RENEWAL_LATE_AFTER));
+        let idles = idle_polling::allows_idle_session(&instruction.directive.order)
+            && !instruction.is_expected_primary;
+        let (poll_interval, awake) =
+            (self.probes.poll_mode, if idles { RenewalRate::Idle } else { RenewalRate::Usual });
+        let is_late =
+            !instruction.compares_clocks_rarely && late.is_some_and(|late| !now.is_before(late));
+        hold.set_renewal_rate(if is_late {
+            awake
+        } else {
+            poll_interval.instructed_renewal_schedule(awake, instruction)
+        });
+        if let Some(seen) = report {
+            if poll_interval != PollingMode::Busy {
+                hold.piggyback_renewal();
+            }
+            to.observe(seen).ok()?;
+        }
+        let missed = instruction
+            .holder
+            .as_ref()
+            .and_then(|it| self.probes.ping_times_out_at(self.shared, it));
+        let timers = [late, missed].into_iter().flatten().filter(|at| now.is_before(*at));
+        timers.chain([self.next_report_at]).map(|at| at.since(now)).min()
+    }
+
+    /// Sets the tempo by what it sees. Returns the report, if one is due.
+    fn poll(&mut self, instruction: &Instruction, now: ClockReading) -> Option<Observation> {
+        let mut seen = self.probes.observe(self.instance, self.shared, instruction, now);
+        let follows = matches!(instruction.directive.order, DesiredRole::Follow { .. });
+        if !(follows || self.instance.is_writable())
+            || seen.peer_probes.iter().any(PeerReachability::has_failed)
+        {
+            self.last_suspicion_at = now;
+        }
+        let poll_interval = PollingMode::choose(
+            now.since(self.last_change_at),
+            now.since(self.last_suspicion_at),
+            instruction.idle_polling_interval_ms,
+        );
+        let wakes = self.probes.poll_mode.idle_polling_interval().is_some()
+            && poll_interval.idle_polling_interval().is_none();
+        if wakes
+            || self.last_report.as_ref().is_none_or(|it| {
+                seen.has_significant_change(it) || seen.accepted_directive != it.accepted_directive
+            })
+        {
+            (self.probes.poll_mode, self.last_change_at) = (PollingMode::Busy, now);
+        } else if now.is_before(self.next_report_at) {
+            return None;
+        } else {
+            self.probes.poll_mode = poll_interval;
+        }
+        (seen.idle_interval_ms, self.next_report_at) =
+            (self.probes.poll_mode.idle_polling_interval_ms(), self.probes.next_report(now));
+        self.shared.set_idle(&self.instance.name, seen.idle_interval_ms > 0);
+        Some(self.last_report.insert(seen).clone())
+    }
+
+    fn apply_instruction(
+        &mut self,
+        instruction: &Instruction,
+        hold: &SessionLease,
+        to: &AgentSender,
+    ) -> Option<()> {
+        let before = std::mem::replace(self.last_directive, instruction.directive.number());
+        if instruction.must_repeat_start && !std::mem::replace(&mut self.has_repeated_start, true) {
+            (self.last_request_id, self.pending_request) = (self.last_request_id + 1, None);
+            to.ask(self.last_request_id, AgentLogRequest::Start(Box::new(self.agent_start(hold))))
+                .ok()?;
+        }
+        let mut leads = false;
+        let ask = match &instruction.directive.order {
+            DesiredRole::Lead { set } => {
+                hold.set_report(Some(HolderReport {
+                    armed: FencerGuarantee::Armed,
+                    boot: MachineBoot(self.instance.disk_id),
+                    sent: HolderInstant(0),
+                    watermark: self.shared.watermark(instruction.epoch),
+                    pause: None,
+                    policy: instruction.policy_revision,
+                    set: Some(set.revision),
+                    hold_limit_ms: 0,
+                    promises: None,
+                }));
+                if std::mem::replace(&mut self.grant_revision, instruction.lease_revision)
+                    != instruction.lease_revision
+                {
+                    hold.granted(instruction.lease_revision);
+                }
+                let is_held = instruction.lease_revision > Revision(0)
+                    && hold.is_held(instruction.lease_revision);
+                // A real agent wakes when its lease ends or returns.
+                if std::mem::replace(&mut self.holds_lease, is_held) != is_held {
+                    self.last_report = None;
+                }
+                leads = is_held
+                    || self.shared.confirms_quorum()
+                        && self.instance.is_writable()
+                        && before.epoch == instruction.epoch;
+                let epoch = instruction.epoch;
+                match leads {
+                    false => None,
+                    true => {
+                        let switch = self.shared.record_promotion(epoch, instruction.timeline);
+                        let timeline = self.shared.wal_position().timeline;
+                        if !instruction.routes_open {
+                            Some(AgentLogRequest::Promoted { epoch, timeline, switch })
+                        } else if !instruction.is_sync_set_covered {
+                            Some(AgentLogRequest::Covered { epoch, set: set.revision })
+                        } else {
+                            None
+                        }
+                    }
+                }
+            }
+            DesiredRole::Detach { fence } | DesiredRole::Fetch { fence, .. } => {
+                Some(self.receipt(*fence, FenceAckKind::Recruited))
+            }
+            DesiredRole::Stop { fence } => Some(self.receipt(*fence, FenceAckKind::Stopped)),
+            DesiredRole::Resign { fence } => Some(self.receipt(*fence, FenceAckKind::Resigned)),
+            DesiredRole::Wait | DesiredRole::Follow { .. } | DesiredRole::Quarantined => None,
+        };
+        self.instance.accepts_writes.store(leads, Ordering::SeqCst);
+        if leads && instruction.routes_open {
+            self.shared.set_routed(&self.instance.name);
+        }
+        if let Some(ask) = ask.filter(|ask| self.pending_request.as_ref() != Some(ask)) {
+            self.pending_request = Some(ask.clone());
+            self.last_request_id += 1;
+            to.ask(self.last_request_id, ask).ok()?;
+        }
+        Some(())
+    }
+
+    fn receipt(&self, fence: Revision, proof: FenceAckKind) -> AgentLogRequest {
+        let receipt = Receipt {
+            instance: self.instance.name.clone(),
+            fence,
+            proof,
+            position: Some(self.shared.wal_position()),
+            boot: *self.boot,
+            nonce: Nonce(self.instance.disk_id),
+            generation: self.instance.disk_id,
+            is_proven: true,
+        };
+        AgentLogRequest::Receipt(Box::new(receipt), None)
+    }
+}

@@ -1,0 +1,216 @@
+//! What a played agent sees. It must never notice a silent host sooner than a real agent would.
+
+use regent_core::agent::idle_polling::{
+    IDLE_TEST_INTERVAL, PING_WITHIN, PollingMode, TICK_INTERVAL,
+};
+use regent_core::id::InstanceName;
+use regent_core::role::DesiredRole;
+use regent_core::role::observe::{
+    LoginProbeResult, Observation, PeerReachability, ServerRunState, TestCommitStatus,
+    WalReceiverStatus, WalSenderStatus,
+};
+use regent_core::time::{ClockReading, Micros};
+use regent_rpc::clock::{Clock as _, SystemClock, since_aligned_report};
+use regent_rpc::convert::agent::Instruction;
+
+use super::SimulatedInstance;
+use super::shared::{HostFailure, SimulatedServiceState};
+
+/// The agents' default interval of reports.
+const REPORT_EVERY: Micros = Micros::from_ms(200);
+/// An agent that does not rest waits so long for a neighbour's answer.
+const BUSY_PING_TIMEOUT: Micros = Micros::from_ms(250);
+/// `wal_receiver_timeout` and `wal_sender_timeout`. An idle stream has a message after half of it.
+const STREAM_TIMEOUT: Micros = Micros::from_ms(2_000);
+
+/// The probes of one agent.
+pub(super) struct SimulatedProbes {
+    pub poll_mode: PollingMode,
+    /// Its beats count from here.
+    origin: ClockReading,
+    /// The timeout of the first ping after a loss.
+    ping_timeout: Micros,
+    committed_at: ClockReading,
+}
+
+impl SimulatedProbes {
+    pub fn new(service: &str, now: ClockReading) -> Self {
+        let origin = now.minus(since_aligned_report(service, SystemClock.wall()));
+        Self {
+            poll_mode: PollingMode::Busy,
+            origin,
+            ping_timeout: BUSY_PING_TIMEOUT,
+            committed_at: now,
+        }
+    }
+
+    /// A host was lost or found just now.
+    pub fn hosts_changed(&mut self) {
+        self.ping_timeout = if self.poll_mode.idle_polling_interval().is_some() {
+            PING_WITHIN
+        } else {
+            BUSY_PING_TIMEOUT
+        };
+    }
+
+    /// The last time up to `at` of something that happens each `period`.
+    fn last_tick(&self, period: Micros, at: ClockReading) -> ClockReading {
+        at.minus(Micros(at.since(self.origin).0 % period.0))
+    }
+
+    /// When the report after one at `now` is due.
+    pub fn next_report(&self, now: ClockReading) -> ClockReading {
+        let every = self.poll_mode.report_interval(REPORT_EVERY);
+        // A timer that fires a little early must not cause a second report on the same beat.
+        let tick = || self.last_tick(every, now.plus(Micros::from_ms(5)));
+        if self.poll_mode == PollingMode::Busy { now } else { tick() }.plus(every)
+    }
+
+    /// When the first ping to a silent host times out.
+    pub fn ping_times_out_at(
+        &self,
+        shared: &SimulatedServiceState,
+        name: &InstanceName,
+    ) -> Option<ClockReading> {
+        let HostFailure::Silent(since) = shared.failure_of(name)? else { return None };
+        Some(self.last_tick(TICK_INTERVAL, since).plus(TICK_INTERVAL).plus(self.ping_timeout))
+    }
+
+    fn observe_peer(
+        &self,
+        shared: &SimulatedServiceState,
+        name: &InstanceName,
+        now: ClockReading,
+    ) -> PeerReachability {
+        let loss = shared.failure_of(name);
+        let lived = if let Some(HostFailure::Silent(since)) = loss { since } else { now };
+        let answered_ms = now.since(self.last_tick(TICK_INTERVAL, lived)).as_ms();
+        let is_missed = self.ping_times_out_at(shared, name).is_some_and(|at| !now.is_before(at));
+        PeerReachability {
+            instance: name.clone(),
+            last_answer_age_ms: Some(answered_ms),
+            refused: matches!(loss, Some(HostFailure::Killed)),
+            last_attempt_age_ms: if is_missed { self.ping_timeout.as_ms() } else { answered_ms },
+        }
+    }
+
+    /// Whether the WAL stream between this instance and `other` is open, and for how long it was silent.
+    fn stream_state(
+        &self,
+        shared: &SimulatedServiceState,
+        other: &InstanceName,
+        now: ClockReading,
+    ) -> (bool, Micros) {
+        let idle = |until| now.since(self.last_tick(Micros(STREAM_TIMEOUT.0 / 2), until));
+        match shared.failure_of(other) {
+            None if self.poll_mode.idle_polling_interval().is_some() => (true, idle(now)),
+            None => (true, Micros(0)),
+            Some(HostFailure::Killed) => (false, Micros(0)),
+            Some(HostFailure::Silent(since)) => {
+                (shared.promoted_at().is_before(since) && idle(since) < STREAM_TIMEOUT, idle(since))
+            }
+        }
+    }
+
+    /// Makes a test commit if one is due, and looks at the instance and its neighbours.
+    pub fn observe(
+        &mut self,
+        one: &SimulatedInstance,
+        shared: &SimulatedServiceState,
+        instruction: &Instruction,
+        now: ClockReading,
+    ) -> Observation {
+        let commit = self.last_tick(
+            if self.poll_mode.idle_polling_interval().is_some() {
+                IDLE_TEST_INTERVAL
+            } else {
+                TICK_INTERVAL
+            },
+            now,
+        );
+        if one.is_writable()
+            && self.committed_at.plus(Micros(TICK_INTERVAL.0 / 2)).is_before(commit)
+        {
+            self.committed_at = commit;
+            shared.commit();
+        }
+        let at = shared.wal_position();
+        let mut seen = Observation {
+            position: Some(at),
+            probe: LoginProbeResult::Answered(1),
+            accepted_directive: instruction.directive.number(),
+            health_check_address: one.check_address.clone(),
+            peer_probes: instruction
+                .peers_to_probe(&one.name)
+                .map(|it| self.observe_peer(shared, &it.name, now))
+                .collect(),
+            idle_interval_ms: self.poll_mode.idle_polling_interval_ms(),
+            ..Observation::default()
+        };
+        match &instruction.directive.order {
+            DesiredRole::Lead { set } => {
+                seen.run_state = if one.is_writable() {
+                    ServerRunState::Primary
+                } else {
+                    ServerRunState::Standby
+                };
+                seen.test_commit = Some(TestCommitStatus {
+                    age_ms: now.since(commit).as_ms(),
+                    succeeded: Some(true),
+                });
+                seen.active_sync_set = Some(set.revision);
+                seen.replicated_sync_set = Some(set.revision);
+                seen.checkpointed_switchover = instruction.switchover_to_prepare;
+                seen.serving_epoch = instruction.epoch;
+                let sender = |standby| WalSenderStatus {
+                    standby,
+                    is_streaming: true,
+                    is_sync: true,
+                    flush_lsn: at.end,
+                };
+                let all = instruction.spec.instances.iter().map(|it| it.name.clone());
+                let here = all.filter(|it| *it != one.name && self.stream_state(shared, it, now).0);
+                seen.senders = here.map(sender).collect();
+            }
+            DesiredRole::Resign { .. } | DesiredRole::Stop { .. } => {
+                seen.run_state = ServerRunState::Down
+            }
+            _ => {
+                seen.run_state = ServerRunState::Standby;
+                let upstream = instruction.holder.clone();
+                let (is_streaming, silent) = upstream
+                    .as_ref()
+                    .map_or((true, Micros(0)), |it| self.stream_state(shared, it, now));
+                seen.receiver =
+                    Some(WalReceiverStatus { upstream, is_streaming, silent_ms: silent.as_ms() });
+            }
+        }
+        seen
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use regent_core::agent::idle_polling::STANDBY_IDLE_INTERVAL;
+
+    use super::*;
+
+    #[test]
+    fn a_resting_standby_misses_a_silent_primary_only_when_its_next_ping_is_late() {
+        let at = |ms: u64| ClockReading::at_us(ms * 1_000);
+        let (shared, primary) = (SimulatedServiceState::new(), "a".parse().expect("a name"));
+        let poll_mode = PollingMode::Rest(STANDBY_IDLE_INTERVAL);
+        let mut senses = SimulatedProbes {
+            poll_mode,
+            origin: at(0),
+            ..SimulatedProbes::new("orders", at(10_000))
+        };
+        shared.set_failure(&primary, HostFailure::Silent(at(300)));
+        senses.hosts_changed();
+        assert!(!senses.observe_peer(&shared, &primary, at(699)).has_failed());
+        let sight = senses.observe_peer(&shared, &primary, at(700));
+        assert!(sight.has_failed() && !sight.refused && sight.last_answer_age_ms == Some(410));
+        assert!(senses.stream_state(&shared, &primary, at(1_999)).0);
+        assert!(!senses.stream_state(&shared, &primary, at(2_000)).0);
+    }
+}

@@ -1,0 +1,23 @@
+//! The backlog of each receiver of notifications.
+
+use regent_core::state::ReplicatedState;
+use regent_core::time::WallMs;
+
+use super::gauge;
+use crate::http::Metrics;
+use crate::http::metrics::ReceiverLabel;
+
+/// `state` is `None` on a node that does not lead.
+pub(super) fn fill(metrics: &Metrics, state: Option<&ReplicatedState>, now: WallMs) {
+    metrics.notifications_pending.clear();
+    metrics.notifications_oldest.clear();
+    metrics.notifications_dropped.clear();
+    let Some(state) = state else { return };
+    for (receiver, backlog) in state.outbox().backlogs() {
+        let label = ReceiverLabel { receiver: receiver.to_owned() };
+        let age_ms = backlog.oldest_at.map_or(0, |at| now.0.saturating_sub(at.0));
+        metrics.notifications_pending.get_or_create(&label).set(gauge(backlog.pending));
+        metrics.notifications_oldest.get_or_create(&label).set(gauge(age_ms / 1_000));
+        metrics.notifications_dropped.get_or_create(&label).set(gauge(backlog.dropped));
+    }
+}

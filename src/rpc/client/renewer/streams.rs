@@ -1,0 +1,148 @@
+//! The keeper's streams: the one in use, and spares to the other nodes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::{QUEUE_CAPACITY, RenewalStream, RenewalStreamEvent, RenewalTask};
+use crate::client::coordinators::CoordinatorConnection;
+use crate::limits::MAX_RESPONSE_BYTES;
+use crate::pb::v1;
+use crate::pb::v1::election_service_client::ElectionServiceClient;
+
+/// A node whose stream broke gets another one after this.
+const REOPEN_AFTER: Duration = Duration::from_millis(250);
+/// The same for a node that is still away while a majority answers. A fleet must not dial it without pause.
+const REOPEN_SPARE_AFTER: Duration = Duration::from_secs(3);
+
+impl RenewalTask {
+    /// Makes the node of the agent's stream the one in use: it is near, and reports and renewals then share
+    /// their packets.
+    pub(super) fn return_to_stream_coordinator(&mut self) {
+        let Some((at, home)) = self.nodes.stream_coordinator() else { return };
+        let is_there = self.streams.first().is_none_or(|slot| slot.address == home.address);
+        if is_there || self.response_deadline.is_some() || Instant::now() < self.stays_until {
+            return;
+        }
+        match self.streams.iter().position(|slot| slot.address == home.address) {
+            Some(place) if self.streams[place].has_answered => {
+                self.streams.swap(0, place);
+                self.coordinator_index = at;
+            }
+            Some(_) => {}
+            None => {
+                let slot = self.open(&home);
+                self.streams.push(slot);
+                self.stays_until = Instant::now() + REOPEN_AFTER;
+            }
+        }
+    }
+
+    /// A stream has brought a committed answer. One that was only late is of use again.
+    pub(super) fn record_commit(&mut self, id: u64) {
+        if let Some(slot) = self.streams.first().filter(|slot| slot.id == id) {
+            self.nodes.record_renewal(&slot.address);
+            // The stream in use works, so no answer of the others matters.
+            self.timed_out_streams.clear();
+        } else if let Some(at) = self.timed_out_streams.iter().position(|slot| slot.id == id) {
+            let slot = self.timed_out_streams.remove(at);
+            self.answered_late = Some(Instant::now());
+            if self.nodes.stream_coordinator().is_some_and(|(_, home)| home.address == slot.address)
+            {
+                self.stays_until = Instant::now();
+            }
+            if self.streams.iter().all(|other| other.address != slot.address) {
+                self.streams.push(slot);
+            }
+        }
+    }
+
+    pub(super) fn remove_stream(&mut self, at: usize) -> RenewalStream {
+        let slot = self.streams.remove(at);
+        self.clocks.forget(slot.id);
+        let (now, answering) = (Instant::now(), self.streams.iter().filter(|it| it.has_answered));
+        if !slot.has_answered && answering.count() > self.nodes.all().len() / 2 {
+            self.retry_after.insert(slot.address.clone(), now + REOPEN_SPARE_AFTER);
+        } else {
+            // The nodes that were spare may be needed now.
+            self.retry_after.retain(|_, until| *until <= now + REOPEN_AFTER);
+            self.retry_after.insert(slot.address.clone(), now + REOPEN_AFTER);
+        }
+        slot
+    }
+
+    /// Until when no node is to be tried, if that is so of all of them.
+    pub(super) fn earliest_retry(&self) -> Option<Instant> {
+        let nodes = self.nodes.all();
+        let until =
+            |node: &Arc<CoordinatorConnection>| self.retry_after.get(&node.address).copied();
+        // One that may be tried again has no time, and none is the least of all.
+        let until = nodes.iter().map(|node| until(node).filter(|it| *it > Instant::now())).min();
+        until.flatten().filter(|_| self.streams.is_empty())
+    }
+
+    /// Makes sure that there is a stream in use, and spares.
+    pub(super) fn open_streams(&mut self) {
+        let nodes = self.nodes.all();
+        let now = Instant::now();
+        self.retry_after.retain(|_, until| *until > now);
+        // C9 asks a majority.
+        let want = (1 + self.spares).max(nodes.len() / 2 + 1).min(nodes.len());
+        for step in 0..nodes.len() {
+            if self.streams.len() >= want {
+                return;
+            }
+            let node = &nodes[(self.coordinator_index + step) % nodes.len()];
+            let open = self.streams.iter().any(|slot| slot.address == node.address);
+            if !open && !self.retry_after.contains_key(&node.address) {
+                let slot = self.open(node);
+                self.streams.push(slot);
+            }
+        }
+        if self.streams.is_empty() {
+            // All broke a moment ago: better one of them than none.
+            let slot = self.open(&nodes[self.coordinator_index % nodes.len()]);
+            self.streams.push(slot);
+        }
+    }
+
+    fn open(&mut self, node: &Arc<CoordinatorConnection>) -> RenewalStream {
+        self.last_stream_id += 1;
+        let id = self.last_stream_id;
+        let (tx, rx) = mpsc::channel(QUEUE_CAPACITY);
+        let reader = tokio::spawn(read_stream(id, Arc::clone(node), rx, self.events.clone()));
+        RenewalStream { address: node.address.clone(), id, tx, reader, has_answered: false }
+    }
+}
+
+async fn read_stream(
+    id: u64,
+    node: Arc<CoordinatorConnection>,
+    rx: mpsc::Receiver<v1::KeepAliveRequest>,
+    events: mpsc::Sender<RenewalStreamEvent>,
+) {
+    let api = ElectionServiceClient::new(node.calls.channel());
+    let opened =
+        api.max_decoding_message_size(MAX_RESPONSE_BYTES).keep_alive(ReceiverStream::new(rx)).await;
+    let end = match opened {
+        Ok(response) => {
+            let mut answers = response.into_inner();
+            loop {
+                match answers.message().await {
+                    Ok(Some(message)) => {
+                        if events.send(RenewalStreamEvent::Answers(id, message)).await.is_err() {
+                            return;
+                        }
+                    }
+                    Ok(None) => break None,
+                    Err(status) => break Some(status),
+                }
+            }
+        }
+        Err(status) => Some(status),
+    };
+    let _ = events.send(RenewalStreamEvent::Closed(id, end)).await;
+}

@@ -1,0 +1,102 @@
+//! What the handles of a session share with the task that renews it.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use regent_core::agent::RenewalReports;
+use regent_core::id::Revision;
+use regent_core::lease::HolderClock;
+use regent_core::lease::holder::VoidReason;
+use tokio::sync::watch;
+
+/// A session that is being kept.
+pub(super) struct SharedSessionState {
+    clock: Mutex<HolderClock>,
+    /// Highest grant that an acknowledgement has named.
+    pub grant: AtomicU64,
+    /// The renewal that the present validity counts from; written with the clock locked.
+    pub extending_renewal: AtomicU64,
+    /// What renewals are to say of the role that this session holds.
+    reports: Mutex<RenewalReports>,
+    /// Rises at each event that a task may wait for: a grant, a confirmation, an end.
+    pub event_count: watch::Sender<u64>,
+}
+
+impl SharedSessionState {
+    pub fn new(clock: HolderClock) -> Self {
+        let (grant, extending_renewal) = (AtomicU64::new(0), AtomicU64::new(0));
+        let reports = Mutex::default();
+        Self {
+            clock: Mutex::new(clock),
+            reports,
+            grant,
+            extending_renewal,
+            event_count: watch::Sender::new(0),
+        }
+    }
+
+    pub fn reports(&self) -> MutexGuard<'_, RenewalReports> {
+        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn clock(&self) -> MutexGuard<'_, HolderClock> {
+        self.clock.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the cluster has ended the session, or this client has closed or abandoned it. A
+    /// session that is over only because this machine's clock cannot be trusted is not gone: other
+    /// sessions still wait for its leases.
+    pub fn is_gone(&self) -> bool {
+        self.clock().void_reason().is_some_and(|reason| match reason {
+            VoidReason::SessionGone
+            | VoidReason::NonceStale
+            | VoidReason::IncarnationChanged
+            | VoidReason::Closed => true,
+            VoidReason::ClockChanged | VoidReason::ClockDiffers => false,
+        })
+    }
+
+    pub fn grant(&self) -> Revision {
+        Revision(self.grant.load(Ordering::Acquire))
+    }
+
+    /// The end of a session is its last event, so a task that subscribes after it is woken once too.
+    pub fn subscribe(&self) -> watch::Receiver<u64> {
+        let mut happened = self.event_count.subscribe();
+        if self.clock().void_reason().is_some() {
+            happened.mark_changed();
+        }
+        happened
+    }
+
+    pub fn notify_subscribers(&self) {
+        self.event_count.send_modify(|count| *count += 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use regent_core::id::{Nonce, SessionId};
+    use regent_core::lease::ClockMargins;
+    use regent_core::lease::holder::HolderSession;
+
+    use super::*;
+
+    #[test]
+    fn a_task_that_subscribes_after_the_end_of_a_session_hears_of_it() {
+        let of = HolderSession {
+            session: SessionId(1),
+            nonce: Nonce(1),
+            incarnation: 1,
+            ttl_ms: 3_000,
+            renew_interval_ms: 1_000,
+            fence_budget_ms: 250,
+        };
+        let kept = SharedSessionState::new(HolderClock::new(of, ClockMargins::PRODUCTION));
+        assert!(!kept.subscribe().has_changed().unwrap());
+        kept.clock().invalidate(VoidReason::ClockDiffers);
+        kept.notify_subscribers();
+        assert!(kept.subscribe().has_changed().unwrap());
+    }
+}

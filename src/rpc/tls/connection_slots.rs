@@ -1,0 +1,218 @@
+//! Places for connections whose certificate is known: how many there are, and for which role.
+//!
+//! ```text
+//! 0 ........................................................ connections
+//! | clients, routers, observers ... | agents ... | operators | nodes |
+//! ```
+//! Each role may use its own part and all parts before it, so a crowd of clients keeps out neither an
+//! agent, whose lease would lapse, nor an operator, nor a node. Of the first part one certificate, and
+//! one address, get [`Shares::one_client`] places at most.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use regent_core::authz::AccessRole;
+
+use super::identity::PeerIdentity;
+use crate::connection_limiter::SourceAddress;
+
+/// Places that only nodes may take, and as many again for people: a node holds three connections to
+/// each other one. A small port keeps an eighth.
+const RESERVED_SLOTS: usize = 32;
+/// Places that agents share with nodes and people; a small port keeps an eighth.
+const AGENT_SLOTS: usize = 512;
+
+/// How the places of one port are shared out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Shares {
+    /// All places.
+    pub connections: usize,
+    /// Of them for one certificate, and for one address, unless it is a node's, an agent's or a person's.
+    pub one_client: usize,
+}
+
+impl Shares {
+    /// Half of all `connections` for one client.
+    pub fn of(connections: usize) -> Self {
+        Self { connections, one_client: connections.div_ceil(2) }
+    }
+
+    /// How many places may be taken before `role` gets none.
+    fn limit_for(&self, role: Option<AccessRole>) -> usize {
+        let reserved = RESERVED_SLOTS.min(self.connections / 8);
+        let for_agents = AGENT_SLOTS.min(self.connections / 8);
+        let kept = match role {
+            Some(AccessRole::Node) => 0,
+            Some(AccessRole::Admin | AccessRole::Operator | AccessRole::Approver) => reserved,
+            Some(AccessRole::Agent) => 2 * reserved,
+            _ => 2 * reserved + for_agents,
+        };
+        self.connections - kept
+    }
+}
+
+/// Why a connection gets no place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NoPlace {
+    /// All places of its role are taken.
+    #[error("all {0} connection slots for its role are in use")]
+    Full(usize),
+    /// Its certificate has its share.
+    #[error("its certificate has reached the limit of {0} connections")]
+    Certificate(usize),
+    /// Its address has its share.
+    #[error("its address has reached the limit of {0} connections")]
+    Address(usize),
+}
+
+/// The places of one port.
+#[derive(Debug)]
+pub(super) struct PortConnectionSlots {
+    shares: Shares,
+    taken: Mutex<ConnectionCounts>,
+}
+
+#[derive(Debug, Default)]
+struct ConnectionCounts {
+    count: usize,
+    by_certificate: HashMap<Arc<str>, usize>,
+    by_address: HashMap<SourceAddress, usize>,
+}
+
+/// A connection's place, until it is dropped.
+#[derive(Debug)]
+pub(super) struct ConnectionSlotGuard {
+    places: Arc<PortConnectionSlots>,
+    /// The shares that it counts in; nodes, agents and people have none.
+    counted: Option<(Arc<str>, SourceAddress)>,
+}
+
+impl PortConnectionSlots {
+    pub fn new(shares: Shares) -> Arc<Self> {
+        Arc::new(Self { shares, taken: Mutex::default() })
+    }
+
+    /// Whether not even a node would get a place.
+    pub fn are_all_taken(&self) -> bool {
+        self.taken.lock().count >= self.shares.connections
+    }
+
+    pub fn take(self: &Arc<Self>, peer: &PeerIdentity) -> Result<ConnectionSlotGuard, NoPlace> {
+        let role = peer.principal.as_ref().ok().map(|principal| principal.role);
+        let mut taken = self.taken.lock();
+        let most = self.shares.limit_for(role);
+        if taken.count >= most {
+            return Err(NoPlace::Full(most));
+        }
+        let has_share = !matches!(
+            role,
+            Some(
+                AccessRole::Node
+                    | AccessRole::Agent
+                    | AccessRole::Admin
+                    | AccessRole::Operator
+                    | AccessRole::Approver
+            )
+        );
+        let counted = has_share.then(|| (peer.spiffe.clone(), SourceAddress::from(peer.addr.ip())));
+        if let Some((certificate, address)) = &counted {
+            let share = self.shares.one_client;
+            if taken.by_certificate.get(certificate).is_some_and(|count| *count >= share) {
+                return Err(NoPlace::Certificate(share));
+            }
+            if taken.by_address.get(address).is_some_and(|count| *count >= share) {
+                return Err(NoPlace::Address(share));
+            }
+            *taken.by_certificate.entry(certificate.clone()).or_default() += 1;
+            *taken.by_address.entry(*address).or_default() += 1;
+        }
+        taken.count += 1;
+        Ok(ConnectionSlotGuard { places: self.clone(), counted })
+    }
+}
+
+impl Drop for ConnectionSlotGuard {
+    fn drop(&mut self) {
+        let mut taken = self.places.taken.lock();
+        taken.count -= 1;
+        if let Some((certificate, address)) = &self.counted {
+            decrement_count(&mut taken.by_certificate, certificate);
+            decrement_count(&mut taken.by_address, address);
+        }
+    }
+}
+
+fn decrement_count<K: Hash + Eq>(counts: &mut HashMap<K, usize>, key: &K) {
+    if let Some(count) = counts.get_mut(key) {
+        *count -= 1;
+        if *count == 0 {
+            counts.remove(key);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use regent_core::authz::Principal;
+
+    fn peer(role: AccessRole, name: &str, last: u8) -> PeerIdentity {
+        PeerIdentity {
+            principal: Ok(Principal::new(role, name)),
+            spiffe: format!("spiffe://here/{role}/{name}").into(),
+            serial: "1".into(),
+            fingerprint: "1".into(),
+            addr: ([10, 0, 0, last], 1000).into(),
+        }
+    }
+
+    /// Connections of one identity until it gets no more, and why.
+    fn fill(
+        places: &Arc<PortConnectionSlots>,
+        peer: &PeerIdentity,
+    ) -> (Vec<ConnectionSlotGuard>, NoPlace) {
+        let mut held = Vec::new();
+        loop {
+            match places.take(peer) {
+                Ok(place) => held.push(place),
+                Err(why) => return (held, why),
+            }
+        }
+    }
+
+    #[test]
+    fn clients_leave_places_for_agents_agents_for_people_and_people_for_nodes() {
+        let places = PortConnectionSlots::new(Shares::of(4096));
+        let mut all = Vec::new();
+        for last in 1..=9 {
+            all.push(fill(&places, &peer(AccessRole::Client, &format!("app{last}"), last)));
+        }
+        let counts: Vec<usize> = all.iter().map(|(held, _)| held.len()).collect();
+        assert_eq!(counts[..3], [2048, 4096 - 64 - 512 - 2048, 0]);
+        assert_eq!(all[0].1, NoPlace::Certificate(2048));
+        assert_eq!(all[2].1, NoPlace::Full(3520));
+        let agents = fill(&places, &peer(AccessRole::Agent, "orders/pg1", 1)).0;
+        let people = fill(&places, &peer(AccessRole::Admin, "ann", 1)).0;
+        let nodes = fill(&places, &peer(AccessRole::Node, "2", 1)).0;
+        assert_eq!([agents.len(), people.len(), nodes.len()], [512, 32, 32]);
+        assert!(places.are_all_taken());
+        drop((all, agents, people, nodes));
+        assert!(places.taken.lock().by_certificate.is_empty());
+        assert_eq!(places.taken.lock().count, 0);
+    }
+
+    #[test]
+    fn one_address_gets_its_share_whatever_its_certificates() {
+        let places = PortConnectionSlots::new(Shares::of(100));
+        let first = fill(&places, &peer(AccessRole::Router, "one", 1)).0;
+        assert_eq!(first.len(), 50);
+        assert_eq!(
+            places.take(&peer(AccessRole::Router, "two", 1)).err(),
+            Some(NoPlace::Address(50))
+        );
+        assert!(places.take(&peer(AccessRole::Router, "two", 2)).is_ok());
+        assert!(places.take(&peer(AccessRole::Agent, "orders/pg1", 1)).is_ok());
+    }
+}

@@ -1,0 +1,190 @@
+//! What a stream was told of the services that it follows, and the resources made of that.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use regent_core::id::ServiceName;
+use regent_core::route::table::{NoWriteRouteReason, Routes, WriteRoute};
+
+use crate::client::XdsClient;
+use crate::names::{ResourceKind, ResourceName, RouteSide};
+use crate::resources::{Resource, UnroutableInstance, endpoints, static_resource_for_partition};
+
+/// What can be said of a resource.
+#[derive(Clone, Debug)]
+pub(super) enum ResourceState {
+    /// Nothing yet.
+    Waiting,
+    /// There is none.
+    Absent,
+    /// It is this one.
+    Is(Arc<Resource>),
+    /// It was this one, and this node cannot say whether it still is. A client that was told of it
+    /// keeps it. A client that was not is told nothing.
+    Was(Arc<Resource>),
+}
+
+/// What a word about a service changed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ServiceChange {
+    /// Whether it came or went, or is known for the first time.
+    pub existence_changed: bool,
+    /// Whether it is not there.
+    pub gone: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct RouteCache {
+    services: BTreeMap<ServiceName, ServiceEntry>,
+    /// Changes of the left-out instances that the session has not taken yet.
+    left_out: Vec<(ResourceName, Vec<UnroutableInstance>)>,
+}
+
+#[derive(Debug)]
+enum ServiceEntry {
+    Waiting,
+    Absent,
+    Here(CachedService),
+}
+
+#[derive(Debug)]
+struct CachedService {
+    routes: Arc<Routes>,
+    /// The write route is the one of before, because this node cannot prove it any more.
+    is_write_unconfirmed: bool,
+    /// Made when first asked for.
+    resources: BTreeMap<(ResourceKind, RouteSide), Option<Arc<Resource>>>,
+    left_out: BTreeMap<RouteSide, Vec<UnroutableInstance>>,
+}
+
+impl RouteCache {
+    pub fn services(&self) -> impl Iterator<Item = &ServiceName> {
+        self.services.keys()
+    }
+
+    pub fn follows(&self, service: &ServiceName) -> bool {
+        self.services.contains_key(service)
+    }
+
+    pub fn start_following(&mut self, service: &ServiceName) {
+        self.services.insert(service.clone(), ServiceEntry::Waiting);
+    }
+
+    pub fn forget(&mut self, service: &ServiceName) {
+        self.services.remove(service);
+    }
+
+    /// The left-out instances of what was made since the last call, where they changed.
+    pub fn take_left_out(&mut self) -> Vec<(ResourceName, Vec<UnroutableInstance>)> {
+        std::mem::take(&mut self.left_out)
+    }
+
+    /// Takes in news; `None`: the service is not followed.
+    pub fn put(
+        &mut self,
+        service: &ServiceName,
+        routes: Option<Arc<Routes>>,
+    ) -> Option<ServiceChange> {
+        let known = self.services.get_mut(service)?;
+        let gone = routes.is_none();
+        let existence_changed = match (&mut *known, routes) {
+            (ServiceEntry::Absent, None) => false,
+            (ServiceEntry::Here(here), Some(routes)) => {
+                here.put(routes);
+                false
+            }
+            (_, None) => {
+                *known = ServiceEntry::Absent;
+                true
+            }
+            (_, Some(routes)) => {
+                let (resources, left_out) = (BTreeMap::new(), BTreeMap::new());
+                *known = ServiceEntry::Here(CachedService {
+                    routes,
+                    is_write_unconfirmed: false,
+                    resources,
+                    left_out,
+                });
+                true
+            }
+        };
+        Some(ServiceChange { existence_changed, gone })
+    }
+
+    /// What `name` is now.
+    pub fn content(&mut self, kind: ResourceKind, name: &str, client: &XdsClient) -> ResourceState {
+        let Some(name) = ResourceName::parse(name) else { return ResourceState::Absent };
+        match self.services.get_mut(&name.service) {
+            None | Some(ServiceEntry::Waiting) => ResourceState::Waiting,
+            Some(ServiceEntry::Absent) => ResourceState::Absent,
+            Some(ServiceEntry::Here(here)) => {
+                let made = here.get_or_build(kind, &name, client, &mut self.left_out);
+                match (made, kind, name.side) {
+                    (None, ResourceKind::Endpoints, _) => ResourceState::Waiting,
+                    (None, _, _) => ResourceState::Absent,
+                    (Some(made), ResourceKind::Endpoints, RouteSide::Write)
+                        if here.is_write_unconfirmed =>
+                    {
+                        ResourceState::Was(made)
+                    }
+                    (Some(made), _, _) => ResourceState::Is(made),
+                }
+            }
+        }
+    }
+}
+
+impl CachedService {
+    fn put(&mut self, routes: Arc<Routes>) {
+        let held = self.failsafe_routes(&routes);
+        (self.is_write_unconfirmed, self.routes) = match held {
+            Some(held) => (true, Arc::new(held)),
+            None => (false, routes),
+        };
+        self.resources.retain(|(kind, _), _| *kind != ResourceKind::Endpoints);
+    }
+
+    /// The routes to go on with while `now` cannot say which instance takes writes, and the policy
+    /// lets the primary serve on. They have the write route of before, but not that of an older
+    /// epoch: that one is certainly over, whichever instance follows.
+    fn failsafe_routes(&self, now: &Routes) -> Option<Routes> {
+        if !matches!(
+            now.write,
+            WriteRoute::Nobody(NoWriteRouteReason::Unproven { keeps_route: true })
+        ) {
+            return None;
+        }
+        let write = match &self.routes.write {
+            WriteRoute::Nobody(NoWriteRouteReason::Unproven { keeps_route: true }) => return None,
+            before if self.routes.epoch == now.epoch => before.clone(),
+            _ => WriteRoute::Nobody(NoWriteRouteReason::Unproven { keeps_route: false }),
+        };
+        Some(Routes { write, ..now.clone() })
+    }
+
+    fn get_or_build(
+        &mut self,
+        kind: ResourceKind,
+        name: &ResourceName,
+        client: &XdsClient,
+        changed: &mut Vec<(ResourceName, Vec<UnroutableInstance>)>,
+    ) -> Option<Arc<Resource>> {
+        if let Some(made) = self.resources.get(&(kind, name.side)) {
+            return made.clone();
+        }
+        let made = if kind == ResourceKind::Endpoints {
+            let assigned = endpoints(&self.routes, name.side, client);
+            let before = self.left_out.entry(name.side).or_default();
+            if *before != assigned.unroutable {
+                before.clone_from(&assigned.unroutable);
+                changed.push((name.clone(), assigned.unroutable));
+            }
+            assigned.resource
+        } else {
+            static_resource_for_partition(kind, name, self.routes.partition.as_ref(), client)
+        };
+        let made = made.map(Arc::new);
+        self.resources.insert((kind, name.side), made.clone());
+        made
+    }
+}
